@@ -6,7 +6,7 @@ pub use crate::{
         cluster::{ClusterCommand, upgrade::UpgradeCommand},
         follow::ChangeArgs,
         lookup::LookupArgs,
-        node::{BurialArgs, NodeCommand},
+        node::{ForcedRemovalArgs, NodeCommand},
         ring::{ConvertArgs, CreateArgs, Kind, RangeArgs, ReplicationArgs, RingCommand},
         status::StatusArgs,
         watch::WatchArgs,

@@ -124,8 +124,8 @@ async fn record(root: &Path, steps: &[Step], ack_point: AckPoint) -> Vec<Op> {
     for (number, step) in steps.iter().enumerate() {
         // Restart halfway, so that the workload includes the writes made by opening the store.
         if number > 0 && number == steps.len() / 2 {
-            while let Some(told) = waiting.join_next().await {
-                told.unwrap();
+            while let Some(response) = waiting.join_next().await {
+                response.unwrap();
             }
             log.close().await;
             log = open(root).await;
@@ -144,14 +144,14 @@ async fn record(root: &Path, steps: &[Step], ack_point: AckPoint) -> Vec<Op> {
                     disk::note(Op::Acknowledged(number));
                 }
                 // Some appends are awaited, and others share a sync with later appends.
-                let told = async move {
+                let response = async move {
                     pending.acknowledged().await.unwrap();
                     disk::note(Op::Acknowledged(number));
                 };
                 if number % 3 == 0 {
-                    told.await
+                    response.await
                 } else {
-                    drop(waiting.spawn(told))
+                    drop(waiting.spawn(response))
                 }
                 continue;
             }
@@ -164,8 +164,8 @@ async fn record(root: &Path, steps: &[Step], ack_point: AckPoint) -> Vec<Op> {
         }
         disk::note(Op::Acknowledged(number));
     }
-    while let Some(told) = waiting.join_next().await {
-        told.unwrap();
+    while let Some(response) = waiting.join_next().await {
+        response.unwrap();
     }
     log.close().await;
     disk::stop()
@@ -412,7 +412,7 @@ async fn an_append_is_acknowledged_only_after_a_sync() {
     ];
     let ops = record(root.path(), &steps, AckPoint::Acknowledged).await;
     let place = |wanted: fn(&Op) -> bool| ops.iter().position(wanted).unwrap();
-    for (begun, told) in [
+    for (begun, response) in [
         (
             place(|op| matches!(op, Op::Begun(0))),
             place(|op| matches!(op, Op::Acknowledged(0))),
@@ -426,9 +426,9 @@ async fn an_append_is_acknowledged_only_after_a_sync() {
             place(|op| matches!(op, Op::Acknowledged(2))),
         ),
     ] {
-        let synced = ops[begun..told]
+        let synced = ops[begun..response]
             .iter()
             .any(|op| matches!(op, Op::Sync { path } if path.ends_with("store/db")));
-        assert!(synced, "{:?}", &ops[begun..told]);
+        assert!(synced, "{:?}", &ops[begun..response]);
     }
 }

@@ -12,15 +12,15 @@
 //! and one chunk of slots with four handles of two bits in one byte. Two epochs that differ in
 //! one member's endpoint share all sections but the header and that member's.
 //!
-//! See [`snapshot`] (encode, verify, decode), [`delta`] (changes between two snapshots), [`shelf`] (the
+//! See [`snapshot`] (encode, verify, decode), [`delta`] (changes between two snapshots), [`snapshot_store`] (the
 //! snapshot store) and [`convert`] (smaller messages).
 
 pub mod convert;
 pub mod delta;
 #[cfg(feature = "grpc")]
 pub mod grpc;
-pub mod shelf;
 pub mod snapshot;
+pub mod snapshot_store;
 
 mod packing;
 mod version;

@@ -8,7 +8,7 @@ use std::{
 use annulus_client::Client;
 use annulus_kv::KvClient;
 use annulus_tests::{
-    cluster::{CHANGE, SOON},
+    cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT},
     command::{self, CommandOutput},
     ports,
     process::Process,
@@ -142,7 +142,7 @@ impl Fixture {
     pub async fn query(&self, args: &[&str]) -> Value {
         let mut args = args.to_vec();
         args.extend(["-o", "json"]);
-        until(SOON, args.join(" "), || async {
+        until(STARTUP_TIMEOUT, args.join(" "), || async {
             let ran = self.annulus(&args).await;
             if ran.code == 0 {
                 Ok(ran.json())
@@ -162,26 +162,33 @@ impl Fixture {
     pub async fn client(&self) -> Client {
         let builder = Client::builder(self.ring()).endpoints(&self.endpoints);
         let client = builder.connect_lazy().expect("valid client settings");
-        client.ready(SOON).await.expect("receive a snapshot");
+        client
+            .ready(STARTUP_TIMEOUT)
+            .await
+            .expect("receive a snapshot");
         client
     }
 
     /// Waits until every node has connected and adopted the current epoch.
     pub async fn wait_for_nodes(&self) {
-        until(SOON, "every node to adopt the current epoch", || async {
-            let show = self.show().await;
-            let nodes = show["nodes"].as_array().expect("a list of nodes");
-            let lagging = nodes
-                .iter()
-                .find(|node| node["linked"] != true || node["adopted_epoch"] != show["epoch"]);
-            lagging.map_or(Ok(()), |node| Err(node.to_string()))
-        })
+        until(
+            STARTUP_TIMEOUT,
+            "every node to adopt the current epoch",
+            || async {
+                let show = self.show().await;
+                let nodes = show["nodes"].as_array().expect("a list of nodes");
+                let lagging = nodes
+                    .iter()
+                    .find(|node| node["linked"] != true || node["adopted_epoch"] != show["epoch"]);
+                lagging.map_or(Ok(()), |node| Err(node.to_string()))
+            },
+        )
         .await;
     }
 
     /// Waits until a membership change is done.
     pub async fn wait_for_change(&self, id: &str) {
-        until(CHANGE, format!("change {id} to finish"), || async {
+        until(CHANGE_TIMEOUT, format!("change {id} to finish"), || async {
             let show = self.show().await;
             let changes = show["changes"].as_array().expect("a list of changes");
             let done = changes
@@ -197,9 +204,11 @@ impl Fixture {
         let kv = KvClient::new(self.client().await);
         for (key_hex, recorded) in object(&self.expected["keys"]) {
             let key = hex::decode(key_hex).expect("a hexadecimal key");
-            let found = until(SOON, format!("a read of key {key_hex}"), || async {
-                kv.get(&key).await.map_err(|error| error.to_string())
-            })
+            let found = until(
+                STARTUP_TIMEOUT,
+                format!("a read of key {key_hex}"),
+                || async { kv.get(&key).await.map_err(|error| error.to_string()) },
+            )
             .await;
             let found = json!({
                 "value_hex": found.value.as_ref().map(hex::encode),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{CHANGE, SOON},
+    cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT},
     wait::until,
 };
 use flate2::read::GzDecoder;
@@ -42,7 +42,7 @@ async fn a_cluster_killed_during_a_repartition_keeps_every_key_and_cuts_over() {
     assert_eq!(&fixture.show().await["repartition"]["hash"], hash);
 
     let _ = fixture.annulus(&["ring", "resume", &ring]).await.done();
-    until(CHANGE, "the cutover", || async {
+    until(CHANGE_TIMEOUT, "the cutover", || async {
         let show = fixture.show().await;
         let is_done = show["repartition"].is_null() && &show["hash"] == hash;
         is_done.then_some(()).ok_or(show.to_string())
@@ -84,13 +84,17 @@ async fn a_recorded_backup_restores_and_adopts_a_later_join_from_the_nodes() {
     fixture.server.set_option("--data-dir", &data_dir);
     fixture.server.start();
     fixture.start_kv_nodes();
-    until(SOON, "every node to report its layout", || async {
-        let report = fixture.query(&["ring", "recover", &ring]).await;
-        let reported = report["reported"].as_array().map(Vec::len);
-        (reported == Some(fixture.nodes.len()))
-            .then_some(())
-            .ok_or(report.to_string())
-    })
+    until(
+        STARTUP_TIMEOUT,
+        "every node to report its layout",
+        || async {
+            let report = fixture.query(&["ring", "recover", &ring]).await;
+            let reported = report["reported"].as_array().map(Vec::len);
+            (reported == Some(fixture.nodes.len()))
+                .then_some(())
+                .ok_or(report.to_string())
+        },
+    )
     .await;
     let adopt = ["ring", "recover", &ring, "--adopt"];
     let _ = fixture.annulus(&adopt).await.done();

@@ -11,7 +11,7 @@ use std::{
 
 use annulus_client::Client;
 use annulus_tests::{
-    cluster::{SOON, wide},
+    cluster::{STARTUP_TIMEOUT, json_u64},
     ports,
     wait::until_true,
 };
@@ -87,7 +87,7 @@ async fn recorded_fencing_agents_purge_restarted_servers_and_can_drain_a_node() 
     for key in object(&fixture.expected["keys"]).keys() {
         let route = client.lookup(key.as_bytes()).expect("the key has an owner");
         let owner = &servers[route.owner().node_id.as_str()];
-        until_true(SOON, format!("{key} to be purged"), || {
+        until_true(STARTUP_TIMEOUT, format!("{key} to be purged"), || {
             matches!(owner.get(key), Ok(None))
         })
         .await;
@@ -157,7 +157,7 @@ fn assert_routes(client: &Client, expected: &Value, source: &str) {
     let Some(held) = client.held() else {
         panic!("{source} was not loaded: {:?}", client.status().last_error);
     };
-    assert_eq!(held.epoch.0, wide(&expected["epoch"]), "{source}");
+    assert_eq!(held.epoch.0, json_u64(&expected["epoch"]), "{source}");
     assert_eq!(
         held.checksum.to_string(),
         text(&expected["checksum"]),
@@ -192,7 +192,7 @@ impl Redis {
             address: format!("127.0.0.1:{port}"),
             _process: process,
         };
-        until_true(SOON, "Redis to load its RDB file", || {
+        until_true(STARTUP_TIMEOUT, "Redis to load its RDB file", || {
             redis.get("ready").is_ok()
         })
         .await;
@@ -202,7 +202,7 @@ impl Redis {
     /// Reads a value that is one line of text.
     fn get(&self, key: &str) -> io::Result<Option<String>> {
         let mut stream = TcpStream::connect(&self.address)?;
-        stream.set_read_timeout(Some(SOON))?;
+        stream.set_read_timeout(Some(STARTUP_TIMEOUT))?;
         stream.write_all(format!("GET {key}\r\n").as_bytes())?;
         let mut lines = BufReader::new(stream).lines();
         let header = lines.next().transpose()?.unwrap_or_default();

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use annulus_ring::{FeatureLevel, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, Setup, wide},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup, json_u64},
     command::{self, CommandOutput},
     files::copy_dir,
     history::servers_agree,
@@ -102,7 +102,7 @@ async fn cluster_init_rejects_a_lower_feature_level_for_an_existing_cluster() {
 /// Waits until an agent has stored the newest feature level in its directory.
 async fn wait_until_marked(data_dir: &Path) {
     let mark = format!("\"format\":{}", FeatureLevel::NEWEST);
-    until_true(SOON, "the agent to mark its directory", || {
+    until_true(STARTUP_TIMEOUT, "the agent to mark its directory", || {
         let identity = std::fs::read(data_dir.join("agent/identity")).unwrap();
         String::from_utf8_lossy(&identity).contains(&mark)
     })
@@ -133,7 +133,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
         soak: "1h",
         grace: "24h",
     };
-    cluster.founded_ring(ring, &NODES).await;
+    cluster.bootstrap_new_ring(ring, &NODES).await;
     let timeline = Timeline::watch(&cluster, RING, 3).await;
     let load = Load::start(
         cluster.client(RING).await,
@@ -144,7 +144,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
             ..Plan::default()
         },
     );
-    load.acknowledges(CHANGE, 2_000, "before the upgrade", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 2_000, "before the upgrade", |_| true)
         .await;
     cluster.add_node(&NodePlan {
         ring: RING,
@@ -155,7 +155,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     });
     cluster.registered(RING, &["n7"]).await;
     let join = cluster.change("join", RING, "n7").await;
-    timeline.at_step(CHANGE, Step::Copying).await;
+    timeline.at_step(CHANGE_TIMEOUT, Step::Copying).await;
 
     for name in ["s1", "s2", "s3", "n1", "n2", "n3", "n4", "n5", "n6", "n7"] {
         if name != "s1" {
@@ -195,7 +195,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
         "the join ended early"
     );
 
-    timeline.at_step(CHANGE, Step::Switched).await;
+    timeline.at_step(CHANGE_TIMEOUT, Step::Switched).await;
     let _ = cluster.annulus(&["node", "settle", RING]).await.done();
     cluster.change_is(RING, join, "done").await;
     old_binary_is_refused(&mut cluster, &load, old, &newer_directory).await;
@@ -257,21 +257,25 @@ async fn replace(cluster: &mut Cluster, load: &Load, name: &str, binary: &Path) 
         let _ = cluster.annulus(command).await.done();
     }
     for endpoint in cluster.endpoints.chunks(1) {
-        until(SOON, "a linearizable read from each server", || async {
-            let ran = cluster
-                .annulus_at(endpoint, &["ring", "epochs", RING])
-                .await;
-            if ran.code == 0 {
-                Ok(())
-            } else {
-                Err(ran.stderr)
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            "a linearizable read from each server",
+            || async {
+                let ran = cluster
+                    .annulus_at(endpoint, &["ring", "epochs", RING])
+                    .await;
+                if ran.code == 0 {
+                    Ok(())
+                } else {
+                    Err(ran.stderr)
+                }
+            },
+        )
         .await;
     }
     let nodes: Vec<&str> = cluster.nodes.keys().map(String::as_str).collect();
     cluster.registered(RING, &nodes).await;
-    load.acknowledges(CHANGE, 200, "after a restart", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 200, "after a restart", |_| true)
         .await;
     println!(
         "restarted {name} at step {}",
@@ -289,27 +293,32 @@ async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path, m
         );
         let refused = process(cluster, name);
         restart(refused, old).await;
-        assert!(!refused.ends(SOON).await.success());
+        assert!(!refused.ends(STARTUP_TIMEOUT).await.success());
         assert!(refused.tail().contains(message), "{}", refused.tail());
 
         refused.set_option("--data-dir", copy.to_str().unwrap());
         refused.start();
         if name == "n2" {
-            until_true(SOON, "the old agent to be refused", || {
+            until_true(STARTUP_TIMEOUT, "the old agent to be refused", || {
                 refused.log().contains("AgentTooOld")
             })
             .await;
         } else {
-            until(SOON, "the old server to hear no leader", || async {
-                let ran = cluster
-                    .annulus_at(
-                        &cluster.endpoints[1..2],
-                        &["status", "--local", "-o", "json"],
-                    )
-                    .await;
-                let isolated = ran.code == 0 && wide(&ran.json()["freshness"]["age_ms"]) > 3_000;
-                if isolated { Ok(()) } else { Err(ran.stderr) }
-            })
+            until(
+                STARTUP_TIMEOUT,
+                "the old server to hear no leader",
+                || async {
+                    let ran = cluster
+                        .annulus_at(
+                            &cluster.endpoints[1..2],
+                            &["status", "--local", "-o", "json"],
+                        )
+                        .await;
+                    let isolated =
+                        ran.code == 0 && json_u64(&ran.json()["freshness"]["age_ms"]) > 3_000;
+                    if isolated { Ok(()) } else { Err(ran.stderr) }
+                },
+            )
             .await;
             let status = cluster.annulus(&["cluster", "status"]).await.done();
             assert!(
@@ -353,7 +362,7 @@ async fn old_clients_route_a_token_ring(cluster: &mut Cluster, release: &Path) {
     cluster.adopted(ring).await;
     old_clients_work(cluster, release, ring).await;
 
-    cluster.change_to_its_end("join", ring, "t5").await;
+    cluster.run_change("join", ring, "t5").await;
     let timeline = Timeline::watch(cluster, ring, 1).await;
     timeline.settled(cluster, TOKENS).await;
     old_clients_work(cluster, release, ring).await;
@@ -375,7 +384,7 @@ async fn old_clients_follow_a_repartition(cluster: &mut Cluster, release: &Path)
     ];
     let convert = ["ring", "convert", RING, "--hash=siphash-2-4", "--seed=7"];
     // It is refused until n7 is connected and no handover runs.
-    let converted = until(CHANGE, "the repartition", || async {
+    let converted = until(CHANGE_TIMEOUT, "the repartition", || async {
         let ran = new_cli(cluster, &convert).await;
         (ran.code == 0).then_some(()).ok_or(ran.stderr)
     });

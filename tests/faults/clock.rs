@@ -56,7 +56,7 @@ async fn smoke_wall_clock_jumps_cause_no_failover_or_early_deletion() {
         fixture.wait_for_catch_up(at).await;
     }
     fixture.add_spare(SPARE, "z2", None).await;
-    fixture.cluster.change_to_its_end("join", RING, SPARE).await;
+    fixture.cluster.run_change("join", RING, SPARE).await;
     fixture.wait_until_healthy().await;
     let calm = fixture.timeline.newest(&fixture.cluster).await;
     let kept = fixture.cluster.show(RING).await["retained_copies"].clone();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{CHANGE, SOON, wide},
+    cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT, json_u64},
     files::copy_dir,
     loaded_cluster::{LoadedCluster, server_name},
     process::Process,
@@ -67,7 +67,7 @@ async fn starts_or_refuses(process: &mut Process) -> bool {
     let before = process.log().matches("listening on").count();
     process.start();
     let mut refused = false;
-    until_true(SOON, "it to listen or to refuse", || {
+    until_true(STARTUP_TIMEOUT, "it to listen or to refuse", || {
         refused = !process.is_running();
         refused || process.log().matches("listening on").count() > before
     })
@@ -187,17 +187,21 @@ async fn smoke_a_wiped_server_or_node_cannot_resume_its_old_identity() {
     std::fs::remove_dir_all(&folder).expect("a directory of the test");
     fixture.cluster.servers[gone].start();
     let endpoint = [fixture.cluster.endpoints[gone].clone()];
-    until(SOON, "the empty server to say what it is", || async {
-        let ran = fixture
-            .cluster
-            .annulus_at(&endpoint, &["status", "--local"])
-            .await;
-        if ran.stdout.contains("with its original data directory") {
-            Ok(())
-        } else {
-            Err(format!("{ran:?}"))
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        "the empty server to say what it is",
+        || async {
+            let ran = fixture
+                .cluster
+                .annulus_at(&endpoint, &["status", "--local"])
+                .await;
+            if ran.stdout.contains("with its original data directory") {
+                Ok(())
+            } else {
+                Err(format!("{ran:?}"))
+            }
+        },
+    )
     .await;
 
     // A data node with an empty directory must not be accepted as the existing member.
@@ -205,7 +209,7 @@ async fn smoke_a_wiped_server_or_node_cannot_resume_its_old_identity() {
     fixture.node("n4").kill().await;
     std::fs::remove_dir_all(&folder).expect("a directory of the test");
     fixture.node("n4").start();
-    until(CHANGE, "the emptied node to be refused", || async {
+    until(CHANGE_TIMEOUT, "the emptied node to be refused", || async {
         let process = &fixture.cluster.nodes["n4"].process;
         if process.log().contains("this directory is new") {
             Ok(())
@@ -218,10 +222,10 @@ async fn smoke_a_wiped_server_or_node_cannot_resume_its_old_identity() {
     let remove = [
         "node", "remove", RING, "n4", "--dead", "--detach", "-o", "json",
     ];
-    let change = until(CHANGE, "n4 to be down", || async {
+    let change = until(CHANGE_TIMEOUT, "n4 to be down", || async {
         let ran = fixture.cluster.annulus(&remove).await;
         if ran.code == 0 {
-            Ok(wide(&ran.json()["change_id"]))
+            Ok(json_u64(&ran.json()["change_id"]))
         } else {
             Err(ran.stderr)
         }
@@ -231,7 +235,7 @@ async fn smoke_a_wiped_server_or_node_cannot_resume_its_old_identity() {
     fixture.node("n4").kill().await;
     fixture.node("n4").start();
     fixture.cluster.registered(RING, &["n4"]).await;
-    fixture.cluster.change_to_its_end("join", RING, "n4").await;
+    fixture.cluster.run_change("join", RING, "n4").await;
     fixture.wait_until_healthy().await;
     setup::finish_without(fixture, &[gone]).await;
 }

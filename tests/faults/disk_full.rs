@@ -8,7 +8,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{CHANGE, SOON},
+    cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT},
     entries,
     loaded_cluster::{LoadedCluster, server_name},
     wait::until,
@@ -44,7 +44,7 @@ async fn fill_server_disk(fixture: &mut LoadedCluster, at: usize) {
     let disk = fixture.cluster.network().disk(&server_name(at));
     fill(&disk);
     // The log store reuses its free segments first, so it takes many entries to need more space.
-    until(CHANGE, "the full disk to be met", || async {
+    until(CHANGE_TIMEOUT, "the full disk to be met", || async {
         entries::write(&fixture.cluster.endpoints[(at + 1) % 3], RING, 200).await;
         let server = &fixture.cluster.servers[at];
         if server.log().contains(REASON) {
@@ -54,7 +54,7 @@ async fn fill_server_disk(fixture: &mut LoadedCluster, at: usize) {
         }
     })
     .await;
-    let ended = fixture.cluster.servers[at].ends(SOON).await;
+    let ended = fixture.cluster.servers[at].ends(STARTUP_TIMEOUT).await;
     assert!(!ended.success(), "it ended as if all were well");
     let (made, failed) = fixture.commit_changes_for(Duration::from_secs(5)).await;
     fixture.note(&format!(
@@ -84,12 +84,12 @@ async fn smoke_a_full_disk_stops_only_the_affected_process() {
 
     let disk = fixture.cluster.network().disk("n1");
     fill(&disk);
-    let status = fixture.node("n1").ends(CHANGE).await;
+    let status = fixture.node("n1").ends(CHANGE_TIMEOUT).await;
     assert!(!status.success(), "it ended as if all were well");
     assert!(fixture.node("n1").log().contains(REASON));
     fixture
         .timeline
-        .until(CHANGE, "other owners of everything", |snapshot| {
+        .until(CHANGE_TIMEOUT, "other owners of everything", |snapshot| {
             owned(snapshot, "n1") == 0
         })
         .await;

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use annulus_tests::{cluster::CHANGE, wait::scale_for_nightly};
+use annulus_tests::{cluster::CHANGE_TIMEOUT, wait::scale_for_nightly};
 
 use crate::setup;
 
@@ -54,7 +54,11 @@ async fn smoke_a_failed_fsync_stops_the_process_and_loses_no_write() {
             );
         }
         let node = fixture.node("n1");
-        assert!(!node.ends(CHANGE).await.success(), "{}", node.tail());
+        assert!(
+            !node.ends(CHANGE_TIMEOUT).await.success(),
+            "{}",
+            node.tail()
+        );
         for process in [
             &fixture.cluster.servers[leader],
             &fixture.cluster.nodes["n1"].process,

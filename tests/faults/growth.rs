@@ -9,7 +9,7 @@ use std::{
 use annulus_proto::v1::{WatchRequest, watch_client::WatchClient};
 use annulus_ring::NodeId;
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, Setup},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, Setup},
     entries,
     history::SnapshotStore,
     timeline::Timeline,
@@ -49,7 +49,9 @@ async fn server_disk_use_and_restart_time_stay_bounded_while_a_node_is_down() {
         ..Setup::default()
     };
     let mut cluster = Cluster::start_with(crate::BINARY, setup).await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;
 
     // Set up a watcher that never reads, a join that is stuck in the copy step, and a node that is down.
@@ -76,7 +78,9 @@ async fn server_disk_use_and_restart_time_stay_bounded_while_a_node_is_down() {
         .await
         .done();
     cluster.change("join", RING, SPARE).await;
-    timeline.at_step(CHANGE, annulus_ring::Step::Copying).await;
+    timeline
+        .at_step(CHANGE_TIMEOUT, annulus_ring::Step::Copying)
+        .await;
     let node = cluster.nodes.get_mut("n4").expect("it was added");
     node.process.kill().await;
 
@@ -94,7 +98,7 @@ async fn server_disk_use_and_restart_time_stay_bounded_while_a_node_is_down() {
         entries::write(&cluster.endpoints[leader], RING, ENTRIES_PER_SAMPLE).await;
         let before = timeline.snapshot();
         let down = before.member(&down).expect("it is a member");
-        until(CHANGE, "so many epochs", || async {
+        until(CHANGE_TIMEOUT, "so many epochs", || async {
             let made = cluster.epoch(RING).await - before.epoch.0;
             let missing = EPOCHS.saturating_sub(made as usize);
             if missing == 0 {
@@ -113,7 +117,7 @@ async fn server_disk_use_and_restart_time_stay_bounded_while_a_node_is_down() {
         let at = [cluster.endpoints[follower].clone()];
         while cluster.annulus_at(&at, &["status", "--local"]).await.code != 0 {
             assert!(
-                began.elapsed() < CHANGE,
+                began.elapsed() < CHANGE_TIMEOUT,
                 "{}",
                 cluster.servers[follower].tail()
             );

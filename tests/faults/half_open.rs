@@ -7,7 +7,7 @@ use std::{
 
 use annulus_client::Client;
 use annulus_tests::{
-    cluster::SOON,
+    cluster::STARTUP_TIMEOUT,
     loaded_cluster::{LoadedCluster, server_name},
     network::TEST,
     proxy::{FAST, Proxy},
@@ -29,7 +29,7 @@ const DETECTION_LIMIT: Duration = Duration::from_secs(40);
 async fn assert_change_arrives(fixture: &LoadedCluster, client: &Client, kind: &str, what: &str) {
     let before = client.held().expect("it is ready").epoch;
     let began = Instant::now();
-    fixture.cluster.change_to_its_end(kind, RING, SPARE).await;
+    fixture.cluster.run_change(kind, RING, SPARE).await;
     until(
         DETECTION_LIMIT,
         format!("the change to arrive {what}"),
@@ -65,7 +65,10 @@ async fn a_watcher_detects_a_half_open_connection_and_reconnects() {
         .endpoints([&middlebox.endpoint])
         .connect_lazy();
     let behind = behind.expect("the settings make sense");
-    behind.ready(SOON).await.expect("it is published");
+    behind
+        .ready(STARTUP_TIMEOUT)
+        .await
+        .expect("it is published");
     hold_fault_for(scale_for_nightly(IDLE_TIME.0, IDLE_TIME.1)).await;
     middlebox.forget();
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_tests::{cluster::CHANGE, wait::scale_for_nightly};
+use annulus_tests::{cluster::CHANGE_TIMEOUT, wait::scale_for_nightly};
 
 use crate::setup::{self, hold_fault_for, owned};
 
@@ -45,7 +45,7 @@ async fn smoke_freezing_an_owner_and_the_leader_past_all_timeouts_loses_no_write
     hold_fault_for(scale_for_nightly(FROZEN.0, FROZEN.1)).await;
     fixture
         .timeline
-        .until(CHANGE, "other owners of everything", |snapshot| {
+        .until(CHANGE_TIMEOUT, "other owners of everything", |snapshot| {
             owned(snapshot, "n2") == 0
         })
         .await;

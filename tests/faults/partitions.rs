@@ -6,7 +6,7 @@ use crate::setup::{self, RING, SPARE, hold_fault_for};
 use annulus_client::Client;
 use annulus_proto::v1::Report;
 use annulus_tests::{
-    cluster::{SOON, wide},
+    cluster::{STARTUP_TIMEOUT, json_u64},
     command::CommandOutput,
     fake_agent::{AgentIdentity, FakeAgent},
     loaded_cluster::{LoadedCluster, server_name},
@@ -78,7 +78,7 @@ async fn a_partition_between_two_servers_causes_no_repeated_elections() {
         let at = fixture.cluster.leader().await;
         let (leader, other) = (server_name(at), server_name((at + 1) % 3));
         // The third server can reach both others, so it sees every Raft term.
-        let term = async || wide(&fixture.local_status((at + 2) % 3).await["term"]);
+        let term = async || json_u64(&fixture.local_status((at + 2) % 3).await["term"]);
         let before = term().await;
         network(&fixture, way, &leader, &other);
         fixture
@@ -120,13 +120,13 @@ async fn a_partition_between_two_servers_causes_no_repeated_elections() {
             .network()
             .cut_both(&server_name(alone), other);
     }
-    let term = wide(&fixture.local_status(leader).await["term"]);
+    let term = json_u64(&fixture.local_status(leader).await["term"]);
     hold_fault_for(scale_for_nightly(PARTITION_TIME.0, PARTITION_TIME.1)).await;
     for other in &others {
         fixture.cluster.network().heal(&server_name(alone), other);
     }
     fixture.wait_for_catch_up(alone).await;
-    let terms = wide(&fixture.local_status(leader).await["term"]) - term;
+    let terms = json_u64(&fixture.local_status(leader).await["term"]) - term;
     assert!(terms <= 1, "{terms} more terms when it came back");
 
     // Replication resumes to a server that restarts at the same address.
@@ -181,10 +181,10 @@ async fn an_isolated_leader_commits_nothing_and_marks_its_reads_stale() {
 
     // The majority elects a new leader and accepts a change.
     let join = ["node", "join", RING, SPARE, "--detach", "-o", "json"];
-    let change = until(SOON, "the majority to take a change", || async {
+    let change = until(STARTUP_TIMEOUT, "the majority to take a change", || async {
         let ran = fixture.cluster.annulus_at(&others, &join).await;
         if ran.code == 0 {
-            Ok(wide(&ran.json()["change_id"]))
+            Ok(json_u64(&ran.json()["change_id"]))
         } else {
             Err(format!("{ran:?}"))
         }
@@ -264,7 +264,7 @@ async fn a_watcher_of_an_isolated_server_reconnects_elsewhere_or_reports_stalene
     let mut others = fixture.cluster.endpoints.clone();
     others.remove(leader);
     let join = ["node", "join", RING, SPARE, "--detach"];
-    until(SOON, "the majority to take a change", || async {
+    until(STARTUP_TIMEOUT, "the majority to take a change", || async {
         let ran = fixture.cluster.annulus_at(&others, &join).await;
         if ran.code == 0 {
             Ok(())
@@ -292,7 +292,7 @@ async fn a_watcher_of_an_isolated_server_reconnects_elsewhere_or_reports_stalene
         let other = server_name((leader + more) % 3);
         fixture.cluster.network().cut_both(TEST, &other);
     }
-    until(SOON, "its age to show", || async {
+    until(STARTUP_TIMEOUT, "its age to show", || async {
         let status = watcher.status();
         if status.age.is_some_and(|age| age > RECONNECT_LIMIT) {
             Ok(())
@@ -324,14 +324,18 @@ async fn a_watcher_of_an_isolated_server_reconnects_elsewhere_or_reports_stalene
 
 /// Returns a client that knows all servers and is currently watching through `endpoint`.
 pub async fn attached(fixture: &LoadedCluster, endpoint: &str) -> Client {
-    until(SOON, format!("a watch at {endpoint}"), || async {
-        let client = fixture.cluster.client(RING).await;
-        let at = client.status().endpoint.map(|at| at.to_string());
-        if at.as_deref() == Some(endpoint) {
-            Ok(client)
-        } else {
-            Err(format!("{at:?}"))
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        format!("a watch at {endpoint}"),
+        || async {
+            let client = fixture.cluster.client(RING).await;
+            let at = client.status().endpoint.map(|at| at.to_string());
+            if at.as_deref() == Some(endpoint) {
+                Ok(client)
+            } else {
+                Err(format!("{at:?}"))
+            }
+        },
+    )
     .await
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use annulus_ring::Step;
-use annulus_tests::cluster::{CHANGE, RingPlan};
+use annulus_tests::cluster::{CHANGE_TIMEOUT, RingPlan};
 
 use crate::setup::{self, NODES, RING, SPARE};
 
@@ -24,7 +24,7 @@ async fn smoke_a_transition_finishes_although_the_leader_is_killed_at_each_step(
         let begun = |snapshot: &annulus_ring::Snapshot| snapshot.transition.is_some();
         let mut now = fixture
             .timeline
-            .until(CHANGE, "the change to begin", begun)
+            .until(CHANGE_TIMEOUT, "the change to begin", begun)
             .await;
         let mut last = None;
         while let Some(step) = now.transition.as_ref().map(|running| running.step) {
@@ -45,7 +45,9 @@ async fn smoke_a_transition_finishes_although_the_leader_is_killed_at_each_step(
             let old = now.epoch;
             now = fixture
                 .timeline
-                .until(CHANGE, "the next epoch", |snapshot| snapshot.epoch > old)
+                .until(CHANGE_TIMEOUT, "the next epoch", |snapshot| {
+                    snapshot.epoch > old
+                })
                 .await;
         }
         fixture.cluster.change_is(RING, change, "done").await;
@@ -69,7 +71,10 @@ async fn smoke_a_join_survives_a_rolling_restart_of_all_servers_and_nodes() {
     let mut fixture = setup::start_with("", plan).await;
     fixture.add_spare(SPARE, "z2", Some(COPY_RATE)).await;
     let change = fixture.cluster.change("join", RING, SPARE).await;
-    fixture.timeline.at_step(CHANGE, Step::Copying).await;
+    fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Copying)
+        .await;
     for at in 0..3 {
         assert!(fixture.cluster.servers[at].stop().await.success());
         fixture.cluster.servers[at].start();
@@ -83,7 +88,10 @@ async fn smoke_a_join_survives_a_rolling_restart_of_all_servers_and_nodes() {
     }
     let running = fixture.timeline.snapshot().transition.is_some();
     assert!(running, "the join was over before everybody was restarted");
-    fixture.timeline.at_step(CHANGE, Step::Switched).await;
+    fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Switched)
+        .await;
     let _ = fixture
         .cluster
         .annulus(&["node", "settle", RING])

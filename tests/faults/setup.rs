@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_ring::Snapshot;
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, Setup},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT, Setup},
     load::Plan,
     loaded_cluster::LoadedCluster,
     network::Network,
@@ -32,7 +32,7 @@ pub async fn start_with(config: &str, ring: RingPlan<'_>) -> LoadedCluster {
         ..Setup::default()
     };
     let mut cluster = Cluster::start_with(crate::BINARY, setup).await;
-    cluster.founded_ring(ring, &NODES).await;
+    cluster.bootstrap_new_ring(ring, &NODES).await;
     let plan = Plan {
         writers: 12,
         keys: 40,
@@ -73,7 +73,7 @@ pub fn owned(snapshot: &Snapshot, node: &str) -> usize {
 /// Lets a fault persist for `time` while the load runs. The duration itself is what the test exercises.
 pub async fn hold_fault_for(time: Duration) {
     let end = tokio::time::Instant::now() + time;
-    until(time + SOON, "the fault to last", || async {
+    until(time + STARTUP_TIMEOUT, "the fault to last", || async {
         let left = end.saturating_duration_since(tokio::time::Instant::now());
         if left.is_zero() {
             Ok(())

@@ -7,7 +7,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, Setup, wide},
+    cluster::{Cluster, RingPlan, Setup, json_u64},
     entries,
     proxy::{Link, Proxy},
     wait::{night_percent, scale_for_nightly, until},
@@ -61,7 +61,7 @@ async fn a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
             ..RingPlan::small(ring)
         };
         let founders = [(&*n1, "z1"), (&*n2, "z2"), (&*n3, "z3")];
-        cluster.founded_ring(plan, &founders).await;
+        cluster.bootstrap_new_ring(plan, &founders).await;
         cluster.add_nodes(ring, &[(&guest, "z2")]).await;
     }
 
@@ -89,7 +89,7 @@ async fn a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
     let began = Instant::now();
     entries::write(&near[0], &rings[0], ENTRIES).await;
     println!("{ENTRIES} entries in {:?}", began.elapsed());
-    let term = wide(&status(&cluster, &near[0]).await["term"]);
+    let term = json_u64(&status(&cluster, &near[0]).await["term"]);
     let size = newest_snapshot(&cluster, leader);
     println!("a log snapshot of {size} bytes");
 
@@ -107,7 +107,7 @@ async fn a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
     until(TRANSFER, "the state to arrive", || async {
         // Changes must keep committing during the transfer.
         entries::write(&near[0], &rings[0], 2).await;
-        let newest = wide(&status(&cluster, &near[0]).await["last_log_index"]);
+        let newest = json_u64(&status(&cluster, &near[0]).await["last_log_index"]);
         let ran = cluster
             .annulus_at(&direct, &["cluster", "status", "--local", "-o", "json"])
             .await;
@@ -118,7 +118,7 @@ async fn a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
         if ran.code != 0 {
             return Err(format!("{ran:?}"));
         }
-        let has = wide(&ran.json()["freshness"]["applied_index"]);
+        let has = json_u64(&ran.json()["freshness"]["applied_index"]);
         if has + 100 > newest {
             Ok(())
         } else {
@@ -131,7 +131,7 @@ async fn a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
         "arrived after {:?}, {carried} bytes carried",
         began.elapsed()
     );
-    let now = wide(&status(&cluster, &near[0]).await["term"]);
+    let now = json_u64(&status(&cluster, &near[0]).await["term"]);
     assert_eq!(now, term, "the leader was unseated by a slow follower");
     cluster.assert_no_panics();
 }

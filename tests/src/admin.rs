@@ -12,7 +12,7 @@ use crate::judge::{Accepted, Listed, Observation, Outcome, Recorder, Request, Sp
 
 /// An operator's request to change a ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum AdminRequest {
     /// Make a registered node a member.
     Join(String),
     /// Drain a member and remove it from the ring.
@@ -41,7 +41,7 @@ pub enum Wish {
     Settle,
 }
 
-impl std::fmt::Display for Wish {
+impl std::fmt::Display for AdminRequest {
     /// Uses the wording of the control plane's change list, so that the checker can match the two.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -98,7 +98,7 @@ impl Admin {
     }
 
     /// Sends the request once with this request ID and records the outcome.
-    pub async fn ask(&self, wish: &Wish, id: Bytes) -> Outcome<Accepted> {
+    pub async fn ask(&self, wish: &AdminRequest, id: Bytes) -> Outcome<Accepted> {
         let begin = self.seen.now();
         let answer = self.call(wish.clone(), id.clone()).await;
         let end = self.seen.now();
@@ -124,7 +124,7 @@ impl Admin {
     ///
     /// # Panics
     /// If the request is rejected.
-    pub async fn change(&self, wish: &Wish) -> u64 {
+    pub async fn change(&self, wish: &AdminRequest) -> u64 {
         let id = self.client.request_id();
         loop {
             match self.ask(wish, id.clone()).await {
@@ -140,12 +140,12 @@ impl Admin {
 
     async fn call(
         &self,
-        wish: Wish,
+        wish: AdminRequest,
         request_id: Bytes,
     ) -> Result<v1::MutationResponse, AdminError> {
         let ring = self.ring.to_string();
         match wish {
-            Wish::Join(node) => {
+            AdminRequest::Join(node) => {
                 let request = v1::JoinNodeRequest {
                     request_id,
                     ring,
@@ -154,7 +154,7 @@ impl Admin {
                 };
                 self.client.join_node(request).await
             }
-            Wish::Drain(node) => {
+            AdminRequest::Drain(node) => {
                 let request = v1::DrainNodeRequest {
                     request_id,
                     ring,
@@ -163,7 +163,7 @@ impl Admin {
                 };
                 self.client.drain_node(request).await
             }
-            Wish::Replace(node, by) => {
+            AdminRequest::Replace(node, by) => {
                 let request = v1::ReplaceNodeRequest {
                     request_id,
                     ring,
@@ -173,7 +173,7 @@ impl Admin {
                 };
                 self.client.replace_node(request).await
             }
-            Wish::Weigh(node, weight) => {
+            AdminRequest::Weigh(node, weight) => {
                 let request = v1::SetWeightRequest {
                     request_id,
                     ring,
@@ -183,7 +183,7 @@ impl Admin {
                 };
                 self.client.set_weight(request).await
             }
-            Wish::Layout(to) => {
+            AdminRequest::Layout(to) => {
                 let request = v1::ConvertRequest {
                     request_id,
                     ring,
@@ -196,7 +196,7 @@ impl Admin {
                 };
                 self.client.convert_ring(request).await
             }
-            Wish::Repartition(hash, seed) => {
+            AdminRequest::Repartition(hash, seed) => {
                 let request = v1::ConvertRequest {
                     request_id,
                     ring,
@@ -206,11 +206,11 @@ impl Admin {
                 };
                 self.client.convert_ring(request).await
             }
-            Wish::AbortRepartition => {
+            AdminRequest::AbortRepartition => {
                 let request = v1::AbortRepartitionRequest { request_id, ring };
                 self.client.abort_repartition(request).await
             }
-            Wish::Double => {
+            AdminRequest::Double => {
                 let request = v1::ConvertRequest {
                     request_id,
                     ring,
@@ -219,7 +219,7 @@ impl Admin {
                 };
                 self.client.convert_ring(request).await
             }
-            Wish::Replication(rf) => {
+            AdminRequest::Replication(rf) => {
                 let request = v1::SetReplicationRequest {
                     request_id,
                     ring,
@@ -230,7 +230,7 @@ impl Admin {
                 };
                 self.client.set_replication(request).await
             }
-            Wish::Remove(node) => {
+            AdminRequest::Remove(node) => {
                 let request = v1::RemoveNodeRequest {
                     request_id,
                     ring,
@@ -240,7 +240,7 @@ impl Admin {
                 };
                 self.client.remove_node(request).await
             }
-            Wish::DownAfter(time) => {
+            AdminRequest::DownAfter(time) => {
                 let request = v1::SetLivenessRequest {
                     request_id,
                     ring,
@@ -249,7 +249,7 @@ impl Admin {
                 };
                 self.client.set_liveness(request).await
             }
-            Wish::Abort(change_id) => {
+            AdminRequest::Abort(change_id) => {
                 let request = v1::AbortChangeRequest {
                     request_id,
                     ring,
@@ -258,7 +258,7 @@ impl Admin {
                 };
                 self.client.abort_change(request).await
             }
-            Wish::Settle => {
+            AdminRequest::Settle => {
                 let request = v1::SettleRequest { request_id, ring };
                 self.client.settle(request).await
             }

@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// Timeout for an election, a process start or a registration on a busy machine.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a whole membership change.
-pub const CHANGE: Duration = Duration::from_secs(150);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A cluster of real processes, which are killed when it is dropped.
 #[derive(Debug)]
@@ -162,15 +162,19 @@ impl Cluster {
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         // Retry, because the servers may not be listening yet. If a successful response was lost, the
         // retry reports that the cluster is already initialized.
-        until(SOON, "the control plane to be founded", || async {
-            let ran = cluster.annulus(&args).await;
-            let already = ran.code == 3 && ran.stderr.contains("already");
-            if ran.code == 0 || already {
-                Ok(())
-            } else {
-                Err(format!("{ran:?}"))
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            "the control plane to be founded",
+            || async {
+                let ran = cluster.annulus(&args).await;
+                let already = ran.code == 3 && ran.stderr.contains("already");
+                if ran.code == 0 || already {
+                    Ok(())
+                } else {
+                    Err(format!("{ran:?}"))
+                }
+            },
+        )
         .await;
         cluster.leader().await;
         cluster
@@ -305,7 +309,7 @@ impl Cluster {
 
     /// Waits for a linearizable status read and returns the leader's index in [`Self::servers`].
     pub async fn leader(&self) -> usize {
-        until(SOON, "a leader", || async {
+        until(STARTUP_TIMEOUT, "a leader", || async {
             let ran = self
                 .annulus(&["cluster", "status", "-o", "json", "--timeout", "3s"])
                 .await;
@@ -409,7 +413,7 @@ impl Cluster {
     /// Waits until all these nodes have a control stream to the leader.
     pub async fn registered(&self, ring: &str, names: &[&str]) {
         until(
-            SOON,
+            STARTUP_TIMEOUT,
             format!("{names:?} of ring {ring} to register"),
             || async {
                 let ran = self.annulus(&["node", "list", ring, "-o", "json"]).await;
@@ -432,12 +436,12 @@ impl Cluster {
     }
 
     /// Creates a ring, bootstraps it with these (name, zone) nodes and waits until they have adopted it.
-    pub async fn founded_ring(&mut self, plan: RingPlan<'_>, nodes: &[(&str, &str)]) {
+    pub async fn bootstrap_new_ring(&mut self, plan: RingPlan<'_>, nodes: &[(&str, &str)]) {
         self.create_ring(plan).await;
         self.bootstrap(plan.name, nodes).await;
     }
 
-    /// Like [`Self::founded_ring`], for a ring that already exists.
+    /// Like [`Self::bootstrap_new_ring`], for a ring that already exists.
     pub async fn bootstrap(&mut self, ring: &str, nodes: &[(&str, &str)]) {
         self.add_nodes(ring, nodes).await;
         let mut args = vec!["ring", "found", ring];
@@ -449,7 +453,7 @@ impl Cluster {
     /// Waits until every member has adopted the ring's current epoch.
     pub async fn adopted(&self, ring: &str) {
         until(
-            SOON,
+            STARTUP_TIMEOUT,
             format!("all nodes of {ring} to adopt its epoch"),
             || async {
                 let show = self.show(ring).await;
@@ -473,21 +477,25 @@ impl Cluster {
 
     /// Returns the JSON output of `annulus ring show RING`, retrying until the command succeeds.
     pub async fn show(&self, ring: &str) -> Value {
-        until(SOON, format!("an answer about ring {ring}"), || async {
-            let ran = self.annulus(&["ring", "show", ring, "-o", "json"]).await;
-            if ran.code == 0 {
-                Ok(ran.json())
-            } else {
-                Err(format!("{ran:?}"))
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            format!("an answer about ring {ring}"),
+            || async {
+                let ran = self.annulus(&["ring", "show", ring, "-o", "json"]).await;
+                if ran.code == 0 {
+                    Ok(ran.json())
+                } else {
+                    Err(format!("{ran:?}"))
+                }
+            },
+        )
         .await
     }
 
     /// Returns the ring's current epoch.
     pub async fn epoch(&self, ring: &str) -> u64 {
         let show = self.show(ring).await;
-        wide(&show["epoch"])
+        json_u64(&show["epoch"])
     }
 
     /// Returns a member's state, `registered` for a node that has not joined, or `None` for an unknown
@@ -504,13 +512,13 @@ impl Cluster {
         let ran = self
             .annulus(&["node", kind, ring, node, "--detach", "-o", "json"])
             .await;
-        wide(&ran.json()["change_id"])
+        json_u64(&ran.json()["change_id"])
     }
 
     /// Waits until a change is in the `wanted` state. Panics at once if the change ends in another state.
     pub async fn change_is(&self, ring: &str, change: u64, wanted: &str) {
         until(
-            CHANGE,
+            CHANGE_TIMEOUT,
             format!("change {change} of ring {ring} to be {wanted}"),
             || async {
                 let show = self.show(ring).await;
@@ -533,7 +541,7 @@ impl Cluster {
     }
 
     /// Joins or drains a node and waits until the change is done.
-    pub async fn change_to_its_end(&self, kind: &str, ring: &str, node: &str) {
+    pub async fn run_change(&self, kind: &str, ring: &str, node: &str) {
         let change = self.change(kind, ring, node).await;
         self.change_is(ring, change, "done").await;
     }
@@ -541,7 +549,7 @@ impl Cluster {
     /// Returns a new client that has received its first snapshot of the ring.
     ///
     /// # Panics
-    /// If no snapshot arrives within [`SOON`].
+    /// If no snapshot arrives within [`STARTUP_TIMEOUT`].
     pub async fn client(&self, ring: &str) -> Client {
         let client = Client::builder(ring)
             .endpoints(&self.endpoints)
@@ -549,7 +557,10 @@ impl Cluster {
             .dial(self.dial(pki::CLIENT))
             .connect_lazy();
         let client = client.expect("the settings make sense");
-        client.ready(SOON).await.expect("the ring is published");
+        client
+            .ready(STARTUP_TIMEOUT)
+            .await
+            .expect("the ring is published");
         client
     }
 
@@ -619,7 +630,7 @@ impl Drop for Cluster {
 /// # Panics
 /// If the value is not such a string.
 #[must_use]
-pub fn wide(value: &Value) -> u64 {
+pub fn json_u64(value: &Value) -> u64 {
     let text = value
         .as_str()
         .unwrap_or_else(|| panic!("{value} is no string"));

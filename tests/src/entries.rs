@@ -8,7 +8,7 @@ use annulus_ring::{Endpoint as Address, FeatureLevel, Member, RingName};
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, transport::Endpoint};
 
-use crate::{cluster::SOON, wait::until};
+use crate::{cluster::STARTUP_TIMEOUT, wait::until};
 
 /// The number of concurrent requests.
 const CONCURRENCY: usize = 64;
@@ -32,7 +32,7 @@ pub async fn write(endpoint: &str, ring: &str, count: usize) {
                     after_ms: Some(AUTO_REMOVE_MS + number as u64),
                 };
                 // Retry after a stall or an election. The request ID makes the retry safe.
-                until(SOON, "an entry to be committed", || async {
+                until(STARTUP_TIMEOUT, "an entry to be committed", || async {
                     match admin.clone().set_auto_remove(request.clone()).await {
                         Err(status)
                             if matches!(

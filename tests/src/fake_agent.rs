@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
-use crate::{cluster::SOON, wait::until};
+use crate::{cluster::STARTUP_TIMEOUT, wait::until};
 
 /// A control stream to the leader with no data node behind it.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ impl FakeAgent {
     ) -> Result<Self, v1::LinkRefused> {
         let hello = claim.hello();
         until(
-            SOON,
+            STARTUP_TIMEOUT,
             format!("the leader to answer the Hello of {}", claim.node),
             || async {
                 let mut trouble = String::new();
@@ -158,7 +158,7 @@ impl FakeAgent {
                 || heard.refused.is_some()
                 || heard.ended
         };
-        let answer = match tokio::time::timeout(SOON, heard.wait_for(answered)).await {
+        let answer = match tokio::time::timeout(STARTUP_TIMEOUT, heard.wait_for(answered)).await {
             Ok(Ok(answer)) => answer.clone(),
             Ok(Err(_)) | Err(_) => return Err("no answer".to_owned()),
         };
@@ -185,7 +185,7 @@ impl FakeAgent {
     /// # Panics
     /// If the control stream closes or the leader does not respond.
     pub async fn send_report(&mut self, report: v1::Report) {
-        let heard = self.try_report(report, SOON).await;
+        let heard = self.try_report(report, STARTUP_TIMEOUT).await;
         assert!(heard, "no answer: {:?}", *self.heard.borrow());
     }
 

@@ -10,7 +10,7 @@ use annulus_proto::{
 use annulus_ring::{Checksum, Epoch, Generation, RingName, Snapshot};
 use tonic::transport::Channel;
 
-use crate::judge::{Kept, Meanings, Observation, Recorder, Stamp, insist};
+use crate::judge::{Kept, LayoutDiffer, Observation, Recorder, Stamp, assert_valid};
 
 /// A client for one server's snapshot store.
 #[derive(Debug)]
@@ -113,9 +113,9 @@ impl SnapshotStore {
 /// # Panics
 /// If two servers differ, or the chain is broken.
 pub async fn servers_agree(endpoints: &[String], ring: &str) -> usize {
-    use crate::{cluster::SOON, wait::until};
+    use crate::{cluster::STARTUP_TIMEOUT, wait::until};
     let stores = until(
-        SOON,
+        STARTUP_TIMEOUT,
         "all servers to have applied the same epochs",
         || async {
             let mut stores = Vec::new();
@@ -136,7 +136,7 @@ pub async fn servers_agree(endpoints: &[String], ring: &str) -> usize {
     .await;
     let seen = Recorder::default();
     record_stored_epochs(endpoints, ring, &seen).await;
-    insist("servers", &seen.so_far());
+    assert_valid("servers", &seen.so_far());
     stores[0].len()
 }
 
@@ -147,7 +147,7 @@ pub async fn servers_agree(endpoints: &[String], ring: &str) -> usize {
 pub async fn record_stored_epochs(endpoints: &[String], ring: &str, seen: &Recorder) {
     // Layouts and previous checksums come from the first server's verified snapshots.
     let snapshots = SnapshotStore::at(&endpoints[0], ring).all().await;
-    let mut meanings = Meanings::default();
+    let mut meanings = LayoutDiffer::default();
     for snapshot in &snapshots {
         seen.note(meanings.next(snapshot));
     }

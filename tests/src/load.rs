@@ -20,7 +20,7 @@ use futures::{StreamExt, stream};
 use tokio::task::JoinHandle;
 
 use crate::{
-    judge::{Act, insist},
+    judge::{Act, assert_valid},
     ledger::{self, Ack, Key, Ledger},
     slots::certain_slot,
     timeline::moves,
@@ -242,7 +242,7 @@ impl Outcome {
                 self.ledger.found(key, begin, ledger::answer(&answer));
             })
             .await;
-        insist("load", &self.ledger.seen.so_far());
+        assert_valid("load", &self.ledger.seen.so_far());
         self.keys.len()
     }
 

@@ -8,7 +8,7 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    cluster::{CHANGE, Cluster, NodePlan, SOON, wide},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, STARTUP_TIMEOUT, json_u64},
     command,
     history::servers_agree,
     load::{Load, Outcome, Plan},
@@ -49,7 +49,7 @@ impl LoadedCluster {
         let began = Instant::now();
         let timeline = Timeline::watch(&cluster, ring, watchers).await;
         let load = Load::start(cluster.client(ring).await, plan);
-        load.acknowledges(CHANGE, warm_up, "during the warm-up", |_| true)
+        load.acknowledges(CHANGE_TIMEOUT, warm_up, "during the warm-up", |_| true)
             .await;
         let fixture = Self {
             cluster,
@@ -86,7 +86,9 @@ impl LoadedCluster {
 
     /// Waits until `count` more writes are acknowledged.
     pub async fn wait_for_writes(&self, count: usize, what: &str) {
-        self.load.acknowledges(CHANGE, count, what, |_| true).await;
+        self.load
+            .acknowledges(CHANGE_TIMEOUT, count, what, |_| true)
+            .await;
         self.note(&format!("{count} more writes acknowledged {what}"));
     }
 
@@ -108,13 +110,17 @@ impl LoadedCluster {
         let args = [
             "node", "weight", self.ring, node, weight, "--detach", "-o", "json",
         ];
-        until(SOON, format!("{node} to be given a weight"), || async {
-            let ran = self.cluster.annulus(&args).await;
-            match ran.code {
-                0 => Ok(wide(&ran.json()["change_id"])),
-                _ => Err(format!("{ran:?}")),
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            format!("{node} to be given a weight"),
+            || async {
+                let ran = self.cluster.annulus(&args).await;
+                match ran.code {
+                    0 => Ok(json_u64(&ran.json()["change_id"])),
+                    _ => Err(format!("{ran:?}")),
+                }
+            },
+        )
         .await
     }
 
@@ -169,7 +175,7 @@ impl LoadedCluster {
         let endpoint = [self.cluster.endpoints[at].clone()];
         let args = ["cluster", "status", "--local", "-o", "json"];
         until(
-            SOON,
+            STARTUP_TIMEOUT,
             format!("s{} to answer for itself", at + 1),
             || async {
                 let ran = self.cluster.annulus_at(&endpoint, &args).await;
@@ -214,7 +220,7 @@ impl LoadedCluster {
     pub async fn wait_for_catch_up(&self, at: usize) {
         let wanted = self.commit_and_get_log_index().await;
         until(
-            SOON,
+            STARTUP_TIMEOUT,
             format!("s{} to have entry {wanted}", at + 1),
             || async { has_entry(&self.local_status(at).await, wanted) },
         )
@@ -224,7 +230,7 @@ impl LoadedCluster {
     async fn commit_and_get_log_index(&self) -> u64 {
         self.commit_changes_for(Duration::ZERO).await;
         let leader = self.cluster.leader().await;
-        wide(&self.local_status(leader).await["last_log_index"])
+        json_u64(&self.local_status(leader).await["last_log_index"])
     }
 
     /// Like [`Self::wait_for_catch_up`], but restarts the server whenever it exits, as a supervisor would.
@@ -236,7 +242,7 @@ impl LoadedCluster {
         );
         let server = &mut self.cluster.servers[at];
         until(
-            CHANGE,
+            CHANGE_TIMEOUT,
             format!("s{} to have entry {wanted}", at + 1),
             || {
                 server.start_if_ended();
@@ -261,7 +267,7 @@ impl LoadedCluster {
         );
         let ring = self.ring;
         let process = self.node(name);
-        until(CHANGE, format!("{name} to be linked"), || {
+        until(CHANGE_TIMEOUT, format!("{name} to be linked"), || {
             process.start_if_ended();
             async {
                 let args = ["node", "list", ring, "-o", "json"];
@@ -312,7 +318,7 @@ pub fn server_name(at: usize) -> String {
 }
 
 fn has_entry(status: &Value, wanted: u64) -> Result<(), String> {
-    let has = wide(&status["freshness"]["applied_index"]);
+    let has = json_u64(&status["freshness"]["applied_index"]);
     if has >= wanted {
         Ok(())
     } else {

@@ -7,9 +7,9 @@ use annulus_ring::{Epoch, Slot, Snapshot, Step, Strategy, TransitionId};
 use tokio::task::JoinHandle;
 
 use crate::{
-    cluster::{CHANGE, Cluster},
+    cluster::{CHANGE_TIMEOUT, Cluster},
     history::{self, SnapshotStore},
-    judge::{Observation, Recorder, Shown, Stamp, insist},
+    judge::{Observation, Recorder, Shown, Stamp, assert_valid},
     layout::check_settled,
     wait::until,
 };
@@ -88,14 +88,14 @@ impl Timeline {
     pub async fn newest(&self, cluster: &Cluster) -> Arc<Snapshot> {
         let answered = cluster.epoch(&self.ring).await;
         let arrived = |snapshot: &Snapshot| snapshot.epoch.0 >= answered;
-        self.until(CHANGE, &format!("epoch {answered}"), arrived)
+        self.until(CHANGE_TIMEOUT, &format!("epoch {answered}"), arrived)
             .await
     }
 
     /// Waits until every slot has the owner and replica set that `layout` prescribes.
     pub async fn settled(&self, cluster: &Cluster, layout: Strategy) -> Arc<Snapshot> {
         self.newest(cluster).await;
-        until(CHANGE, "the table to settle", || async {
+        until(CHANGE_TIMEOUT, "the table to settle", || async {
             let snapshot = self.snapshot();
             check_settled(&snapshot, layout).map(|()| snapshot)
         })
@@ -170,7 +170,7 @@ impl Timeline {
         for watcher in &self.watchers {
             assert_eq!(watcher.client.status().fork, None, "FORK");
         }
-        insist("epochs", &seen).judged("WATCH-MONOTONE")
+        assert_valid("epochs", &seen).judged("WATCH-MONOTONE")
     }
 }
 

@@ -85,7 +85,7 @@ pub(crate) struct Shared {
     pub leader: watch::Sender<Option<Leader>>,
     /// Slots whose live replica the store asked to have repaired.
     wanted: Mutex<BTreeSet<Slot>>,
-    pub wanted_changed: Notify,
+    pub repair_requested: Notify,
     /// Makes the control stream repeat its handshake, after a loss of membership or a conversion.
     pub rejected: Notify,
     /// Signals that the store lacks a write that this node acknowledged.
@@ -145,7 +145,7 @@ impl Shared {
             directive: watch::Sender::default(),
             leader: watch::Sender::new(None),
             wanted: Mutex::default(),
-            wanted_changed: Notify::new(),
+            repair_requested: Notify::new(),
             rejected: Notify::new(),
             step_back: Notify::new(),
             found_old: Notify::new(),
@@ -214,10 +214,10 @@ impl Shared {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(slot);
-        self.wanted_changed.notify_one();
+        self.repair_requested.notify_one();
     }
 
-    pub(crate) fn take_wanted(&self) -> BTreeSet<Slot> {
+    pub(crate) fn take_repair_requests(&self) -> BTreeSet<Slot> {
         std::mem::take(&mut *self.wanted.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     context::board::ReportData,
     store::DigestAt,
     types::{
-        directive::{Directive, Wave},
+        directive::{Directive, HandoverBatch},
         policy::RingPolicy,
         repartition::{Cutover, Repartition},
     },
@@ -58,7 +58,7 @@ impl View {
     }
 
     /// The parts of the view that decide which replicas this node must hold.
-    pub(crate) fn told(&self) -> Told<'_> {
+    pub(crate) fn slot_facts(&self) -> Told<'_> {
         Told {
             snapshot: self.lookup.snapshot(),
             reigns: &self.reigns,
@@ -138,7 +138,7 @@ pub(crate) enum WireError {
     #[error(
         "handover batch {wave}: found {positions} positions for {slots} slots, expected one per slot"
     )]
-    Wave {
+    HandoverBatch {
         wave: u64,
         positions: usize,
         slots: usize,
@@ -276,7 +276,7 @@ impl TryFrom<v1::Directive> for Directive {
                 .wave
                 .into_iter()
                 .chain(message.more_waves)
-                .map(|wave| Ok((wave.id, Wave::try_from(wave)?)))
+                .map(|wave| Ok((wave.id, HandoverBatch::try_from(wave)?)))
                 .collect::<Result<_, WireError>>()?,
             horizon: message.waves_over.max(message.last_wave),
             down_ms: message.down_ms,
@@ -291,14 +291,14 @@ impl TryFrom<v1::Directive> for Directive {
     }
 }
 
-impl TryFrom<v1::Wave> for Wave {
+impl TryFrom<v1::Wave> for HandoverBatch {
     type Error = WireError;
 
     fn try_from(message: v1::Wave) -> Result<Self, WireError> {
         let slots = convert::sorted_slots("wave.slots", &message.slots)?;
         let sealed: Vec<Position> = message.sealed.into_iter().map(Position::from).collect();
         if !sealed.is_empty() && sealed.len() != slots.len() {
-            return Err(WireError::Wave {
+            return Err(WireError::HandoverBatch {
                 wave: message.id,
                 positions: sealed.len(),
                 slots: slots.len(),
@@ -322,7 +322,7 @@ impl TryFrom<v1::Wave> for Wave {
     }
 }
 
-fn wave_report((wave, positions): (u64, Vec<Position>)) -> v1::WaveReport {
+fn batch_report((wave, positions): (u64, Vec<Position>)) -> v1::WaveReport {
     v1::WaveReport {
         wave,
         positions: positions.into_iter().map(Into::into).collect(),
@@ -364,8 +364,8 @@ impl From<ReportData> for v1::Report {
                 digest: Some(digest(at, peer.into())),
                 ..v1::SlotReport::default()
             });
-        let mut sealed = news.batches.sealed.into_iter().map(wave_report);
-        let mut confirmed = news.batches.confirmed.into_iter().map(wave_report);
+        let mut sealed = news.batches.sealed.into_iter().map(batch_report);
+        let mut confirmed = news.batches.confirmed.into_iter().map(batch_report);
         let mut fenced = news.batches.fenced.into_iter();
         let mut succeeded = news
             .batches

@@ -71,11 +71,11 @@ pub(crate) async fn maintain_replicas(shared: Arc<Shared>) {
                 tokio::select! {
                     biased;
                     () = shared.stop.cancelled() => return,
-                    () = shared.wanted_changed.notified() => {}
+                    () = shared.repair_requested.notified() => {}
                     () = tokio::time::sleep(VIEW_SETTLE_DELAY) => {}
                 }
             }
-            () = shared.wanted_changed.notified() => {}
+            () = shared.repair_requested.notified() => {}
             () = wake => {}
             () = tokio::time::sleep_until(next_check) => {}
         }
@@ -87,7 +87,7 @@ async fn repair_round(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>
     shared
         .board
         .unreached(shared.detours.unreached(&shared.guard.view()));
-    let wanted = shared.take_wanted();
+    let wanted = shared.take_repair_requests();
     let due = match find_lagging(shared, &wanted, seen).await {
         Ok(due) => due,
         Err(error) => return warn!(%error, "cannot inspect live replicas"),

@@ -8,7 +8,9 @@ use annulus_util::Backoff;
 use futures::StreamExt;
 use tracing::{debug, warn};
 
-use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
+use crate::{
+    context::Shared, peer::fetch::FetchError, store::Copy, types::directive::HandoverBatch,
+};
 
 /// How many tails are fetched at once.
 const AT_ONCE: usize = 128;
@@ -17,7 +19,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_m
 
 /// Stores each named node's tail of every slot in the batch that the node replicates, then reports
 /// success. Retries until it is canceled; the leader names other nodes if one is gone.
-pub(super) async fn succeed(shared: Arc<Shared>, wave: Wave) {
+pub(super) async fn succeed(shared: Arc<Shared>, wave: HandoverBatch) {
     let view = shared.guard.view();
     let mut tails: Vec<(NodeId, Slot)> = Vec::new();
     let others = wave.tails.unwrap_or_default();

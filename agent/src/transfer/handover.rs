@@ -7,7 +7,9 @@ use annulus_util::Backoff;
 use futures::StreamExt;
 use tracing::{debug, warn};
 
-use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
+use crate::{
+    context::Shared, peer::fetch::FetchError, store::Copy, types::directive::HandoverBatch,
+};
 
 /// How many slots catch up at once.
 const AT_ONCE: usize = 128;
@@ -15,7 +17,7 @@ const AT_ONCE: usize = 128;
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
 /// Brings every slot of the batch up to its final position, then confirms. Retries until it is canceled.
-pub(super) async fn confirm(shared: Arc<Shared>, wave: Wave) {
+pub(super) async fn confirm(shared: Arc<Shared>, wave: HandoverBatch) {
     shared.guard.trusted(wave.slots.clone()).await;
     let slots = wave.slots.iter().copied().zip(wave.sealed.iter().copied());
     let all: Vec<(Slot, Position)> = slots.clone().collect();

@@ -14,7 +14,7 @@ use tokio_util::{
 use crate::{
     context::{Shared, intake::Intake},
     store::Holding,
-    types::directive::Wave,
+    types::directive::HandoverBatch,
 };
 
 mod catch_up;
@@ -41,7 +41,7 @@ pub(crate) struct Work {
     session: Option<Running>,
     repartition: Option<(CancellationToken, tokio::task::JoinHandle<Option<()>>)>,
     /// Dropping a guard ends its task.
-    waves: BTreeMap<u64, (Wave, DropGuard)>,
+    waves: BTreeMap<u64, (HandoverBatch, DropGuard)>,
     tasks: TaskTracker,
 }
 
@@ -134,16 +134,16 @@ impl Work {
     }
 
     /// As successor in a handover, starts catching up to the final positions, unless that is running.
-    pub(crate) fn confirm(&mut self, wave: &Wave) {
+    pub(crate) fn confirm(&mut self, wave: &HandoverBatch) {
         self.take_over(wave, handover::confirm);
     }
 
     /// As successor in a failover, starts storing the sealed replicas' tails, unless that is running.
-    pub(crate) fn succeed(&mut self, wave: &Wave) {
+    pub(crate) fn succeed(&mut self, wave: &HandoverBatch) {
         self.take_over(wave, failover::succeed);
     }
 
-    fn take_over<F>(&mut self, wave: &Wave, work: fn(Arc<Shared>, Wave) -> F)
+    fn take_over<F>(&mut self, wave: &HandoverBatch, work: fn(Arc<Shared>, HandoverBatch) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {

@@ -9,7 +9,7 @@ use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 
 /// A handover or failover batch that this node takes part in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wave {
+pub(crate) struct HandoverBatch {
     pub id: u64,
     pub owner: NodeId,
     pub successor: NodeId,
@@ -30,7 +30,7 @@ pub(crate) struct Directive {
     pub epoch: Epoch,
     pub everyone_adopted: Epoch,
     /// All running batches that this node takes part in, by ID.
-    pub waves: BTreeMap<u64, Wave>,
+    pub waves: BTreeMap<u64, HandoverBatch>,
     /// A batch up to this ID that `waves` omits is over.
     pub horizon: u64,
     /// The ring's down time in ms, or 0 if the leader did not send it.

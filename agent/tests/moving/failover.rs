@@ -120,9 +120,9 @@ async fn a_failover_keeps_acknowledged_writes_and_discards_divergent_records() {
             || live(node, SLOT) == live(successor, SLOT),
         )
         .await;
-        let told = |one: &crate::leader::Reported| one.behind == 0;
+        let response = |one: &crate::leader::Reported| one.behind == 0;
         ring.leader
-            .until(node.name, "nothing is missing", told)
+            .until(node.name, "nothing is missing", response)
             .await;
     }
     assert_eq!(value(owner, "both").as_deref(), Some("1"), "not the stray");

@@ -482,7 +482,7 @@ impl link_server::Link for Service {
         send.send(out(welcome)).await.unwrap();
         let mut changed = leader.changed.subscribe();
         tokio::spawn(async move {
-            let mut told = 0;
+            let mut response = 0;
             loop {
                 changed.mark_unchanged();
                 let (epoch, view, directive, elsewhere) = {
@@ -490,7 +490,7 @@ impl link_server::Link for Service {
                     let frozen = script.frozen.contains(node.as_str());
                     let directive = script.directives.get(&node).filter(|_| !frozen).cloned();
                     (
-                        if frozen { told } else { script.epoch },
+                        if frozen { response } else { script.epoch },
                         script.view.clone(),
                         directive,
                         script.elsewhere.clone(),
@@ -501,8 +501,8 @@ impl link_server::Link for Service {
                     let _gone = send.send(out(there)).await;
                     return;
                 }
-                if epoch > told {
-                    told = epoch;
+                if epoch > response {
+                    response = epoch;
                     let view = v1::View {
                         retained: leader.retained_by(&node),
                         ..view.unwrap()

@@ -170,11 +170,11 @@ async fn requests_to_a_guarded_grpc_service_follow_ownership_changes() {
         guard.adopt(view(&second, handle));
     }
     let late = write("late");
-    let told = async {
+    let response = async {
         tokio::task::yield_now().await;
         publish(&second);
     };
-    let (answer, ()) = tokio::join!(late, told);
+    let (answer, ()) = tokio::join!(late, response);
     answer.unwrap();
     let owner = usize::from(client.lookup(b"late").unwrap().handles()[0].0);
     assert_eq!(written(owner, "late"), Some(Epoch(2)));

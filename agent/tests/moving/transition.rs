@@ -343,9 +343,9 @@ async fn the_owner_reports_a_transitions_digest_even_if_the_epoch_changes_meanwh
     );
     // Give the owner time to report the digest.
     ring.await_heartbeats("a").await;
-    let told = ring.leader.reported("a").source;
+    let response = ring.leader.reported("a").source;
     assert!(
-        told.contains_key(&(1, 0, "g".to_owned())),
+        response.contains_key(&(1, 0, "g".to_owned())),
         "the gainer compared itself with a digest that its owner does not stand for"
     );
 }
@@ -374,7 +374,7 @@ fn in_time(holds: impl Fn() -> bool) -> bool {
 async fn a_live_replicas_digest_is_recomputed_if_the_owners_epoch_changes_meanwhile() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
-    let told = |leader: &Leader| {
+    let response = |leader: &Leader| {
         let source = leader.reported("a").source;
         source.contains_key(&(0, 0, "b".to_owned()))
     };
@@ -388,7 +388,7 @@ async fn a_live_replicas_digest_is_recomputed_if_the_owners_epoch_changes_meanwh
             // Give the owner time to report the first digest, which it must not do.
             let before = leader.reported("a").renewals;
             let said = in_time(|| leader.reported("a").renewals > before + 2);
-            let _ = say.send((overtaken && said, told(&leader)));
+            let _ = say.send((overtaken && said, response(&leader)));
         });
     });
     let verify = v1::Directive {
@@ -396,7 +396,7 @@ async fn a_live_replicas_digest_is_recomputed_if_the_owners_epoch_changes_meanwh
         ..Default::default()
     };
     ring.leader.direct("b", verify);
-    eventually("the digest made again", || told(&ring.leader)).await;
+    eventually("the digest made again", || response(&ring.leader)).await;
     let first = heard.try_recv();
     assert_eq!(first, Ok((true, false)), "(overtaken, told all the same)");
 }

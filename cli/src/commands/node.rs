@@ -156,7 +156,7 @@ pub struct ReplaceArgs {
     pub dead: bool,
     /// Confirmations for the forced removal.
     #[command(flatten)]
-    pub burial: BurialArgs,
+    pub burial: ForcedRemovalArgs,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -174,7 +174,7 @@ pub struct RemoveArgs {
     pub dead: bool,
     /// Confirmations for the forced removal.
     #[command(flatten)]
-    pub burial: BurialArgs,
+    pub burial: ForcedRemovalArgs,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -249,7 +249,7 @@ pub struct AbortArgs {
 
 /// The operator's confirmations for the forced removal of a dead member.
 #[derive(Clone, Debug, Args)]
-pub struct BurialArgs {
+pub struct ForcedRemovalArgs {
     /// Accept the possible loss of acknowledged writes in these slots of the dead node (a list or
     /// digest from `node at-risk`)
     #[arg(long, value_name = "SLOTS", value_parser = slots::parse_confirmed, requires = "dead")]

@@ -287,7 +287,7 @@ async fn confirm_loss(
             _ => continue,
         };
         if let (Ok(node), Some(burial)) = (node.parse(), burial) {
-            let args = super::node::BurialArgs {
+            let args = super::node::ForcedRemovalArgs {
                 lost: said.lost.clone(),
                 begin_empty: None,
                 stopped: burial.stopped.take(),

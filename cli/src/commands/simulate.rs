@@ -324,7 +324,7 @@ pub fn compare(global: &Global, args: &CompareArgs) -> Result {
         let report = hashes::compare(nodes, source, rings(100)?, timing, &Bar::default())?;
         return finish(global, &report, charts);
     }
-    let contest = compare::Contest {
+    let contest = compare::ComparisonConfig {
         nodes: plan.nodes,
         hash: plan.settings.hash,
         seed: plan.settings.seed,

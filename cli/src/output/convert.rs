@@ -8,9 +8,8 @@ use crate::{
     output::{
         hints,
         views::{
-            ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView,
+            BatchView, ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView,
             RepartitionView, RingSkewView, RingView, ServerView, TransitionView, WarmUpView,
-            WaveView,
         },
     },
 };
@@ -141,7 +140,7 @@ impl From<v1::RingStatus> for RingView {
             nodes: nodes.collect(),
             changes: ring.changes.into_iter().map(ChangeView::from).collect(),
             transition: ring.transition.map(TransitionView::from),
-            wave: ring.wave.map(WaveView::from),
+            wave: ring.wave.map(BatchView::from),
             short_ranges: ring.short_ranges,
             unspread_ranges: ring.unspread_ranges,
             unavailable_ranges: ring.unavailable_ranges,
@@ -249,7 +248,7 @@ fn object(sentence: String) -> String {
         .map_or(sentence.clone(), str::to_owned)
 }
 
-impl From<v1::WaveStatus> for WaveView {
+impl From<v1::WaveStatus> for BatchView {
     fn from(wave: v1::WaveStatus) -> Self {
         Self {
             id: wave.id.into(),

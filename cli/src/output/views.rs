@@ -10,7 +10,7 @@ mod ring;
 
 pub(crate) use self::change::write_changes;
 pub use self::{
-    change::{ChangeView, RepartitionView, TransitionView, WaveView},
+    change::{BatchView, ChangeView, RepartitionView, TransitionView},
     cluster::{ClusterView, FreshnessView, ServerView},
     node::{NodeView, nodes_by_state, write_nodes},
     ring::{EpochCountView, PinView, RingView, WarmUpView},

@@ -1,6 +1,6 @@
 //! Converts operators' changes to and from protobuf messages.
 
-use annulus_membership::{Burial, Change, PinKind, Spans};
+use annulus_membership::{Change, ForcedRemoval, PinKind, Spans};
 use annulus_proto::{convert, v1};
 use annulus_ring::{Replication, Slot, Strategy};
 
@@ -9,8 +9,8 @@ use v1::planned_change::Change as Message;
 use super::{layout, status::ApiError};
 
 /// Decodes the options of a forced removal. The state machine checks that the slots exist.
-pub(super) fn burial(message: v1::Burial) -> Burial {
-    Burial {
+pub(super) fn burial(message: v1::Burial) -> ForcedRemoval {
+    ForcedRemoval {
         lost: spans(&message.lost),
         empty: spans(&message.empty),
         stopped: message.stopped,
@@ -59,11 +59,11 @@ pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
         Message::Replace(replace) => Change::Replace {
             node: node(&replace.node)?,
             by: convert::node_id("by", &replace.by)?,
-            burial: replace.burial.map(burial),
+            removal: replace.burial.map(burial),
         },
         Message::Remove(remove) => Change::Remove {
             node: node(&remove.node)?,
-            burial: burial(remove.burial.unwrap_or_default()),
+            removal: burial(remove.burial.unwrap_or_default()),
         },
         Message::Zone(moved) => Change::Zone {
             node: node(&moved.node)?,
@@ -121,14 +121,21 @@ pub(super) fn message(change: &Change) -> v1::PlannedChange {
             node: node.to_string(),
             weight: weight.get(),
         }),
-        Change::Replace { node, by, burial } => Message::Replace(v1::PlannedReplace {
+        Change::Replace {
+            node,
+            by,
+            removal: burial,
+        } => Message::Replace(v1::PlannedReplace {
             node: node.to_string(),
             by: by.to_string(),
-            burial: burial.as_ref().map(burial_message),
+            burial: burial.as_ref().map(forced_removal_message),
         }),
-        Change::Remove { node, burial } => Message::Remove(v1::PlannedRemove {
+        Change::Remove {
+            node,
+            removal: burial,
+        } => Message::Remove(v1::PlannedRemove {
             node: node.to_string(),
-            burial: Some(burial_message(burial)),
+            burial: Some(forced_removal_message(burial)),
         }),
         Change::Zone { node, zone, accept } => Message::Zone(v1::PlannedZone {
             node: node.to_string(),
@@ -164,7 +171,7 @@ pub(super) fn message(change: &Change) -> v1::PlannedChange {
     }
 }
 
-fn burial_message(burial: &Burial) -> v1::Burial {
+fn forced_removal_message(burial: &ForcedRemoval) -> v1::Burial {
     v1::Burial {
         lost: span_messages(&burial.lost),
         empty: span_messages(&burial.empty),

@@ -1,7 +1,7 @@
 //! Compares an agent's cluster and history with the servers', before its handshake changes anything.
 
 use annulus_membership::{
-    Hello, RingCommand, State, WaveId,
+    BatchId, Hello, RingCommand, State,
     recovery::{HeldView, Mark, NodeState, Standing},
 };
 use annulus_proto::{
@@ -101,7 +101,7 @@ impl Claim {
                 ring,
                 (mark.generation, mark.epoch),
             ),
-            last_wave: WaveId(lineage.last_wave),
+            last_batch: BatchId(lineage.last_wave),
             last_session: SessionId(lineage.last_session),
         };
         let view = lineage
@@ -125,7 +125,7 @@ impl Claim {
             hello,
             mark,
             published,
-            last_wave,
+            last_batch: last_wave,
             ..
         } = &self.report.node;
         let known = state.rings.get(ring);
@@ -140,7 +140,7 @@ impl Claim {
             }
             Standing::Known
                 if known.is_some_and(|known| {
-                    known.generation == mark.generation && known.last_wave < *last_wave
+                    known.generation == mark.generation && known.last_batch < *last_wave
                 }) =>
             {
                 format!("handover batch {}", last_wave.0)

@@ -83,7 +83,7 @@ fn refresh(context: &Context, ring: &RingName) {
         return;
     }
     let held = context.publisher.hub.place(ring);
-    let newer = context.node.shared().read(|state, shelf| {
+    let newer = context.node.shared().read(|state, snapshot_store| {
         let known = state.rings.get(ring)?;
         let place = (known.generation, known.epoch);
         if held.is_some_and(|held| held >= place)
@@ -91,7 +91,7 @@ fn refresh(context: &Context, ring: &RingName) {
         {
             return None;
         }
-        Some((place, shelf.get(ring, known.epoch)?))
+        Some((place, snapshot_store.get(ring, known.epoch)?))
     });
     if let Some((place, bytes)) = newer {
         let decoded = context.node.shared().newest(ring);
@@ -110,11 +110,16 @@ impl Source for Context {
 
     fn kept(&self, ring: &RingName, at: EpochRef) -> Option<v1::SnapshotBytes> {
         let shared = self.node.shared();
-        shared.read(|_, shelf| shelf.kept(ring, at.generation, at.epoch, at.checksum))
+        shared.read(|_, snapshot_store| {
+            snapshot_store.kept(ring, at.generation, at.epoch, at.checksum)
+        })
     }
 
     fn checksum(&self, ring: &RingName, at: (Generation, Epoch)) -> Option<Checksum> {
-        let kept = self.node.shared().read(|_, shelf| shelf.epochs(ring));
+        let kept = self
+            .node
+            .shared()
+            .read(|_, snapshot_store| snapshot_store.epochs(ring));
         let same =
             |(generation, epoch, _): &(Generation, Epoch, Checksum)| (*generation, *epoch) == at;
         kept.into_iter().find(same).map(|(_, _, checksum)| checksum)

@@ -1,8 +1,8 @@
 //! Decodes agents' reports and encodes their directives.
 
 use annulus_membership::{
-    Directive, Held, MAX_MEMBERS, MAX_WAVE, Report, RingState, SlotReport, TransitionState, WaveId,
-    WaveOrder,
+    BatchId, BatchOrder, Directive, Held, MAX_HANDOVER_SLOTS, MAX_MEMBERS, Report, RingState,
+    SlotReport, TransitionState,
     reports::{Address, Probe, ProbeFailure, Problem, Severity},
 };
 use annulus_proto::{convert, v1};
@@ -70,7 +70,7 @@ pub(super) fn report(
             .fenced_wave
             .into_iter()
             .chain(message.more_fenced)
-            .map(WaveId)
+            .map(BatchId)
             .collect(),
         succeeded: message
             .succeeded
@@ -185,19 +185,19 @@ fn is_source(ring: &RingState, node: &NodeId, session: SessionId, slot: Slot) ->
     source.is_some_and(|source| source.node_id == *node)
 }
 
-fn wave(message: v1::WaveReport) -> Result<(WaveId, Vec<Position>), ApiError> {
-    if message.positions.len() > MAX_WAVE {
+fn wave(message: v1::WaveReport) -> Result<(BatchId, Vec<Position>), ApiError> {
+    if message.positions.len() > MAX_HANDOVER_SLOTS {
         let found = message.positions.len();
         return Err(ApiError::field(
             "positions",
-            format!("found {found}, expected at most {MAX_WAVE}"),
+            format!("found {found}, expected at most {MAX_HANDOVER_SLOTS}"),
         ));
     }
     let positions = message.positions.into_iter().map(Position::from).collect();
-    Ok((WaveId(message.wave), positions))
+    Ok((BatchId(message.wave), positions))
 }
 
-fn succeeded(message: v1::Succeeded) -> Result<(WaveId, Vec<NodeId>), ApiError> {
+fn succeeded(message: v1::Succeeded) -> Result<(BatchId, Vec<NodeId>), ApiError> {
     if message.read.len() > MAX_MEMBERS {
         let found = message.read.len();
         return Err(ApiError::field(
@@ -209,15 +209,15 @@ fn succeeded(message: v1::Succeeded) -> Result<(WaveId, Vec<NodeId>), ApiError> 
         .read
         .iter()
         .map(|node| convert::node_id("succeeded.read", node));
-    Ok((WaveId(message.wave), read.collect::<Result<_, _>>()?))
+    Ok((BatchId(message.wave), read.collect::<Result<_, _>>()?))
 }
 
 /// Encodes a directive. `ring` is the state from which it was computed.
 pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive {
     let numbers = |slots: &[Slot]| slots.iter().map(|slot| slot.0).collect();
-    let mut waves = directive.waves.into_iter().map(
-        |WaveOrder {
-             wave,
+    let mut waves = directive.batches.into_iter().map(
+        |BatchOrder {
+             batch: wave,
              sealed,
              tails,
          }| v1::Wave {
@@ -236,9 +236,9 @@ pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive
         everyone_adopted_epoch: directive.everyone_adopted.0,
         wave: waves.next(),
         more_waves: waves.collect(),
-        last_wave: directive.last_wave.0,
+        last_wave: directive.last_batch.0,
         down_ms: ring.config.liveness.down_ms,
-        waves_over: directive.waves_over.0,
+        waves_over: directive.batches_over.0,
         paused: directive.paused,
         tombstone_grace_ms: directive.tombstone_grace_ms,
         joint: directive

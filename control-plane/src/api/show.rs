@@ -79,7 +79,7 @@ pub(super) fn ring(
                 .transition
                 .as_ref()
                 .map(|running| transition(ring, running, reports, waiting.unwrap_or_default())),
-            wave: ring.waves.first().map(|wave| v1::WaveStatus {
+            wave: ring.batches.first().map(|wave| v1::WaveStatus {
                 id: wave.id.0,
                 owner: wave.owner.to_string(),
                 successor: wave.successor.to_string(),
@@ -125,7 +125,7 @@ pub(super) fn ring(
             safety_window_ms: ring.config.safety_window_ms,
             suspect_ms: Some(ring.config.liveness.suspect_ms),
             down_ms: Some(ring.config.liveness.down_ms),
-            batches: count(ring.waves.len()),
+            batches: count(ring.batches.len()),
             // Use the starting epoch, which stays the same while a client waits for its conversion to
             // end.
             converting_since_epoch: (ring.repartition.as_ref().map(|one| one.begun))
@@ -320,7 +320,7 @@ pub(crate) fn liveness(
     if ring.maintenance.contains_key(&member.node_id) {
         "maintenance"
     } else {
-        reports.word(member, now_ms).as_str()
+        reports.liveness_of(member, now_ms).as_str()
     }
 }
 

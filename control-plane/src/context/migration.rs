@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use annulus_membership::{Reports, RingState, WaveId};
+use annulus_membership::{BatchId, Reports, RingState};
 use annulus_ring::{SessionId, Slot, Step};
 
 const SAMPLE_MS: u64 = 1_000;
@@ -23,7 +23,7 @@ pub(super) struct Migration {
 struct Checkpoint {
     session: SessionId,
     step: Step,
-    last_batch: WaveId,
+    last_batch: BatchId,
     /// Finished copies plus computed digests.
     completed: usize,
 }
@@ -77,7 +77,7 @@ impl Migration {
         let checkpoint = Checkpoint {
             session,
             step: running.step,
-            last_batch: ring.last_wave,
+            last_batch: ring.last_batch,
             completed: completed.sum(),
         };
         self.record(checkpoint, now_ms);
@@ -111,7 +111,7 @@ mod tests {
         let mut checkpoint = Checkpoint {
             session: SessionId(1),
             step: Step::Copying,
-            last_batch: WaveId(0),
+            last_batch: BatchId(0),
             completed: 0,
         };
         let mut migration = Migration::default();

@@ -286,7 +286,7 @@ impl Reconciler {
             let is_waiting = schedule.in_flight || now < schedule.not_before;
             let step = self.context.node.shared().read(|state, _| {
                 let ring = state.rings.get(&name)?;
-                schedule.batches = ring.waves.len() as u32;
+                schedule.batches = ring.batches.len() as u32;
                 self.context
                     .streams
                     .sample_migration(&name, ring, state.ring_time_ms, now_ms);

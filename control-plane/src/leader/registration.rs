@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use annulus_membership::{
-    Command, Greeting, Hello, Outcome, Rejection, Request, RingCommand, greet,
+    Command, HandshakeAction, Hello, Outcome, Rejection, Request, RingCommand, handshake,
 };
 use annulus_ring::{Endpoint, Incarnation, NodeId, RingName};
 
@@ -51,11 +51,11 @@ pub(crate) async fn admit(
             state
                 .rings
                 .get(ring)
-                .map(|ring| greet(ring, hello))
+                .map(|ring| handshake(ring, hello))
                 .ok_or_else(unknown)
         });
         match greeting.map_err(HandshakeError::Refused)? {
-            Greeting::Welcome {
+            HandshakeAction::Welcome {
                 incarnation,
                 discard,
             } => {
@@ -74,8 +74,8 @@ pub(crate) async fn admit(
                     discard,
                 });
             }
-            Greeting::Refuse(rejection) => return Err(HandshakeError::Refused(rejection)),
-            Greeting::Propose(command) => record(context, ring, command).await?,
+            HandshakeAction::Refuse(rejection) => return Err(HandshakeError::Refused(rejection)),
+            HandshakeAction::Propose(command) => record(context, ring, command).await?,
         }
     }
     // The registration changed concurrently in every round. The agent will retry.

@@ -51,8 +51,8 @@ fn assert_replays(level: FeatureLevel) {
     assert!(!released.state.rings.is_empty());
     for ring in released.state.rings.keys() {
         assert_eq!(
-            replayed.shelf.epochs(ring),
-            released.shelf.epochs(ring),
+            replayed.snapshot_store.epochs(ring),
+            released.snapshot_store.epochs(ring),
             "{ring}"
         );
     }
@@ -67,7 +67,8 @@ fn a_released_log_snapshot_is_rewritten_byte_for_byte() {
     for level in RELEASED {
         let text = recorded(level, "commands.snapshot.gz");
         let content = log_snapshot::decode(text.as_bytes()).unwrap();
-        let written = log_snapshot::encode(&content.meta, &content.state, &content.shelf).unwrap();
+        let written =
+            log_snapshot::encode(&content.meta, &content.state, &content.snapshot_store).unwrap();
         assert!(written == text, "the level-{level} snapshot changed");
     }
 }

@@ -16,7 +16,7 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use annulus_membership::State;
-use annulus_proto::shelf::Shelf;
+use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::FeatureLevel;
 use annulus_util::sync_directory;
 use bytes::Bytes;
@@ -48,7 +48,7 @@ pub(super) enum LogSnapshots {
 pub(super) struct Content {
     pub(super) meta: SnapshotMeta,
     pub(super) state: State,
-    pub(super) shelf: Shelf,
+    pub(super) snapshot_store: SnapshotStore,
 }
 
 /// The JSON form of [`Content`]: borrowed when written, owned when read.
@@ -56,11 +56,16 @@ pub(super) struct Content {
 struct Body<S, H> {
     meta: stored::SnapshotMeta,
     state: S,
-    shelf: H,
+    #[serde(rename = "shelf")]
+    snapshot_store: H,
 }
 
 /// Encodes a log snapshot, with its header and hash.
-pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::Result<Bytes> {
+pub(super) fn encode(
+    meta: &SnapshotMeta,
+    state: &State,
+    snapshot_store: &SnapshotStore,
+) -> io::Result<Bytes> {
     let mut bytes = format!("{MAGIC}{}\n", state.feature_level).into_bytes();
     let header = bytes.len();
     bytes.resize(header + HASH, b'0');
@@ -71,7 +76,7 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::R
         &Body {
             meta: meta.into(),
             state,
-            shelf,
+            snapshot_store,
         },
     )?;
     let hash = hex::encode(Sha256::digest(&bytes[body..]));
@@ -81,11 +86,15 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::R
 
 /// Verifies a log snapshot's hash and decodes it.
 pub(super) fn decode(bytes: &[u8]) -> Result<Content, CodecError> {
-    let Body { meta, state, shelf } = codec::from_json(checked(bytes)?)?;
+    let Body {
+        meta,
+        state,
+        snapshot_store,
+    } = codec::from_json(checked(bytes)?)?;
     Ok(Content {
         meta: meta.into(),
         state,
-        shelf,
+        snapshot_store,
     })
 }
 
@@ -246,7 +255,7 @@ mod tests {
     }
 
     fn bytes(index: u64) -> Bytes {
-        encode(&meta(index), &State::default(), &Shelf::default()).unwrap()
+        encode(&meta(index), &State::default(), &SnapshotStore::default()).unwrap()
     }
 
     #[test]

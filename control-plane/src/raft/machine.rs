@@ -10,8 +10,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use annulus_membership::{Command, Outcome, State};
-use annulus_proto::shelf::Shelf;
 use annulus_proto::snapshot;
+use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::{Epoch, Generation, RingName};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
@@ -130,13 +130,13 @@ pub(super) fn apply(
 ) -> (Outcome, Option<Published>) {
     let Inner {
         state,
-        shelf,
+        snapshot_store,
         newest,
         ..
     } = inner;
     let effect = state.apply(entry);
     if let Some(ring) = deleted_ring(state, entry) {
-        shelf.remove(ring);
+        snapshot_store.remove(ring);
         newest.remove(ring);
     }
     let published = effect.published.map(|ring| {
@@ -147,7 +147,7 @@ pub(super) fn apply(
         let encoded = snapshot::encode_with(&snapshot, &placement);
         state.note_checksum(&ring, encoded.checksum);
         let place = (snapshot.generation, snapshot.epoch);
-        shelf.push(&ring, place.0, place.1, &encoded);
+        snapshot_store.push(&ring, place.0, place.1, &encoded);
         newest.insert(ring.clone(), Arc::new(snapshot));
         (ring, place)
     });
@@ -178,9 +178,9 @@ impl NewEpochs {
 }
 
 /// The newest epoch of every ring in the snapshot store.
-pub(super) fn epochs_of(shelf: &Shelf) -> BTreeMap<RingName, (Generation, Epoch)> {
-    let newest = shelf.rings().filter_map(|ring| {
-        let (generation, epoch, _) = shelf.epochs(ring).last().copied()?;
+pub(super) fn epochs_of(snapshot_store: &SnapshotStore) -> BTreeMap<RingName, (Generation, Epoch)> {
+    let newest = snapshot_store.rings().filter_map(|ring| {
+        let (generation, epoch, _) = snapshot_store.epochs(ring).last().copied()?;
         Some((ring.clone(), (generation, epoch)))
     });
     newest.collect()
@@ -282,13 +282,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
     /// Copies the state between two entries, so that the log snapshot can be built while later ones
     /// apply.
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        let (state, shelf) = self
+        let (state, snapshot_store) = self
             .shared
-            .read(|state, shelf| (state.clone(), shelf.clone()));
+            .read(|state, snapshot_store| (state.clone(), snapshot_store.clone()));
         SnapshotBuilder {
             meta: self.meta(),
             state,
-            shelf,
+            snapshot_store,
             snapshots: self.snapshots.clone(),
         }
     }
@@ -323,12 +323,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         self.last_applied = content.meta.last_log_id;
         self.membership = content.meta.last_membership;
-        self.epochs = Arc::new(epochs_of(&content.shelf));
+        self.epochs = Arc::new(epochs_of(&content.snapshot_store));
         self.shared.write(|inner| {
             *inner = Inner {
                 index: self.index(),
                 state: content.state,
-                shelf: content.shelf,
+                snapshot_store: content.snapshot_store,
                 newest: BTreeMap::new(),
             };
         });
@@ -357,7 +357,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 pub struct SnapshotBuilder {
     meta: SnapshotMeta,
     state: State,
-    shelf: Shelf,
+    snapshot_store: SnapshotStore,
     snapshots: LogSnapshots,
 }
 
@@ -367,10 +367,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let meta = self.meta.clone();
         let state = std::mem::take(&mut self.state);
-        let shelf = std::mem::take(&mut self.shelf);
+        let snapshot_store = std::mem::take(&mut self.snapshot_store);
         let snapshots = self.snapshots.clone();
         blocking(&self.snapshots, move || {
-            let bytes = log_snapshot::encode(&meta, &state, &shelf)?;
+            let bytes = log_snapshot::encode(&meta, &state, &snapshot_store)?;
             snapshots.keep(&meta, bytes.clone())?;
             tracing::info!(bytes = bytes.len(), last = ?meta.last_log_id, "log snapshot created");
             Ok(Snapshot {

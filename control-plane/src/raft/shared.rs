@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use annulus_membership::State;
-use annulus_proto::shelf::Shelf;
+use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::{Epoch, FeatureLevel, Generation, RingName, Snapshot};
 use tokio::sync::watch;
 
@@ -37,7 +37,7 @@ pub(super) struct Inner {
     /// The log index that `state` is at.
     pub(super) index: u64,
     pub(super) state: State,
-    pub(super) shelf: Shelf,
+    pub(super) snapshot_store: SnapshotStore,
     /// Each ring's newest snapshot in decoded form, which saves readers from decoding it again.
     pub(super) newest: BTreeMap<RingName, Arc<Snapshot>>,
 }
@@ -54,9 +54,9 @@ impl Shared {
 
     /// Runs `reader` on the state and the snapshot store at one log index. No entry is applied meanwhile,
     /// so `reader` must be quick and do no I/O.
-    pub fn read<T>(&self, reader: impl FnOnce(&State, &Shelf) -> T) -> T {
+    pub fn read<T>(&self, reader: impl FnOnce(&State, &SnapshotStore) -> T) -> T {
         let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
-        reader(&inner.state, &inner.shelf)
+        reader(&inner.state, &inner.snapshot_store)
     }
 
     /// Reads the state together with its log index.

@@ -733,7 +733,7 @@ async fn agents_are_redirected_to_the_new_leader() {
     let old = cluster.leader().await;
     let new = cluster.follower().await;
     let heard = agents[0].sees(2).await;
-    let told = heard.leaders.len();
+    let response = heard.leaders.len();
     let moved = cluster.server(old).node().transfer_leader(new as u64);
     within("transfer", moved)
         .await
@@ -744,7 +744,7 @@ async fn agents_are_redirected_to_the_new_leader() {
     .await;
     let now = cluster.leader().await;
     agents[0]
-        .wait("LeaderAt", |heard| heard.leaders.len() > told)
+        .wait("LeaderAt", |heard| heard.leaders.len() > response)
         .await;
     // All agents reconnect to the new leader, which needs none of the old leader's in-memory state.
     let shown = until("links at the new leader", || async {

@@ -273,8 +273,8 @@ async fn agents_learn_the_epoch_that_all_have_adopted_while_the_ring_is_idle() {
     for agent in agents.iter().chain([&joiner]) {
         agent
             .wait("to hear that all have adopted it", |heard| {
-                let told = heard.directives.last();
-                told.is_some_and(|known| known.everyone_adopted_epoch >= epoch)
+                let response = heard.directives.last();
+                response.is_some_and(|known| known.everyone_adopted_epoch >= epoch)
             })
             .await;
     }

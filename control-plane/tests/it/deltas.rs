@@ -140,12 +140,17 @@ async fn an_agent_rebuilds_the_full_view_from_deltas() {
     };
     let joiner = grows(&cluster, joiner).await;
     let (_, epoch) = at_rest(&cluster, 4).await;
-    let (told, whole) = (joiner.sees(epoch).await, agents[0].sees(epoch).await);
+    let (response, whole) = (joiner.sees(epoch).await, agents[0].sees(epoch).await);
     assert_eq!(whole.deltas, 0, "nobody asked for it");
-    assert!(told.deltas >= 3, "{} of {}", told.deltas, told.views.len());
+    assert!(
+        response.deltas >= 3,
+        "{} of {}",
+        response.deltas,
+        response.views.len()
+    );
     let mut compared = 0;
     for (epoch, view) in &whole.views {
-        let same = told.views.iter().find(|(other, _)| other == epoch);
+        let same = response.views.iter().find(|(other, _)| other == epoch);
         if let Some((_, other)) = same {
             // Retained replicas differ between nodes, so leave them out of the comparison.
             let retained = view.retained.clone();

@@ -12,9 +12,9 @@ async fn a_server_is_ready_while_it_has_a_leader_and_is_not_shutting_down() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let mut client = HealthClient::new(channel(&cluster.endpoint(1)));
     let asked = client.watch(HealthCheckRequest::default());
-    let mut told = within("watch", asked).await.expect("a stream").into_inner();
+    let mut response = within("watch", asked).await.expect("a stream").into_inner();
     let mut next = async || {
-        let said = within("its word", told.message()).await;
+        let said = within("its word", response.message()).await;
         said.ok().flatten().map(|said| said.status())
     };
     let serving = |is| match is {

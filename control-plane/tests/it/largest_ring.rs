@@ -8,7 +8,7 @@ use std::{
 use annulus_control_plane::raft::{Node, testing};
 use annulus_membership::{
     Birth, Command, MAX_MEMBERS, Outcome, Registration, Reports, Request, RequestId, RingCommand,
-    SLOT_BITS, found_command, founders,
+    SLOT_BITS, bootstrap_command, founders,
 };
 use annulus_proto::{
     MAX_MESSAGE_BYTES,
@@ -78,7 +78,7 @@ async fn founded(node: &Node) {
             reports.hello(member.clone(), known.incarnation, true, Epoch(0), 0);
         }
         let founders = founders(state, &name(), &members, &reports, 0).unwrap();
-        found_command(&state.rings[&name()], founders, false).unwrap()
+        bootstrap_command(&state.rings[&name()], founders, false).unwrap()
     });
     propose(node, command).await.unwrap();
 }

@@ -190,14 +190,14 @@ async fn a_plan_made_on_any_server_commits_exactly_the_target_it_showed() {
         "EXACTLY-ONCE"
     );
 
-    let told = until("what agents hold is known", || async {
-        let told = shown(&cluster, follower, 1).await;
-        let outlook = told.outlook.as_ref()?;
-        outlook.unknown.is_empty().then_some(told)
+    let response = until("what agents hold is known", || async {
+        let response = shown(&cluster, follower, 1).await;
+        let outlook = response.outlook.as_ref()?;
+        outlook.unknown.is_empty().then_some(response)
     })
     .await;
-    let outlook = told.outlook.clone().expect("the layout is the ring's");
-    assert_eq!(told.lists.len(), outlook.changed_ranges as usize);
+    let outlook = response.outlook.clone().expect("the layout is the ring's");
+    assert_eq!(response.lists.len(), outlook.changed_ranges as usize);
     assert!(outlook.copies > 0);
     let bytes = u64::from(outlook.copies) * RANGE.0;
     let keys = u64::from(outlook.copies) * RANGE.1;
@@ -207,7 +207,7 @@ async fn a_plan_made_on_any_server_commits_exactly_the_target_it_showed() {
     assert_eq!((gainer.weight_before, gainer.weight_after), (None, Some(1)));
     assert_eq!((gainer.gained, gainer.lost), (outlook.copies, 0));
     assert_eq!(outlook.unspread_ranges_after, 0);
-    for list in &told.lists {
+    for list in &response.lists {
         assert!(!list.before.contains(&"d".to_owned()));
         assert_eq!((list.before.len(), list.after.len()), (3, 3));
     }
@@ -217,7 +217,7 @@ async fn a_plan_made_on_any_server_commits_exactly_the_target_it_showed() {
     // A follower knows which slots move, and reports their sizes as unknown.
     let local = within("plan", cluster.admin(follower).get_plan(get(1, LOCAL))).await;
     let local = local.expect("shown").into_inner().plan.expect("a plan");
-    assert_eq!(local.lists, told.lists);
+    assert_eq!(local.lists, response.lists);
     let outlook = local.outlook.expect("from its own state");
     assert_eq!(outlook.copied, None);
     assert!(
@@ -229,17 +229,17 @@ async fn a_plan_made_on_any_server_commits_exactly_the_target_it_showed() {
         outlook.warnings
     );
 
-    commit_and_explain(&cluster, told).await;
+    commit_and_explain(&cluster, response).await;
 }
 
-async fn commit_and_explain(cluster: &Cluster, told: v1::PlanStatus) {
+async fn commit_and_explain(cluster: &Cluster, response: v1::PlanStatus) {
     hold(cluster, Some("a look")).await;
     let commit = plan(1);
     let answer = within("commit", cluster.admin(2).commit_plan(commit.clone())).await;
     let answer = answer.expect("the plan is committed").into_inner();
     assert_eq!((answer.plan_id, answer.change_ids.len()), (1, 1));
     let change_id = answer.change_id;
-    let planned: BTreeMap<u32, Vec<String>> = told
+    let planned: BTreeMap<u32, Vec<String>> = response
         .lists
         .iter()
         .map(|list| (list.slot, list.after.clone()))
@@ -264,20 +264,20 @@ async fn commit_and_explain(cluster: &Cluster, told: v1::PlanStatus) {
     let later = shown(cluster, 1, 1).await;
     assert_eq!(later.committed, [change_id]);
     assert!(later.layout_epoch > later.base_layout_epoch);
-    assert_eq!(later.lists, told.lists);
+    assert_eq!(later.lists, response.lists);
     assert_eq!(
         later.outlook.expect("kept").copies,
-        told.outlook.clone().expect("shown").copies
+        response.outlook.clone().expect("shown").copies
     );
 
     let story = change(cluster, change_id).await;
     let moves = &story.moves[0];
     assert_eq!((moves.node.as_str(), moves.lost), ("d", 0));
-    assert_eq!(moves.gained, told.outlook.expect("shown").copies);
+    assert_eq!(moves.gained, response.outlook.expect("shown").copies);
     assert_eq!(story.first_epoch, Some(answer.epoch));
     assert!(story.end_epoch > story.first_epoch);
 
-    let moved = &told.lists[0];
+    let moved = &response.lists[0];
     let story = range(cluster, What::Slot(moved.slot)).await;
     let first = &story.history[0];
     assert_eq!(first.cause(), v1::RangeCause::Founded);

@@ -31,15 +31,15 @@ async fn one_stream_watches_several_rings_and_ends_for_all_of_them() {
     let mut client = WatchClient::new(channel(&cluster.endpoint(2)));
     let opened = within("watch", client.watch(request("a", &["b", "c"]))).await;
     let mut stream = opened.expect("a stream").into_inner();
-    let (mut told, mut byes) = (BTreeSet::new(), 0);
-    while told.len() < 3 {
+    let (mut response, mut byes) = (BTreeSet::new(), 0);
+    while response.len() < 3 {
         let event = within("an event", stream.message()).await;
         let event = event.expect("it is whole").expect("it goes on");
         if let Some(Event::Full(_)) = event.event {
-            assert!(told.insert(event.ring), "each once");
+            assert!(response.insert(event.ring), "each once");
         }
     }
-    assert_eq!(told, ["a", "b", "c"].map(str::to_owned).into());
+    assert_eq!(response, ["a", "b", "c"].map(str::to_owned).into());
 
     cluster.stop(2).await;
     while let Some(event) = next(&mut stream).await {

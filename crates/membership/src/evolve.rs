@@ -8,11 +8,11 @@ use annulus_ring::{
 };
 
 use crate::{
-    ANSWER_AGE_MS, Afterwards, Applied, Brake, ChangeId, ChangePhase, ChangeRecord, Command,
-    Conversion, Event, KnownBirth, MAX_ANSWERS, MAX_BIRTHS, MAX_ENDED_CHANGES, MAX_FORMER,
-    Maintenance, Members, Outcome, Pins, Plan, PlanId, Recovery, Registered, RequestId,
-    RetainedCopies, RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId,
-    Waves,
+    ANSWER_AGE_MS, Applied, BatchId, ChangeId, ChangePhase, ChangeRecord, Command, Conversion,
+    Event, HandoverBatch, KnownDirectory, MAX_ANSWERS, MAX_DIRECTORY_IDS, MAX_ENDED_CHANGES,
+    MAX_FORMER, Maintenance, Members, Outcome, PendingSettings, Pins, Plan, PlanId, Recovery,
+    Registered, RequestId, RetainedCopies, RingConfig, RingState, RosterEntry, RunningBatches,
+    State, Suspension, TransitionState,
     audit::Verdict,
     decide::{Decision, applied},
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
@@ -172,8 +172,8 @@ impl RingState {
             next_change: ChangeId(1),
             transition: None,
             last_transition: TransitionId(0),
-            waves: Waves::default(),
-            last_wave: WaveId(0),
+            batches: RunningBatches::default(),
+            last_batch: BatchId(0),
             retained: Vec::new(),
             paused: None,
             auto_remove_ms: None,
@@ -329,24 +329,24 @@ impl RingState {
             Event::ChainEnded => self.end_chain(),
             Event::Settled => self.settle(now_ms),
             Event::TransitionAborted { change } => self.abort(*change),
-            Event::WaveBegun { wave } => {
-                self.last_wave = wave.id;
-                self.waves.0.insert(wave.id, wave.clone());
+            Event::BatchStarted { batch } => {
+                self.last_batch = batch.id;
+                self.batches.0.insert(batch.id, batch.clone());
             }
-            Event::FailoverBegun { wave } => {
-                for slot in &wave.slots {
+            Event::FailoverBegun { batch } => {
+                for slot in &batch.slots {
                     self.last_changes[slot.index()] = self.epoch;
                 }
-                self.last_wave = wave.id;
-                self.waves.0.insert(
-                    wave.id,
-                    Wave {
+                self.last_batch = batch.id;
+                self.batches.0.insert(
+                    batch.id,
+                    HandoverBatch {
                         intent: Some(self.epoch),
-                        ..wave.clone()
+                        ..batch.clone()
                     },
                 );
             }
-            Event::WaveCommitted { wave, lists } => {
+            Event::BatchCommitted { batch, lists } => {
                 for (slot, list) in lists {
                     self.slots.set(*slot, list);
                     // An owner that stays must also come first in the new replica set.
@@ -360,10 +360,10 @@ impl RingState {
                     self.last_changes[slot.index()] = self.epoch;
                 }
                 self.layout_epoch = self.epoch;
-                self.waves.0.remove(wave);
+                self.batches.0.remove(batch);
             }
-            Event::WaveAborted { wave } => {
-                self.waves.0.remove(wave);
+            Event::BatchAborted { batch } => {
+                self.batches.0.remove(batch);
             }
             Event::LivenessSet(liveness) => self.config.liveness = *liveness,
             Event::RetainedDiscarded { node } => {
@@ -413,9 +413,9 @@ impl RingState {
                     member.availability = *availability;
                 }
             }
-            Event::PauseSet { reason } => self.paused = brake(reason.as_ref(), wall_ms),
+            Event::PauseSet { reason } => self.paused = suspension(reason.as_ref(), wall_ms),
             Event::AutoRemoveSet { after_ms } => self.auto_remove_ms = *after_ms,
-            Event::HoldSet { reason } => self.held = brake(reason.as_ref(), wall_ms),
+            Event::HoldSet { reason } => self.held = suspension(reason.as_ref(), wall_ms),
             Event::MaintenanceSet { node, until_ms } => {
                 self.maintenance.remove(node);
                 if let Some(until_ms) = *until_ms {
@@ -467,12 +467,12 @@ impl RingState {
                 registered: None,
             });
         entry.incarnation = registered.incarnation;
-        entry.births.push(KnownBirth {
+        entry.births.push(KnownDirectory {
             birth: registered.birth,
             incarnation: registered.incarnation,
             aborted: false,
         });
-        if entry.births.len() > MAX_BIRTHS {
+        if entry.births.len() > MAX_DIRECTORY_IDS {
             entry.births.remove(0);
         }
         entry.registered = Some(registered.clone());
@@ -536,7 +536,7 @@ impl RingState {
                 .collect(),
             draining: leavers.iter().cloned().collect(),
             weights: BTreeMap::new(),
-            afterwards: Afterwards::default(),
+            afterwards: PendingSettings::default(),
             requorum: None,
         });
     }
@@ -629,8 +629,8 @@ impl RingState {
         self.layout_epoch = self.epoch;
     }
 
-    fn apply_settings(&mut self, afterwards: Afterwards) {
-        let Afterwards {
+    fn apply_settings(&mut self, afterwards: PendingSettings) {
+        let PendingSettings {
             zones,
             replication,
             pins,
@@ -761,8 +761,8 @@ fn set_with_history<T: PartialEq>(before: &mut Vec<T>, value: &mut T, new: T) {
     }
 }
 
-fn brake(reason: Option<&String>, since_ms: u64) -> Option<Brake> {
-    reason.map(|reason| Brake {
+fn suspension(reason: Option<&String>, since_ms: u64) -> Option<Suspension> {
+    reason.map(|reason| Suspension {
         reason: reason.clone(),
         since_ms,
     })

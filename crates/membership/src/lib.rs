@@ -19,7 +19,7 @@
 //! | `model/` | Data types: [`state`], [`command`], [`event`], [`rejection`] |
 //! | `rules/` | Shared rules: preflight checks, [`evidence`], feature levels |
 //! | `decide/`, `evolve.rs` | Validate a command, then apply its events |
-//! | `reconcile/` | The leader's next command ([`mod@due`]) and the agents' directives ([`wanted`]) |
+//! | `reconcile/` | The leader's next command ([`steps`]) and the agents' directives ([`directives`]) |
 //! | `condition/` | Typed status conditions and their sentences ([`condition`]) |
 //! | `plan/` | Previews of changes ([`plan`]) |
 //! | `recovery/` | Rebuilding a ring from what its nodes hold ([`recovery`]) |
@@ -46,12 +46,12 @@ mod rules;
 
 // Modules are addressed from the crate root, so the folders are not part of the API.
 pub use model::{access, audit, command, event, outcome, pins, rejection, spans, state};
-pub use query::{kept, told, view};
-pub use reconcile::{due, greet, reports, wanted};
-pub use rules::{burial, conversion, evidence, expected, fold, repartition, restart};
+pub use query::{kept, progress, view};
+pub use reconcile::{directives, handshake, reports, steps};
+pub use rules::{conversion, evidence, expected, fold, removal, repartition, restart};
 
 use model::{members, packed};
-use reconcile::{batches, chores, serving};
+use reconcile::{assignments, batches, serving};
 use rules::{cache, chain, preflight, single, strategy, window};
 
 pub use cache::WarmUp;
@@ -59,40 +59,43 @@ pub use chain::Chain;
 pub use command::*;
 pub use condition::waiting_for;
 pub use conversion::{CONVERSION_BUDGET_MS, Conversion, Coordinates};
-pub use due::{Next, due, found_command, founders, next, starting, tick_due};
+pub use directives::{BatchOrder, Directive, directive};
 pub use event::Event;
-pub use greet::{Greeting, Hello, greet};
+pub use handshake::{HandshakeAction, Hello, handshake};
 pub use kept::{Kept, Lack, why_kept};
 pub use members::Members;
+pub use model::batches::RunningBatches;
 pub use model::deleted::DeletedRings;
-pub use model::waves::Waves;
 pub use outcome::{Applied, Effect, Outcome};
 pub use pins::{PinKind, Pins};
 pub use plan::{Plan, PlanId, plan_command};
+pub use progress::{Moved, change_waits, moved};
 pub use query::risk::{check_abort, slots_at_risk};
 pub use recovery::Recovery;
-pub use rejection::{EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault, WaveFault};
+pub use rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault};
 pub use repartition::{Cutover, Repartition};
-pub use reports::{Digest, Held, NodeReport, Report, Reports, SlotReport, SlotStanding, Word};
+pub use reports::{
+    Digest, Held, LivenessState, NodeReport, ReplicaProgress, Report, Reports, SlotReport,
+};
 pub use restart::{Blocked, Restart};
 pub use rules::liveness::{LIVENESS_MS, Liveness};
 pub use serving::{Outage, OutageCause, joint_blocker, outages};
 pub use spans::Spans;
 pub use state::{
-    Afterwards, Answers, Brake, ChangePhase, ChangeRecord, KnownBirth, Maintenance, Registered,
-    Requorum, RetainedCopies, RingState, RosterEntry, State, TransitionState, Wave,
+    Answers, ChangePhase, ChangeRecord, HandoverBatch, KnownDirectory, Maintenance,
+    PendingSettings, QuorumChange, Registered, RetainedCopies, RingState, RosterEntry, State,
+    Suspension, TransitionState,
 };
-pub use told::{Moved, change_waits, moved};
-pub use wanted::{Directive, WaveOrder, directive};
+pub use steps::{Next, bootstrap_command, founders, next, next_step, starting, tick_due};
 pub use window::SAFETY_WINDOW_MS;
 
 /// The most slots in one planned handover batch.
-pub const MAX_WAVE: usize = 64;
+pub const MAX_HANDOVER_SLOTS: usize = 64;
 /// The most slots of a durable ring that planned handovers seal at a time.
 pub const MAX_SEALED: usize = 1_024;
 /// The most batches that run at a time in one ring.
-pub const MAX_WAVES: usize = 8_192;
-/// The most slots in one failover batch. It exceeds [`MAX_WAVE`] because these slots are unavailable
+pub const MAX_BATCHES: usize = 8_192;
+/// The most slots in one failover batch. It exceeds [`MAX_HANDOVER_SLOTS`] because these slots are unavailable
 /// already.
 pub const MAX_FAILOVER: usize = 1_024;
 /// The shortest delay before a member that is down is removed automatically, in ms.
@@ -112,13 +115,13 @@ pub const MAX_REASON: usize = 256;
 /// The most pins in one ring, counted as (slot, node) pairs.
 pub const MAX_PINS: usize = 10_000;
 /// The most steps into which a gradual drain or weight change can be split.
-pub const MAX_ROW: u32 = 100;
+pub const MAX_CHANGE_STEPS: u32 = 100;
 /// The longest maintenance period, in ms of ring time.
 pub const MAX_MAINTENANCE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// How many previous zones, and how many previous weights, are kept per member.
 pub const MAX_FORMER: usize = 8;
 /// How many data-directory IDs are kept per node ID.
-pub const MAX_BIRTHS: usize = 16;
+pub const MAX_DIRECTORY_IDS: usize = 16;
 /// The most outcomes that are cached to answer retried requests.
 pub const MAX_ANSWERS: usize = 100_000;
 /// How long an outcome stays cached for retries, in ms of ring time, unless [`MAX_ANSWERS`] evicts it.

@@ -23,7 +23,7 @@ pub const RING_TOKENS: [u32; 4] = [1, 100, 160, 256];
 
 /// The inputs of a comparison.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Contest {
+pub struct ComparisonConfig {
     /// The initial nodes.
     pub nodes: Nodes,
     /// The hash for layouts that do not prescribe one.
@@ -116,7 +116,10 @@ struct Trial {
 ///
 /// # Errors
 /// [`InputError`] if there are fewer than two nodes or the key source is invalid.
-pub fn compare(contest: &Contest, progress: &dyn Progress) -> Result<Comparison, InputError> {
+pub fn compare(
+    contest: &ComparisonConfig,
+    progress: &dyn Progress,
+) -> Result<Comparison, InputError> {
     let middle = contest.nodes.len() / 2;
     run(contest, layouts(contest.slot_bits), middle, progress)
 }
@@ -127,7 +130,7 @@ pub fn compare(contest: &Contest, progress: &dyn Progress) -> Result<Comparison,
 /// # Errors
 /// [`InputError`] if the nodes, the token count or the key source are invalid.
 pub fn compare_live(
-    contest: &Contest,
+    contest: &ComparisonConfig,
     tokens: Option<u32>,
     progress: &dyn Progress,
 ) -> Result<Comparison, InputError> {
@@ -144,7 +147,7 @@ pub fn compare_live(
 }
 
 fn run(
-    contest: &Contest,
+    contest: &ComparisonConfig,
     layouts: Vec<Layout>,
     leaver: usize,
     progress: &dyn Progress,
@@ -232,7 +235,7 @@ fn run(
 
 impl Trial {
     fn new(
-        contest: &Contest,
+        contest: &ComparisonConfig,
         layout: Layout,
         more: &Nodes,
         fewer: &Nodes,

@@ -1,7 +1,7 @@
 //! Snapshot tests of the printed reports. Regenerate the snapshots with `cargo x golden`.
 
 use annulus_simulate::{
-    compare::{Contest, compare},
+    compare::{ComparisonConfig, compare},
     progress::Silent,
     report::{Extras, simulate},
     scenario::Options,
@@ -55,7 +55,7 @@ fn simulation_output_matches_the_golden_files() {
 #[test]
 fn comparison_output_matches_the_golden_file() {
     let plan = options().plan().expect("a plan");
-    let contest = Contest {
+    let contest = ComparisonConfig {
         nodes: plan.nodes,
         hash: plan.settings.hash,
         seed: 0,

@@ -3,7 +3,7 @@
 use annulus_ring::{Handle, HashName, List, NodeId, Slot, Strategy, Weight, Zone, strategy::Node};
 use annulus_simulate::{
     InputError,
-    compare::{Contest, compare_live},
+    compare::{ComparisonConfig, compare_live},
     layout::Map,
     progress::Silent,
     report::{Extras, Simulation, simulate},
@@ -114,7 +114,7 @@ fn compare_agrees_with_simulate() {
         source,
         ..
     } = plan("slots", "").expect("a plan");
-    let contest = Contest {
+    let contest = ComparisonConfig {
         nodes,
         hash: settings.hash,
         seed: settings.seed,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use annulus_proto::v1::{self, admin_client::AdminClient};
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
     command,
     files::copy_dir,
     wait::until,
@@ -105,7 +105,7 @@ async fn out_of_range_settings_are_rejected_with_a_specific_error() {
 async fn errors_name_the_unknown_ring_node_or_epoch() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(RingPlan::small("known"), &NODES[..3])
+        .bootstrap_new_ring(RingPlan::small("known"), &NODES[..3])
         .await;
     cluster
         .annulus(&["ring", "show", "nowhere"])
@@ -140,7 +140,7 @@ async fn errors_name_the_unknown_ring_node_or_epoch() {
 async fn oversized_keys_and_values_are_rejected_and_binary_values_round_trip() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(RingPlan::small("bytes"), &NODES[..3])
+        .bootstrap_new_ring(RingPlan::small("bytes"), &NODES[..3])
         .await;
     let long = "k".repeat(1_025);
     let ran = cluster
@@ -178,7 +178,7 @@ async fn oversized_keys_and_values_are_rejected_and_binary_values_round_trip() {
 async fn a_member_is_rejected_with_an_empty_directory_and_accepted_with_its_original_one() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(RingPlan::small("emptied"), &NODES)
+        .bootstrap_new_ring(RingPlan::small("emptied"), &NODES)
         .await;
     let before = cluster.epoch("emptied").await;
     let node = cluster.nodes.get_mut("n4").expect("it was added");
@@ -207,7 +207,7 @@ async fn a_member_is_rejected_with_an_empty_directory_and_accepted_with_its_orig
 async fn a_second_process_with_a_live_nodes_id_is_rejected_and_the_first_stays_connected() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(RingPlan::small("second"), &NODES)
+        .bootstrap_new_ring(RingPlan::small("second"), &NODES)
         .await;
     // Simulate a cloned disk or virtual machine: copy a stopped node's directory, then start both copies.
     let first = cluster.nodes.get_mut("n4").expect("it was added");
@@ -244,7 +244,7 @@ async fn a_second_process_with_a_live_nodes_id_is_rejected_and_the_first_stays_c
 async fn a_second_change_is_shown_as_queued_and_runs_after_the_first() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(
+        .bootstrap_new_ring(
             RingPlan {
                 soak: "3s",
                 ..RingPlan::small("queue")
@@ -266,7 +266,7 @@ async fn a_second_change_is_shown_as_queued_and_runs_after_the_first() {
         answer["notes"].to_string().contains("queued behind"),
         "{answer}"
     );
-    let second = annulus_tests::cluster::wide(&answer["change_id"]);
+    let second = annulus_tests::cluster::json_u64(&answer["change_id"]);
     let status = cluster.annulus(&["status"]).await.done().stdout;
     assert!(
         status.contains("queued") && status.contains("n5"),
@@ -286,12 +286,16 @@ async fn a_second_change_is_shown_as_queued_and_runs_after_the_first() {
 /// Waits until a line of the node's log contains all of `words`.
 async fn wait_for_log(cluster: &Cluster, node: &str, words: &[&str]) {
     let process = &cluster.nodes[node].process;
-    until(SOON, format!("{node} to say {words:?}"), || async {
-        let log = process.log().to_lowercase();
-        let said = log
-            .lines()
-            .any(|line| words.iter().all(|word| line.contains(word)));
-        if said { Ok(()) } else { Err(process.tail()) }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        format!("{node} to say {words:?}"),
+        || async {
+            let log = process.log().to_lowercase();
+            let said = log
+                .lines()
+                .any(|line| words.iter().all(|word| line.contains(word)));
+            if said { Ok(()) } else { Err(process.tail()) }
+        },
+    )
     .await;
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
     ports,
     process::Process,
     wait::{until, until_true},
@@ -58,7 +58,7 @@ impl Daemon {
     }
 
     async fn logs(&self, text: &str) {
-        until(SOON, text, || async {
+        until(STARTUP_TIMEOUT, text, || async {
             self.process
                 .log()
                 .contains(text)
@@ -81,16 +81,20 @@ async fn probes(grpc: &str, http: &str, ready: bool) {
         } else {
             ("503", ServingStatus::NotServing)
         };
-        until(SOON, format!("{path} to be {expected:?}"), || async {
-            match (get(http, path), check(grpc, service).await) {
-                (Ok(page), Some(status))
-                    if page.split(' ').nth(1) == Some(expected.0) && status == expected.1 =>
-                {
-                    Ok(())
+        until(
+            STARTUP_TIMEOUT,
+            format!("{path} to be {expected:?}"),
+            || async {
+                match (get(http, path), check(grpc, service).await) {
+                    (Ok(page), Some(status))
+                        if page.split(' ').nth(1) == Some(expected.0) && status == expected.1 =>
+                    {
+                        Ok(())
+                    }
+                    other => Err(format!("{other:?}")),
                 }
-                other => Err(format!("{other:?}")),
-            }
-        })
+            },
+        )
         .await;
     }
 }
@@ -101,7 +105,7 @@ pub fn get(address: &str, path: &str) -> std::io::Result<String> {
 
 pub fn get_as(address: &str, path: &str, accept: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(SOON))?;
+    stream.set_read_timeout(Some(STARTUP_TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.0\r\nAccept: {accept}\r\n\r\n")?;
     let mut page = String::new();
     stream.read_to_string(&mut page)?;
@@ -110,7 +114,7 @@ pub fn get_as(address: &str, path: &str, accept: &str) -> std::io::Result<String
 
 pub async fn check(address: &str, service: &str) -> Option<ServingStatus> {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).ok()?;
-    let mut client = HealthClient::new(endpoint.timeout(SOON).connect_lazy());
+    let mut client = HealthClient::new(endpoint.timeout(STARTUP_TIMEOUT).connect_lazy());
     let response = client
         .check(HealthCheckRequest {
             service: service.to_owned(),
@@ -156,13 +160,13 @@ async fn the_redis_agent_survives_sighup_and_descriptor_exhaustion_and_reports_a
         .kill_on_drop(true)
         .spawn()
         .expect("this test needs redis-server");
-    until_true(SOON, "Redis", || {
+    until_true(STARTUP_TIMEOUT, "Redis", || {
         TcpStream::connect(("127.0.0.1", port)).is_ok()
     })
     .await;
     let daemon = survives_its_host(&format!("{REDIS} --server 127.0.0.1:{port}")).await;
     redis.kill().await.expect("killed");
-    until_true(SOON, "the reason", || {
+    until_true(STARTUP_TIMEOUT, "the reason", || {
         get(&daemon.http, "/readyz").is_ok_and(|page| page.contains("Redis"))
     })
     .await;
@@ -193,7 +197,7 @@ async fn a_daemon_serves_and_exits_even_if_its_log_output_is_closed_or_blocked()
             .expect("started");
         daemon.is_live(false).await;
         // `wait` closes the child's standard input, which makes it shut down.
-        let status = tokio::time::timeout(SOON, child.wait()).await;
+        let status = tokio::time::timeout(STARTUP_TIMEOUT, child.wait()).await;
         assert!(
             status.expect(command).expect("a status").success(),
             "{command}"
@@ -208,7 +212,7 @@ async fn quorum_loss_makes_servers_unready_but_not_nodes_or_relays() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let [server_http, node_http] = [(); 2].map(|()| ports::free_endpoint());
     cluster
-        .founded_ring(
+        .bootstrap_new_ring(
             RingPlan::small("r"),
             &[("n1", "z1"), ("n2", "z2"), ("n3", "z3")],
         )
@@ -240,7 +244,7 @@ async fn undialable_advertise_addresses_are_refused_at_start() {
     for command in [SERVER, KV, &redis] {
         let mut daemon = Daemon::alone(&format!("{command} --advertise 0.0.0.0:{}", ports::free()));
         daemon.process.start();
-        assert_eq!(daemon.process.ends(SOON).await.code(), Some(2));
+        assert_eq!(daemon.process.ends(STARTUP_TIMEOUT).await.code(), Some(2));
         assert!(daemon.process.log().contains("wildcard"), "{command}");
     }
 }
@@ -273,7 +277,7 @@ async fn endpoints_come_from_the_flag_then_the_environment_then_the_file() {
                 .set_wrapper(&["env", &format!("ANNULUS_ENDPOINTS={variable}")]);
         }
         daemon.process.start();
-        until_true(SOON, format!("source {winner}"), || {
+        until_true(STARTUP_TIMEOUT, format!("source {winner}"), || {
             listeners[winner].accept().is_ok()
         })
         .await;

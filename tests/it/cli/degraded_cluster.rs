@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
     command::CommandOutput,
     stand_in::{self, StandIn},
     wait::until,
@@ -26,7 +26,9 @@ const READS: [&[&str]; 6] = [
 async fn cluster() -> Cluster {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(RingPlan::small("sick"), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("sick"), &nodes)
+        .await;
     cluster.add_nodes("sick", &[("n4", "z1")]).await;
     cluster
 }
@@ -102,7 +104,7 @@ async fn commands_do_not_hang_on_a_frozen_leader() {
     )
     .await;
     assert!(matches!(ran.code, 0 | 4 | 5), "{ran:#?}");
-    until(SOON, "the others to go on", || async {
+    until(STARTUP_TIMEOUT, "the others to go on", || async {
         let ran = ask(&cluster, &follower, &["status"]).await;
         if ran.code == 0 {
             Ok(())

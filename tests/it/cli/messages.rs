@@ -4,7 +4,7 @@
 use std::{process::Stdio, time::Duration};
 
 use annulus_tests::{
-    cluster::{Cluster, NodePlan, RingPlan, SOON, Setup},
+    cluster::{Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup},
     ports,
     wait::until,
 };
@@ -37,7 +37,7 @@ async fn row(cluster: &Cluster, id: usize) -> Value {
 /// problem's text.
 async fn wait_for_problem(cluster: &Cluster, id: usize, wanted: bool) -> String {
     until(
-        SOON,
+        STARTUP_TIMEOUT,
         format!("server {id} in trouble: {wanted}"),
         || async {
             let row = row(cluster, id).await;
@@ -56,7 +56,7 @@ async fn status_and_cluster_status_name_a_dead_or_frozen_server() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let down = (cluster.leader().await + 1) % 3;
     // A newly elected leader may not have had a response from this follower yet.
-    until(SOON, "the leader to hear all", || async {
+    until(STARTUP_TIMEOUT, "the leader to hear all", || async {
         let row = row(&cluster, down + 1).await;
         let is_well = row["heard_ms_ago"].is_string() && row["trouble"].is_null();
         if is_well {
@@ -81,15 +81,19 @@ async fn status_and_cluster_status_name_a_dead_or_frozen_server() {
         (&["cluster", "status"], vec![&*warning, "DOWN"]),
     ] {
         // Retry, because an election may be in progress.
-        until(SOON, format!("{args:?} to warn of {name}"), || async {
-            let ran = cluster.annulus(args).await;
-            let warns = words.iter().all(|word| ran.stdout.contains(word));
-            if ran.code == 0 && warns {
-                Ok(())
-            } else {
-                Err(format!("{ran:?}"))
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            format!("{args:?} to warn of {name}"),
+            || async {
+                let ran = cluster.annulus(args).await;
+                let warns = words.iter().all(|word| ran.stdout.contains(word));
+                if ran.code == 0 && warns {
+                    Ok(())
+                } else {
+                    Err(format!("{ran:?}"))
+                }
+            },
+        )
         .await;
     }
 }
@@ -108,11 +112,11 @@ async fn cluster_init_names_an_unreachable_server_and_changes_nothing() {
         .into_iter()
         .chain(servers.iter().map(String::as_str))
         .collect();
-    let told = format!("server 3 at {nobody} is unreachable; nothing was changed");
-    until(SOON, told.clone(), || async {
+    let response = format!("server 3 at {nobody} is unreachable; nothing was changed");
+    until(STARTUP_TIMEOUT, response.clone(), || async {
         let ran = cluster.annulus(&args).await;
         // The other two servers may still be starting.
-        if ran.code == 4 && ran.stderr.contains(&format!("unavailable: {told}")) {
+        if ran.code == 4 && ran.stderr.contains(&format!("unavailable: {response}")) {
             Ok(())
         } else {
             Err(format!("{ran:?}"))
@@ -151,7 +155,9 @@ async fn an_unknown_ring_is_refused_at_once_by_every_command() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kv_load_reports_its_partial_result_and_the_unreachable_node() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small("half"), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("half"), &NODES)
+        .await;
     let load = ["kv", "load", "half", "--count", "60"];
     let args = [&load[..], &["--timeout", "3s", "-o", "json"]].concat();
     let whole = cluster.annulus(&args).await.json();
@@ -185,7 +191,7 @@ async fn kv_load_reports_its_partial_result_and_the_unreachable_node() {
 async fn kv_get_distinguishes_a_missing_key_from_a_failure() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(RingPlan::small("absent"), &NODES)
+        .bootstrap_new_ring(RingPlan::small("absent"), &NODES)
         .await;
     let ran = cluster
         .annulus(&["kv", "get", "absent", "key", "-o", "json"])
@@ -213,15 +219,19 @@ async fn bootstrap_and_join_name_a_disconnected_node() {
     let stop = async |cluster: &mut Cluster, name: &str| {
         let node = cluster.nodes.get_mut(name).expect("it was added");
         node.process.kill().await;
-        until(SOON, format!("{name} to be unlinked"), || async {
-            let args = ["node", "show", "deaf", name, "-o", "json"];
-            let show = cluster.annulus(&args).await;
-            let shown: Value = serde_json::from_str(&show.stdout).unwrap_or_default();
-            match shown["linked"] == false {
-                true => Ok(()),
-                false => Err(shown.to_string()),
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            format!("{name} to be unlinked"),
+            || async {
+                let args = ["node", "show", "deaf", name, "-o", "json"];
+                let show = cluster.annulus(&args).await;
+                let shown: Value = serde_json::from_str(&show.stdout).unwrap_or_default();
+                match shown["linked"] == false {
+                    true => Ok(()),
+                    false => Err(shown.to_string()),
+                }
+            },
+        )
         .await;
     };
     stop(&mut cluster, "n3").await;
@@ -263,7 +273,9 @@ async fn bootstrap_and_join_name_a_disconnected_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drained_node_logs_once_per_start_that_it_can_be_stopped() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small("leave"), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("leave"), &NODES)
+        .await;
     cluster.add_node(&NodePlan {
         ring: "leave",
         name: "n4",
@@ -271,18 +283,22 @@ async fn a_drained_node_logs_once_per_start_that_it_can_be_stopped() {
         ..NodePlan::default()
     });
     cluster.registered("leave", &["n4"]).await;
-    cluster.change_to_its_end("join", "leave", "n4").await;
-    cluster.change_to_its_end("drain", "leave", "n4").await;
+    cluster.run_change("join", "leave", "n4").await;
+    cluster.run_change("drain", "leave", "n4").await;
     let node = cluster.nodes.get_mut("n4").expect("it was added");
     // The node logs the message once per start, so an operator who restarts it sees why it is idle.
     for times in 1..3 {
         let said = "drained and removed; this process can be stopped";
-        until(SOON, format!("n4 to say it {times} times"), || async {
-            match node.process.log().matches(said).count() {
-                found if found == times => Ok(()),
-                found => Err(format!("{found} times: {}", node.process.tail())),
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            format!("n4 to say it {times} times"),
+            || async {
+                match node.process.log().matches(said).count() {
+                    found if found == times => Ok(()),
+                    found => Err(format!("{found} times: {}", node.process.tail())),
+                }
+            },
+        )
         .await;
         node.process.stop().await;
         node.process.start();

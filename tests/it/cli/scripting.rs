@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
     command::CommandOutput,
     wait::until,
 };
@@ -38,7 +38,7 @@ async fn expect(cluster: &Cluster, line: &str, code: i32, text: &str) {
 }
 
 async fn until_shown(cluster: &Cluster, line: &str, text: &str) {
-    until(SOON, text, || async {
+    until(STARTUP_TIMEOUT, text, || async {
         let shown = run(cluster, line).await.stdout;
         shown.contains(text).then_some(()).ok_or(shown)
     })
@@ -141,7 +141,7 @@ async fn the_status_command_waits_out_a_leader_election() {
 async fn an_abort_needs_consent_to_restore_a_dead_node_which_then_recovers() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(
+        .bootstrap_new_ring(
             RingPlan {
                 soak: "1h",
                 ..RingPlan::small("r")
@@ -158,7 +158,7 @@ async fn an_abort_needs_consent_to_restore_a_dead_node_which_then_recovers() {
         .process
         .kill()
         .await;
-    until(SOON, "n1 to disconnect", || async {
+    until(STARTUP_TIMEOUT, "n1 to disconnect", || async {
         let n1 = cluster.show("r").await["nodes"][0].take();
         if n1["linked"] == false {
             Ok(())
@@ -174,7 +174,7 @@ async fn an_abort_needs_consent_to_restore_a_dead_node_which_then_recovers() {
     expect(&cluster, "node abort r 1 --accept", 0, "aborted").await;
 
     cluster.nodes.get_mut("n1").expect("a node").process.start();
-    let status = until(SOON, "n1 to be recovering", || async {
+    let status = until(STARTUP_TIMEOUT, "n1 to be recovering", || async {
         let status = run(&cluster, "status r").await.stdout;
         let shown = status
             .lines()
@@ -190,7 +190,7 @@ async fn an_abort_needs_consent_to_restore_a_dead_node_which_then_recovers() {
 async fn thousands_of_slots_at_risk_are_confirmed_by_digest() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(
+        .bootstrap_new_ring(
             RingPlan {
                 slot_bits: 14,
                 ..RingPlan::small("r")
@@ -243,7 +243,10 @@ async fn commands_exit_normally_when_their_output_pipe_closes() {
             .stdout(closed.try_clone().expect("a copy"))
             .stderr(closed)
             .status();
-        let status = timeout(SOON, exit).await.expect(line).expect(line);
+        let status = timeout(STARTUP_TIMEOUT, exit)
+            .await
+            .expect(line)
+            .expect(line);
         assert_eq!(status.code(), Some(code), "{line}");
     }
 
@@ -256,7 +259,7 @@ async fn commands_exit_normally_when_their_output_pipe_closes() {
     assert!(lines.next_line().await.expect("readable").is_some());
     drop(lines);
     assert!(
-        timeout(SOON, watch.wait())
+        timeout(STARTUP_TIMEOUT, watch.wait())
             .await
             .expect("exits")
             .expect("a status")

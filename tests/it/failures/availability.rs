@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use annulus_kv::KvClient;
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan, Setup},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, Setup},
     command::CommandOutput,
     process::Process,
     wait::until,
@@ -25,7 +25,9 @@ impl Ring {
         let mut cluster =
             Cluster::initialize(Cluster::set_up(crate::BINARY, 1, Setup::default())).await;
         let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-        cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+        cluster
+            .bootstrap_new_ring(RingPlan::small(RING), &nodes)
+            .await;
         let kv = KvClient::new(cluster.client(RING).await);
         let ring = Self { cluster, kv };
         let _ = ring.run("ring liveness users --down-after 3s").await.done();
@@ -43,13 +45,17 @@ impl Ring {
 
     /// Repeats a command until its output contains `words`.
     async fn prints(&self, line: &str, words: &str) -> CommandOutput {
-        until(CHANGE, format!("`{line}` to print {words:?}"), || async {
-            let ran = self.run(line).await;
-            match ran.stdout.contains(words) || ran.stderr.contains(words) {
-                true => Ok(ran),
-                false => Err(format!("{ran:?}")),
-            }
-        })
+        until(
+            CHANGE_TIMEOUT,
+            format!("`{line}` to print {words:?}"),
+            || async {
+                let ran = self.run(line).await;
+                match ran.stdout.contains(words) || ran.stderr.contains(words) {
+                    true => Ok(ran),
+                    false => Err(format!("{ran:?}")),
+                }
+            },
+        )
         .await
     }
 
@@ -119,7 +125,7 @@ async fn lowering_the_replication_factor_waits_for_a_dead_member() {
     ring.prints("status users -o json", "joint_blocked").await;
     ring.takes_writes().await;
     ring.node("n3").start();
-    until(CHANGE, "the new replication factor", || async {
+    until(CHANGE_TIMEOUT, "the new replication factor", || async {
         let status = ring.cluster.show(RING).await;
         let done = status["rf"] == 2 && status["transition"].is_null();
         done.then_some(()).ok_or(status.to_string())

@@ -2,7 +2,7 @@
 
 use annulus_ring::Snapshot;
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan},
     history::servers_agree,
     load::{Load, Plan},
     timeline::Timeline,
@@ -20,7 +20,7 @@ const NODES: [(&str, &str); 6] = [
 ];
 
 async fn is_down(cluster: &Cluster, node: &str) {
-    until(CHANGE, format!("{node} to be down"), || async {
+    until(CHANGE_TIMEOUT, format!("{node} to be down"), || async {
         let show = cluster.show(RING).await;
         let nodes = show["nodes"].as_array().cloned().unwrap_or_default();
         let known = nodes.iter().find(|known| known["node"] == node);
@@ -53,7 +53,9 @@ fn assert_full_replica_sets(snapshot: &Snapshot, without: &[&str]) {
 #[ignore = "slow"]
 async fn removing_a_dead_node_rebuilds_its_replicas_from_the_survivors() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     let timeline = Timeline::watch(&cluster, RING, 2).await;
     let plan = Plan {
         writers: 8,
@@ -62,7 +64,7 @@ async fn removing_a_dead_node_rebuilds_its_replicas_from_the_survivors() {
         ..Plan::default()
     };
     let load = Load::start(cluster.client(RING).await, plan);
-    load.acknowledges(CHANGE, 200, "before anybody dies", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 200, "before anybody dies", |_| true)
         .await;
 
     // A live node cannot be removed as dead. Draining a dead node is rejected with a hint to remove it.
@@ -79,27 +81,31 @@ async fn removing_a_dead_node_rebuilds_its_replicas_from_the_survivors() {
         "node", "remove", RING, "n3", "--dead", "--detach", "-o", "json",
     ];
     let removed = cluster.annulus(&remove).await.json();
-    let change = annulus_tests::cluster::wide(&removed["change_id"]);
+    let change = annulus_tests::cluster::json_u64(&removed["change_id"]);
     let process = &mut cluster.nodes.get_mut("n3").expect("it was added").process;
     process.start();
     cluster.change_is(RING, change, "done").await;
     timeline
-        .until(CHANGE, "n3 to be gone", |snapshot| {
+        .until(CHANGE_TIMEOUT, "n3 to be gone", |snapshot| {
             let node = |member: &annulus_ring::Member| member.node_id.as_str() == "n3";
             !snapshot.members.iter().any(node)
         })
         .await;
     assert_full_replica_sets(&timeline.snapshot(), &["n3"]);
     let process = &cluster.nodes["n3"].process;
-    until(CHANGE, "n3 to be told that its life is over", || async {
-        match process.log().contains("this process can be stopped") {
-            true => Ok(()),
-            false => Err(process.tail()),
-        }
-    })
+    until(
+        CHANGE_TIMEOUT,
+        "n3 to be told that its life is over",
+        || async {
+            match process.log().contains("this process can be stopped") {
+                true => Ok(()),
+                false => Err(process.tail()),
+            }
+        },
+    )
     .await;
     let epoch = timeline.snapshot().epoch;
-    load.acknowledges(CHANGE, 100, "without it", |ack| ack.epoch >= epoch)
+    load.acknowledges(CHANGE_TIMEOUT, 100, "without it", |ack| ack.epoch >= epoch)
         .await;
     let process = &mut cluster.nodes.get_mut("n3").expect("it was added").process;
     process.kill().await;
@@ -141,7 +147,7 @@ async fn removing_a_dead_node_rebuilds_its_replicas_from_the_survivors() {
         cluster.annulus(&plain).await.json()
     };
     for removed in [first, second] {
-        let change = annulus_tests::cluster::wide(&removed["change_id"]);
+        let change = annulus_tests::cluster::json_u64(&removed["change_id"]);
         cluster.change_is(RING, change, "done").await;
     }
     cluster.adopted(RING).await;
@@ -167,9 +173,9 @@ async fn a_drained_node_leaves_early_if_removed_as_dead_or_its_retained_replicas
         grace: "24h",
         ..RingPlan::small(RING)
     };
-    cluster.founded_ring(plan, &NODES).await;
+    cluster.bootstrap_new_ring(plan, &NODES).await;
     for node in ["n1", "n3"] {
-        cluster.change_to_its_end("drain", RING, node).await;
+        cluster.run_change("drain", RING, node).await;
     }
 
     die(&mut cluster, "n3").await;
@@ -179,7 +185,7 @@ async fn a_drained_node_leaves_early_if_removed_as_dead_or_its_retained_replicas
         "node", "remove", RING, "n3", "--dead", "--detach", "-o", "json",
     ];
     let removed = cluster.annulus(&remove).await.json();
-    let change = annulus_tests::cluster::wide(&removed["change_id"]);
+    let change = annulus_tests::cluster::json_u64(&removed["change_id"]);
     cluster.change_is(RING, change, "done").await;
     assert!(!is_member(&cluster, "n3").await);
     let left = cluster.annulus(&["why-kept", RING, "n3"]).await.done();
@@ -187,11 +193,11 @@ async fn a_drained_node_leaves_early_if_removed_as_dead_or_its_retained_replicas
 
     assert!(is_member(&cluster, "n1").await);
     let kept = cluster.annulus(&["why-kept", RING, "n1"]).await.done();
-    let told = ["n1 retains", "grace period has"].map(|words| kept.stdout.contains(words));
-    assert_eq!(told, [true; 2], "{}", kept.stdout);
+    let response = ["n1 retains", "grace period has"].map(|words| kept.stdout.contains(words));
+    assert_eq!(response, [true; 2], "{}", kept.stdout);
     let discard = ["ring", "discard-retained", RING, "--node", "n1"];
     let _ = cluster.annulus(&discard).await.done();
-    until(CHANGE, "n1 to be gone with its copies", || async {
+    until(CHANGE_TIMEOUT, "n1 to be gone with its copies", || async {
         match is_member(&cluster, "n1").await {
             false => Ok(()),
             true => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_ring::{Handle, NodeId, Snapshot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan, SOON, wide},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, STARTUP_TIMEOUT, json_u64},
     load::{Outcome, Plan},
     loaded_cluster::LoadedCluster,
     probe::{self, Probe},
@@ -35,7 +35,9 @@ fn owned(snapshot: &Snapshot, node: &str) -> Vec<annulus_ring::Slot> {
 async fn start() -> LoadedCluster {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
-    cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes)
+        .await;
     let plan = Plan {
         writers: 16,
         keys: 60,
@@ -69,7 +71,7 @@ async fn wait_for_new_owners(fixture: &LoadedCluster, node: &str, before: &Snaps
     };
     fixture
         .load
-        .acknowledges(CHANGE, 100, "under the new owners", moved)
+        .acknowledges(CHANGE_TIMEOUT, 100, "under the new owners", moved)
         .await;
     for slot in before.layout.slots.slots() {
         let now = fixture.timeline.snapshot();
@@ -102,7 +104,7 @@ async fn wait_until_replicas_catch_up(fixture: &LoadedCluster, acks: usize) {
     let acks = annulus_tests::load::newest(&fixture.load.acks_from(acks));
     for ack in acks.iter().take(50) {
         until(
-            CHANGE,
+            CHANGE_TIMEOUT,
             format!("all copies of {:?}", ack.version),
             || async {
                 let holders = probe.holders(&snapshot, ack).await;
@@ -129,7 +131,7 @@ async fn a_killed_owner_fails_over_and_catches_up_after_a_restart() {
     fixture.cluster.adopted(RING).await;
     fixture
         .load
-        .acknowledges(CHANGE, 200, "with it back", |_| true)
+        .acknowledges(CHANGE_TIMEOUT, 200, "with it back", |_| true)
         .await;
     wait_until_replicas_catch_up(&fixture, acks).await;
     let outcome = finish(fixture).await;
@@ -147,7 +149,7 @@ async fn a_frozen_owner_that_resumes_after_failover_loses_no_write() {
     fixture.cluster.nodes["n3"].process.resume();
     fixture
         .load
-        .acknowledges(CHANGE, 200, "with it awake", |_| true)
+        .acknowledges(CHANGE_TIMEOUT, 200, "with it awake", |_| true)
         .await;
     fixture.cluster.adopted(RING).await;
     wait_until_replicas_catch_up(&fixture, acks).await;
@@ -179,7 +181,7 @@ async fn concurrent_handovers_finish_after_a_successor_and_the_leader_die() {
         .done();
     fixture
         .timeline
-        .until(CHANGE, "the healthy pair's handover", |snapshot| {
+        .until(CHANGE_TIMEOUT, "the healthy pair's handover", |snapshot| {
             owned(snapshot, "n1").len() < before
         })
         .await;
@@ -203,7 +205,7 @@ async fn concurrent_handovers_finish_after_a_successor_and_the_leader_die() {
     wait_for_new_owners(&fixture, "n2", &before).await;
     fixture
         .timeline
-        .until(CHANGE, "the rest of the handover", |snapshot| {
+        .until(CHANGE_TIMEOUT, "the rest of the handover", |snapshot| {
             owned(snapshot, "n1").is_empty()
         })
         .await;
@@ -239,13 +241,17 @@ async fn concurrent_failovers_survive_killing_the_owner_successor_and_leader() {
     let (cluster, before) = (&mut fixture.cluster, fixture.timeline.snapshot());
     set_down_time(cluster, "1h").await;
     cluster.nodes["n1"].process.pause();
-    until(SOON, "n1 to miss heartbeats for 10 s", || async {
-        let n1 = cluster.show(RING).await["nodes"][0].take();
-        let heard = &n1["heard_ms_ago"];
-        (heard.is_null() || wide(heard) >= 10_000)
-            .then_some(())
-            .ok_or_else(|| n1.to_string())
-    })
+    until(
+        STARTUP_TIMEOUT,
+        "n1 to miss heartbeats for 10 s",
+        || async {
+            let n1 = cluster.show(RING).await["nodes"][0].take();
+            let heard = &n1["heard_ms_ago"];
+            (heard.is_null() || json_u64(heard) >= 10_000)
+                .then_some(())
+                .ok_or_else(|| n1.to_string())
+        },
+    )
     .await;
     // Now n1 goes down at once. n3 stays up but fences nothing, which keeps the batches open.
     cluster.nodes["n3"].process.pause();
@@ -276,18 +282,23 @@ async fn kill_during_batches(cluster: &mut Cluster, kind: &str, owner: &str, suc
         if open { Ok(()) } else { Err(text) }
     };
     let followers = |leader: usize| [1, 2].map(|offset| (leader + offset) % 3);
-    let leader = until(SOON, format!("several {kind} batches"), || async {
-        let leader = cluster.leader().await;
-        are_open(cluster.show(RING).await)?;
-        let followers = followers(leader).map(|at| &cluster.servers[at]);
-        followers.into_iter().for_each(Process::pause);
-        let show = ["ring", "show", RING, "--local", "-o", "json"];
-        let local = cluster
-            .annulus_at(&cluster.endpoints[leader..=leader], &show)
-            .await;
-        are_open(local.json()).inspect_err(|_| followers.into_iter().for_each(Process::resume))?;
-        Ok(leader)
-    })
+    let leader = until(
+        STARTUP_TIMEOUT,
+        format!("several {kind} batches"),
+        || async {
+            let leader = cluster.leader().await;
+            are_open(cluster.show(RING).await)?;
+            let followers = followers(leader).map(|at| &cluster.servers[at]);
+            followers.into_iter().for_each(Process::pause);
+            let show = ["ring", "show", RING, "--local", "-o", "json"];
+            let local = cluster
+                .annulus_at(&cluster.endpoints[leader..=leader], &show)
+                .await;
+            are_open(local.json())
+                .inspect_err(|_| followers.into_iter().for_each(Process::resume))?;
+            Ok(leader)
+        },
+    )
     .await;
     cluster.servers[leader].kill().await;
     for node in [owner, successor] {

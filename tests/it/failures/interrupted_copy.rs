@@ -5,7 +5,7 @@
 use annulus_kv::KvClient;
 use annulus_ring::{NodeId, Snapshot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, Setup, wide},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, Setup, json_u64},
     load::Plan,
     loaded_cluster::LoadedCluster,
     network::Network,
@@ -28,7 +28,9 @@ pub(crate) async fn start(nodes: &[(&str, &str)], throttle: u64) -> LoadedCluste
 
 async fn set_up(nodes: &[(&str, &str)], throttle: u64, setup: Setup) -> LoadedCluster {
     let mut cluster = Cluster::start_with(crate::BINARY, setup).await;
-    cluster.founded_ring(RingPlan::small(RING), nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), nodes)
+        .await;
     cluster.add_node(&NodePlan {
         ring: RING,
         name: SPARE,
@@ -62,7 +64,7 @@ async fn set_up(nodes: &[(&str, &str)], throttle: u64, setup: Setup) -> LoadedCl
 /// Starts the join and waits until some slots, but not all, are copied. Returns the change ID.
 pub(crate) async fn start_join_and_copy_some(fixture: &LoadedCluster) -> u64 {
     let change = fixture.cluster.change("join", RING, SPARE).await;
-    until(CHANGE, "some copies", || async {
+    until(CHANGE_TIMEOUT, "some copies", || async {
         let show = fixture.cluster.show(RING).await;
         let number = |what: &str| show["transition"][what].as_u64().unwrap_or_default();
         let (copied, copies) = (number("copied"), number("copies"));
@@ -78,15 +80,19 @@ pub(crate) async fn start_join_and_copy_some(fixture: &LoadedCluster) -> u64 {
 }
 
 pub(crate) async fn wait_until_blocked_on(fixture: &LoadedCluster, words: &[&str]) {
-    until(CHANGE, format!("status to say {words:?}"), || async {
-        let show = fixture.cluster.show(RING).await;
-        let waits = show["transition"]["waiting_for"].to_string();
-        if words.iter().all(|word| waits.contains(word)) {
-            Ok(())
-        } else {
-            Err(show["transition"].to_string())
-        }
-    })
+    until(
+        CHANGE_TIMEOUT,
+        format!("status to say {words:?}"),
+        || async {
+            let show = fixture.cluster.show(RING).await;
+            let waits = show["transition"]["waiting_for"].to_string();
+            if words.iter().all(|word| waits.contains(word)) {
+                Ok(())
+            } else {
+                Err(show["transition"].to_string())
+            }
+        },
+    )
     .await;
 }
 
@@ -138,7 +144,7 @@ async fn a_join_finishes_from_another_replica_when_its_copy_source_dies() {
     process.kill().await;
     fixture
         .timeline
-        .until(CHANGE, "other owners, and the switch", |snapshot| {
+        .until(CHANGE_TIMEOUT, "other owners, and the switch", |snapshot| {
             let owns = |slot| snapshot.sets(slot).owner() == Some(handle);
             serves(snapshot, SPARE) && !snapshot.layout.slots.slots().any(owns)
         })
@@ -148,7 +154,7 @@ async fn a_join_finishes_from_another_replica_when_its_copy_source_dies() {
     ];
     let removed = fixture.cluster.annulus(&remove).await.json();
     fixture.cluster.change_is(RING, join, "done").await;
-    let removed = wide(&removed["change_id"]);
+    let removed = json_u64(&removed["change_id"]);
     fixture.cluster.change_is(RING, removed, "done").await;
     let after = fixture.timeline.newest(&fixture.cluster).await;
     for slot in after.layout.slots.slots() {
@@ -201,7 +207,7 @@ async fn a_join_stalls_and_can_be_aborted_when_the_joining_node_loses_its_disk()
     node.process.start();
     wait_until_blocked_on(&fixture, &[SPARE, "not connected, last heartbeat"]).await;
     let process = &fixture.cluster.nodes[SPARE].process;
-    until(CHANGE, "the empty disk to be refused", || async {
+    until(CHANGE_TIMEOUT, "the empty disk to be refused", || async {
         match process.log().contains("this directory is new") {
             true => Ok(()),
             false => Err(process.tail()),
@@ -214,7 +220,7 @@ async fn a_join_stalls_and_can_be_aborted_when_the_joining_node_loses_its_disk()
     );
     fixture
         .load
-        .acknowledges(CHANGE, 40, "by everybody else", |_| true)
+        .acknowledges(CHANGE_TIMEOUT, 40, "by everybody else", |_| true)
         .await;
     let id = join.to_string();
     let _ = fixture
@@ -225,7 +231,9 @@ async fn a_join_stalls_and_can_be_aborted_when_the_joining_node_loses_its_disk()
     fixture.cluster.change_is(RING, join, "aborted").await;
     let after = fixture
         .timeline
-        .until(CHANGE, "nothing moves", |one| one.transition.is_none())
+        .until(CHANGE_TIMEOUT, "nothing moves", |one| {
+            one.transition.is_none()
+        })
         .await;
     assert_eq!(after.layout.slots, before.layout.slots, "ABORT-CLEAN");
 

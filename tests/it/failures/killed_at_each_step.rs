@@ -7,8 +7,8 @@ use std::time::Duration;
 use annulus_client::Dial;
 use annulus_ring::{Handle, Snapshot, Step, Strategy};
 use annulus_tests::{
-    admin::{Admin, Wish},
-    cluster::{CHANGE, Cluster, NodePlan, wide},
+    admin::{Admin, AdminRequest},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, json_u64},
     layout::TOKENS,
     load::Plan,
     loaded_cluster::LoadedCluster,
@@ -117,9 +117,9 @@ impl FaultInjector {
     async fn round(&mut self, step: Step, party: Party, fault: Fault) {
         let guest = SPARE.to_owned();
         let wish = if self.is_member {
-            Wish::Drain(guest)
+            AdminRequest::Drain(guest)
         } else {
-            Wish::Join(guest)
+            AdminRequest::Join(guest)
         };
         self.disrupt(wish, step, party, fault).await;
         self.is_member = !self.is_member;
@@ -131,7 +131,8 @@ impl FaultInjector {
 
     async fn convert(&mut self, to: Strategy, step: Step, party: Party, fault: Fault) {
         self.layout = to;
-        self.disrupt(Wish::Layout(to), step, party, fault).await;
+        self.disrupt(AdminRequest::Layout(to), step, party, fault)
+            .await;
         let dump = self
             .fixture
             .cluster
@@ -141,13 +142,13 @@ impl FaultInjector {
     }
 
     /// Runs a change to completion, and injects the fault into `party` at `step` of its first transition.
-    async fn disrupt(&mut self, wish: Wish, step: Step, party: Party, fault: Fault) {
+    async fn disrupt(&mut self, wish: AdminRequest, step: Step, party: Party, fault: Fault) {
         println!("{wish}, step {step}: {fault:?} {party:?}");
         self.wait_until_spare_is_up().await;
         // Watch for the step concurrently, because it may end before `change` returns.
         let (change, snapshot) = tokio::join!(
             self.admin.change(&wish),
-            self.fixture.timeline.at_step(CHANGE, step)
+            self.fixture.timeline.at_step(CHANGE_TIMEOUT, step)
         );
         let name = match party {
             Party::Leader => None,
@@ -172,7 +173,7 @@ impl FaultInjector {
                 process.kill().await;
                 self.fixture
                     .load
-                    .acknowledges(CHANGE, 20, "in other ranges", |_| true)
+                    .acknowledges(CHANGE_TIMEOUT, 20, "in other ranges", |_| true)
                     .await;
                 let process = self.fixture.node(name);
                 process.start();
@@ -196,7 +197,7 @@ impl FaultInjector {
                 self.fixture.cluster.servers[leader].kill().await;
                 self.fixture
                     .load
-                    .acknowledges(CHANGE, 20, "without that leader", |_| true)
+                    .acknowledges(CHANGE_TIMEOUT, 20, "without that leader", |_| true)
                     .await;
                 self.fixture.cluster.servers[leader].start();
             }
@@ -209,7 +210,7 @@ impl FaultInjector {
                 let until = tokio::time::Instant::now() + FROZEN;
                 self.fixture
                     .load
-                    .acknowledges(CHANGE, 100, "while it is frozen", |_| true)
+                    .acknowledges(CHANGE_TIMEOUT, 100, "while it is frozen", |_| true)
                     .await;
                 tokio::time::sleep_until(until).await;
                 self.fixture.cluster.servers[leader].resume();
@@ -237,7 +238,7 @@ impl FaultInjector {
                 let show = self.fixture.cluster.show(RING).await;
                 let waits = show["transition"]["waiting_for"].to_string();
                 // The failover may commit while the status is fetched.
-                let advanced = wide(&show["epoch"]) > snapshot.epoch.0;
+                let advanced = json_u64(&show["epoch"]) > snapshot.epoch.0;
                 assert!(
                     advanced || waits.contains(name),
                     "stuck without naming {name}: {show}"
@@ -268,13 +269,13 @@ impl FaultInjector {
         let epoch = self.fixture.timeline.snapshot().epoch;
         self.fixture
             .load
-            .acknowledges(CHANGE, 50, "after it", |ack| ack.epoch >= epoch)
+            .acknowledges(CHANGE_TIMEOUT, 50, "after it", |ack| ack.epoch >= epoch)
             .await;
     }
 
     /// Waits for the spare node's hold-down to end, because a change cannot name a node that is down.
     async fn wait_until_spare_is_up(&self) {
-        until(CHANGE, format!("{SPARE} to be up"), || async {
+        until(CHANGE_TIMEOUT, format!("{SPARE} to be up"), || async {
             let show = self.fixture.cluster.show(RING).await;
             let nodes = show["nodes"].as_array().cloned().unwrap_or_default();
             let down = |node: &serde_json::Value| node["node"] == SPARE && node["down"] == true;
@@ -289,7 +290,7 @@ impl FaultInjector {
     async fn reset_spare(&mut self) {
         self.fixture
             .timeline
-            .until(CHANGE, "the guest to be gone", |snapshot| {
+            .until(CHANGE_TIMEOUT, "the guest to be gone", |snapshot| {
                 let guest = |member: &annulus_ring::Member| member.node_id.as_str() == SPARE;
                 !snapshot.members.iter().any(guest)
             })
@@ -312,7 +313,7 @@ impl FaultInjector {
             for slot in self.fixture.timeline.snapshot().layout.slots.slots() {
                 self.fixture
                     .load
-                    .acknowledges(CHANGE, 1, &format!("in slot {slot}"), |ack| {
+                    .acknowledges(CHANGE_TIMEOUT, 1, &format!("in slot {slot}"), |ack| {
                         ack.slot == slot
                     })
                     .await;

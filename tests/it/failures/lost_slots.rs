@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_kv::KvClient;
 use annulus_ring::{Slot, Snapshot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan, wide},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, json_u64},
     timeline::Timeline,
     wait::until,
 };
@@ -28,7 +28,7 @@ fn key(number: usize) -> String {
 }
 
 async fn write(kv: &KvClient, key: &str, value: &str) {
-    until(CHANGE, format!("{key} to be written"), || async {
+    until(CHANGE_TIMEOUT, format!("{key} to be written"), || async {
         let written = kv.put(key.as_bytes(), value.to_owned()).await;
         written.map(|_| ()).map_err(|error| error.to_string())
     })
@@ -36,7 +36,7 @@ async fn write(kv: &KvClient, key: &str, value: &str) {
 }
 
 async fn read(kv: &KvClient, key: &str) -> Option<String> {
-    let found = until(CHANGE, format!("{key} to be read"), || async {
+    let found = until(CHANGE_TIMEOUT, format!("{key} to be read"), || async {
         let found = kv.get(key.as_bytes()).await;
         found.map_err(|error| error.to_string())
     })
@@ -70,7 +70,7 @@ async fn remove(cluster: &Cluster, node: &str) -> (u64, BTreeMap<&'static str, S
         }
         let ran = cluster.annulus(&args).await;
         if ran.code == 0 {
-            return (wide(&ran.json()["change_id"]), quotes);
+            return (json_u64(&ran.json()["change_id"]), quotes);
         }
         let asked = ["--begin-empty", "--lost"].into_iter().find_map(|option| {
             let quoted = ran.stderr.split(&format!("{option} ")).nth(1)?;
@@ -87,7 +87,9 @@ async fn remove(cluster: &Cluster, node: &str) -> (u64, BTreeMap<&'static str, S
 #[ignore = "slow"]
 async fn slots_that_lost_all_replicas_restart_empty_and_old_data_never_returns() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;
     let kv = KvClient::new(cluster.client(RING).await);
     for number in 0..KEYS {
@@ -100,7 +102,7 @@ async fn slots_that_lost_all_replicas_restart_empty_and_old_data_never_returns()
         let process = &mut cluster.nodes.get_mut(node).expect("it was added").process;
         process.kill().await;
     }
-    until(CHANGE, "all three to be down", || async {
+    until(CHANGE_TIMEOUT, "all three to be down", || async {
         let show = cluster.show(RING).await;
         let nodes = show["nodes"].as_array().cloned().unwrap_or_default();
         let down = |known: &&Value| known["down"] == true;
@@ -160,12 +162,16 @@ async fn slots_that_lost_all_replicas_restart_empty_and_old_data_never_returns()
     }
     for node in DEAD {
         let process = &cluster.nodes[node].process;
-        until(CHANGE, "it to be told that its life is over", || async {
-            match process.log().contains("this process can be stopped") {
-                true => Ok(()),
-                false => Err(process.tail()),
-            }
-        })
+        until(
+            CHANGE_TIMEOUT,
+            "it to be told that its life is over",
+            || async {
+                match process.log().contains("this process can be stopped") {
+                    true => Ok(()),
+                    false => Err(process.tail()),
+                }
+            },
+        )
         .await;
     }
     expect(&lost[0]).await;

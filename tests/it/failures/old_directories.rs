@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Duration};
 use annulus_kv::{KvClient, KvClientConfig, pb::ReadMode};
 use annulus_ring::NodeId;
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, Node, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, Node, RingPlan},
     files::copy_dir,
     probe::Probe,
     wait::{until, until_true},
@@ -33,7 +33,7 @@ impl Ring {
     async fn start_with(plan: RingPlan<'_>) -> Self {
         let mut cluster = Cluster::start(crate::BINARY).await;
         let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-        cluster.founded_ring(plan, &nodes).await;
+        cluster.bootstrap_new_ring(plan, &nodes).await;
         let kv = KvClient::new(cluster.client(RING).await);
         let keys = (0..100).map(|at| Bytes::from(format!("k{at}"))).collect();
         let ring = Self { cluster, kv, keys };
@@ -68,7 +68,7 @@ impl Ring {
 
     async fn logs(&self, name: &str, words: &str) {
         let process = &self.cluster.nodes[name].process;
-        until_true(CHANGE, format!("{name} to log {words:?}"), || {
+        until_true(CHANGE_TIMEOUT, format!("{name} to log {words:?}"), || {
             process.log().contains(words)
         })
         .await;
@@ -81,20 +81,24 @@ impl Ring {
 
     async fn owns_slots(&self, name: &str, owns: bool) {
         let node = NodeId::new(name).expect("a name");
-        until_true(CHANGE, format!("{name} to own slots: {owns}"), || {
-            let ring = self.kv.ring().current().expect("a ring");
-            let snapshot = ring.snapshot();
-            let handle = snapshot.member(&node).map(|member| member.handle);
-            let mut slots = snapshot.layout.slots.slots();
-            slots.any(|slot| snapshot.sets(slot).owner() == handle) == owns
-        })
+        until_true(
+            CHANGE_TIMEOUT,
+            format!("{name} to own slots: {owns}"),
+            || {
+                let ring = self.kv.ring().current().expect("a ring");
+                let snapshot = ring.snapshot();
+                let handle = snapshot.member(&node).map(|member| member.handle);
+                let mut slots = snapshot.layout.slots.slots();
+                slots.any(|slot| snapshot.sets(slot).owner() == handle) == owns
+            },
+        )
         .await;
     }
 
     /// Asserts that the first successful read of each key returns `value`.
     async fn reads(&self, value: &'static str) {
         for key in &self.keys {
-            let found = until(CHANGE, "a read", || async {
+            let found = until(CHANGE_TIMEOUT, "a read", || async {
                 self.kv.get(key).await.map_err(|error| error.to_string())
             });
             assert_eq!(found.await.value, Some(Bytes::from(value)), "{key:?}");
@@ -106,16 +110,20 @@ impl Ring {
         let node = NodeId::new(name).expect("a name");
         let probe = Probe::of(self.kv.ring().current().expect("a ring").snapshot());
         for key in &self.keys {
-            until(CHANGE, format!("{name} to hold {key:?}"), || async {
-                let now = self.kv.ring().current().expect("a ring");
-                let wanted = self.kv.get(key).await.map_err(|error| error.to_string())?;
-                let answer = probe
-                    .read(&node, now.snapshot(), key, ReadMode::Any)
-                    .await?;
-                (answer.found == Ok(wanted.version))
-                    .then_some(())
-                    .ok_or(format!("{answer:?}"))
-            })
+            until(
+                CHANGE_TIMEOUT,
+                format!("{name} to hold {key:?}"),
+                || async {
+                    let now = self.kv.ring().current().expect("a ring");
+                    let wanted = self.kv.get(key).await.map_err(|error| error.to_string())?;
+                    let answer = probe
+                        .read(&node, now.snapshot(), key, ReadMode::Any)
+                        .await?;
+                    (answer.found == Ok(wanted.version))
+                        .then_some(())
+                        .ok_or(format!("{answer:?}"))
+                },
+            )
             .await;
         }
     }
@@ -134,13 +142,17 @@ async fn a_restored_owner_serves_nothing_old_even_after_another_restart() {
     ring.node("n1").process.kill().await;
     ring.node("n3").process.kill().await;
     ring.node("n1").process.start();
-    until(CHANGE, "n1 to report its stored verdict", || async {
-        let status = ring.cluster.annulus(&["status", RING]).await.done().stdout;
-        status
-            .contains("restored from an older copy")
-            .then_some(())
-            .ok_or(status)
-    })
+    until(
+        CHANGE_TIMEOUT,
+        "n1 to report its stored verdict",
+        || async {
+            let status = ring.cluster.annulus(&["status", RING]).await.done().stdout;
+            status
+                .contains("restored from an older copy")
+                .then_some(())
+                .ok_or(status)
+        },
+    )
     .await;
     ring.node("n2").process.start();
     ring.node("n3").process.start();
@@ -156,7 +168,7 @@ async fn a_directory_restored_from_before_a_doubling_is_repaired_and_healthy_nod
     let mut ring = Ring::start().await;
     let backup = ring.back_up("n1").await;
     ring.reads("old").await;
-    until(CHANGE, "the doubling", || async {
+    until(CHANGE_TIMEOUT, "the doubling", || async {
         let ran = ring
             .cluster
             .annulus(&["ring", "convert", RING, "--double"])
@@ -188,9 +200,9 @@ async fn a_directory_restored_from_before_a_doubling_is_repaired_and_healthy_nod
 async fn a_node_restored_from_before_a_drain_rebuilds_its_missing_replicas() {
     let mut ring = Ring::start().await;
     ring.cluster.add_nodes(RING, &[("n4", "z1")]).await;
-    ring.cluster.change_to_its_end("join", RING, "n4").await;
+    ring.cluster.run_change("join", RING, "n4").await;
     let backup = ring.back_up("n1").await;
-    ring.cluster.change_to_its_end("drain", RING, "n4").await;
+    ring.cluster.run_change("drain", RING, "n4").await;
     ring.put("new").await;
     ring.holds_everything("n2").await;
     // Freeze n3, so that one of the peers that can detect the old directory responds late.
@@ -216,13 +228,18 @@ async fn slots_with_two_of_three_replicas_restored_from_backups_stop_until_an_op
         ring.restore(name, backup).await;
         ring.logs(name, ALARM).await;
     }
-    until(CHANGE, "check to report the stopped slots", || async {
-        let report = ring.cluster.annulus(&["check"]).await.stdout;
-        let advises = report.contains("accept-old-data") && !report.contains("wait for the repair");
-        (report.contains("slots_unavailable") && advises)
-            .then_some(())
-            .ok_or(report)
-    })
+    until(
+        CHANGE_TIMEOUT,
+        "check to report the stopped slots",
+        || async {
+            let report = ring.cluster.annulus(&["check"]).await.stdout;
+            let advises =
+                report.contains("accept-old-data") && !report.contains("wait for the repair");
+            (report.contains("slots_unavailable") && advises)
+                .then_some(())
+                .ok_or(report)
+        },
+    )
     .await;
     for name in ["n1", "n2"] {
         let file = ring.node(name).data_dir.join("agent/accept-old-data");
@@ -302,7 +319,7 @@ async fn an_incoming_replica_that_is_restored_during_the_soak_is_repaired() {
     let marks = ring.node("n4").data_dir.join("agent/marks");
     for _ in 0..4 {
         let before = std::fs::read(&marks).ok();
-        until_true(CHANGE, "a new mark", || {
+        until_true(CHANGE_TIMEOUT, "a new mark", || {
             std::fs::read(&marks).ok() != before
         })
         .await;

@@ -5,7 +5,7 @@ use annulus_kv::pb::{
     self, kv_client::KvClient as Node, refused::Cause, write_result::Result as Written,
 };
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, wide},
+    cluster::{CHANGE_TIMEOUT, Cluster, json_u64},
     history::servers_agree,
     wait::until,
 };
@@ -111,7 +111,7 @@ async fn an_owner_frozen_past_its_safety_window_acknowledges_no_write() {
     let remove = [
         "node", "remove", RING, "n1", "--dead", "--detach", "-o", "json",
     ];
-    let quote = until(CHANGE, "n1 to be down", async || {
+    let quote = until(CHANGE_TIMEOUT, "n1 to be down", async || {
         let ran = cluster.annulus(&remove).await;
         let quote = ran.stderr.split("--lost ").nth(1).map(str::to_owned);
         quote.ok_or_else(|| format!("{ran:?}"))
@@ -121,14 +121,18 @@ async fn an_owner_frozen_past_its_safety_window_acknowledges_no_write() {
     let slots: String = quote.chars().take_while(in_quote).collect();
     let accepted = [&remove[..], &["--lost", &slots]].concat();
     let accepted = cluster.annulus(&accepted).await.json();
-    until(CHANGE, "the window to be what is waited for", async || {
-        let show = cluster.show(RING).await.to_string();
-        let said = "n1 was declared dead, but may serve until its safety window";
-        show.contains(said).then_some(()).ok_or(show)
-    })
+    until(
+        CHANGE_TIMEOUT,
+        "the window to be what is waited for",
+        async || {
+            let show = cluster.show(RING).await.to_string();
+            let said = "n1 was declared dead, but may serve until its safety window";
+            show.contains(said).then_some(()).ok_or(show)
+        },
+    )
     .await;
     cluster
-        .change_is(RING, wide(&accepted["change_id"]), "done")
+        .change_is(RING, json_u64(&accepted["change_id"]), "done")
         .await;
 
     // n1 resumes unaware that other nodes now own its slots.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan},
     command, ports,
 };
 use regex::{Captures, Regex};
@@ -62,7 +62,7 @@ fn example(name: &str) -> PathBuf {
 async fn the_examples_watch_join_drain_and_forward() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(
+        .bootstrap_new_ring(
             RingPlan::small("users"),
             &[("n1", "z1"), ("n2", "z2"), ("n3", "z3")],
         )
@@ -86,7 +86,7 @@ async fn the_examples_watch_join_drain_and_forward() {
             .contains(node)
         {}
     };
-    timeout(CHANGE, wait_for("n1"))
+    timeout(CHANGE_TIMEOUT, wait_for("n1"))
         .await
         .expect("n1 is a replica");
     let ran = command::run(
@@ -96,7 +96,7 @@ async fn the_examples_watch_join_drain_and_forward() {
     )
     .await;
     assert_eq!(ran.done().stdout, "n4 joined\nn1 drained\n");
-    timeout(CHANGE, wait_for("n4"))
+    timeout(CHANGE_TIMEOUT, wait_for("n4"))
         .await
         .expect("n4 replaces n1");
 

@@ -1,7 +1,7 @@
 //! The API as a standard gRPC client sees it. `.ci/check system` installs grpcurl.
 
 use annulus_security::TlsFiles;
-use annulus_tests::cluster::{CHANGE, Cluster, Setup};
+use annulus_tests::cluster::{CHANGE_TIMEOUT, Cluster, Setup};
 use tokio::{process::Command, time::timeout};
 
 const GUIDE: &str = include_str!("../../../docs/guides/grpc.md");
@@ -13,7 +13,7 @@ async fn check(server: &str, script: &str, code: i32, expected: &[&str]) {
         .args(["-euo", "pipefail", "-c", script])
         .env("SERVER", server)
         .kill_on_drop(true);
-    let output = timeout(CHANGE, shell.output())
+    let output = timeout(CHANGE_TIMEOUT, shell.output())
         .await
         .expect(script)
         .expect("bash starts");

@@ -9,7 +9,7 @@ use std::{
 
 use annulus_ring::Epoch;
 use annulus_tests::{
-    cluster::{Cluster, SOON},
+    cluster::{Cluster, STARTUP_TIMEOUT},
     ports,
     process::Process,
     wait::until,
@@ -52,7 +52,7 @@ async fn start(cluster: &Cluster, node: &str) -> RedisNode {
         .spawn()
         .expect("this test needs redis-server");
     let address = format!("127.0.0.1:{port}");
-    until(SOON, "redis-server to answer", || async {
+    until(STARTUP_TIMEOUT, "redis-server to answer", || async {
         match ask(&address, "PING") {
             Ok(answer) if answer == "+PONG" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -114,7 +114,7 @@ async fn existing_redis_servers_form_a_cache_ring_and_keep_their_keys_through_a_
     let _ = cluster.annulus(&["node", "join", RING, "n3"]).await.done();
     let epoch = cluster.epoch(RING).await;
     let before = Epoch(epoch - 1);
-    let heard = client.wait_newer_than(before, SOON).await;
+    let heard = client.wait_newer_than(before, STARTUP_TIMEOUT).await;
     heard.expect("the client hears of it");
     let mut moved = 0;
     for at in 0..KEYS {

@@ -3,7 +3,7 @@
 
 use annulus_client::Client;
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
     history::SnapshotStore,
     ports,
     process::Process,
@@ -36,7 +36,7 @@ fn watching(endpoint: &str) -> Client {
 }
 
 async fn has(client: &Client, epoch: u64) {
-    until(SOON, format!("epoch {epoch}"), || async {
+    until(STARTUP_TIMEOUT, format!("epoch {epoch}"), || async {
         match client.held() {
             Some(held) if held.epoch.0 >= epoch => Ok(()),
             held => Err(format!("{held:?}, {:?}", client.status().last_error)),
@@ -50,7 +50,7 @@ async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
     cluster
-        .founded_ring(RingPlan::small(RING), &nodes[..3])
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes[..3])
         .await;
     let (first, mut near) = relay(&cluster, "relay-1", &cluster.endpoints);
     near.start();
@@ -60,7 +60,7 @@ async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
     let client = watching(&second);
     has(&client, cluster.epoch(RING).await).await;
     cluster.add_nodes(RING, &nodes[3..]).await;
-    cluster.change_to_its_end("join", RING, "n4").await;
+    cluster.run_change("join", RING, "n4").await;
     let last = cluster.epoch(RING).await;
     has(&client, last).await;
     let held = client.held().expect("waited for");
@@ -76,17 +76,21 @@ async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
     assert_eq!(client.status().refused_count, 0);
 
     // The servers count all three watchers: both relays, and the client behind them.
-    until(SOON, "three who act by the newest epoch", || async {
-        let told = cluster.annulus(&["watchers", RING, "-o", "json"]).await;
-        let told = told.json();
-        let servers = told["servers"].as_array().into_iter().flatten();
-        let adopted: u64 = servers.filter_map(|one| one["adopted"].as_u64()).sum();
-        if adopted == 3 {
-            Ok(())
-        } else {
-            Err(told.to_string())
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        "three who act by the newest epoch",
+        || async {
+            let response = cluster.annulus(&["watchers", RING, "-o", "json"]).await;
+            let response = response.json();
+            let servers = response["servers"].as_array().into_iter().flatten();
+            let adopted: u64 = servers.filter_map(|one| one["adopted"].as_u64()).sum();
+            if adopted == 3 {
+                Ok(())
+            } else {
+                Err(response.to_string())
+            }
+        },
+    )
     .await;
 
     // The servers' error for an unknown ring passes through both relays.
@@ -94,7 +98,7 @@ async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
         .endpoints([&second])
         .connect_lazy();
     let stranger = stranger.expect("the settings make sense");
-    until(SOON, "upstream's word", || async {
+    until(STARTUP_TIMEOUT, "upstream's word", || async {
         let trouble = stranger.status().last_error.unwrap_or_default();
         if trouble.contains("nowhere") {
             Ok(())
@@ -121,21 +125,27 @@ async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
 async fn the_watchers_command_counts_clients_at_the_current_epoch() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes)
+        .await;
     let mut clients = Vec::new();
     for endpoint in &cluster.endpoints {
         clients.push(watching(endpoint));
     }
     let epoch = cluster.epoch(RING).await.to_string();
-    until(SOON, "all to have said what they act by", || async {
-        let told = cluster.annulus(&["watchers", RING, "-o", "json"]).await;
-        let all = told.json();
-        if all["epoch"] == epoch && all["adopted"] == 3 && all["watchers"] == 3 {
-            Ok(())
-        } else {
-            Err(all.to_string())
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        "all to have said what they act by",
+        || async {
+            let response = cluster.annulus(&["watchers", RING, "-o", "json"]).await;
+            let all = response.json();
+            if all["epoch"] == epoch && all["adopted"] == 3 && all["watchers"] == 3 {
+                Ok(())
+            } else {
+                Err(all.to_string())
+            }
+        },
+    )
     .await;
 
     // A client can route by an exported snapshot file without any server.

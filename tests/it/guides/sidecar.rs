@@ -5,7 +5,7 @@ mod fleet;
 use std::{sync::mpsc, thread, time::Duration};
 
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, SOON},
+    cluster::{CHANGE_TIMEOUT, Cluster, STARTUP_TIMEOUT},
     command::run_with_input,
     ports,
     wait::{until, until_true},
@@ -28,7 +28,7 @@ async fn bootstrap(flags: &str) -> (Cluster, [Node; 2]) {
     let _ = run(&cluster, &format!("ring bootstrap {RING} n1 n2"))
         .await
         .done();
-    until_true(SOON, "the first hooks", || {
+    until_true(STARTUP_TIMEOUT, "the first hooks", || {
         nodes.iter().all(|node| node.calls("lost") > 0)
     })
     .await;
@@ -36,7 +36,7 @@ async fn bootstrap(flags: &str) -> (Cluster, [Node; 2]) {
 }
 
 async fn wait_for(cluster: &Cluster, what: &str, holds: impl Fn(&Value) -> bool) {
-    until(CHANGE, what, || async {
+    until(CHANGE_TIMEOUT, what, || async {
         let show = cluster.show(RING).await;
         holds(&show).then_some(()).ok_or(show.to_string())
     })
@@ -106,7 +106,11 @@ async fn state_survives_a_join_and_a_drain_behind_haproxy() {
     );
     let lost = n1.calls("lost");
     n1.agent.signal("TERM");
-    assert!(n1.agent.ends(CHANGE).await.success(), "{}", n1.agent.tail());
+    assert!(
+        n1.agent.ends(CHANGE_TIMEOUT).await.success(),
+        "{}",
+        n1.agent.tail()
+    );
     assert!(n1.calls("lost") > lost);
     n1.service = None;
     drop(stop);
@@ -142,7 +146,7 @@ async fn failures_show_in_status_and_hooks_are_replayed() {
     let (cluster, [mut n1, mut n2]) = bootstrap("--warm-up 10m --slot-bits 6").await;
     n1.agent.kill().await;
     n1.agent.start();
-    until_true(SOON, "a replay", || {
+    until_true(STARTUP_TIMEOUT, "a replay", || {
         n1.calls("gained") >= 2 && n1.calls("lost") >= 2
     })
     .await;
@@ -173,12 +177,16 @@ async fn failures_show_in_status_and_hooks_are_replayed() {
     })
     .await;
     n2.start_service();
-    until_true(SOON, "a replay", || n2.calls("gained") > 0).await;
+    until_true(STARTUP_TIMEOUT, "a replay", || n2.calls("gained") > 0).await;
 
     // A drained node can come back with the same command.
     n1.agent.signal("TERM");
-    assert!(n1.agent.ends(CHANGE).await.success(), "{}", n1.agent.tail());
+    assert!(
+        n1.agent.ends(CHANGE_TIMEOUT).await.success(),
+        "{}",
+        n1.agent.tail()
+    );
     n1.agent.start();
     cluster.registered(RING, &["n1"]).await;
-    cluster.change_to_its_end("join", RING, "n1").await;
+    cluster.run_change("join", RING, "n1").await;
 }

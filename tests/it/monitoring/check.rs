@@ -5,7 +5,7 @@ use std::time::Duration;
 use annulus_client::{AdminClient, AdminError};
 use annulus_proto::v1;
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, Setup},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT, Setup},
     command::CommandOutput,
     process::Process,
     wait::until,
@@ -20,14 +20,18 @@ async fn run(cluster: &Cluster, line: &str) -> CommandOutput {
 
 /// Repeats a command until it has this exit code and prints all of `texts`.
 async fn shows(cluster: &Cluster, line: &str, code: i32, texts: &[&str]) -> String {
-    until(SOON, format!("{line} to show {texts:?}"), || async {
-        let ran = run(cluster, line).await;
-        if ran.code == code && texts.iter().all(|text| ran.stdout.contains(text)) {
-            Ok(ran.stdout)
-        } else {
-            Err(format!("{ran:?}"))
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        format!("{line} to show {texts:?}"),
+        || async {
+            let ran = run(cluster, line).await;
+            if ran.code == code && texts.iter().all(|text| ran.stdout.contains(text)) {
+                Ok(ran.stdout)
+            } else {
+                Err(format!("{ran:?}"))
+            }
+        },
+    )
     .await
 }
 
@@ -45,7 +49,9 @@ async fn kill(cluster: &mut Cluster, node: &str) {
 #[ignore = "waits for failure detection on real processes"]
 async fn check_with_the_viewer_role_reports_each_stage_from_healthy_to_unreachable() {
     let mut cluster = Cluster::start_with(crate::BINARY, Setup::secure()).await;
-    cluster.founded_ring(RingPlan::small("r"), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("r"), &NODES)
+        .await;
     let _ = run(&cluster, "ring liveness r --down-after 3s")
         .await
         .done();
@@ -96,7 +102,9 @@ async fn check_with_the_viewer_role_reports_each_stage_from_healthy_to_unreachab
 #[ignore = "waits for failure detection on real processes"]
 async fn removal_never_suggests_emptying_slots_that_a_restarted_node_still_holds() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small("r"), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("r"), &NODES)
+        .await;
     let _ = run(&cluster, "ring liveness r --down-after 2s")
         .await
         .done();
@@ -161,7 +169,7 @@ async fn status_and_check_show_node_load_a_lagging_watcher_and_a_stuck_change() 
         soak: "1h",
         ..RingPlan::small("r")
     };
-    cluster.founded_ring(plan, &NODES).await;
+    cluster.bootstrap_new_ring(plan, &NODES).await;
     let _ = run(&cluster, "kv put r key value").await.done();
     shows(
         &cluster,

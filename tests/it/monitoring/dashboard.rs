@@ -1,7 +1,7 @@
 //! `annulus ui` over HTTP. The page itself is tested in `tests/browser`.
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, Setup, wide},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT, Setup, json_u64},
     process::Process,
     wait::until,
 };
@@ -44,7 +44,7 @@ fn spawn(cluster: &Cluster, identity: Option<&str>) -> Process {
 impl Ui {
     async fn start(cluster: &Cluster, identity: Option<&str>) -> Self {
         let process = spawn(cluster, identity);
-        let url = until(SOON, "the URL", || async {
+        let url = until(STARTUP_TIMEOUT, "the URL", || async {
             let log = process.log();
             let url = log.lines().find_map(|line| line.strip_prefix("http://"));
             url.map(str::to_owned).ok_or(log)
@@ -71,7 +71,7 @@ impl Ui {
     /// Polls a route until `wanted(data, error)` holds, and returns the data.
     async fn wait(&self, route: &str, wanted: impl Fn(&Value, &str) -> bool) -> Value {
         let path = format!("{}api/{route}", self.base);
-        until(SOON, route, || async {
+        until(STARTUP_TIMEOUT, route, || async {
             let response = self.request("GET", &path, &self.address).await;
             let (_, body) = response.split_once("\r\n\r\n").expect("a body");
             let mut answer: Value = serde_json::from_str(body).expect("JSON");
@@ -139,7 +139,7 @@ async fn the_dashboard_api_shows_the_progress_of_a_planned_join() {
         ..RingPlan::small("users")
     };
     cluster
-        .founded_ring(ring, &[("n1", "z1"), ("n2", "z2"), ("n3", "z3")])
+        .bootstrap_new_ring(ring, &[("n1", "z1"), ("n2", "z2"), ("n3", "z3")])
         .await;
     cluster.add_nodes("users", &[("n4", "z1")]).await;
     let ui = Ui::start(&cluster, None).await;
@@ -168,7 +168,7 @@ async fn the_dashboard_api_shows_the_progress_of_a_planned_join() {
         .annulus(&["plan", "make", "users", "join", "n4"])
         .await
         .done();
-    let id = wide(&ui.get("rings/users/plans").await[0]["plan"]);
+    let id = json_u64(&ui.get("rings/users/plans").await[0]["plan"]);
     let plan = ui.get(&format!("rings/users/plans/{id}")).await;
     assert_eq!(items(&plan["outlook"]["nodes"]).len(), 4);
 
@@ -244,7 +244,12 @@ async fn the_callers_role_limits_what_is_shown() {
     cluster.create_ring(RingPlan::small("users")).await;
 
     let mut client = spawn(&cluster, Some("client/app"));
-    assert_eq!(client.ends(SOON).await.code(), Some(3), "{}", client.log());
+    assert_eq!(
+        client.ends(STARTUP_TIMEOUT).await.code(),
+        Some(3),
+        "{}",
+        client.log()
+    );
 
     let operator = Ui::start(&cluster, Some("operator/olga")).await;
     assert_eq!(

@@ -19,7 +19,7 @@ async fn every_dashboard_query_has_data_and_a_killed_node_fires_its_alert() {
     let _writer = exercise(&deployment).await;
     let cluster = &mut deployment.cluster;
     cluster.add_nodes(RING, &[("n4", "n4")]).await;
-    cluster.change_to_its_end("join", RING, "n4").await;
+    cluster.run_change("join", RING, "n4").await;
 
     check_dashboard(&prometheus).await;
     for metric in captures(r"\b(annulus_\w+)", &read(RULES)) {

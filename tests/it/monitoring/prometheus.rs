@@ -6,7 +6,7 @@ use std::{
     process::Output,
 };
 
-use annulus_tests::{cluster::SOON, ports, wait::until};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, ports, wait::until};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
@@ -52,7 +52,7 @@ impl Prometheus {
             .kill_on_drop(true)
             .spawn()
             .expect("prometheus is on PATH");
-        until(SOON, "Prometheus to start", || async {
+        until(STARTUP_TIMEOUT, "Prometheus to start", || async {
             get(&address, "/-/ready").map_err(|_| fs::read_to_string(&log).expect("the log"))
         })
         .await;
@@ -85,7 +85,7 @@ impl Prometheus {
 
     /// Waits until [`Self::query`] returns a series.
     pub async fn data(&self, query: &str) -> Vec<Value> {
-        until(SOON, query, || async {
+        until(STARTUP_TIMEOUT, query, || async {
             Some(self.query(query))
                 .filter(|series| !series.is_empty())
                 .ok_or_else(|| format!("no data; alerts: {:?}", self.query("ALERTS")))

@@ -5,7 +5,7 @@ use std::{
     fmt::Write,
 };
 
-use annulus_tests::{cluster::SOON, wait::until};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, wait::until};
 
 use super::{captures, exercise, get, read};
 use crate::{guides::documentation::root, security::deployment::Deployment};
@@ -106,7 +106,10 @@ fn render(metrics: &BTreeMap<String, Metric>) -> String {
 async fn the_metrics_reference_is_current() {
     let deployment = Deployment::secure().await;
     let _writer = exercise(&deployment).await;
-    let metrics = until(SOON, "all metrics", || async { scrape(&deployment) }).await;
+    let metrics = until(STARTUP_TIMEOUT, "all metrics", || async {
+        scrape(&deployment)
+    })
+    .await;
     let expected = render(&metrics);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(root().join(PAGE), &expected).expect("a writable page");

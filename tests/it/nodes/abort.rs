@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_ring::{NodeId, Snapshot, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     load::Plan,
     loaded_cluster::LoadedCluster,
     probe::{Probe, Refusal},
@@ -70,7 +70,7 @@ async fn abort(fixture: &LoadedCluster, change: u64) {
 async fn wait_until_idle(fixture: &LoadedCluster) {
     fixture
         .timeline
-        .until(CHANGE, "nothing moves", |snapshot| {
+        .until(CHANGE_TIMEOUT, "nothing moves", |snapshot| {
             snapshot.transition.is_none()
         })
         .await;
@@ -91,7 +91,7 @@ async fn wait_for_current_writes(fixture: &LoadedCluster, when: &str) {
     let epoch = fixture.timeline.snapshot().epoch;
     fixture
         .load
-        .acknowledges(CHANGE, 100, when, |ack| ack.epoch >= epoch)
+        .acknowledges(CHANGE_TIMEOUT, 100, when, |ack| ack.epoch >= epoch)
         .await;
 }
 
@@ -127,7 +127,7 @@ async fn aborting_a_join_at_any_step_restores_the_replica_sets_and_loses_no_writ
         Step::Switched,
     ] {
         let change = fixture.cluster.change("join", RING, "n4").await;
-        fixture.timeline.at_step(CHANGE, step).await;
+        fixture.timeline.at_step(CHANGE_TIMEOUT, step).await;
         if step == Step::Switched {
             wait_for_current_writes(&fixture, "while n4 serves").await;
         }
@@ -141,7 +141,10 @@ async fn aborting_a_join_at_any_step_restores_the_replica_sets_and_loses_no_writ
 
     // After the abort, n4 must reject reads from a client that still routes to it.
     let change = fixture.cluster.change("join", RING, "n4").await;
-    let switched = fixture.timeline.at_step(CHANGE, Step::Switched).await;
+    let switched = fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Switched)
+        .await;
     let n4 = NodeId::new("n4").expect("a name");
     let probe = Probe::of(&switched);
     abort(&fixture, change).await;
@@ -174,7 +177,10 @@ async fn drain_rollback_pause_replacement_and_weight_change_work_under_load() {
     let fixture = start().await;
     let cluster = &fixture.cluster;
     let join = cluster.change("join", RING, "n4").await;
-    fixture.timeline.at_step(CHANGE, Step::Switched).await;
+    fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Switched)
+        .await;
     settle(&fixture).await;
     cluster.change_is(RING, join, "done").await;
 
@@ -182,7 +188,10 @@ async fn drain_rollback_pause_replacement_and_weight_change_work_under_load() {
     let before = fixture.timeline.newest(cluster).await;
     let before = lists(&before);
     let drain = cluster.change("drain", RING, "n4").await;
-    fixture.timeline.at_step(CHANGE, Step::Switched).await;
+    fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Switched)
+        .await;
     wait_for_current_writes(&fixture, "while n4 drains").await;
     abort(&fixture, drain).await;
     let after = fixture.timeline.newest(cluster).await;
@@ -202,7 +211,7 @@ async fn drain_rollback_pause_replacement_and_weight_change_work_under_load() {
         ])
         .await
         .done();
-    let replace = annulus_tests::cluster::wide(&replace.json()["change_id"]);
+    let replace = annulus_tests::cluster::json_u64(&replace.json()["change_id"]);
     wait_for_current_writes(&fixture, "while paused").await;
     let show = cluster.show(RING).await;
     assert_eq!(show["paused"], "someone looks");
@@ -212,7 +221,10 @@ async fn drain_rollback_pause_replacement_and_weight_change_work_under_load() {
     let _ = cluster.annulus(&["ring", "resume", RING]).await.done();
 
     // The replacement takes over exactly the slots of the node that it replaces.
-    fixture.timeline.at_step(CHANGE, Step::Switched).await;
+    fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Switched)
+        .await;
     settle(&fixture).await;
     cluster.change_is(RING, replace, "done").await;
     let after = fixture.timeline.newest(cluster).await;
@@ -241,8 +253,11 @@ async fn drain_rollback_pause_replacement_and_weight_change_work_under_load() {
         .annulus(&["node", "weight", RING, "n5", "0", "--detach", "-o", "json"])
         .await
         .done();
-    let weight = annulus_tests::cluster::wide(&weight.json()["change_id"]);
-    fixture.timeline.at_step(CHANGE, Step::Switched).await;
+    let weight = annulus_tests::cluster::json_u64(&weight.json()["change_id"]);
+    fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Switched)
+        .await;
     settle(&fixture).await;
     cluster.change_is(RING, weight, "done").await;
     let emptied = fixture.timeline.newest(cluster).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use annulus_ring::{Member, NodeId, Snapshot, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     history::servers_agree,
     load::{Load, Plan},
     ports,
@@ -59,7 +59,7 @@ async fn restart_with_changed_settings(
             format!("now reports {wrong}"),
         ];
         let process = &cluster.nodes[node].process;
-        until(CHANGE, format!("{words:?} to be said"), || async {
+        until(CHANGE_TIMEOUT, format!("{words:?} to be said"), || async {
             let log = process.log();
             let said = |line: &str| words.iter().all(|word| line.contains(word));
             match log.lines().any(said) {
@@ -83,7 +83,7 @@ async fn restart_with_changed_settings(
     let known = cluster.nodes.get_mut(node).expect("it was added");
     let old = std::mem::replace(&mut known.endpoint, elsewhere.clone());
     let moved = timeline
-        .until(CHANGE, "the new address", |snapshot| {
+        .until(CHANGE_TIMEOUT, "the new address", |snapshot| {
             member(snapshot, node).endpoint.to_string() == elsewhere
         })
         .await;
@@ -102,7 +102,7 @@ async fn restart_with_changed_settings(
         running.map(|running| (running.id, running.target.clone()))
     };
     assert_eq!(target(&moved), target(&before), "another plan");
-    load.acknowledges(CHANGE, 50, "at the new address", |ack| {
+    load.acknowledges(CHANGE_TIMEOUT, 50, "at the new address", |ack| {
         ack.epoch >= moved.epoch
     })
     .await;
@@ -136,14 +136,14 @@ async fn a_node_may_restart_with_a_new_address_but_not_a_new_zone_or_weight() {
         ..Plan::default()
     };
     let load = Load::start(cluster.client(RING).await, plan);
-    load.acknowledges(CHANGE, 40, "before anything changes", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 40, "before anything changes", |_| true)
         .await;
     restart_with_changed_settings(&mut cluster, &timeline, &load, "n1").await;
 
     for kind in ["join", "drain"] {
         println!("while n4 is asked to {kind}");
         let change = cluster.change(kind, RING, "n4").await;
-        timeline.at_step(CHANGE, Step::Writing).await;
+        timeline.at_step(CHANGE_TIMEOUT, Step::Writing).await;
         let pause = ["ring", "pause", RING, "--reason", "it restarts"];
         let _ = cluster.annulus(&pause).await.done();
         restart_with_changed_settings(&mut cluster, &timeline, &load, "n4").await;

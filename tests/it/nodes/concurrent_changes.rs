@@ -9,7 +9,7 @@ use std::{
 
 use annulus_ring::{Handle, MemberState, Snapshot, Zone};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     command::CommandOutput,
     history::servers_agree,
     load::{Load, Plan},
@@ -120,7 +120,7 @@ async fn concurrent_changes_are_answered_promptly_and_accepted_ones_survive_a_le
         running.push((timeline, load));
     }
     for (_, load) in &running {
-        load.acknowledges(CHANGE, 200, "before anything moves", |_| true)
+        load.acknowledges(CHANGE_TIMEOUT, 200, "before anything moves", |_| true)
             .await;
     }
 
@@ -166,7 +166,7 @@ async fn kill_leader_during_transitions<'a>(
     for (ring, timeline) in &rings {
         let what = format!("a transition of {ring}");
         timeline
-            .until(CHANGE, &what, |one| one.transition.is_some())
+            .until(CHANGE_TIMEOUT, &what, |one| one.transition.is_some())
             .await;
     }
     let leader = cluster.leader().await;
@@ -177,17 +177,21 @@ async fn kill_leader_during_transitions<'a>(
     let survivor = &cluster.endpoints[(leader + 1) % cluster.endpoints.len()];
     let mut spared = Vec::new();
     for (ring, timeline) in rings {
-        let moved = until(CHANGE, format!("{ring} under another leader"), || async {
-            let meaning = StoredEpochs::read(survivor, ring).await;
-            let of_the_dead = |one: &&Arc<Snapshot>| u128::from(one.created_at_ms) <= killed_ms;
-            let last = meaning.snapshots().take_while(of_the_dead).last();
-            let moved = last.is_some_and(|one| one.transition.is_some());
-            // The dead leader's last epochs may still arrive until the new leader has published one.
-            match !moved || !meaning.snapshots().all(|one| of_the_dead(&one)) {
-                true => Ok(moved),
-                false => Err("no epoch of another leader".to_owned()),
-            }
-        })
+        let moved = until(
+            CHANGE_TIMEOUT,
+            format!("{ring} under another leader"),
+            || async {
+                let meaning = StoredEpochs::read(survivor, ring).await;
+                let of_the_dead = |one: &&Arc<Snapshot>| u128::from(one.created_at_ms) <= killed_ms;
+                let last = meaning.snapshots().take_while(of_the_dead).last();
+                let moved = last.is_some_and(|one| one.transition.is_some());
+                // The dead leader's last epochs may still arrive until the new leader has published one.
+                match !moved || !meaning.snapshots().all(|one| of_the_dead(&one)) {
+                    true => Ok(moved),
+                    false => Err("no epoch of another leader".to_owned()),
+                }
+            },
+        )
         .await;
         println!("{ring}: its leader was killed in the middle of a transition: {moved}");
         if !moved {
@@ -218,7 +222,7 @@ async fn request_both(cluster: &Cluster, case: &Case) -> Vec<u64> {
     let (first, second) = tokio::join!(ask(first), ask(second));
     let answers = [first, second];
     let number = |ran: &CommandOutput| {
-        (ran.code == 0).then(|| annulus_tests::cluster::wide(&ran.json()["change_id"]))
+        (ran.code == 0).then(|| annulus_tests::cluster::json_u64(&ran.json()["change_id"]))
     };
     let accepted: Vec<u64> = answers.iter().filter_map(number).collect();
     assert_eq!(accepted.len(), case.accepted, "{}: {answers:#?}", case.ring);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use annulus_ring::{Incarnation, Member, NodeId, Snapshot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, wide},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, json_u64},
     files::copy_dir,
     history::servers_agree,
     load::{Load, Plan},
@@ -31,14 +31,18 @@ fn owns(snapshot: &Snapshot, member: &Member) -> bool {
 /// Waits until at least `times` lines of a node's log contain all of `words`.
 async fn wait_for_log(cluster: &Cluster, node: &str, words: &[&str], times: usize) {
     let process = &cluster.nodes[node].process;
-    until(CHANGE, format!("{node} to say {words:?}"), || async {
-        let log = process.log();
-        let said = |line: &&str| words.iter().all(|word| line.contains(word));
-        match log.lines().filter(said).count() {
-            count if count >= times => Ok(()),
-            count => Err(format!("{count} times; {}", process.tail())),
-        }
-    })
+    until(
+        CHANGE_TIMEOUT,
+        format!("{node} to say {words:?}"),
+        || async {
+            let log = process.log();
+            let said = |line: &&str| words.iter().all(|word| line.contains(word));
+            match log.lines().filter(said).count() {
+                count if count >= times => Ok(()),
+                count => Err(format!("{count} times; {}", process.tail())),
+            }
+        },
+    )
     .await;
 }
 
@@ -62,7 +66,9 @@ fn start_again(cluster: &mut Cluster, data_dir: PathBuf) {
 #[ignore = "slow"]
 async fn a_cloned_or_empty_directory_cannot_impersonate_a_member() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     // Copy the directory while the node is stopped, then restart the original.
     let first = cluster.nodes.get_mut(ORIGINAL).expect("it was added");
     first.process.stop().await;
@@ -90,7 +96,7 @@ async fn a_cloned_or_empty_directory_cannot_impersonate_a_member() {
     );
     let words = ["second process", here.as_str(), there.as_str()];
     wait_for_log(&cluster, DUPLICATE, &words, 3).await;
-    load.acknowledges(CHANGE, 100, "with both running", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 100, "with both running", |_| true)
         .await;
     let meaning = StoredEpochs::read(&cluster.endpoints[0], RING).await;
     for snapshot in meaning.snapshots() {
@@ -112,12 +118,12 @@ async fn a_cloned_or_empty_directory_cannot_impersonate_a_member() {
     }
     wait_for_log(&cluster, DUPLICATE, &["older than what n4 acknowledged"], 1).await;
     timeline
-        .until(CHANGE, "others to own what n4 owned", |snapshot| {
+        .until(CHANGE_TIMEOUT, "others to own what n4 owned", |snapshot| {
             let copy = member(snapshot).filter(|one| one.endpoint.as_str() == there);
             copy.is_some_and(|copy| !owns(snapshot, copy))
         })
         .await;
-    load.acknowledges(CHANGE, 100, "with the copy as n4", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 100, "with the copy as n4", |_| true)
         .await;
     wait_for_log(&cluster, DUPLICATE, &["old replicas were repaired"], 1).await;
     let process = &mut cluster.nodes.get_mut(DUPLICATE).expect("added").process;
@@ -133,20 +139,20 @@ async fn a_cloned_or_empty_directory_cannot_impersonate_a_member() {
     assert_eq!(now, Some((Incarnation(1), there)), "it was believed");
 
     // To recover, remove the old incarnation and join the node again under the same ID.
-    until(CHANGE, "n4 to be down", || async {
+    until(CHANGE_TIMEOUT, "n4 to be down", || async {
         let remove = [
             "node", "remove", RING, ORIGINAL, "--dead", "--detach", "-o", "json",
         ];
         let ran = cluster.annulus(&remove).await;
         if ran.code == 0 {
-            return Ok(wide(&ran.json()["change_id"]));
+            return Ok(json_u64(&ran.json()["change_id"]));
         }
         assert!(ran.stderr.contains("not down"), "{ran:#?}");
         Err(ran.stderr)
     })
     .await;
     timeline
-        .until(CHANGE, "n4 to be gone", |snapshot| {
+        .until(CHANGE_TIMEOUT, "n4 to be gone", |snapshot| {
             member(snapshot).is_none()
         })
         .await;
@@ -154,15 +160,15 @@ async fn a_cloned_or_empty_directory_cannot_impersonate_a_member() {
     process.kill().await;
     process.start();
     cluster.registered(RING, &[ORIGINAL]).await;
-    cluster.change_to_its_end("join", RING, ORIGINAL).await;
+    cluster.run_change("join", RING, ORIGINAL).await;
     let back = timeline
-        .until(CHANGE, "n4 to be back", |snapshot| {
+        .until(CHANGE_TIMEOUT, "n4 to be back", |snapshot| {
             member(snapshot).is_some()
         })
         .await;
     let life = member(&back).map(|one| one.incarnation);
     assert_eq!(life, Some(Incarnation(2)));
-    load.acknowledges(CHANGE, 50, "with the new n4", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 50, "with the new n4", |_| true)
         .await;
     let outcome = load.stop().await;
     println!("load: {}", outcome.figures());

@@ -25,9 +25,9 @@ use annulus_kv::{
 };
 use annulus_ring::{Lookup, NodeId, Slot, Snapshot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan},
     history::servers_agree,
-    judge::{Act, Answer, Moment, Outcome, insist},
+    judge::{Act, Answer, Moment, Outcome, assert_valid},
     ledger::{self, Key, Ledger},
     load::{Load, Plan},
     slots::certain_slot,
@@ -290,7 +290,7 @@ pub async fn check(mut frozen: Vec<Frozen>, tally: &Tally) {
         }
     }
 
-    insist("frozen", &tally.ledger.seen.so_far());
+    assert_valid("frozen", &tally.ledger.seen.so_far());
     let clients = frozen.len();
     println!("{clients} frozen clients: {tally:?}");
     // The test must have exercised every kind of response.
@@ -309,7 +309,9 @@ pub async fn check(mut frozen: Vec<Frozen>, tally: &Tally) {
 async fn a_client_stuck_at_any_old_epoch_gets_correct_responses_or_rejections() {
     let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes)
+        .await;
     cluster.add_nodes(RING, &[("n4", "z1")]).await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;
     let plan = Plan {
@@ -323,11 +325,11 @@ async fn a_client_stuck_at_any_old_epoch_gets_correct_responses_or_rejections() 
     let freezer = freeze_all(&cluster, Arc::clone(&tally), Arc::clone(&stop)).await;
 
     let first = timeline.snapshot();
-    cluster.change_to_its_end("join", RING, "n4").await;
+    cluster.run_change("join", RING, "n4").await;
     // n1 hands over the slots that it owns, but frozen clients keep sending their requests to it.
-    cluster.change_to_its_end("drain", RING, "n1").await;
+    cluster.run_change("drain", RING, "n1").await;
     timeline
-        .until(CHANGE, "nothing moves", |snapshot| {
+        .until(CHANGE_TIMEOUT, "nothing moves", |snapshot| {
             snapshot.transition.is_none()
         })
         .await;

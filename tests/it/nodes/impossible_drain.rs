@@ -12,12 +12,14 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(5);
 async fn a_drain_below_the_replication_factor_is_rejected_until_another_node_joins() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(RingPlan::small("three"), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("three"), &nodes)
+        .await;
     assert_drain_is_rejected(&cluster, "three", "n3", &["n3", "fewer than rf 3"]).await;
 
     cluster.add_nodes("three", &[("n4", "z3")]).await;
-    cluster.change_to_its_end("join", "three", "n4").await;
-    cluster.change_to_its_end("drain", "three", "n3").await;
+    cluster.run_change("join", "three", "n4").await;
+    cluster.run_change("drain", "three", "n3").await;
     assert_in_no_replica_set(&cluster, "three", "n3").await;
 }
 
@@ -32,7 +34,9 @@ async fn draining_the_last_node_of_a_zone_is_rejected_until_another_joins_that_z
         ("e", "z2"),
         ("f", "z3"),
     ];
-    cluster.founded_ring(RingPlan::small("six"), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("six"), &nodes)
+        .await;
     assert_drain_is_rejected(
         &cluster,
         "six",
@@ -42,8 +46,8 @@ async fn draining_the_last_node_of_a_zone_is_rejected_until_another_joins_that_z
     .await;
 
     cluster.add_nodes("six", &[("g", "z3")]).await;
-    cluster.change_to_its_end("join", "six", "g").await;
-    cluster.change_to_its_end("drain", "six", "f").await;
+    cluster.run_change("join", "six", "g").await;
+    cluster.run_change("drain", "six", "f").await;
     assert_in_no_replica_set(&cluster, "six", "f").await;
 }
 

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use annulus_ring::{Slot, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, Setup},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup},
     history::{SnapshotStore, servers_agree},
     load::{Load, Plan, newest},
     probe::{self, Probe},
@@ -123,7 +123,7 @@ impl Rebalance {
         };
         let load = Load::start(cluster.client(RING).await, plan);
         let keys = plan.writers * plan.keys;
-        load.acknowledges(CHANGE, keys, "before anything moves", |_| true)
+        load.acknowledges(CHANGE_TIMEOUT, keys, "before anything moves", |_| true)
             .await;
         Self {
             cluster,
@@ -137,10 +137,10 @@ impl Rebalance {
     /// Follows the running transition from step 2 to step 7. `gainer` must serve no reads before the
     /// switch.
     async fn follow_transition(&mut self, gainer: &str, kill: Kill) {
-        self.timeline.at_step(CHANGE, Step::Writing).await;
+        self.timeline.at_step(CHANGE_TIMEOUT, Step::Writing).await;
         self.probers
             .push(Prober::start(gainer, &self.timeline, &self.load));
-        let copying = self.timeline.at_step(CHANGE, Step::Copying).await;
+        let copying = self.timeline.at_step(CHANGE_TIMEOUT, Step::Copying).await;
         self.writes("while copying", &copying).await;
         if matches!(kill, Kill::Leader) {
             self.kills_the_leader_in_the_middle_of_copying().await;
@@ -148,7 +148,7 @@ impl Rebalance {
         self.rotate().await;
 
         let acks_before = self.load.ack_count();
-        let switched = self.timeline.at_step(CHANGE, Step::Switched).await;
+        let switched = self.timeline.at_step(CHANGE_TIMEOUT, Step::Switched).await;
         // Probe the most recent acknowledged writes first, because a premature switch would lose those.
         let mut acks = self.load.acks_from(0);
         acks.retain(|ack| moves(&switched, ack.slot));
@@ -178,14 +178,14 @@ impl Rebalance {
         let counts = |slot: Slot| moves(snapshot, slot);
         let what = format!("on moving ranges at epoch {} ({what})", snapshot.epoch);
         self.load
-            .acknowledges(CHANGE, WRITES_PER_STEP, &what, |ack| {
+            .acknowledges(CHANGE_TIMEOUT, WRITES_PER_STEP, &what, |ack| {
                 ack.epoch >= snapshot.epoch && counts(ack.slot)
             })
             .await;
     }
 
     async fn kills_the_leader_in_the_middle_of_copying(&mut self) {
-        until(SOON, "some ranges to be copied", || async {
+        until(STARTUP_TIMEOUT, "some ranges to be copied", || async {
             let transition = self.cluster.show(RING).await["transition"].clone();
             let (copied, copies) = (transition["copied"].as_u64(), transition["copies"].as_u64());
             assert_eq!(
@@ -225,7 +225,7 @@ impl Rebalance {
         self.writes("without the old leader", &self.timeline.snapshot())
             .await;
         self.cluster.servers[leader].start();
-        until(SOON, "the old leader to restart", || async {
+        until(STARTUP_TIMEOUT, "the old leader to restart", || async {
             SnapshotStore::at(&self.cluster.endpoints[leader], RING)
                 .epochs()
                 .await
@@ -239,13 +239,13 @@ impl Rebalance {
         self.cluster.change_is(RING, change, "done").await;
         let ended = self
             .timeline
-            .until(SOON, "the end of the transition", |s| {
+            .until(STARTUP_TIMEOUT, "the end of the transition", |s| {
                 s.transition.is_none()
             })
             .await;
         let what = format!("after change {change}");
         self.load
-            .acknowledges(CHANGE, 2 * WRITES_PER_STEP, &what, |ack| {
+            .acknowledges(CHANGE_TIMEOUT, 2 * WRITES_PER_STEP, &what, |ack| {
                 ack.epoch >= ended.epoch
             })
             .await;

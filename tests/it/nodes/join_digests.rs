@@ -10,7 +10,7 @@ use annulus_kv::KvClient;
 use annulus_proto::v1::{self, peer_client::PeerClient};
 use annulus_ring::{Slot, Snapshot, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan, SOON},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, STARTUP_TIMEOUT},
     fake_agent::{AgentIdentity, FakeAgent},
     ports,
     timeline::Timeline,
@@ -121,24 +121,30 @@ impl Gainer {
 
 /// Waits until the status reports `ranges` unverified slots, and asserts that the step has not advanced.
 async fn still_waits(cluster: &Cluster, ranges: usize) {
-    until(SOON, format!("{ranges} ranges to be named"), || async {
-        let show = cluster.show(RING).await;
-        assert_eq!(show["transition"]["step"], 4, "{show}");
-        let waits = show["transition"]["waiting_for"].to_string();
-        let expected = format!("liar to verify {ranges} slot(s)");
-        if waits.contains(&expected) {
-            Ok(())
-        } else {
-            Err(waits)
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        format!("{ranges} ranges to be named"),
+        || async {
+            let show = cluster.show(RING).await;
+            assert_eq!(show["transition"]["step"], 4, "{show}");
+            let waits = show["transition"]["waiting_for"].to_string();
+            let expected = format!("liar to verify {ranges} slot(s)");
+            if waits.contains(&expected) {
+                Ok(())
+            } else {
+                Err(waits)
+            }
+        },
+    )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_is_verified_only_when_every_slot_has_a_matching_digest() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     let kv = KvClient::new(cluster.client(RING).await);
     // Write enough keys that every slot has at least one.
     for number in 0..400 {
@@ -155,7 +161,7 @@ async fn a_copy_is_verified_only_when_every_slot_has_a_matching_digest() {
     let agent = FakeAgent::connect(&cluster.endpoints, &claim).await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;
     let change = cluster.change("join", RING, "liar").await;
-    let prepared = timeline.at_step(CHANGE, Step::Prepared).await;
+    let prepared = timeline.at_step(CHANGE_TIMEOUT, Step::Prepared).await;
     let transition = prepared.transition.as_ref().expect("at step 1");
     let mut gainer = Gainer {
         agent: agent.expect("an empty new node"),
@@ -165,14 +171,14 @@ async fn a_copy_is_verified_only_when_every_slot_has_a_matching_digest() {
     };
     let nothing = BTreeMap::new();
     gainer.send_report(&nothing, |_, _| {}).await;
-    let copying = timeline.at_step(CHANGE, Step::Copying).await;
+    let copying = timeline.at_step(CHANGE_TIMEOUT, Step::Copying).await;
     gainer.epoch = copying.epoch.0;
     let mut proofs = BTreeMap::new();
     for slot in gainer.gained.clone() {
         proofs.insert(slot, gainer.proof(&copying, slot).await);
     }
     gainer.send_report(&proofs, |_, _| {}).await;
-    let catching_up = timeline.at_step(CHANGE, Step::CatchingUp).await;
+    let catching_up = timeline.at_step(CHANGE_TIMEOUT, Step::CatchingUp).await;
     gainer.epoch = catching_up.epoch.0;
 
     // A report of success without any digest verifies nothing.
@@ -240,7 +246,7 @@ async fn a_copy_is_verified_only_when_every_slot_has_a_matching_digest() {
     };
     gainer.send_report(&proofs, honest_again).await;
     timeline
-        .until(CHANGE, "the proof of every range", |snapshot| {
+        .until(CHANGE_TIMEOUT, "the proof of every range", |snapshot| {
             let running = snapshot.transition.as_ref();
             running.is_some_and(|running| running.step >= Step::Verified)
         })

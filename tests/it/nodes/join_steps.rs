@@ -6,7 +6,7 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_ring::{Lookup, MemberState, Snapshot, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan, SOON},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, STARTUP_TIMEOUT},
     fake_agent::{AgentIdentity, FakeAgent},
     ports,
     timeline::{StoredEpochs, Timeline},
@@ -19,10 +19,10 @@ const NODES: [(&str, &str); 3] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
 async fn no_lookup_returns_a_joining_node_before_it_is_active() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
-        .founded_ring(RingPlan::small("lookups"), &NODES)
+        .bootstrap_new_ring(RingPlan::small("lookups"), &NODES)
         .await;
     cluster.add_nodes("lookups", &[("n4", "z1")]).await;
-    cluster.change_to_its_end("join", "lookups", "n4").await;
+    cluster.run_change("join", "lookups", "n4").await;
 
     let keys: Vec<Vec<u8>> = (0..10_000)
         .map(|n| format!("key {n}").into_bytes())
@@ -67,7 +67,9 @@ async fn no_lookup_returns_a_joining_node_before_it_is_active() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small("lies"), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("lies"), &NODES)
+        .await;
     let claim = AgentIdentity {
         ring: "lies".to_owned(),
         node: "liar".to_owned(),
@@ -80,7 +82,7 @@ async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
         .expect("an empty new node");
     let timeline = Timeline::watch(&cluster, "lies", 1).await;
     let change = cluster.change("join", "lies", "liar").await;
-    let prepared = timeline.at_step(CHANGE, Step::Prepared).await;
+    let prepared = timeline.at_step(CHANGE_TIMEOUT, Step::Prepared).await;
     let transition = prepared.transition.as_ref().expect("at step 1").clone();
     let gained: Vec<u32> = transition.target.iter().map(|moved| moved.slot.0).collect();
     let foreign = (0..32)
@@ -151,13 +153,13 @@ async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
     agent
         .send_report(all(&prepared, &|it| it.staged = true))
         .await;
-    let copying = timeline.at_step(CHANGE, Step::Copying).await;
+    let copying = timeline.at_step(CHANGE_TIMEOUT, Step::Copying).await;
     agent
         .send_report(all(&copying, &|it| {
             (it.staged, it.copied) = (true, position(9))
         }))
         .await;
-    let catching_up = timeline.at_step(CHANGE, Step::CatchingUp).await;
+    let catching_up = timeline.at_step(CHANGE_TIMEOUT, Step::CatchingUp).await;
     agent
         .send_report(all(&catching_up, &|it| it.digest = Some(digest.clone())))
         .await;
@@ -176,7 +178,9 @@ async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
         .done();
     cluster.change_is("lies", change, "aborted").await;
     let after = timeline
-        .until(SOON, "the abort", |snapshot| snapshot.transition.is_none())
+        .until(STARTUP_TIMEOUT, "the abort", |snapshot| {
+            snapshot.transition.is_none()
+        })
         .await;
     assert_eq!(after.layout.slots, prepared.layout.slots, "ABORT-CLEAN");
     assert!(
@@ -190,7 +194,7 @@ async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
 /// Waits until the status names the fake agent as the blocker, and asserts that the step has not
 /// advanced.
 async fn still_waits(cluster: &Cluster, step: u64, epoch: u64) {
-    until(SOON, "status to name the liar", || async {
+    until(STARTUP_TIMEOUT, "status to name the liar", || async {
         let show = cluster.show("lies").await;
         let transition = &show["transition"];
         assert_eq!(transition["step"], step, "{show}");
@@ -208,7 +212,9 @@ async fn still_waits(cluster: &Cluster, step: u64, epoch: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_membership_commands_are_rejected_and_change_nothing() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small("moves"), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("moves"), &NODES)
+        .await;
     cluster.add_nodes("moves", &[("n4", "z1")]).await;
     let epoch = cluster.epoch("moves").await;
     let refused = async |args: &[&str], words: &[&str]| {
@@ -237,8 +243,8 @@ async fn invalid_membership_commands_are_rejected_and_change_nothing() {
     refused(&["ring", "found", "moves", "n4"], &["already bootstrapped"]).await;
     refused(&["ring", "create", "moves"], &["exists"]).await;
 
-    cluster.change_to_its_end("join", "moves", "n4").await;
-    cluster.change_to_its_end("drain", "moves", "n1").await;
+    cluster.run_change("join", "moves", "n4").await;
+    cluster.run_change("drain", "moves", "n1").await;
     cluster
         .annulus(&["node", "drain", "moves", "n1"])
         .await

@@ -1,6 +1,8 @@
 //! Makes and commits a plan through the CLI, and compares the result with the plan's prediction.
 
-use annulus_tests::cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, wide};
+use annulus_tests::cluster::{
+    CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, json_u64,
+};
 use annulus_tests::wait::until;
 use serde_json::Value;
 
@@ -34,7 +36,7 @@ async fn a_committed_plan_produces_the_predicted_replica_sets() {
         soak: "1s",
         grace: "1h",
     };
-    cluster.founded_ring(ring, &NODES).await;
+    cluster.bootstrap_new_ring(ring, &NODES).await;
     cluster.add_node(&NodePlan {
         ring: RING,
         name: "n4",
@@ -52,31 +54,35 @@ async fn a_committed_plan_produces_the_predicted_replica_sets() {
         (&"1".into(), &"open".into())
     );
     // Nodes report their data sizes only periodically, so wait for the reports.
-    let shown = until(SOON, "the plan to know what nodes hold", || async {
-        let words = ["plan", "show", RING, "1", "--throttle", "1000000"];
-        let plan = asked(&cluster, &words).await;
-        let nodes = plan["outlook"]["nodes"].as_array().cloned();
-        // Each of the three members holds every key, and any of them may be a copy source.
-        let holds_all = |node: &Value| node["before"]["held"]["keys"] == "2000";
-        let holders = nodes.unwrap_or_default();
-        if holders.iter().filter(|node| holds_all(node)).count() == NODES.len() {
-            Ok(plan)
-        } else {
-            Err(plan.to_string())
-        }
-    })
+    let shown = until(
+        STARTUP_TIMEOUT,
+        "the plan to know what nodes hold",
+        || async {
+            let words = ["plan", "show", RING, "1", "--throttle", "1000000"];
+            let plan = asked(&cluster, &words).await;
+            let nodes = plan["outlook"]["nodes"].as_array().cloned();
+            // Each of the three members holds every key, and any of them may be a copy source.
+            let holds_all = |node: &Value| node["before"]["held"]["keys"] == "2000";
+            let holders = nodes.unwrap_or_default();
+            if holders.iter().filter(|node| holds_all(node)).count() == NODES.len() {
+                Ok(plan)
+            } else {
+                Err(plan.to_string())
+            }
+        },
+    )
     .await;
     let copies = shown["outlook"]["copies"].as_u64().expect("a number");
-    assert!(copies > 0 && wide(&shown["outlook"]["copy_ms"]) > 0);
-    let told = cluster.annulus(&["plan", "show", RING, "1"]).await.done();
+    assert!(copies > 0 && json_u64(&shown["outlook"]["copy_ms"]) > 0);
+    let response = cluster.annulus(&["plan", "show", RING, "1"]).await.done();
     for words in ["join n4", "FROM", "UNDO AT", "roll back"] {
-        assert!(told.stdout.contains(words), "{}", told.stdout);
+        assert!(response.stdout.contains(words), "{}", response.stdout);
     }
 
     let export = cluster.annulus(&["plan", "export", RING, "1"]).await.done();
     let planned = lists(&export.json(), "lists", "after");
     let commit = cluster.annulus(&["plan", "commit", RING, "1"]).await;
-    let _ = commit.done().within(CHANGE);
+    let _ = commit.done().within(CHANGE_TIMEOUT);
     // Primary rebalancing may have changed the owners since the commit, so compare replica sets without
     // order.
     let dump = asked(&cluster, &["ring", "dump", RING]).await;

@@ -3,7 +3,7 @@
 use annulus_kv::KvClient;
 use annulus_ring::{Availability, NodeId, Snapshot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, Setup},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup},
     ports,
     timeline::Timeline,
     wait::{until, until_true},
@@ -18,7 +18,9 @@ async fn one_server() -> Cluster {
 
 async fn three_nodes() -> Cluster {
     let mut cluster = one_server().await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     cluster
 }
 
@@ -44,14 +46,18 @@ async fn advertise(cluster: &mut Cluster, name: &str, address: &str) {
 }
 
 async fn status_says(cluster: &Cluster, text: &str) -> String {
-    until(SOON, format!("status to say {text:?}"), || async {
-        let status = cluster.show(RING).await.to_string();
-        if status.contains(text) {
-            Ok(status)
-        } else {
-            Err(status)
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        format!("status to say {text:?}"),
+        || async {
+            let status = cluster.show(RING).await.to_string();
+            if status.contains(text) {
+                Ok(status)
+            } else {
+                Err(status)
+            }
+        },
+    )
     .await
 }
 
@@ -121,7 +127,7 @@ async fn an_unreachable_member_fails_over_without_traffic_and_recovers() {
     let closed = ports::free_endpoint();
     advertise(&mut cluster, "n1", &closed).await;
     timeline
-        .until(SOON, "n1 to fail over", |snapshot| {
+        .until(STARTUP_TIMEOUT, "n1 to fail over", |snapshot| {
             let owns = |slot| snapshot.sets(slot).owner() == Some(n1(snapshot).handle);
             n1(snapshot).availability == Availability::Down
                 && !snapshot.layout.slots.slots().any(owns)
@@ -133,7 +139,7 @@ async fn an_unreachable_member_fails_over_without_traffic_and_recovers() {
     }
     let status = status_says(&cluster, &format!("reach n1 at {closed}")).await;
     assert!(!status.contains("check the network"), "{status}");
-    until_true(SOON, "n2 to log the address", || {
+    until_true(STARTUP_TIMEOUT, "n2 to log the address", || {
         cluster.nodes["n2"].process.log().contains(&closed)
     })
     .await;
@@ -143,7 +149,7 @@ async fn an_unreachable_member_fails_over_without_traffic_and_recovers() {
     let status = status_says(&cluster, "s left until it is marked up").await;
     assert!(!status.contains("--dead"), "{status}");
     timeline
-        .until(CHANGE, "n1 to be up", |snapshot| {
+        .until(CHANGE_TIMEOUT, "n1 to be up", |snapshot| {
             n1(snapshot).availability == Availability::Up
         })
         .await;
@@ -158,7 +164,10 @@ async fn a_stalled_leader_marks_no_member_down() {
     server.pause();
     tokio::time::sleep(std::time::Duration::from_secs(11)).await;
     server.resume();
-    until_true(SOON, "a warning", || server.log().contains("was stalled")).await;
+    until_true(STARTUP_TIMEOUT, "a warning", || {
+        server.log().contains("was stalled")
+    })
+    .await;
     cluster.registered(RING, &["n1", "n2", "n3"]).await;
     assert_eq!(cluster.epoch(RING).await, epoch);
 }
@@ -173,7 +182,7 @@ async fn an_agent_that_reaches_no_server_names_the_endpoint() {
         ..NodePlan::default()
     });
     let warns = |line: &str| line.contains("WARN") && line.contains(&cluster.endpoints[0]);
-    until_true(SOON, "a warning", || {
+    until_true(STARTUP_TIMEOUT, "a warning", || {
         cluster.nodes["n1"].process.log().lines().any(warns)
     })
     .await;
@@ -184,7 +193,7 @@ async fn maintenance_expires_on_an_idle_ring() {
     let cluster = three_nodes().await;
     let maintain = ["node", "maintain", RING, "n1", "--for", "2s"];
     let _ = cluster.annulus(&maintain).await.done();
-    until(SOON, "maintenance to expire", || async {
+    until(STARTUP_TIMEOUT, "maintenance to expire", || async {
         let status = cluster.show(RING).await.to_string();
         if status.contains("is in maintenance") {
             Err(status)

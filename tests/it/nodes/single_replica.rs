@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use annulus_ring::Step;
 use annulus_tests::{
-    cluster::{CHANGE, Cluster},
+    cluster::{CHANGE_TIMEOUT, Cluster},
     history::servers_agree,
     load::{Load, Plan},
     timeline::Timeline,
@@ -27,13 +27,15 @@ async fn start(mut cluster: Cluster, soak: &str) -> (Cluster, Load) {
         ..Plan::default()
     };
     let load = Load::start(cluster.client(RING).await, plan);
-    load.acknowledges(CHANGE, 200, "before it", |_| true).await;
+    load.acknowledges(CHANGE_TIMEOUT, 200, "before it", |_| true)
+        .await;
     (cluster, load)
 }
 
 /// Stops the load, runs the final checks and returns the number of writes with an unknown outcome.
 async fn finish(mut cluster: Cluster, load: Load) -> u64 {
-    load.acknowledges(CHANGE, 100, "after it", |_| true).await;
+    load.acknowledges(CHANGE_TIMEOUT, 100, "after it", |_| true)
+        .await;
     let outcome = load.stop().await;
     println!("load: {}", outcome.figures());
     outcome.read_back_and_check().await;
@@ -46,8 +48,8 @@ async fn finish(mut cluster: Cluster, load: Load) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_and_a_drain_lose_no_write() {
     let (mut cluster, load) = start(Cluster::start(crate::BINARY).await, "200ms").await;
-    cluster.change_to_its_end("join", RING, "n3").await;
-    cluster.change_to_its_end("drain", RING, "n1").await;
+    cluster.run_change("join", RING, "n3").await;
+    cluster.run_change("drain", RING, "n1").await;
     cluster
         .nodes
         .get_mut("n1")
@@ -67,8 +69,8 @@ async fn a_rollback_keeps_the_writes_since_the_switch() {
     let (mut cluster, load) = start(Cluster::start(crate::BINARY).await, "1h").await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;
     let join = cluster.change("join", RING, "n3").await;
-    let switched = timeline.at_step(CHANGE, Step::Switched).await.epoch;
-    load.acknowledges(CHANGE, 200, "after the switch", |ack| {
+    let switched = timeline.at_step(CHANGE_TIMEOUT, Step::Switched).await.epoch;
+    load.acknowledges(CHANGE_TIMEOUT, 200, "after the switch", |ack| {
         ack.version.reign >= switched
     })
     .await;
@@ -78,7 +80,9 @@ async fn a_rollback_keeps_the_writes_since_the_switch() {
         .done();
     cluster.change_is(RING, join, "aborted").await;
     timeline
-        .until(CHANGE, "the rollback", |now| now.transition.is_none())
+        .until(CHANGE_TIMEOUT, "the rollback", |now| {
+            now.transition.is_none()
+        })
         .await;
     cluster
         .nodes
@@ -98,7 +102,7 @@ async fn either_node_may_be_killed_while_the_slots_are_sealed() {
     let timeline = Timeline::watch(&cluster, RING, 1).await;
     for (kind, node) in [("join", "n3"), ("drain", "n1")] {
         let change = cluster.change(kind, RING, node).await;
-        timeline.at_step(CHANGE, Step::Joint).await;
+        timeline.at_step(CHANGE_TIMEOUT, Step::Joint).await;
         let process = &mut cluster.nodes.get_mut(node).expect("a node").process;
         process.kill().await;
         process.start();

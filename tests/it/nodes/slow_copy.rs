@@ -4,7 +4,7 @@
 //! fails.
 
 use annulus_ring::Step;
-use annulus_tests::{cluster::CHANGE, timeline::StoredEpochs};
+use annulus_tests::{cluster::CHANGE_TIMEOUT, timeline::StoredEpochs};
 
 use crate::failures::interrupted_copy::{
     RING, SPARE, finish, spare_serves, start, wait_until_blocked_on,
@@ -19,11 +19,14 @@ async fn a_copy_slower_than_the_writes_reports_its_wait_and_finishes_once_unthro
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
     let mut fixture = start(&nodes, SLOW_RATE).await;
     let join = fixture.cluster.change("join", RING, SPARE).await;
-    let copying = fixture.timeline.at_step(CHANGE, Step::Copying).await;
+    let copying = fixture
+        .timeline
+        .at_step(CHANGE_TIMEOUT, Step::Copying)
+        .await;
     for _ in 0..3 {
         fixture
             .load
-            .acknowledges(CHANGE, 100, "while it copies", |_| true)
+            .acknowledges(CHANGE_TIMEOUT, 100, "while it copies", |_| true)
             .await;
         wait_until_blocked_on(&fixture, &[SPARE, "to copy", "slot(s)"]).await;
         let now = fixture.timeline.snapshot();

@@ -5,7 +5,7 @@ use std::{os::unix::fs::MetadataExt, path::Path};
 use annulus_kv::{BatchItem, KvClient, WriteOptions, pb::ReadMode};
 use annulus_ring::NodeId;
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     files::copy_dir,
     probe::Probe,
     wait::until,
@@ -27,17 +27,21 @@ fn disk_bytes(path: &Path) -> u64 {
 }
 
 async fn shrinks_to(cluster: &Cluster, node: &str, bytes: u64) {
-    until(CHANGE, format!("{node} to use {bytes} bytes"), || async {
-        let used = disk_bytes(&cluster.nodes[node].data_dir);
-        (used <= bytes).then_some(()).ok_or(format!("{used} bytes"))
-    })
+    until(
+        CHANGE_TIMEOUT,
+        format!("{node} to use {bytes} bytes"),
+        || async {
+            let used = disk_bytes(&cluster.nodes[node].data_dir);
+            (used <= bytes).then_some(()).ok_or(format!("{used} bytes"))
+        },
+    )
     .await;
 }
 
 /// Writes `value` to every key, or deletes the keys if it is `None`.
 pub async fn write(kv: &KvClient, keys: &[Bytes], value: Option<&Bytes>) {
     let options = WriteOptions {
-        deadline: Some(CHANGE),
+        deadline: Some(CHANGE_TIMEOUT),
         idempotent: true,
     };
     for keys in keys.chunks(500) {
@@ -56,7 +60,7 @@ pub async fn write(kv: &KvClient, keys: &[Bytes], value: Option<&Bytes>) {
 
 pub async fn read(kv: &KvClient, key: &[u8]) -> Option<Bytes> {
     let get = || async { kv.get(key).await.map_err(|error| error.to_string()) };
-    until(CHANGE, "a read", get).await.value
+    until(CHANGE_TIMEOUT, "a read", get).await.value
 }
 
 pub fn keys(prefix: &str, count: usize) -> Vec<Bytes> {
@@ -69,7 +73,7 @@ pub fn keys(prefix: &str, count: usize) -> Vec<Bytes> {
 async fn collected(kv: &KvClient, keys: &[Bytes]) {
     for key in keys {
         until(
-            CHANGE,
+            CHANGE_TIMEOUT,
             format!("the tombstone of {key:?} to go"),
             || async {
                 match kv.get(key).await {
@@ -86,7 +90,9 @@ async fn collected(kv: &KvClient, keys: &[Bytes]) {
 #[ignore = "slow"]
 async fn disk_use_levels_off_under_endless_create_and_delete() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     let kv = KvClient::new(cluster.client(RING).await);
     // Each round's tombstones take over 4 MB, as long keys are stored in the index too.
     for round in 0..12 {
@@ -112,7 +118,7 @@ async fn a_node_frees_disk_space_after_most_of_its_slots_move_away() {
         slot_bits: 8,
         ..RingPlan::small(RING)
     };
-    cluster.founded_ring(plan, &NODES).await;
+    cluster.bootstrap_new_ring(plan, &NODES).await;
     let kv = KvClient::new(cluster.client(RING).await);
     let (keys, value) = (keys("key", 4_000), Bytes::from(vec![7; 10_000]));
     write(&kv, &keys, Some(&value)).await;
@@ -125,7 +131,7 @@ async fn a_node_frees_disk_space_after_most_of_its_slots_move_away() {
         ..NodePlan::default()
     });
     cluster.registered(RING, &["n4"]).await;
-    cluster.change_to_its_end("join", RING, "n4").await;
+    cluster.run_change("join", RING, "n4").await;
     shrinks_to(&cluster, "n1", 12 * MB).await;
     // With n2 dead, n1 must serve its remaining tenth of the data from its compacted file.
     cluster
@@ -145,7 +151,9 @@ async fn a_node_frees_disk_space_after_most_of_its_slots_move_away() {
 #[ignore = "slow"]
 async fn a_node_restored_from_before_tombstone_collection_resurrects_no_key() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small(RING), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &NODES)
+        .await;
     let liveness = [
         "ring",
         "liveness",
@@ -179,7 +187,7 @@ async fn a_node_restored_from_before_tombstone_collection_resurrects_no_key() {
     let snapshot = kv.ring().current().expect("a ring").snapshot().clone();
     let (probe, n3) = (Probe::of(&snapshot), NodeId::new("n3").expect("a name"));
     for key in &deleted {
-        until(CHANGE, "n3 to rebuild its replica", || async {
+        until(CHANGE_TIMEOUT, "n3 to rebuild its replica", || async {
             let now = kv.ring().current().expect("a ring");
             let answer = probe.read(&n3, now.snapshot(), key, ReadMode::Any).await?;
             (answer.found == Ok(None))

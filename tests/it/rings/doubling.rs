@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     history::servers_agree,
     load::{Load, Plan},
     timeline::Timeline,
@@ -43,7 +43,8 @@ async fn doubling_the_slot_count_under_load_loses_no_write() {
         ..Plan::default()
     };
     let load = Load::start(cluster.client(RING).await, plan);
-    load.acknowledges(CHANGE, 200, "before it", |_| true).await;
+    load.acknowledges(CHANGE_TIMEOUT, 200, "before it", |_| true)
+        .await;
 
     for bits in [5_u64, 6] {
         let done = cluster
@@ -53,12 +54,12 @@ async fn doubling_the_slot_count_under_load_loses_no_write() {
         let show = cluster.show(RING).await;
         assert_eq!(show["slot_bits"], bits, "{show}");
         let epoch = timeline
-            .until(CHANGE, "the new table", |snapshot| {
+            .until(CHANGE_TIMEOUT, "the new table", |snapshot| {
                 u64::from(snapshot.layout.slots.bits()) == bits
             })
             .await
             .epoch;
-        load.acknowledges(CHANGE, 200, "under twice as many ranges", |ack| {
+        load.acknowledges(CHANGE_TIMEOUT, 200, "under twice as many ranges", |ack| {
             ack.epoch >= epoch
         })
         .await;
@@ -67,7 +68,7 @@ async fn doubling_the_slot_count_under_load_loses_no_write() {
     // The split slots move like any others.
     let join = cluster.change("join", RING, "n4").await;
     cluster.change_is(RING, join, "done").await;
-    load.acknowledges(CHANGE, 100, "after a join", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 100, "after a join", |_| true)
         .await;
 
     let outcome = load.stop().await;

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, wide},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT, json_u64},
     command::CommandOutput,
     wait::{until, until_true},
 };
@@ -26,7 +26,7 @@ async fn expect(cluster: &Cluster, line: &str, code: i32, text: &str) {
 }
 
 async fn until_shown(cluster: &Cluster, line: &str, text: &str) {
-    until(SOON, text, || async {
+    until(STARTUP_TIMEOUT, text, || async {
         let shown = run(cluster, line).await.stdout;
         shown.contains(text).then_some(()).ok_or(shown)
     })
@@ -35,7 +35,7 @@ async fn until_shown(cluster: &Cluster, line: &str, text: &str) {
 
 async fn until_refused(cluster: &Cluster, node: &str) {
     let process = &cluster.nodes[node].process;
-    until_true(SOON, "the node to log the deletion", || {
+    until_true(STARTUP_TIMEOUT, "the node to log the deletion", || {
         process.log().contains("was deleted")
     })
     .await;
@@ -69,9 +69,11 @@ async fn invalid_or_repeated_ring_maintenance_commands_get_clear_messages() {
 #[ignore = "bootstraps two rings and restarts the servers"]
 async fn a_recreated_ring_shares_nothing_with_the_deleted_one() {
     let mut cluster = Cluster::start(crate::BINARY).await;
-    cluster.founded_ring(RingPlan::small("r"), &NODES).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("r"), &NODES)
+        .await;
     let _ = run(&cluster, "kv put r key old").await.done();
-    let old = wide(&cluster.show("r").await["generation"]);
+    let old = json_u64(&cluster.show("r").await["generation"]);
     cluster
         .nodes
         .get_mut("n3")
@@ -101,7 +103,10 @@ async fn a_recreated_ring_shares_nothing_with_the_deleted_one() {
     cluster.start_servers();
     cluster.leader().await;
     let stored = run(&cluster, "ring epochs r -o json").await.done().json();
-    assert!(wide(&stored["epochs"][0]["generation"]) > old, "{stored}");
+    assert!(
+        json_u64(&stored["epochs"][0]["generation"]) > old,
+        "{stored}"
+    );
     cluster.assert_no_panics();
 }
 
@@ -113,7 +118,7 @@ async fn deleting_a_ring_ends_the_wait_for_its_change() {
         soak: "1h",
         ..RingPlan::small("r")
     };
-    cluster.founded_ring(plan, &NODES).await;
+    cluster.bootstrap_new_ring(plan, &NODES).await;
     cluster.add_nodes("r", &[("n4", "z1")]).await;
     let mut join = Command::new(crate::BINARY)
         .args(["node", "join", "r", "n4", "--endpoints"])
@@ -127,7 +132,9 @@ async fn deleting_a_ring_ends_the_wait_for_its_change() {
     assert!(first.contains("accepted"), "{first}");
 
     expect(&cluster, "ring delete r --yes --force", 0, "deleted").await;
-    let status = timeout(SOON, join.wait()).await.expect("the wait ends");
+    let status = timeout(STARTUP_TIMEOUT, join.wait())
+        .await
+        .expect("the wait ends");
     assert_eq!(status.expect("an exit status").code(), Some(3));
     cluster.assert_no_panics();
 }
@@ -142,18 +149,18 @@ async fn shortening_soak_and_grace_finishes_a_drain_and_the_node_can_be_forgotte
         ..RingPlan::small("r")
     };
     cluster
-        .founded_ring(plan, &[&NODES[..], &[("n4", "z1")]].concat())
+        .bootstrap_new_ring(plan, &[&NODES[..], &[("n4", "z1")]].concat())
         .await;
     let drain = cluster.change("drain", "r", "n4").await;
     until_shown(&cluster, "status r", "soak").await;
 
     expect(&cluster, "ring set r --soak 0s", 0, "set to soak").await;
     cluster.change_is("r", drain, "done").await;
-    assert_eq!(wide(&cluster.show("r").await["grace_ms"]), 3_600_000);
+    assert_eq!(json_u64(&cluster.show("r").await["grace_ms"]), 3_600_000);
     expect(&cluster, "node forget r n4", 3, "StillMember").await;
 
     expect(&cluster, "ring set r --grace 0s", 0, "set to grace").await;
-    until(SOON, "n4 to be forgotten", || async {
+    until(STARTUP_TIMEOUT, "n4 to be forgotten", || async {
         let ran = run(&cluster, "node forget r n4").await;
         (ran.code == 0).then_some(()).ok_or(ran.stderr)
     })

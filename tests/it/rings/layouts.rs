@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use annulus_proto::v1::ChangeState;
 use annulus_ring::{List, Slot, Snapshot, Step, Strategy};
 use annulus_tests::{
-    admin::Wish,
-    cluster::{CHANGE, Cluster, NodePlan, wide},
+    admin::AdminRequest,
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, json_u64},
     history::{SnapshotStore, servers_agree},
     layout::{TOKENS, sorted},
     load::{Load, Plan},
@@ -74,7 +74,9 @@ impl Scenario {
                 .is_some_and(|running| running.step == Step::Switched)
             {
                 // Ignore the outcome: the request is rejected if the transition has just ended.
-                admin.ask(&Wish::Settle, admin.client.request_id()).await;
+                admin
+                    .ask(&AdminRequest::Settle, admin.client.request_id())
+                    .await;
             }
             let status = admin.look().await.map_err(|error| error.to_string())?;
             for change in &status.changes {
@@ -97,7 +99,7 @@ impl Scenario {
 
     async fn convert(&self, options: &str) -> u64 {
         let line = format!("ring convert {RING} {options} --detach");
-        wide(&run(&self.cluster, &line).await["change_id"])
+        json_u64(&run(&self.cluster, &line).await["change_id"])
     }
 
     async fn history(&self) -> Vec<Arc<Snapshot>> {
@@ -157,7 +159,7 @@ impl Scenario {
     /// The slots that a plan for `change` says will move.
     async fn planned_diff(&self, change: &str) -> BTreeSet<Slot> {
         let plan = run(&self.cluster, &format!("plan make {RING} {change}")).await;
-        let plan = wide(&plan["plan"]);
+        let plan = json_u64(&plan["plan"]);
         let export = run(&self.cluster, &format!("plan export {RING} {plan}")).await;
         let slot =
             |list: &Value| Slot(serde_json::from_value(list["slot"].clone()).expect("a slot"));
@@ -303,7 +305,7 @@ async fn convert_under_load(bits: u8, conversions: &[(&str, Strategy)]) {
     };
     let load = Load::start(cluster.client(RING).await, plan);
     let writes_at = async |snapshot: &Snapshot| {
-        load.acknowledges(CHANGE, 100, "at the newest epoch", |ack| {
+        load.acknowledges(CHANGE_TIMEOUT, 100, "at the newest epoch", |ack| {
             ack.epoch >= snapshot.epoch
         })
         .await;

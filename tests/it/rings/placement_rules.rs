@@ -120,7 +120,7 @@ async fn a_node_with_weight_zero_holds_nothing_and_invalid_weights_are_rejected(
         "a refusal makes no epoch"
     );
 
-    cluster.change_to_its_end("join", "weights", "zero-2").await;
+    cluster.run_change("join", "weights", "zero-2").await;
     let show = cluster.show("weights").await;
     for node in show["nodes"].as_array().expect("nodes") {
         let zero = node["weight"] == 0;

@@ -9,8 +9,8 @@ use annulus_kv::KvClient;
 use annulus_proto::v1::RingStatus;
 use annulus_ring::HashName;
 use annulus_tests::{
-    admin::{Admin, Wish},
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, wide},
+    admin::{Admin, AdminRequest},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, json_u64},
     history::servers_agree,
     judge::Recorder,
     load::{Load, Plan},
@@ -83,8 +83,9 @@ async fn finish(mut cluster: Cluster, load: Load) {
 async fn the_hash_and_the_seed_change_under_load_and_old_replicas_expire() {
     let cluster = start(None).await;
     let load = Load::start(cluster.client(RING).await, LOAD);
-    load.acknowledges(CHANGE, 100, "before it", |_| true).await;
-    let plan = until(CHANGE, "every node to report its size", || async {
+    load.acknowledges(CHANGE_TIMEOUT, 100, "before it", |_| true)
+        .await;
+    let plan = until(CHANGE_TIMEOUT, "every node to report its size", || async {
         let plan = run(
             &cluster,
             "ring convert users --hash md5-64 --dry-run -o json",
@@ -100,7 +101,7 @@ async fn the_hash_and_the_seed_change_under_load_and_old_replicas_expire() {
     .await;
     let node = &plan["nodes"][0];
     assert!(
-        wide(&node["peak_bytes"]) > wide(&node["held_bytes"]),
+        json_u64(&node["peak_bytes"]) > json_u64(&node["held_bytes"]),
         "{plan}"
     );
     assert!(cluster.show(RING).await["repartition"].is_null());
@@ -117,7 +118,7 @@ async fn the_hash_and_the_seed_change_under_load_and_old_replicas_expire() {
             (new.layout.hash, new.layout.seed),
             (HashName::SipHash24, seed)
         );
-        load.acknowledges(CHANGE, 50, "under the new hash", |ack| {
+        load.acknowledges(CHANGE_TIMEOUT, 50, "under the new hash", |ack| {
             ack.epoch >= new.epoch
         })
         .await;
@@ -125,7 +126,7 @@ async fn the_hash_and_the_seed_change_under_load_and_old_replicas_expire() {
     let _ = run(&cluster, "ring convert users --seed 7 --if-needed")
         .await
         .done();
-    until(CHANGE, "the old replicas to be deleted", || async {
+    until(CHANGE_TIMEOUT, "the old replicas to be deleted", || async {
         let show = cluster.show(RING).await;
         (show["retained_copies"] == 0)
             .then_some(())
@@ -143,9 +144,9 @@ async fn an_aborted_repartition_changes_nothing() {
     let load = Load::start(cluster.client(RING).await, LOAD);
     let before = admin.look().await.expect("a status");
     admin
-        .change(&Wish::Repartition(HashName::SipHash24, 7))
+        .change(&AdminRequest::Repartition(HashName::SipHash24, 7))
         .await;
-    load.acknowledges(CHANGE, 200, "while it copies", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 200, "while it copies", |_| true)
         .await;
     run(&cluster, "node weight users n1 50")
         .await
@@ -203,7 +204,7 @@ impl Phase {
                 }
             }
         };
-        let reached = tokio::time::timeout(CHANGE, poll).await;
+        let reached = tokio::time::timeout(CHANGE_TIMEOUT, poll).await;
         reached.unwrap_or_else(|_| panic!("the repartition is stuck before {self:?}"))
     }
 }
@@ -257,17 +258,19 @@ async fn a_repartition_survives_kills_in_each_phase_and_stale_clients_see_no_wro
                 let leader = cluster.leader().await;
                 seed += 1;
                 let hash = [HashName::SipHash24, HashName::Xxh3_64][seed as usize % 2];
-                admin.change(&Wish::Repartition(hash, seed)).await;
+                admin.change(&AdminRequest::Repartition(hash, seed)).await;
                 if phase.is_reached(&admin).await {
                     println!("killing {victim:?} at {phase:?}, attempt {attempt}");
                     kill_and_restart(&mut cluster, victim, leader).await;
                     break;
                 }
             }
-            let new = timeline.until(CHANGE, "the cutover", |now| now.layout.seed == seed);
+            let new = timeline.until(CHANGE_TIMEOUT, "the cutover", |now| now.layout.seed == seed);
             let epoch = new.await.epoch;
-            load.acknowledges(CHANGE, 20, "under the new hash", |ack| ack.epoch >= epoch)
-                .await;
+            load.acknowledges(CHANGE_TIMEOUT, 20, "under the new hash", |ack| {
+                ack.epoch >= epoch
+            })
+            .await;
         }
     }
     stop.store(true, Ordering::Release);

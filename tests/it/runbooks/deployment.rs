@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use annulus_client::admin::Read;
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, Setup},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT, Setup},
     command::CommandOutput,
     judge::Recorder,
     process::Process,
@@ -43,7 +43,7 @@ impl Deployment {
         let mut site = Self::bootstrap(servers).await;
         let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
         site.cluster
-            .founded_ring(RingPlan::small(RING), &nodes)
+            .bootstrap_new_ring(RingPlan::small(RING), &nodes)
             .await;
         site
     }
@@ -103,7 +103,7 @@ impl Deployment {
     pub async fn start(&mut self, host: usize) {
         let address = self.address(host).to_owned();
         self.cluster.servers[host - 1].start();
-        until(SOON, format!("cp{host} to be live"), || async {
+        until(STARTUP_TIMEOUT, format!("cp{host} to be live"), || async {
             check(&address, "liveness")
                 .await
                 .ok_or_else(|| self.cluster.servers[host - 1].tail())
@@ -131,7 +131,7 @@ impl Deployment {
 
     pub async fn join(&mut self, node: &str, zone: &str) {
         self.cluster.add_nodes(RING, &[(node, zone)]).await;
-        self.cluster.change_to_its_end("join", RING, node).await;
+        self.cluster.run_change("join", RING, node).await;
     }
 
     pub async fn cluster_id(&self) -> String {
@@ -178,7 +178,7 @@ impl Deployment {
 
 /// Waits for a log line that contains all of `parts`.
 pub async fn logs(process: &Process, parts: &[&str]) {
-    until(SOON, format!("{parts:?} in the log"), || async {
+    until(STARTUP_TIMEOUT, format!("{parts:?} in the log"), || async {
         let matches = |line: &str| parts.iter().all(|part| line.contains(part));
         process
             .log()

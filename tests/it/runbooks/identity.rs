@@ -52,7 +52,7 @@ async fn servers_started_from_old_copies_freeze_the_ring_until_it_is_recovered()
         site.start(id).await;
     }
     recover_ring(&mut site, &traffic, &before).await;
-    site.cluster.change_to_its_end("drain", RING, "n1").await;
+    site.cluster.run_change("drain", RING, "n1").await;
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
     site.cluster.assert_no_panics();

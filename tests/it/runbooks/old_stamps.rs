@@ -1,7 +1,7 @@
 //! A client that never refreshes, on a ring with a safety window, through a restore.
 
 use annulus_kv::pb::{self, kv_client::KvClient, write_result::Result as Outcome};
-use annulus_tests::{cluster::CHANGE, wait::until};
+use annulus_tests::{cluster::CHANGE_TIMEOUT, wait::until};
 
 use super::{RING, deployment::Deployment};
 
@@ -48,12 +48,12 @@ async fn a_client_with_an_old_epoch_can_write_during_and_after_ring_recovery() {
     assert_eq!(write().await, Ok(()));
 
     site.wipe(&[1]).await;
-    until(CHANGE, "the window to expire", async || {
+    until(CHANGE_TIMEOUT, "the window to expire", async || {
         write().await.err().ok_or("still serving".to_owned())
     })
     .await;
     site.follow("Restore a backup", &[]).await;
-    until(CHANGE, "writes to resume before adoption", &write).await;
+    until(CHANGE_TIMEOUT, "writes to resume before adoption", &write).await;
 
     site.execute("ring recover orders --adopt").await;
     site.cluster.adopted(RING).await;

@@ -4,7 +4,7 @@ use std::fs;
 
 use annulus_client::Client;
 use annulus_tests::{
-    cluster::{RingPlan, SOON, wide},
+    cluster::{RingPlan, STARTUP_TIMEOUT, json_u64},
     wait::{until, until_true},
 };
 use serde_json::{Value, json};
@@ -13,14 +13,18 @@ use super::{RING, deployment::Deployment, procedure, traffic::Traffic};
 
 /// Waits until the ring is in recovery and exactly these members have not reported.
 async fn reports(site: &Deployment, absent: &[&str]) -> Value {
-    until(SOON, format!("reports from all but {absent:?}"), || async {
-        let ran = site.run("ring recover orders -o json").await;
-        let status: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
-        let complete = status["reason"].is_string()
-            && status["newest"].is_object()
-            && status["absent"] == json!(absent);
-        complete.then_some(status).ok_or_else(|| format!("{ran:?}"))
-    })
+    until(
+        STARTUP_TIMEOUT,
+        format!("reports from all but {absent:?}"),
+        || async {
+            let ran = site.run("ring recover orders -o json").await;
+            let status: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
+            let complete = status["reason"].is_string()
+                && status["newest"].is_object()
+                && status["absent"] == json!(absent);
+            complete.then_some(status).ok_or_else(|| format!("{ran:?}"))
+        },
+    )
     .await
 }
 
@@ -42,7 +46,7 @@ pub async fn recover_ring(site: &mut Deployment, traffic: &Traffic, before: &Val
         .endpoints(&site.cluster.endpoints)
         .connect_lazy();
     let late = late.expect("valid settings");
-    until_true(SOON, "a new client to be refused", || {
+    until_true(STARTUP_TIMEOUT, "a new client to be refused", || {
         late.status().last_error.is_some()
     })
     .await;
@@ -63,13 +67,16 @@ pub async fn recover_ring(site: &mut Deployment, traffic: &Traffic, before: &Val
     );
     for counter in ["generation", "epoch"] {
         assert!(
-            wide(&adopted[counter]) > wide(&before[counter]),
+            json_u64(&adopted[counter]) > json_u64(&before[counter]),
             "{before}\n{adopted}"
         );
     }
     assert_eq!(members(&adopted), members(before));
-    let first = late.ready(SOON).await.expect("the ring is published");
-    assert_eq!(first.generation.0, wide(&adopted["generation"]));
+    let first = late
+        .ready(STARTUP_TIMEOUT)
+        .await
+        .expect("the ring is published");
+    assert_eq!(first.generation.0, json_u64(&adopted["generation"]));
 }
 
 fn members(ring: &Value) -> Vec<[&Value; 3]> {
@@ -115,7 +122,7 @@ async fn a_backup_from_before_a_join_and_a_drain_is_restored_twice() {
     let id = site.cluster_id().await;
     site.follow("Save a backup", &[]).await;
     site.join("n4", "z1").await;
-    site.cluster.change_to_its_end("drain", RING, "n1").await;
+    site.cluster.run_change("drain", RING, "n1").await;
     traffic.checkpoint(&site.cluster).await;
     let before = site.cluster.show(RING).await;
 
@@ -137,7 +144,7 @@ async fn a_backup_from_before_a_join_and_a_drain_is_restored_twice() {
     site.kill(&[1]).await;
     site.follow("Restore a backup", &[(4, 5)]).await;
     recover_ring(&mut site, &traffic, &before).await;
-    site.cluster.change_to_its_end("drain", RING, "n4").await;
+    site.cluster.run_change("drain", RING, "n4").await;
 
     assert_eq!(site.cluster_id().await, id);
     traffic.checkpoint(&site.cluster).await;
@@ -152,7 +159,7 @@ async fn a_ring_newer_than_the_backup_is_recovered_from_restarted_nodes_with_one
     site.follow("Save a backup", &[]).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
     site.cluster
-        .founded_ring(RingPlan::small(RING), &nodes)
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes)
         .await;
     site.execute("kv put orders key old").await;
     let before = site.cluster.show(RING).await;

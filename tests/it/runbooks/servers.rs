@@ -1,6 +1,6 @@
 //! Runs the procedures of `docs/operations/servers.md`.
 
-use annulus_tests::{cluster::SOON, wait::until_true};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, wait::until_true};
 
 use super::{
     deployment::{Deployment, logs},
@@ -98,7 +98,7 @@ async fn add_waits_for_a_starting_server_until_the_timeout() {
     let leader = &site.cluster.servers[0];
     leader.clear_log();
     let start_late = async {
-        until_true(SOON, "the command to retry", || {
+        until_true(STARTUP_TIMEOUT, "the command to retry", || {
             leader.log().matches("received server change").count() > 1
         })
         .await;

@@ -9,7 +9,7 @@ use std::{
 use annulus_client::Client;
 use annulus_ring::{Checksum, Epoch};
 use annulus_tests::{
-    cluster::{Cluster, SOON},
+    cluster::{Cluster, STARTUP_TIMEOUT},
     history::SnapshotStore,
     load::{Load, Plan},
     ports,
@@ -61,7 +61,10 @@ impl Traffic {
         relay.start();
         let relayed = Client::builder(RING).endpoints([&listen]).connect_lazy();
         let relayed = relayed.expect("valid settings");
-        relayed.ready(SOON).await.expect("the relay has the ring");
+        relayed
+            .ready(STARTUP_TIMEOUT)
+            .await
+            .expect("the relay has the ring");
         let direct = cluster.client(RING).await;
 
         let mut traffic = Self {
@@ -83,7 +86,7 @@ impl Traffic {
     /// Waits for more acknowledged writes.
     pub async fn flows(&self) {
         self.load
-            .acknowledges(SOON, 40, "to any range", |_| true)
+            .acknowledges(STARTUP_TIMEOUT, 40, "to any range", |_| true)
             .await;
     }
 
@@ -92,26 +95,35 @@ impl Traffic {
         cluster.adopted(RING).await;
         let current = Epoch(cluster.epoch(RING).await);
         for endpoint in &cluster.endpoints {
-            until(SOON, format!("epoch {current} on {endpoint}"), || async {
-                let mut newest = None;
-                for ((_, epoch), checksum) in SnapshotStore::at(endpoint, RING).epochs().await? {
-                    self.checksums.record(epoch, checksum);
-                    newest = Some(epoch);
-                }
-                (newest >= Some(current))
-                    .then_some(())
-                    .ok_or(format!("{newest:?}"))
-            })
+            until(
+                STARTUP_TIMEOUT,
+                format!("epoch {current} on {endpoint}"),
+                || async {
+                    let mut newest = None;
+                    for ((_, epoch), checksum) in SnapshotStore::at(endpoint, RING).epochs().await?
+                    {
+                        self.checksums.record(epoch, checksum);
+                        newest = Some(epoch);
+                    }
+                    (newest >= Some(current))
+                        .then_some(())
+                        .ok_or(format!("{newest:?}"))
+                },
+            )
             .await;
         }
         for client in &self.clients {
-            until(SOON, format!("epoch {current} on a client"), || async {
-                let status = client.status();
-                assert!(status.fork.is_none(), "{status:?}");
-                (status.epoch >= Some(current))
-                    .then_some(())
-                    .ok_or_else(|| format!("{status:?}\n{}", self.relay.tail()))
-            })
+            until(
+                STARTUP_TIMEOUT,
+                format!("epoch {current} on a client"),
+                || async {
+                    let status = client.status();
+                    assert!(status.fork.is_none(), "{status:?}");
+                    (status.epoch >= Some(current))
+                        .then_some(())
+                        .ok_or_else(|| format!("{status:?}\n{}", self.relay.tail()))
+                },
+            )
             .await;
         }
         self.flows().await;

@@ -4,7 +4,7 @@ use annulus_client::{Client, Dial};
 use annulus_proto::v1::{self, admin_client::AdminClient};
 use annulus_security::Mode;
 use annulus_tests::{
-    cluster::{Cluster, NodePlan, RingPlan, SOON, Setup},
+    cluster::{Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup},
     dial, ports,
     process::Process,
     wait::until,
@@ -49,7 +49,7 @@ impl Daemon {
 
     pub async fn reports(&self, prefix: &str, expected: u64) {
         until(
-            SOON,
+            STARTUP_TIMEOUT,
             format!("{prefix} = {expected} on {}", self.identity),
             || async {
                 let found = self.metric(prefix);
@@ -60,12 +60,16 @@ impl Daemon {
     }
 
     pub async fn ready(&self) {
-        until(SOON, format!("{} to be ready", self.identity), || async {
-            match crate::cli::daemons::get(&self.metrics, "/readyz") {
-                Ok(page) if page.split(' ').nth(1) == Some("200") => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        })
+        until(
+            STARTUP_TIMEOUT,
+            format!("{} to be ready", self.identity),
+            || async {
+                match crate::cli::daemons::get(&self.metrics, "/readyz") {
+                    Ok(page) if page.split(' ').nth(1) == Some("200") => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            },
+        )
         .await;
     }
 }
@@ -194,12 +198,15 @@ impl Deployment {
             .dial(dial)
             .connect_lazy();
         let client = client.expect("valid settings");
-        client.ready(SOON).await.expect("the relay has the ring");
+        client
+            .ready(STARTUP_TIMEOUT)
+            .await
+            .expect("the relay has the ring");
         client
     }
 
     pub async fn status(&self) -> v1::ClusterStatus {
-        until(SOON, "the cluster status", || async {
+        until(STARTUP_TIMEOUT, "the cluster status", || async {
             let mut admin = AdminClient::new(dial::channel(&self.cluster.endpoints[0]));
             let status = admin
                 .get_cluster_status(v1::ClusterStatusRequest::default())
@@ -230,12 +237,16 @@ impl Deployment {
 
 /// Waits for a log line that has all of `words`.
 pub async fn logs(process: &Process, words: &[&str]) {
-    until(SOON, format!("a log line with {words:?}"), || async {
-        let log = process.log();
-        let found = log
-            .lines()
-            .any(|line| words.iter().all(|word| line.contains(word)));
-        found.then_some(()).ok_or_else(|| process.tail())
-    })
+    until(
+        STARTUP_TIMEOUT,
+        format!("a log line with {words:?}"),
+        || async {
+            let log = process.log();
+            let found = log
+                .lines()
+                .any(|line| words.iter().all(|word| line.contains(word)));
+            found.then_some(()).ok_or_else(|| process.tail())
+        },
+    )
     .await;
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use annulus_security::{CERT_VALIDITY, rustls::pki_types::CertificateDer};
 use annulus_tests::{
-    cluster::{SOON, wide},
+    cluster::{STARTUP_TIMEOUT, json_u64},
     dial,
     history::servers_agree,
     pki::{CLIENT, Pki},
@@ -31,7 +31,7 @@ fn on_disk(deployment: &Deployment, daemon: &Daemon) -> CertificateDer<'static> 
 async fn presents(deployment: &Deployment, daemon: &Daemon, expected: &CertificateDer<'_>) {
     let client = deployment.cluster.pki().tls(CLIENT);
     until(
-        SOON,
+        STARTUP_TIMEOUT,
         format!("the certificate of {}", daemon.identity),
         || async {
             let stream = wire::connect(client.files(), &daemon.endpoint).await;
@@ -88,7 +88,7 @@ fn renew_except(pki: &Pki, skipped: &[&str], lifetime: Duration) -> SystemTime {
 
 async fn all_refuse_the_old_ca(deployment: &Deployment) {
     for daemon in &deployment.daemons {
-        until(SOON, "the old CA to be refused", || async {
+        until(STARTUP_TIMEOUT, "the old CA to be refused", || async {
             match call(&deployment.channel(FORGOTTEN, daemon), HEALTH, &[]).await {
                 Err(status) if status.message().contains("our certificate: unknown CA") => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -146,10 +146,13 @@ async fn every_listener_and_dialer_reloads_its_certificate() {
     }
     break_the_files(&deployment, &renewed).await;
 
-    until_true(lifetime + SOON, "the expiry", || SystemTime::now() > expiry).await;
+    until_true(lifetime + STARTUP_TIMEOUT, "the expiry", || {
+        SystemTime::now() > expiry
+    })
+    .await;
     logs(&cluster.servers[0], &[neglected, "expired"]).await;
     writer.progresses().await;
-    let status = until(SOON, "the status to name the cause", || async {
+    let status = until(STARTUP_TIMEOUT, "the status to name the cause", || async {
         let ran = cluster.annulus(&["status", "-o", "json"]).await;
         let status: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
         let named = status["servers"][2]["trouble"]
@@ -160,7 +163,7 @@ async fn every_listener_and_dialer_reloads_its_certificate() {
     .await;
     let shown = &status["servers"][0]["tls"];
     assert_eq!(
-        wide(&shown["expires_at_ms"]),
+        json_u64(&shown["expires_at_ms"]),
         renewed[0].metric(EXPIRY) * 1_000
     );
     assert!(shown["reload_error"].is_string(), "{shown}");
@@ -174,7 +177,7 @@ async fn every_listener_and_dialer_reloads_its_certificate() {
         .annulus(&["node", "weight", RING, "n1", "2", "--detach"])
         .await
         .done();
-    until_true(SOON, "a new epoch behind the relay", || {
+    until_true(STARTUP_TIMEOUT, "a new epoch behind the relay", || {
         client.held().is_some_and(|held| held.epoch.0 > before)
     })
     .await;

@@ -1,7 +1,7 @@
 //! HTTP/2 frames (RFC 9113) written directly, because client libraries stay within a server's limits.
 
 use annulus_security::TlsFiles;
-use annulus_tests::cluster::SOON;
+use annulus_tests::cluster::STARTUP_TIMEOUT;
 use futures::{Stream, StreamExt as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -114,7 +114,7 @@ pub async fn exchange(
         frames
     };
     tokio::select! {
-        frames = timeout(SOON, read) => frames.expect("the server answers or closes the connection"),
+        frames = timeout(STARTUP_TIMEOUT, read) => frames.expect("the server answers or closes the connection"),
         never = write => never,
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use annulus_proto::v1::{self, admin_client::AdminClient, raft_client::RaftClient};
 use annulus_security::TlsFiles;
 use annulus_tests::{
-    cluster::{SOON, Setup},
+    cluster::{STARTUP_TIMEOUT, Setup},
     dial,
 };
 use futures::{Stream, StreamExt as _, stream};
@@ -248,7 +248,7 @@ impl Scenario {
         call(&newcomer, HEALTH, &[])
             .await
             .expect("a new caller is served");
-        timeout(SOON, sockets.join_all())
+        timeout(STARTUP_TIMEOUT, sockets.join_all())
             .await
             .expect("the server closes idle connections");
         for reason in ["overload", "timeout"] {
@@ -303,7 +303,7 @@ impl Scenario {
             .metadata_mut()
             .insert("annulus-max-level", self.before.feature_level.into());
         let mut raft = RaftClient::new(self.deployment.channel("server/faulty", self.leader()));
-        let response = timeout(SOON, raft.install_snapshot(request)).await;
+        let response = timeout(STARTUP_TIMEOUT, raft.install_snapshot(request)).await;
         response
             .expect("the server ends the stream")
             .expect_err("an incomplete snapshot")

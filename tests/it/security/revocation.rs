@@ -3,7 +3,7 @@
 use annulus_proto::v1::{self, admin_client::AdminClient};
 use annulus_security::{CALLER_HEADER, CERT_VALIDITY, Mode};
 use annulus_tests::{
-    cluster::{Cluster, SOON, Setup},
+    cluster::{Cluster, STARTUP_TIMEOUT, Setup},
     command, dial,
     pki::{ADMIN, CLIENT},
     wait::until,
@@ -74,7 +74,7 @@ async fn revocation_closes_streams_everywhere_and_survives_restarts() {
     let revoke = ["access", "revoke", RETIRED, "--reason", "laptop lost"];
     let _ = deployment.cluster.annulus(&revoke).await.done();
     for (daemon, revoked, other) in streams {
-        let end = timeout(SOON, revoked.collect()).await;
+        let end = timeout(STARTUP_TIMEOUT, revoked.collect()).await;
         assert!(end.is_ok(), "{} kept the stream open", daemon.identity);
         assert!(
             other.collect().now_or_never().is_none(),
@@ -104,10 +104,14 @@ async fn revocation_closes_streams_everywhere_and_survives_restarts() {
         .await
         .done();
     for daemon in &deployment.daemons {
-        until(SOON, format!("access to {}", daemon.identity), || async {
-            let response = call(&deployment.channel(RETIRED, daemon), HEALTH, &[]).await;
-            response.map(drop).map_err(|status| status.to_string())
-        })
+        until(
+            STARTUP_TIMEOUT,
+            format!("access to {}", daemon.identity),
+            || async {
+                let response = call(&deployment.channel(RETIRED, daemon), HEALTH, &[]).await;
+                response.map(drop).map_err(|status| status.to_string())
+            },
+        )
         .await;
     }
     let records = audit(cluster, "revoke_identity", &["actor", "reason", "outcome"]).await;
@@ -155,7 +159,7 @@ async fn a_follower_forwards_the_callers_identity_and_no_other() {
         [OPERATOR, RING, "launch", "applied"],
         [OPERATOR, RING, "launch", "rejected"]
     ]);
-    until(SOON, &expected, || async {
+    until(STARTUP_TIMEOUT, &expected, || async {
         let records = audit(
             &cluster,
             "create_ring",

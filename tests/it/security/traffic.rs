@@ -7,7 +7,7 @@ use std::{
 
 use annulus_client::Client;
 use annulus_kv::KvClient;
-use annulus_tests::{cluster::SOON, wait::until_true};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, wait::until_true};
 use tokio::{task::JoinSet, time::sleep};
 
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -68,7 +68,7 @@ impl Writer {
     /// Waits for more acknowledged writes.
     pub async fn progresses(&self) {
         let goal = self.keys().len() + 5;
-        until_true(SOON, "more writes", || self.keys().len() >= goal).await;
+        until_true(STARTUP_TIMEOUT, "more writes", || self.keys().len() >= goal).await;
     }
 
     /// Returns the acknowledged keys, after checking that no lookup failed.

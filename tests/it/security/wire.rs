@@ -11,7 +11,7 @@ use annulus_security::{
     },
     tokio_rustls::{TlsConnector, client::TlsStream},
 };
-use annulus_tests::cluster::SOON;
+use annulus_tests::cluster::STARTUP_TIMEOUT;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
@@ -85,14 +85,14 @@ pub async fn call(channel: &Channel, path: &str, message: &[u8]) -> Result<Body,
         .header("te", "trailers")
         .body(Body::new(Full::new(Bytes::from(framed(message)))))
         .expect("a request");
-    let response = timeout(SOON, channel.clone().oneshot(request))
+    let response = timeout(STARTUP_TIMEOUT, channel.clone().oneshot(request))
         .await
         .expect(path);
     let response = response.map_err(|error| Status::unavailable(format!("{error:?}")))?;
     let (head, mut body) = response.into_parts();
     let mut status = Status::from_header_map(&head.headers);
     if status.is_none() {
-        let frame = timeout(SOON, body.frame())
+        let frame = timeout(STARTUP_TIMEOUT, body.frame())
             .await
             .expect(path)
             .expect("a status")?;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, wide},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT, json_u64},
     command,
     history::servers_agree,
     wait::{scale_for_nightly, until},
@@ -27,7 +27,9 @@ async fn no_acknowledged_change_is_lost_when_all_servers_are_killed_at_any_momen
     let rounds = scale_for_nightly(10, 200);
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(RingPlan::small("base"), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("base"), &nodes)
+        .await;
     cluster.add_nodes("base", &[("n4", "z1")]).await;
     let acked = Arc::new(Acked::default());
     let mut leaders = BTreeMap::new();
@@ -36,7 +38,7 @@ async fn no_acknowledged_change_is_lost_when_all_servers_are_killed_at_any_momen
         let operator = Operator::start(&cluster, &acked, round);
         // Kill the servers after a random number of acknowledgements in this round.
         let wanted = acked.count() + fastrand::usize(1..6);
-        until(SOON, "the operator to be answered", || async {
+        until(STARTUP_TIMEOUT, "the operator to be answered", || async {
             let count = acked.count();
             if count >= wanted {
                 Ok(())
@@ -53,10 +55,10 @@ async fn no_acknowledged_change_is_lost_when_all_servers_are_killed_at_any_momen
 
         let show = cluster.show("base").await;
         assert!(
-            wide(&show["epoch"]) >= epoch,
+            json_u64(&show["epoch"]) >= epoch,
             "round {round}: epoch fell from {epoch}: {show}"
         );
-        epoch = wide(&show["epoch"]);
+        epoch = json_u64(&show["epoch"]);
         let list = cluster
             .annulus(&["ring", "list", "-o", "json"])
             .await
@@ -101,7 +103,7 @@ async fn note_leaders(cluster: &Cluster, leaders: &mut BTreeMap<u64, u64>) {
         let Ok(status) = serde_json::from_str::<Value>(&ran.stdout) else {
             continue;
         };
-        if let (Some(leader), term) = (status["leader_id"].as_str(), wide(&status["term"])) {
+        if let (Some(leader), term) = (status["leader_id"].as_str(), json_u64(&status["term"])) {
             let leader = leader.parse().expect("a server's number");
             let known = *leaders.entry(term).or_insert(leader);
             assert_eq!(known, leader, "two leaders in term {term}");
@@ -175,7 +177,7 @@ impl Operator {
                     let args = ["node", "weight", "base", "n1", &weight, "--detach"];
                     let ran = run(&args).await;
                     if ran.code == 0 {
-                        let change = wide(&ran.json()["change_id"]);
+                        let change = json_u64(&ran.json()["change_id"]);
                         acked.change(change, "weight");
                     }
                 } else if number % 3 == 0 {
@@ -195,7 +197,7 @@ impl Operator {
                 } else {
                     let ran = run(&["node", "join", "base", "n4", "--detach"]).await;
                     if ran.code == 0 {
-                        let change = wide(&ran.json()["change_id"]);
+                        let change = json_u64(&ran.json()["change_id"]);
                         acked.change(change, "join");
                         open = Some(change);
                     }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan, SOON},
+    cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, STARTUP_TIMEOUT},
     history::{SnapshotStore, servers_agree},
     load::{Load, Plan},
     timeline::Timeline,
@@ -27,7 +27,7 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
     let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
     cluster
-        .founded_ring(RingPlan::small(RING), &nodes[..3])
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes[..3])
         .await;
     cluster.add_nodes(RING, &nodes[3..]).await;
     let timeline = Timeline::watch(&cluster, RING, 2).await;
@@ -39,7 +39,7 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
         ..Plan::default()
     };
     let load = Load::start(cluster.client(RING).await, plan);
-    load.acknowledges(CHANGE, 500, "before the first outage", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 500, "before the first outage", |_| true)
         .await;
 
     for round in 0..scale_for_nightly(5, 50) {
@@ -47,7 +47,9 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
         let kind = if round % 2 == 0 { "join" } else { "drain" };
         let change = cluster.change(kind, RING, "n4").await;
         let begun = |snapshot: &annulus_ring::Snapshot| snapshot.transition.is_some();
-        timeline.until(CHANGE, "the change to begin", begun).await;
+        timeline
+            .until(CHANGE_TIMEOUT, "the change to begin", begun)
+            .await;
         cluster.adopted(RING).await;
         let before = SnapshotStore::at(&cluster.endpoints[0], RING)
             .epochs()
@@ -56,7 +58,7 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
         cluster.kill_servers().await;
 
         let (looked_up, acked) = (lookups.count(), load.ack_count());
-        load.acknowledges(CHANGE, 200, "without any control plane", |_| true)
+        load.acknowledges(CHANGE_TIMEOUT, 200, "without any control plane", |_| true)
             .await;
         assert!(
             lookups.count() > looked_up,
@@ -70,7 +72,7 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
         cluster.start_servers();
         cluster.leader().await;
         for endpoint in &cluster.endpoints {
-            let after = until(SOON, "its epochs to be back", || async {
+            let after = until(STARTUP_TIMEOUT, "its epochs to be back", || async {
                 let after = SnapshotStore::at(endpoint, RING).epochs().await?;
                 if after.len() >= before.len() {
                     Ok(after)

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use annulus_client::Client;
 use annulus_ring::Epoch;
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, wide},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT, json_u64},
     wait::until,
 };
 
@@ -15,7 +15,7 @@ const CLIENTS: usize = 2_000;
 /// Waits until every client has at least this epoch.
 async fn all_at(clients: &[Client], epoch: u64) {
     until(
-        SOON * 2,
+        STARTUP_TIMEOUT * 2,
         format!("everybody to have epoch {epoch}"),
         || async {
             let has = |client: &&Client| client.held().is_some_and(|held| held.epoch.0 >= epoch);
@@ -30,11 +30,11 @@ async fn all_at(clients: &[Client], epoch: u64) {
 
 /// Returns the number of watchers that each server reports, by server address.
 async fn spread(cluster: &Cluster) -> BTreeMap<String, u64> {
-    let told = cluster
+    let response = cluster
         .annulus(&["watchers", RING, "-o", "json"])
         .await
         .json();
-    let servers = told["servers"].as_array().cloned().unwrap_or_default();
+    let servers = response["servers"].as_array().cloned().unwrap_or_default();
     let server = |one: &serde_json::Value| {
         let endpoint = one["endpoint"].as_str().unwrap_or_default().to_owned();
         (endpoint, one["watchers"].as_u64().unwrap_or_default())
@@ -44,7 +44,7 @@ async fn spread(cluster: &Cluster) -> BTreeMap<String, u64> {
 
 /// Waits until every client has a watch stream, and returns the number of watchers on each server.
 async fn wait_for_all_streams(cluster: &Cluster) -> BTreeMap<String, u64> {
-    let spread = until(SOON, "everybody to be back", || async {
+    let spread = until(STARTUP_TIMEOUT, "everybody to be back", || async {
         let spread = spread(cluster).await;
         let open = spread.values().sum::<u64>();
         if open >= CLIENTS as u64 {
@@ -60,7 +60,7 @@ async fn wait_for_all_streams(cluster: &Cluster) -> BTreeMap<String, u64> {
 
 async fn term(cluster: &Cluster) -> u64 {
     let status = cluster.annulus(&["cluster", "status", "-o", "json"]).await;
-    wide(&status.json()["term"])
+    json_u64(&status.json()["term"])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,7 +72,7 @@ async fn two_thousand_clients_reconnect_without_causing_a_second_outage() {
         ..RingPlan::small(RING)
     };
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(plan, &nodes).await;
+    cluster.bootstrap_new_ring(plan, &nodes).await;
     let clients: Vec<Client> = (0..CLIENTS)
         .map(|at| {
             let client = Client::builder(RING).endpoints(&cluster.endpoints);

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
     command::CommandOutput,
     wait::{scale_for_nightly, until},
 };
@@ -22,19 +22,25 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(15);
 async fn a_server_without_a_quorum_idles_and_reports_it_until_a_second_server_starts() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(RingPlan::small("alone"), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small("alone"), &nodes)
+        .await;
     cluster.kill_servers().await;
 
     cluster.servers[0].start();
     let at = [cluster.endpoints[0].clone()];
-    until(SOON, "the lonely server to answer for itself", || async {
-        let ran = cluster.annulus_at(&at, &["status", "--local"]).await;
-        if ran.code == 0 {
-            Ok(())
-        } else {
-            Err(format!("{ran:?}"))
-        }
-    })
+    until(
+        STARTUP_TIMEOUT,
+        "the lonely server to answer for itself",
+        || async {
+            let ran = cluster.annulus_at(&at, &["status", "--local"]).await;
+            if ran.code == 0 {
+                Ok(())
+            } else {
+                Err(format!("{ran:?}"))
+            }
+        },
+    )
     .await;
 
     // Measure the server's CPU use and log rate over a fixed period without a quorum.

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use annulus_client::Client;
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON},
+    cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
     wait::{scale_for_nightly, until},
 };
 use tokio::time::{Instant, sleep};
@@ -32,12 +32,18 @@ fn program(endpoints: &[String], dir: PathBuf) -> Client {
 async fn route(number: usize, endpoints: Vec<String>, dir: PathBuf, until: Instant) -> Seen {
     let mut seen = Seen::default();
     let mut client = program(&endpoints, dir.clone());
-    client.ready(SOON).await.expect("it has a file by now");
+    client
+        .ready(STARTUP_TIMEOUT)
+        .await
+        .expect("it has a file by now");
     let mut run_ends = Instant::now() + RUN;
     while Instant::now() < until {
         if number.is_multiple_of(2) && Instant::now() >= run_ends {
             client = program(&endpoints, dir.clone());
-            client.ready(SOON).await.expect("the file is there");
+            client
+                .ready(STARTUP_TIMEOUT)
+                .await
+                .expect("the file is there");
             seen.restarts += 1;
             run_ends = Instant::now() + RUN;
         }
@@ -54,13 +60,15 @@ async fn no_lookup_fails_while_all_servers_are_down() {
     let outage = scale_for_nightly(Duration::from_secs(10), Duration::from_secs(300));
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes)
+        .await;
     let epoch = cluster.epoch(RING).await;
     let dir_of = |number: usize| cluster.dir().join(format!("program-{number}"));
     let dirs: Vec<PathBuf> = (0..PROGRAMS).map(dir_of).collect();
     for dir in &dirs {
         let client = program(&cluster.endpoints, dir.clone());
-        until(SOON, "a file of the newest epoch", || async {
+        until(STARTUP_TIMEOUT, "a file of the newest epoch", || async {
             // A second client with no reachable server shows what the cache file contains.
             let reader = program(&[annulus_tests::ports::free_endpoint()], dir.clone());
             let held = reader.ready(PAUSE * 10).await.ok().and(reader.held());
@@ -97,7 +105,7 @@ async fn no_lookup_fails_while_all_servers_are_down() {
     let weight = ["node", "weight", RING, "n1", "90"];
     let _ = cluster.annulus(&weight).await.done();
     let epoch = cluster.epoch(RING).await;
-    until(SOON, "the newest epoch", || async {
+    until(STARTUP_TIMEOUT, "the newest epoch", || async {
         match client.held() {
             Some(held) if held.epoch.0 >= epoch => Ok(()),
             held => Err(format!("{held:?}")),

@@ -1,7 +1,7 @@
 //! The final audit, after all faults have ended. It reads every key, checks the slot table against its
 //! layout, and records the epochs that each server stores.
 
-use crate::judge::{Act, Kept, Meanings, Observation, Recorder, Stamp};
+use crate::judge::{Act, Kept, LayoutDiffer, Observation, Recorder, Stamp};
 use annulus_client::{AdminClient, AdminConfig, admin::Read};
 use annulus_kv::{KvClient, KvClientConfig};
 use annulus_ring::{Epoch, RingName, Snapshot};
@@ -52,7 +52,7 @@ impl Audit {
         let placed = kv.ring().placement()?.ok_or("the client has no snapshot")?;
         check_replica_sets(placed.table.snapshot(), &placed.placement)?;
         let snapshots = self.stored_snapshots().await?;
-        let mut meanings = Meanings::default();
+        let mut meanings = LayoutDiffer::default();
         for snapshot in &snapshots {
             self.seen.note(meanings.next(snapshot));
         }

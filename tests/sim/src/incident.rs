@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use annulus_ring::{Slot, Snapshot};
 
 use crate::{
-    admin::Wish,
+    admin::AdminRequest,
     availability::{DETECTION, Monitor, names},
     faults::{Fault, Schedule},
     layouts::Layouts,
@@ -127,7 +127,7 @@ impl Incident {
             restored: None,
             snapshot: None,
         };
-        stage.order(Wish::DownAfter(down))?;
+        stage.order(AdminRequest::DownAfter(down))?;
         stage.hold(match self {
             Self::OldDirectory => MIN_BACKUP_AGE,
             _ => Duration::ZERO,
@@ -173,8 +173,8 @@ impl Stage<'_, '_> {
                 self.kill(&owner);
                 self.hold(self.down + DETECTION)?;
                 self.order(match incident {
-                    Incident::ForcedRemoval => Wish::Remove(owner),
-                    _ => Wish::Replication(if replicas.len() == 3 { 2 } else { 3 }),
+                    Incident::ForcedRemoval => AdminRequest::Remove(owner),
+                    _ => AdminRequest::Replication(if replicas.len() == 3 { 2 } else { 3 }),
                 })?;
             }
             Incident::QuorumLoss => replicas.iter().take(2).for_each(|node| self.kill(node)),
@@ -292,7 +292,7 @@ impl Stage<'_, '_> {
     }
 
     /// Waits until the operator has an answer, which may be a refusal.
-    fn order(&mut self, wish: Wish) -> Result<(), String> {
+    fn order(&mut self, wish: AdminRequest) -> Result<(), String> {
         self.world.desk.with(|notes| notes.order = Some(wish));
         until(self.world, ORDER_TIMEOUT, "an answer", |world| {
             world.desk.with(|notes| notes.order.is_none())

@@ -10,7 +10,7 @@ use annulus_proto::v1;
 use annulus_ring::{Epoch, HashName, RingName};
 
 use crate::{
-    admin::{Admin, Wish},
+    admin::{Admin, AdminRequest},
     canary::Round,
     judge::{Outcome, Recorder},
     layouts::Layouts,
@@ -70,7 +70,7 @@ pub struct DriverState {
     /// The operations that were accepted and the incidents that occurred.
     pub drawn: BTreeSet<&'static str>,
     /// A request that the operator makes next, and clears when it is answered.
-    pub order: Option<Wish>,
+    pub order: Option<AdminRequest>,
     /// Whether an incident (a long failure) is running. If so, the canary writes and no node is wiped.
     pub incident: bool,
     /// Whether the canary deletes keys, so that a backup holds uncollected tombstones.
@@ -116,21 +116,21 @@ pub const OPERATIONS: [&str; 13] = [
 /// The name under which a completed doubling is counted.
 pub const DOUBLED: &str = "doubled ring";
 
-fn operation(wish: &Wish) -> &'static str {
+fn operation(wish: &AdminRequest) -> &'static str {
     match wish {
-        Wish::Join(_) => "join",
-        Wish::Drain(_) => "drain",
-        Wish::Replace(..) => "replace",
-        Wish::Weigh(..) => "weight",
-        Wish::Layout(_) => "layout",
-        Wish::Repartition(..) => "repartition",
-        Wish::AbortRepartition => "abort repartition",
-        Wish::Double => "double",
-        Wish::Replication(_) => "replication",
-        Wish::Remove(_) => "forced removal",
-        Wish::DownAfter(_) => "liveness",
-        Wish::Abort(_) => "abort",
-        Wish::Settle => "settle",
+        AdminRequest::Join(_) => "join",
+        AdminRequest::Drain(_) => "drain",
+        AdminRequest::Replace(..) => "replace",
+        AdminRequest::Weigh(..) => "weight",
+        AdminRequest::Layout(_) => "layout",
+        AdminRequest::Repartition(..) => "repartition",
+        AdminRequest::AbortRepartition => "abort repartition",
+        AdminRequest::Double => "double",
+        AdminRequest::Replication(_) => "replication",
+        AdminRequest::Remove(_) => "forced removal",
+        AdminRequest::DownAfter(_) => "liveness",
+        AdminRequest::Abort(_) => "abort",
+        AdminRequest::Settle => "settle",
     }
 }
 
@@ -148,7 +148,7 @@ impl SharedState {
 
 /// What the operator does next.
 enum Next {
-    Ask(Wish),
+    Ask(AdminRequest),
     /// Restart a node that left the ring with an empty disk, so that it can join again.
     Renew(String),
 }
@@ -210,7 +210,7 @@ impl Operator {
                 Some(Next::Renew(node)) => self.renew(node).await,
                 Some(Next::Ask(wish)) => {
                     let taken = self.ask(&wish).await;
-                    let beside = !matches!(wish, Wish::Abort(_) | Wish::Settle)
+                    let beside = !matches!(wish, AdminRequest::Abort(_) | AdminRequest::Settle)
                         && !status.changes.iter().all(is_over);
                     self.plan
                         .desk
@@ -317,7 +317,7 @@ impl Operator {
         let random = &mut self.random;
         if status.repartition.is_some() {
             return match random.u32(..200) {
-                0..=1 => Some(Next::Ask(Wish::AbortRepartition)),
+                0..=1 => Some(Next::Ask(AdminRequest::AbortRepartition)),
                 // These are refused, unless the repartition has just ended.
                 2..=3 => self.random_change(status).map(Next::Ask),
                 _ => None,
@@ -331,12 +331,16 @@ impl Operator {
             .collect();
         if !open.is_empty() {
             return match random.u32(..200) {
-                0 => Some(Next::Ask(Wish::Abort(open[random.usize(..open.len())]))),
-                1..=2 => Some(Next::Ask(Wish::Settle)),
+                0 => Some(Next::Ask(AdminRequest::Abort(
+                    open[random.usize(..open.len())],
+                ))),
+                1..=2 => Some(Next::Ask(AdminRequest::Settle)),
                 // Request an overlapping change, possibly for the same node.
                 3..=8 if open.len() < MAX_OPEN_CHANGES => self.random_change(status).map(Next::Ask),
                 // Abort the newest change, which has barely started or is still queued.
-                9..=10 if open.len() > 1 => open.last().map(|last| Next::Ask(Wish::Abort(*last))),
+                9..=10 if open.len() > 1 => open
+                    .last()
+                    .map(|last| Next::Ask(AdminRequest::Abort(*last))),
                 _ => None,
             };
         }
@@ -352,24 +356,28 @@ impl Operator {
     }
 
     /// Picks a random change of membership, weight or layout.
-    fn random_change(&mut self, status: &v1::RingStatus) -> Option<Wish> {
+    fn random_change(&mut self, status: &v1::RingStatus) -> Option<AdminRequest> {
         let random = &mut self.random;
         if self.plan.layouts.doubles && status.slot_bits == SLOT_BITS && random.u8(..3) == 0 {
             self.plan
                 .desk
                 .with(|notes| notes.end_replica_counts(&self.plan.seen));
-            return Some(Wish::Double);
+            return Some(AdminRequest::Double);
         }
         if self.plan.layouts.replicates && random.u8(..4) == 0 {
             let others = [2, 4][random.usize(..2)];
-            return Some(Wish::Replication(if status.rf == 3 { others } else { 3 }));
+            return Some(AdminRequest::Replication(if status.rf == 3 {
+                others
+            } else {
+                3
+            }));
         }
         if let Some(to) = self.plan.layouts.conversion(random) {
-            return Some(Wish::Layout(to));
+            return Some(AdminRequest::Layout(to));
         }
         if self.plan.layouts.repartitions && random.u8(..3) > 0 {
             let hash = [HashName::Xxh3_64, HashName::SipHash24][random.usize(..2)];
-            return Some(Wish::Repartition(hash, random.u64(..)));
+            return Some(AdminRequest::Repartition(hash, random.u64(..)));
         }
         let names = |member: bool| -> Vec<String> {
             let nodes = status.nodes.iter();
@@ -382,17 +390,17 @@ impl Operator {
         let member = members.get(random.usize(..members.len().max(1)))?.clone();
         let spare = spare.get(random.usize(..spare.len().max(1))).cloned();
         match (random.u32(..10), spare) {
-            (0..=5, Some(spare)) => Some(Wish::Join(spare)),
-            (6..=7, Some(spare)) => Some(Wish::Replace(member, spare)),
-            (8, _) => Some(Wish::Weigh(member, random.u32(1..=3) * 50)),
-            _ if members.len() > 4 => Some(Wish::Drain(member)),
+            (0..=5, Some(spare)) => Some(AdminRequest::Join(spare)),
+            (6..=7, Some(spare)) => Some(AdminRequest::Replace(member, spare)),
+            (8, _) => Some(AdminRequest::Weigh(member, random.u32(1..=3) * 50)),
+            _ if members.len() > 4 => Some(AdminRequest::Drain(member)),
             _ => None,
         }
     }
 
     /// Sends a request, and retries with the same ID while the outcome is unknown. Sometimes repeats it
     /// anyway, to test idempotency. Returns whether the request is known to have been accepted.
-    async fn ask(&mut self, wish: &Wish) -> bool {
+    async fn ask(&mut self, wish: &AdminRequest) -> bool {
         let id = self.admin.client.request_id();
         let mut taken = false;
         for _ in 0..4 {

@@ -111,7 +111,7 @@ impl Peek {
             let ring = state.rings.get(ring)?;
             let owner = |slot| ring.by_handle(*ring.slots.list(slot).first()?);
             let owners = ring.slots.slots().filter_map(owner);
-            let batches = ring.waves.values().map(|wave| Batch {
+            let batches = ring.batches.values().map(|wave| Batch {
                 id: wave.id.0,
                 owner: wave.owner.to_string(),
                 successor: wave.successor.to_string(),

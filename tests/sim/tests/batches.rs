@@ -7,7 +7,7 @@ use std::time::Duration;
 use annulus_client::AdminClient;
 use annulus_kv::{KvClient, KvClientConfig};
 use annulus_sim::{
-    admin::{Admin, Wish},
+    admin::{Admin, AdminRequest},
     faults::{Fault, Schedule},
     judge::{Act, Value, judge},
     layouts::Layouts,
@@ -81,7 +81,7 @@ fn write_every_key(world: &mut World<'_>, client: u32) {
 
 fn drain(world: &mut World<'_>, node: &str) {
     let (config, plan) = (world.admin_config(), world.client(51));
-    let drain = Wish::Drain(node.to_owned());
+    let drain = AdminRequest::Drain(node.to_owned());
     world.sim.client(plan.host(), async move {
         let admin = Admin {
             client: AdminClient::start(config)?,

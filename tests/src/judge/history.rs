@@ -150,12 +150,12 @@ impl Recorder {
 
 /// Converts successive snapshots into [`Meaning`] observations, which hold only what changed.
 #[derive(Debug, Default)]
-pub struct Meanings {
+pub struct LayoutDiffer {
     members: Vec<(NodeId, Incarnation)>,
     ranges: BTreeMap<Slot, Range>,
 }
 
-impl Meanings {
+impl LayoutDiffer {
     /// Returns the members and replica sets that changed since the previous snapshot. Call this for every
     /// epoch, oldest first.
     pub fn next(&mut self, snapshot: &Snapshot) -> Observation {

@@ -20,13 +20,13 @@ mod save;
 mod seen;
 mod verdict;
 
-pub use history::{History, Meanings, Recorder};
+pub use history::{History, LayoutDiffer, Recorder};
 pub use observation::{
     Accepted, Acked, Act, Answer, Copied, CopyState, Current, Kept, Listed, Meaning, Moment,
     Observation, Operation, Outcome, Range, Request, Served, Service, Shown, Span, Stamp, Value,
     Watching,
 };
-pub use save::insist;
+pub use save::assert_valid;
 pub use verdict::{Finding, Verdict};
 
 /// Checks a history against every invariant that is observable from outside the servers.

@@ -290,7 +290,7 @@ pub struct Kept {
 }
 
 /// The members and replica sets of an epoch, as a difference from the previous such observation in the
-/// history. [`super::Meanings`] builds these.
+/// history. [`super::LayoutDiffer`] builds these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meaning {
     /// The epoch described.

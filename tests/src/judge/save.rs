@@ -19,7 +19,7 @@ const FOLDER: &str = "ANNULUS_HISTORIES";
 /// # Panics
 /// If the history violates an invariant or is too complex to check. The message has the command that
 /// repeats the check.
-pub fn insist(what: &str, history: &History) -> Verdict {
+pub fn assert_valid(what: &str, history: &History) -> Verdict {
     let verdict = judge(history);
     let folder = env::var_os(FOLDER);
     if verdict.is_good() && folder.is_none() {

@@ -112,7 +112,7 @@ async fn join(megabytes: usize) -> Move {
         ..RingPlan::small(RING)
     };
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-    cluster.founded_ring(plan, &nodes).await;
+    cluster.bootstrap_new_ring(plan, &nodes).await;
     let client = KvClient::new(cluster.client(RING).await);
     // With three replicas on four nodes, the joiner receives three quarters of the records.
     let count = megabytes * 1_000_000 / RECORD_BYTES * 4 / 3;

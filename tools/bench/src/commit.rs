@@ -12,7 +12,7 @@ use std::{
 use annulus_control_plane::raft::Timing;
 use annulus_proto::v1::{self, admin_client::AdminClient};
 use annulus_tests::{
-    cluster::{Cluster, SOON},
+    cluster::{Cluster, STARTUP_TIMEOUT},
     wait::until,
 };
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
@@ -148,7 +148,7 @@ impl System {
         ];
         let (servers, endpoints) = etcd::start(dir, &timers, None);
         let channels: Vec<_> = endpoints.iter().map(|at| channel(at)).collect();
-        let leader = until(SOON, "an etcd leader", || async {
+        let leader = until(STARTUP_TIMEOUT, "an etcd leader", || async {
             let leads = join_all(channels.iter().map(etcd::is_leader)).await;
             let leader = leads.iter().position(|leads| matches!(leads, Ok(true)));
             leader
@@ -224,7 +224,10 @@ impl System {
         let mut retry = tokio::time::interval(RETRY);
         let mut writes = FuturesUnordered::new();
         loop {
-            assert!(start.elapsed() < SOON, "no commit after the leader failed");
+            assert!(
+                start.elapsed() < STARTUP_TIMEOUT,
+                "no commit after the leader failed"
+            );
             tokio::select! {
                 _ = retry.tick() => {
                     let others = (0..self.channels.len()).filter(|server| *server != self.leader);

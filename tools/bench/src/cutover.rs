@@ -115,7 +115,7 @@ async fn repartitions(keys: usize, rounds: u64) -> Vec<Run> {
         grace: "1h",
         ..RingPlan::small(RING)
     };
-    cluster.founded_ring(plan, &NODES).await;
+    cluster.bootstrap_new_ring(plan, &NODES).await;
     let client = fill(&cluster, keys).await;
     let mut results = Vec::new();
     for round in 0..rounds {

@@ -18,7 +18,7 @@ use std::{
 use annulus_kv::KvClient;
 use annulus_ring::{Epoch, Slot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     timeline::Timeline,
 };
 
@@ -62,7 +62,7 @@ pub fn measure(report: &mut Report, quick: bool) {
                 slot_bits,
                 ..RingPlan::small(RING)
             };
-            cluster.founded_ring(plan, &NODES).await;
+            cluster.bootstrap_new_ring(plan, &NODES).await;
             let timeline = Timeline::watch(&cluster, RING, 1).await;
             let client = KvClient::new(cluster.client(RING).await);
             let wanted = if quick { 20 } else { 100 };
@@ -257,9 +257,9 @@ async fn join(report: &mut Report, load: &str, cluster: &mut Cluster, timeline: 
     cluster.registered(RING, &["n5"]).await;
     let client = KvClient::new(cluster.client(RING).await);
     let writers = Writers::start(&client);
-    cluster.change_to_its_end("join", RING, "n5").await;
+    cluster.run_change("join", RING, "n5").await;
     timeline
-        .until(CHANGE, "the end of the join", |snapshot| {
+        .until(CHANGE_TIMEOUT, "the end of the join", |snapshot| {
             snapshot.transition.is_none()
         })
         .await;

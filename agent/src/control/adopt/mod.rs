@@ -408,7 +408,12 @@ impl Adopter {
         let closed = match own {
             _ if view.converting => guard.slots(),
             // The joint position (J) of a sealed slot is final only once no write is in flight.
-            Some(own) => Vec::from_iter(view.told().sealed(own).into_iter().map(|(slot, _)| slot)),
+            Some(own) => Vec::from_iter(
+                view.slot_facts()
+                    .sealed(own)
+                    .into_iter()
+                    .map(|(slot, _)| slot),
+            ),
             None => Vec::new(),
         };
         let quiet = guard.quiet(closed);
@@ -451,7 +456,7 @@ impl Adopter {
             self.remember(|known| known.held = true).await?;
         }
         let acked = self.acked();
-        let mut plan = view.told().before(own, &held, ever_held, acked);
+        let mut plan = view.slot_facts().before(own, &held, ever_held, acked);
         // An old directory may predate the transition that gave it a slot. The empty replica stays
         // untrusted until it has been filled from the owner.
         let (next, trust) = (self.node_view(view, Some(own)), self.shared.guard.trust());
@@ -539,7 +544,10 @@ impl Adopter {
     fn node_view(&self, view: &View, own: Option<Handle>) -> NodeView {
         let known = self.shared.identity.get();
         let mut seals = known.sealed();
-        seals.extend(own.into_iter().flat_map(|own| view.told().sealed(own)));
+        seals.extend(
+            own.into_iter()
+                .flat_map(|own| view.slot_facts().sealed(own)),
+        );
         NodeView {
             seq: 0,
             ring: known.ring.clone(),
@@ -623,7 +631,7 @@ impl Adopter {
     ) -> Result<u32, StepError> {
         let mut held = self.held().await?;
         let lost = own
-            .map(|own| view.told().given_up(own, &held))
+            .map(|own| view.slot_facts().given_up(own, &held))
             .unwrap_or_default();
         if !lost.is_empty() {
             self.retain(lost, view.epoch()).await?;
@@ -632,7 +640,7 @@ impl Adopter {
         if !held.retained.is_empty() {
             self.note_retained().await?;
         }
-        Ok(own.map_or(0, |own| view.told().behind(own, &held)))
+        Ok(own.map_or(0, |own| view.slot_facts().behind(own, &held)))
     }
 
     /// Turns live replicas into retained ones, which are never served.
@@ -741,7 +749,7 @@ impl Adopter {
         if let (Some(session), Some(own), Some(step)) = (session, own, step)
             && step < Step::Switched
         {
-            let gained = view.told().gained(own);
+            let gained = view.slot_facts().gained(own);
             self.open(session, &gained, &held, &view).await?;
         } else if let (Some(running), Some(own)) = (view.repartition, own) {
             self.open_repartition(running, &view, own).await?;

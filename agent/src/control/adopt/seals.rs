@@ -10,7 +10,7 @@ use tracing::{debug, info, warn};
 use super::{Adopter, StepError, Wait};
 use crate::{
     control::wire::View,
-    types::directive::{Directive, Wave},
+    types::directive::{Directive, HandoverBatch},
 };
 
 /// Sealed batches that wait for requests in flight.
@@ -20,12 +20,12 @@ pub(super) struct Seals {
     horizon: u64,
     /// Batches that are draining or have drained.
     started: BTreeSet<u64>,
-    draining: FuturesUnordered<Wait<Wave>>,
+    draining: FuturesUnordered<Wait<HandoverBatch>>,
 }
 
 impl Seals {
     /// Waits for a batch to drain, and returns all that have.
-    pub(super) async fn drained(&mut self) -> Vec<Wave> {
+    pub(super) async fn drained(&mut self) -> Vec<HandoverBatch> {
         let Some(first) = self.draining.next().await else {
             return std::future::pending().await;
         };
@@ -36,7 +36,7 @@ impl Seals {
 
 /// The slots of `wave` that this node must seal, with their terms. An owner seals a handover, and
 /// every replica seals a failover.
-fn to_seal(wave: &Wave, view: &View, own: Handle) -> Vec<(Slot, Epoch)> {
+fn to_seal(wave: &HandoverBatch, view: &View, own: Handle) -> Vec<(Slot, Epoch)> {
     let slots = wave.slots.iter().filter_map(|slot| {
         let term = *view.reigns.get(slot.index())?;
         let sets = view.lookup.sets(*slot);
@@ -110,7 +110,7 @@ impl Adopter {
         Ok(())
     }
 
-    fn drain_batch(&mut self, wave: Wave, slots: Vec<Slot>) {
+    fn drain_batch(&mut self, wave: HandoverBatch, slots: Vec<Slot>) {
         let guard = &self.shared.guard;
         // The seal holds either way, but an untrusted replica has no position or tail to offer.
         let trusted = guard.trusted(slots.clone());
@@ -124,7 +124,10 @@ impl Adopter {
     }
 
     /// Reports the final positions of drained handovers, and the fence of drained failovers.
-    pub(super) async fn batches_drained(&mut self, mut waves: Vec<Wave>) -> Result<(), StepError> {
+    pub(super) async fn batches_drained(
+        &mut self,
+        mut waves: Vec<HandoverBatch>,
+    ) -> Result<(), StepError> {
         // They stay out of `started` if the store fails, so that the retry drains them again.
         waves.retain(|wave| self.seals.started.remove(&wave.id));
         let planned = waves.iter().filter(|wave| !wave.silent);

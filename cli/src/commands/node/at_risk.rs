@@ -7,7 +7,7 @@ use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 use serde::Serialize;
 
-use super::BurialArgs;
+use super::ForcedRemovalArgs;
 use crate::{
     exit::{Failure, Result},
     input::{
@@ -41,7 +41,7 @@ pub(super) async fn run(
     render::print(global.output, &view)
 }
 
-impl BurialArgs {
+impl ForcedRemovalArgs {
     /// The confirmations to send, with each digest replaced by the slots that it stands for.
     pub(crate) async fn resolve(
         self,

@@ -112,7 +112,7 @@ impl TransitionView {
 
 /// A handover batch.
 #[derive(Clone, Debug, Serialize)]
-pub struct WaveView {
+pub struct BatchView {
     /// The batch's ID.
     pub id: Wide,
     /// The slots' current owner.

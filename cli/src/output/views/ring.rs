@@ -6,7 +6,7 @@ use annulus_ring::Strategy;
 use serde::Serialize;
 
 use super::{
-    ChangeView, ConditionView, NodeView, RepartitionView, RingSkewView, TransitionView, WaveView,
+    BatchView, ChangeView, ConditionView, NodeView, RepartitionView, RingSkewView, TransitionView,
     nodes_by_state, write_changes, write_nodes,
 };
 use crate::output::{
@@ -90,7 +90,7 @@ pub struct RingView {
     /// The running transition.
     pub transition: Option<TransitionView>,
     /// A running handover batch.
-    pub wave: Option<WaveView>,
+    pub wave: Option<BatchView>,
     /// Slots with fewer replicas than possible.
     pub short_ranges: u32,
     /// Slots that span fewer zones than possible.
@@ -253,7 +253,7 @@ impl RingView {
             }
         }
         if let Some(wave) = &self.wave {
-            let WaveView {
+            let BatchView {
                 id,
                 owner,
                 successor,

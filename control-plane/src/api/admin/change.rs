@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_membership::{ChangeId, Rejection, RingCommand, Word, check_abort};
+use annulus_membership::{ChangeId, LivenessState, Rejection, RingCommand, check_abort};
 use annulus_proto::{convert, v1};
 use annulus_ring::NodeId;
 use tokio::time::{Instant, sleep};
@@ -107,10 +107,10 @@ pub(super) async fn abort(
                     let liveness = ring
                         .members
                         .get(node)
-                        .map(|member| reports.word(member, now_ms));
+                        .map(|member| reports.liveness_of(member, now_ms));
                     // A killed node's stream closes seconds before the node becomes suspect.
                     reports.node(node).is_some_and(|report| !report.linked)
-                        || matches!(liveness, Some(Word::Suspect | Word::Down))
+                        || matches!(liveness, Some(LivenessState::Suspect | LivenessState::Down))
                 })
             })
         })?;

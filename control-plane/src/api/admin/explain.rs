@@ -8,8 +8,8 @@ use annulus_membership::{
 };
 use annulus_proto::{
     convert,
-    shelf::KeptList,
     snapshot::{Expect, verify_and_decode},
+    snapshot_store::KeptList,
     v1::{self, explain_range_request::What},
 };
 use annulus_ring::{Handle, NodeId, RingName, Slot, TransitionId};
@@ -32,7 +32,7 @@ pub(super) async fn range(
     let what = convert::required("what", request.what)?;
     let freshness = admin.freshness(call, request.mode).await?;
     check_not_recovering(&admin.context, &name)?;
-    admin.context.node.shared().read(|state, shelf| {
+    admin.context.node.shared().read(|state, snapshot_store| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let (hash, slot) = match &what {
             What::Key(key) => {
@@ -46,8 +46,11 @@ pub(super) async fn range(
             }
             What::Slot(slot) => (None, known_slot(ring, "slot", *slot)?),
         };
-        let lists = shelf.lists(&name, slot);
-        let oldest = shelf.epochs(&name).first().map_or(0, |kept| kept.1.0);
+        let lists = snapshot_store.lists(&name, slot);
+        let oldest = snapshot_store
+            .epochs(&name)
+            .first()
+            .map_or(0, |kept| kept.1.0);
         let sets = ring.sets(slot);
         let running = ring.transition.as_ref().filter(|_| sets.step.is_some());
         let list = |list: &[Handle]| {
@@ -97,43 +100,44 @@ pub(super) async fn change(
     }
     let id = ChangeId(request.change_id);
     let now_ms = admin.context.clock.now_ms();
-    let (mut answer, nodes, began) = admin.context.node.shared().read(|state, shelf| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        let record = ring
-            .changes
-            .get(&id)
-            .ok_or(Rejection::UnknownChange { change: id })?;
-        let runs = matches!(record.phase, ChangePhase::Running(_));
-        let running = ring.transition.as_ref().filter(|_| runs);
-        let streams = &admin.context.streams;
-        let (waiting_for, running) = streams.while_leading(&name, |reports| {
-            let waits = reports.map(|reports| change_waits(state, ring, reports, id, now_ms));
-            let waits = hints::fill_all(&waits.unwrap_or_default(), name.as_str());
-            // The response lists the wait reasons once, under the change, so omit them from the
-            // transition.
-            let running =
-                running.map(|running| show::transition(ring, running, reports, Vec::new()));
-            (waits, running)
-        });
-        let (first, end) = match record.transition {
-            Some(transition) => shelf.transition(&name, transition),
-            None => (None, None),
-        };
-        let answer = v1::ExplainChangeResponse {
-            freshness: Some(freshness),
-            change: Some(show::change(id.0, record)),
-            transition: record.transition.map(|transition| transition.0),
-            together_with: together(ring, record.transition, id),
-            running,
-            moves: Vec::new(),
-            first_epoch: first.map(|epoch| epoch.0),
-            end_epoch: end.map(|epoch| epoch.0),
-            behind: behind(ring, id, &record.phase),
-            waiting_for,
-        };
-        let began = first.and_then(|epoch| shelf.get(&name, epoch));
-        Ok::<_, ApiError>((answer, nodes_of(&record.change), began))
-    })?;
+    let (mut answer, nodes, began) =
+        admin.context.node.shared().read(|state, snapshot_store| {
+            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+            let record = ring
+                .changes
+                .get(&id)
+                .ok_or(Rejection::UnknownChange { change: id })?;
+            let runs = matches!(record.phase, ChangePhase::Running(_));
+            let running = ring.transition.as_ref().filter(|_| runs);
+            let streams = &admin.context.streams;
+            let (waiting_for, running) = streams.while_leading(&name, |reports| {
+                let waits = reports.map(|reports| change_waits(state, ring, reports, id, now_ms));
+                let waits = hints::fill_all(&waits.unwrap_or_default(), name.as_str());
+                // The response lists the wait reasons once, under the change, so omit them from the
+                // transition.
+                let running =
+                    running.map(|running| show::transition(ring, running, reports, Vec::new()));
+                (waits, running)
+            });
+            let (first, end) = match record.transition {
+                Some(transition) => snapshot_store.transition(&name, transition),
+                None => (None, None),
+            };
+            let answer = v1::ExplainChangeResponse {
+                freshness: Some(freshness),
+                change: Some(show::change(id.0, record)),
+                transition: record.transition.map(|transition| transition.0),
+                together_with: together(ring, record.transition, id),
+                running,
+                moves: Vec::new(),
+                first_epoch: first.map(|epoch| epoch.0),
+                end_epoch: end.map(|epoch| epoch.0),
+                behind: behind(ring, id, &record.phase),
+                waiting_for,
+            };
+            let began = first.and_then(|epoch| snapshot_store.get(&name, epoch));
+            Ok::<_, ApiError>((answer, nodes_of(&record.change), began))
+        })?;
     // The transition's first snapshot holds both the old and the new replica sets.
     if let Some(bytes) = began {
         answer.moves = moves(&name, &bytes, &nodes);

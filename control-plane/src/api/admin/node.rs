@@ -46,14 +46,21 @@ pub(super) fn replace(request: &v1::ReplaceNodeRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
     let by = convert::node_id("by", &request.by)?;
     let burial = request.burial.clone().map(changes::burial);
-    let change = Change::Replace { node, by, burial };
+    let change = Change::Replace {
+        node,
+        by,
+        removal: burial,
+    };
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 
 pub(super) fn remove(request: &v1::RemoveNodeRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
     let burial = changes::burial(request.burial.clone().unwrap_or_default());
-    let change = Change::Remove { node, burial };
+    let change = Change::Remove {
+        node,
+        removal: burial,
+    };
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 

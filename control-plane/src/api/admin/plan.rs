@@ -4,7 +4,8 @@
 use annulus_membership::{
     Change, Held, Plan, PlanId, Rejection, RingCommand, RingState,
     plan::{
-        Base, Facts, Load, NodeOutlook, Outlook, PairOutlook, Undo, WayBack, ZoneOutlook, outlook,
+        Base, Facts, Load, NodeOutlook, Outlook, PairOutlook, Undo, UndoMethod, ZoneOutlook,
+        outlook,
     },
     plan_command,
 };
@@ -115,7 +116,7 @@ pub(super) async fn get(
         );
     }
     let id = PlanId(request.plan_id);
-    let (ring, kept) = admin.context.node.shared().read(|state, shelf| {
+    let (ring, kept) = admin.context.node.shared().read(|state, snapshot_store| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let plan = ring
             .plans
@@ -124,7 +125,7 @@ pub(super) async fn get(
         // If the layout has changed since the plan was made, read the plan's base from the snapshot
         // store.
         let moved_on = plan.base_layout_epoch != ring.layout_epoch;
-        let kept = moved_on.then(|| shelf.get(&name, plan.base_layout_epoch));
+        let kept = moved_on.then(|| snapshot_store.get(&name, plan.base_layout_epoch));
         Ok::<_, ApiError>((ring.clone(), kept))
     })?;
     let facts = admin
@@ -297,8 +298,8 @@ fn zone(zone: ZoneOutlook) -> v1::PlanZone {
 fn undo(undo: Undo) -> v1::PlanUndo {
     let step = match (undo.step, undo.way) {
         (Some(step), _) => u32::from(step.number()),
-        (None, WayBack::NewChange) => SETTLED,
-        (None, WayBack::Drop | WayBack::Abort | WayBack::FlipBack) => 0,
+        (None, UndoMethod::NewChange) => SETTLED,
+        (None, UndoMethod::Drop | UndoMethod::Abort | UndoMethod::FlipBack) => 0,
     };
     v1::PlanUndo {
         step,

@@ -1,7 +1,7 @@
 //! Calls about a ring as a whole.
 
 use annulus_membership::{
-    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, found_command, founders,
+    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command, founders,
 };
 use annulus_proto::{
     convert::{self, EpochRef},
@@ -203,7 +203,8 @@ pub(super) async fn bootstrap(
             Err(rejection) => return Err(rejection.into()),
         }
     };
-    let command = run_blocking(move || found_command(&state, founders, request.accept)).await??;
+    let command =
+        run_blocking(move || bootstrap_command(&state, founders, request.accept)).await??;
     admin.propose(call, request_id, ring, command).await
 }
 
@@ -255,18 +256,18 @@ pub(super) async fn snapshot(
     let name = convert::ring_name("ring", &request.ring)?;
     let freshness = admin.freshness(call, request.mode).await?;
     check_not_recovering(&admin.context, &name)?;
-    let snapshot = admin.context.node.shared().read(|state, shelf| {
+    let snapshot = admin.context.node.shared().read(|state, snapshot_store| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let epoch = if request.epoch == 0 {
             ring.epoch
         } else {
             Epoch(request.epoch)
         };
-        shelf
+        snapshot_store
             .get(&name, epoch)
             .ok_or_else(|| ApiError::UnknownEpoch {
                 epoch: epoch.0,
-                oldest: shelf
+                oldest: snapshot_store
                     .epochs(&name)
                     .first()
                     .map_or(ring.epoch, |kept| kept.1),
@@ -287,11 +288,12 @@ pub(super) async fn epochs(
 ) -> Result<v1::ListEpochsResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
     let freshness = admin.freshness(call, request.mode).await?;
-    let kept = admin
-        .context
-        .node
-        .shared()
-        .read(|state, shelf| state.rings.contains_key(&name).then(|| shelf.epochs(&name)));
+    let kept = admin.context.node.shared().read(|state, snapshot_store| {
+        state
+            .rings
+            .contains_key(&name)
+            .then(|| snapshot_store.epochs(&name))
+    });
     let epochs = kept.ok_or_else(|| unknown_ring(&name))?.into_iter();
     Ok(v1::ListEpochsResponse {
         freshness: Some(freshness),

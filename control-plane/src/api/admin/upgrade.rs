@@ -204,7 +204,7 @@ fn agents(context: &Context) -> Vec<Agent> {
                     .members
                     .get(node)
                     .is_some_and(|member| member.state != annulus_ring::MemberState::Removed);
-                if build.is_some() || (is_member && !ring.buried(node)) {
+                if build.is_some() || (is_member && !ring.is_force_removed(node)) {
                     agents.push(Agent {
                         ring: name.to_string(),
                         node: node.to_string(),

@@ -310,7 +310,7 @@ impl Session {
         let (ring, node) = (&self.hello.ring, &self.hello.node_id);
         self.context.node.shared().read(|state, _| {
             let known = state.rings.get(ring);
-            known.is_some_and(|known| known.buried(node))
+            known.is_some_and(|known| known.is_force_removed(node))
         })
     }
 

@@ -21,7 +21,7 @@ impl Session {
             Some(base) => publish::delta(&self.context, ring, base).await,
             None => None,
         };
-        self.context.node.shared().read(|state, shelf| {
+        self.context.node.shared().read(|state, snapshot_store| {
             let known = self.ring(state)?;
             let mut view = v1::View {
                 terms: Some(v1::RingTerms {
@@ -50,7 +50,7 @@ impl Session {
                     Some(base.epoch)
                 }
                 _ => {
-                    view.snapshot = Some(shelf.get(ring, known.epoch)?);
+                    view.snapshot = Some(snapshot_store.get(ring, known.epoch)?);
                     None
                 }
             };

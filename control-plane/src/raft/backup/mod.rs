@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use annulus_membership::State;
-use annulus_proto::shelf::Shelf;
+use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,8 @@ pub struct Backup {
     /// The IDs of the Raft members, which `state` may not list.
     servers: BTreeSet<u64>,
     state: State,
-    shelf: Shelf,
+    #[serde(rename = "shelf")]
+    snapshot_store: SnapshotStore,
 }
 
 /// Why a backup cannot be taken, read or restored.
@@ -104,7 +105,7 @@ impl Backup {
             index: inner.index,
             servers: node.standing().servers.into_keys().collect(),
             state: inner.state,
-            shelf: inner.shelf,
+            snapshot_store: inner.snapshot_store,
         })
     }
 

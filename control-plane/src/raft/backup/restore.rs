@@ -53,7 +53,7 @@ impl Backup {
             last_log_id: Some(last),
             last_membership: StoredMembership::new(Some(last), membership),
         };
-        let snapshot = log_snapshot::encode(&meta, &state, &self.shelf)?;
+        let snapshot = log_snapshot::encode(&meta, &state, &self.snapshot_store)?;
 
         // A purged log without its snapshot does not open. The purge is therefore written first
         // and the snapshot last, so that no server starts from half a restore.

@@ -52,7 +52,7 @@ fn replay(loaded: &Loaded, snapshots: &LogSnapshots) -> Result<Backup, BackupErr
         servers.extend(membership.nodes().map(|(id, _)| *id));
         inner.index = covered.map_or(0, |id| id.index);
         inner.state = content.state;
-        inner.shelf = content.shelf;
+        inner.snapshot_store = content.snapshot_store;
     }
     if loaded.purged > covered {
         let reason = "no log snapshot covers the start of the log";
@@ -80,6 +80,6 @@ fn replay(loaded: &Loaded, snapshots: &LogSnapshots) -> Result<Backup, BackupErr
         index: inner.index,
         servers,
         state: inner.state,
-        shelf: inner.shelf,
+        snapshot_store: inner.snapshot_store,
     })
 }

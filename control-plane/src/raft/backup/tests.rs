@@ -20,7 +20,7 @@ fn sample() -> Backup {
         index: 40,
         servers: [1, 2, 3].into(),
         state,
-        shelf: Shelf::default(),
+        snapshot_store: SnapshotStore::default(),
     }
 }
 

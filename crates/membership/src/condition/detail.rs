@@ -3,7 +3,7 @@
 use annulus_ring::{NodeId, Slot};
 
 use super::Code;
-use crate::{ChangeId, OutageCause, WaveId, due::Missing};
+use crate::{BatchId, ChangeId, OutageCause, steps::Missing};
 
 #[derive(Clone, Debug)]
 pub(super) enum Detail {
@@ -64,11 +64,11 @@ pub(super) enum Detail {
         count: usize,
     },
     Handover {
-        batch: WaveId,
+        batch: BatchId,
         successor: NodeId,
     },
     Failover {
-        batch: WaveId,
+        batch: BatchId,
         successor: NodeId,
     },
     SafetyWindow {

@@ -15,7 +15,7 @@ use annulus_ring::{Availability, Handle, NodeId, Slot, Step};
 
 pub use self::code::Code;
 use self::detail::{Detail, Heartbeat};
-use crate::{Reports, RingState, Spans, State, Word, due::current};
+use crate::{LivenessState, Reports, RingState, Spans, State, steps::current};
 
 /// One fact about a ring that an operator may need to act on or wait for.
 #[derive(Clone, Debug)]
@@ -194,9 +194,9 @@ impl Observed<'_> {
             && self.reports.recovering_ms(node, self.now_ms).is_none()
     }
 
-    fn liveness(self, node: &NodeId) -> Option<Word> {
+    fn liveness(self, node: &NodeId) -> Option<LivenessState> {
         let member = self.ring.members.get(node)?;
-        Some(self.reports.word(member, self.now_ms))
+        Some(self.reports.liveness_of(member, self.now_ms))
     }
 
     fn heard(self, node: &NodeId) -> Heartbeat {

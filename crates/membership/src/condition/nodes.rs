@@ -3,7 +3,7 @@
 use annulus_ring::NodeId;
 
 use super::{Condition, Detail, Observed, Since};
-use crate::{OutageCause, Word, burial, due::current, outages};
+use crate::{LivenessState, OutageCause, outages, removal, steps::current};
 
 impl Observed<'_> {
     pub(super) fn node(self, node: &NodeId, found: &mut Vec<Condition>) {
@@ -37,8 +37,9 @@ impl Observed<'_> {
             found.push(Condition::at(node, Detail::NodeRecovering { left_ms }).with_since(since));
         }
         // The network is a likely cause only while both ends are up.
-        let is_up =
-            |node: &NodeId| self.is_connected(node) && self.liveness(node) == Some(Word::Up);
+        let is_up = |node: &NodeId| {
+            self.is_connected(node) && self.liveness(node) == Some(LivenessState::Up)
+        };
         let peers = Vec::from_iter(report.cut_off.iter().filter(|peer| is_up(peer)).cloned());
         if !peers.is_empty() {
             let failing = Condition::at(node, Detail::ReplicationFailing { peers });
@@ -56,7 +57,7 @@ impl Observed<'_> {
         for outage in outages(self.ring, self.reports, self.now_ms) {
             let replicas = self.replicas(outage.slots.iter().copied());
             let mut stopped = replicas.clone();
-            stopped.retain(|node| self.is_stopped(node) && !self.ring.buried(node));
+            stopped.retain(|node| self.is_stopped(node) && !self.ring.is_force_removed(node));
             let mut old = replicas.clone();
             old.retain(|node| {
                 current(self.ring, self.reports, node).is_some_and(|report| {
@@ -91,7 +92,7 @@ impl Observed<'_> {
     pub(super) fn drained(self, found: &mut Vec<Condition>) {
         let ring = self.ring;
         for node in ring.members.keys() {
-            if burial::drained(ring, node).is_some() && self.is_stopped(node) {
+            if removal::drained(ring, node).is_some() && self.is_stopped(node) {
                 let copies = ring.retained.iter().filter(|copies| copies.node == *node);
                 found.push(
                     Condition::at(node, Detail::DrainedNodeDown)

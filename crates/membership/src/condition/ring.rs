@@ -3,7 +3,7 @@
 use annulus_ring::Slot;
 
 use super::{Condition, Detail, Observed, Since};
-use crate::{State, burial, chain, conversion, due::auto_remove, repartition, window};
+use crate::{State, chain, conversion, removal, repartition, steps::auto_remove, window};
 
 /// How many running batches a status names.
 const LISTED_BATCHES: usize = 3;
@@ -63,7 +63,7 @@ impl Observed<'_> {
     }
 
     pub(super) fn batches(self, found: &mut Vec<Condition>) {
-        let batches = &self.ring.waves;
+        let batches = &self.ring.batches;
         if batches.len() > LISTED_BATCHES {
             let count = batches.len();
             let slots = batches.values().map(|batch| batch.slots.len()).sum();
@@ -85,18 +85,18 @@ impl Observed<'_> {
         for (_, node, left_ms) in window::awaited(ring, self.reports, self.now_ms) {
             found.push(Condition::at(node, Detail::SafetyWindow { left_ms }));
         }
-        let slots = burial::given_up(ring);
+        let slots = removal::given_up(ring);
         if slots.is_empty() {
             return;
         }
         let replicas = self.replicas(slots.iter().copied()).into_iter();
         let (running, stopped) = replicas
-            .filter(|node| !ring.buried(node))
+            .filter(|node| !ring.is_force_removed(node))
             .partition(|node| self.is_running(node));
         let detail = Detail::SlotsAbandoned {
             stopped,
             running,
-            has_target: !burial::live_candidates(ring).is_empty(),
+            has_target: !removal::live_candidates(ring).is_empty(),
         };
         found.push(Condition::new(detail).with_slots(slots));
     }

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Formatter};
 use annulus_ring::NodeId;
 
 use super::{Condition, Detail, Heartbeat, detail::HandoverDelay};
-use crate::{CONVERSION_BUDGET_MS, ChangeId, OutageCause, due::Missing, evidence::Proof};
+use crate::{CONVERSION_BUDGET_MS, ChangeId, OutageCause, evidence::Proof, steps::Missing};
 
 impl Display for Condition {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {

@@ -6,12 +6,12 @@ use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
 
 use super::{Code, Condition, Detail, Observed, detail::HandoverDelay};
 use crate::{
-    NodeReport, State, TransitionState, Word,
+    LivenessState, NodeReport, State, TransitionState,
     cache::warm_up_left_ms,
     decide::{leaving_owners, soak_left_ms},
-    due::{Gap, Missing, current, gather, unverified_joiners},
     evidence::Proof,
     joint_blocker, single,
+    steps::{Gap, Missing, current, gather, unverified_joiners},
 };
 
 impl Observed<'_> {
@@ -84,7 +84,7 @@ impl Observed<'_> {
             let change = transition.changes.first().copied();
             return Some(at(Detail::OnlyReplicaDown { change }));
         }
-        if ring.buried(node) {
+        if ring.is_force_removed(node) {
             // A safety window has its own condition.
             let unfenced = ring.config.safety_window_ms.is_none();
             return unfenced.then(|| at(Detail::RemovalUnfenced));
@@ -100,7 +100,10 @@ impl Observed<'_> {
             Missing::Link | Missing::Ack(_) => (0, None),
         };
         let unresponsive_sources = (gap.from.iter())
-            .filter(|source| self.liveness(source).is_some_and(|word| word != Word::Up))
+            .filter(|source| {
+                self.liveness(source)
+                    .is_some_and(|state| state != LivenessState::Up)
+            })
             .map(|source| (source.clone(), self.heard(source)))
             .collect();
         let detail = Detail::AwaitingEvidence {

@@ -30,10 +30,10 @@ pub(super) fn decide(
     }
     // A rollback undoes movement, so it continues during a pause.
     if from_step != Step::FlippingBack {
-        super::brake::moves(ring)?;
+        super::suspension::moves(ring)?;
     }
-    if let Some(wave) = ring.waves.first() {
-        return Err(Rejection::WaveRuns { wave: wave.id });
+    if let Some(batch) = ring.batches.first() {
+        return Err(Rejection::WaveRuns { batch: batch.id });
     }
     if from_step == Step::Prepared {
         let ranges = leaving_owners(ring, transition);
@@ -76,7 +76,7 @@ pub(super) fn decide(
                 .get(node)
                 .is_some_and(|one| losers.contains(&one.handle))
                 || ring.retained.iter().any(|copies| copies.node == *node);
-            if !keeps || ring.buried(node) {
+            if !keeps || ring.is_force_removed(node) {
                 events.push(Event::MemberRemoved { node: node.clone() });
                 events.extend(superseded_removals(ring, node));
             }
@@ -89,8 +89,11 @@ pub(super) fn decide(
 /// it.
 fn superseded_removals(ring: &RingState, node: &NodeId) -> impl Iterator<Item = Event> {
     let waits = move |record: &ChangeRecord| {
-        let buries = record.change.buries().is_some_and(|(dead, _)| dead == node);
-        buries && record.phase == ChangePhase::Queued
+        let forced_removal = record
+            .change
+            .forced_removal()
+            .is_some_and(|(dead, _)| dead == node);
+        forced_removal && record.phase == ChangePhase::Queued
     };
     let waiting = ring.changes.iter().filter(move |(_, record)| waits(record));
     waiting.map(|(id, _)| Event::ChangeDone { id: *id })

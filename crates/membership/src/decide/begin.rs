@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{Epoch, Handle, RingName, SlotChange};
 
 use super::{Decision, start, target::SetConstraints};
-use crate::{Event, EvidenceFault, NodeEvidence, Rejection, RingState, burial};
+use crate::{Event, EvidenceFault, NodeEvidence, Rejection, RingState, removal};
 
 pub(super) fn decide(
     name: &RingName,
@@ -18,13 +18,13 @@ pub(super) fn decide(
     let named = lists.iter().map(|change| change.slot);
     if base_layout_epoch != ring.layout_epoch
         || lists.is_empty()
-        || !named.eq(burial::recreatable(ring))
+        || !named.eq(removal::recreatable(ring))
     {
         return Err(Rejection::StaleTarget);
     }
     let acked = acked(ring, evidence)?;
     // Ignore pins: a pinned node is dead or never held the slot. A later transition satisfies them.
-    let whole = SetConstraints::over(&burial::live_candidates(ring), ring.config.replication.rf);
+    let whole = SetConstraints::over(&removal::live_candidates(ring), ring.config.replication.rf);
     for SlotChange { slot, to } in lists {
         whole.check(to).map_err(|reason| Rejection::BadTarget {
             slot: *slot,

@@ -4,9 +4,8 @@ use annulus_ring::{Epoch, NodeId, Weight};
 
 use super::Decision;
 use crate::{
-    Change, ChangeId, Event, MAX_QUEUE, MAX_ROW, Rejection, RingState,
-    burial::{check_given_up_slots, check_removal, drained},
-    fold,
+    Change, ChangeId, Event, MAX_CHANGE_STEPS, MAX_QUEUE, Rejection, RingState, fold,
+    removal::{check_given_up_slots, check_removal, drained},
 };
 
 pub(crate) fn decide(
@@ -26,10 +25,10 @@ pub(crate) fn decide(
     if waiting >= MAX_QUEUE {
         return Err(Rejection::QueueFull { limit: MAX_QUEUE });
     }
-    if let Change::Remove { node, burial } = change
+    if let Change::Remove { node, removal } = change
         && let Some(member) = drained(ring, node)
     {
-        check_removal(ring, member, burial)?;
+        check_removal(ring, member, removal)?;
         return Ok(removed(ring, change, node));
     }
     let before = fold::after_queue(ring);
@@ -80,10 +79,10 @@ pub(super) fn by_steps(
 ) -> Result<Decision, Rejection> {
     // If the whole change passes preflight, so does each smaller step.
     let whole = decide(ring, change, expected_layout_epoch)?;
-    if !(2..=MAX_ROW).contains(&steps) {
+    if !(2..=MAX_CHANGE_STEPS).contains(&steps) {
         return Err(Rejection::BadSteps {
             found: steps,
-            limit: MAX_ROW,
+            limit: MAX_CHANGE_STEPS,
         });
     }
     let parts = split_into_steps(ring, change, steps)?;

@@ -2,7 +2,7 @@
 
 use annulus_ring::{Epoch, HashName, RingName, Strategy};
 
-use super::{Decision, brake};
+use super::{Decision, suspension};
 use crate::{
     Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingConfig, RingState,
     SLOT_BITS, conversion, strategy,
@@ -63,9 +63,9 @@ pub(super) fn begin(
         };
         strategy::check(&doubled, ring.candidates().iter().map(|one| one.weight))?;
     }
-    brake::moves(ring)?;
+    suspension::moves(ring)?;
     if to.hash != now.hash {
-        brake::deletes(ring)?;
+        suspension::deletes(ring)?;
     }
     at_rest(ring)?;
     if let Some(node) = conversion::absent(ring) {
@@ -96,8 +96,8 @@ pub(super) fn begin(
 pub(super) fn at_rest(ring: &RingState) -> Result<(), Rejection> {
     let what = if let Some(transition) = &ring.transition {
         format!("transition {} is running", transition.id)
-    } else if let Some(wave) = ring.waves.first() {
-        format!("handover batch {} is running", wave.id)
+    } else if let Some(batch) = ring.batches.first() {
+        format!("handover batch {} is running", batch.id)
     } else if ring.chain.is_some() {
         "a chain of transitions is unfinished".to_owned()
     } else if let Some((id, _)) = ring.changes.iter().find(|(_, one)| !one.phase.ended()) {

@@ -8,18 +8,18 @@ use super::{
     hand_over::{handle, in_order, reordered},
 };
 use crate::{
-    Burial, Event, MAX_FAILOVER, NodeEvidence, Rejection, RingState, Wave, WaveFault, WaveId,
-    burial,
+    BatchFault, BatchId, Event, ForcedRemoval, HandoverBatch, MAX_FAILOVER, NodeEvidence,
+    Rejection, RingState, removal,
 };
 
-/// How many of a slot's replicas must seal and supply their tails; normally [`burial::quorum`]. If the
+/// How many of a slot's replicas must seal and supply their tails; normally [`removal::quorum`]. If the
 /// operator accepted data loss for the slot, the live replicas suffice, provided that they and the
 /// certainly stopped ones make up that quorum. Otherwise the remaining replicas could still form a write
 /// quorum.
 pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
-    let given_up = |(_, burial): (&NodeId, &Burial)| burial.gives_up(slot);
-    let quorum = burial::quorum(ring, w, slot);
-    if !ring.burials().any(given_up) {
+    let given_up = |(_, removal): (&NodeId, &ForcedRemoval)| removal.gives_up(slot);
+    let quorum = removal::quorum(ring, w, slot);
+    if !ring.forced_removals().any(given_up) {
         return quorum;
     }
     let up = |handle: &&Handle| {
@@ -28,7 +28,7 @@ pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
     };
     let list = ring.slots.list(slot);
     let left = list.iter().filter(up).count().clamp(1, quorum);
-    left.max(quorum.saturating_sub(burial::stopped_count(ring, list)))
+    left.max(quorum.saturating_sub(removal::stopped_count(ring, list)))
 }
 
 /// The replicas that may take over a slot in a failover: the other members of its old replica set. While
@@ -53,22 +53,22 @@ pub(super) fn intend(
     let fault = |slot: Slot, reason| Err(Rejection::BadWave { slot, reason });
     let is_down = ring.members[owner].availability == Availability::Down;
     if !is_down && (!by_slot || ring.config.is_cache()) {
-        return fault(slots[0], WaveFault::OwnerUp);
+        return fault(slots[0], BatchFault::OwnerUp);
     }
     if ring.members[successor].availability == Availability::Down {
-        return fault(slots[0], WaveFault::SuccessorDown);
+        return fault(slots[0], BatchFault::SuccessorDown);
     }
     let w = ring.replication().w;
     for slot in slots {
         let list = ring.slots.list(*slot);
         if list.first() != Some(&old) {
-            return fault(*slot, WaveFault::NotOwner);
+            return fault(*slot, BatchFault::NotOwner);
         }
         if !list[1..].contains(&new) {
-            return fault(*slot, WaveFault::NotMember);
+            return fault(*slot, BatchFault::NotMember);
         }
         if !successors(ring, *slot).any(|handle| handle == new) {
-            return fault(*slot, WaveFault::NotInTarget);
+            return fault(*slot, BatchFault::NotInTarget);
         }
         let needed = needed(ring, w, *slot);
         let able = list.len() - usize::from(is_down);
@@ -76,29 +76,29 @@ pub(super) fn intend(
             return fault(*slot, quorum(able, needed));
         }
     }
-    let wave = Wave {
-        id: WaveId(ring.last_wave.0 + 1),
+    let batch = HandoverBatch {
+        id: BatchId(ring.last_batch.0 + 1),
         owner: owner.clone(),
         successor: successor.clone(),
         slots: slots.to_vec(),
         intent: None,
     };
-    Ok(vec![Event::FailoverBegun { wave }].into())
+    Ok(vec![Event::FailoverBegun { batch }].into())
 }
 
 pub(super) fn succeed(
     ring: &RingState,
-    wave: &Wave,
+    batch: &HandoverBatch,
     fenced: &[NodeEvidence],
     read: &[NodeId],
 ) -> Result<Decision, Rejection> {
     let fault = |slot: Slot, reason| Err(Rejection::BadWave { slot, reason });
-    let first = wave.slots[0];
-    let Some(intent) = wave.intent else {
-        return fault(first, WaveFault::OtherKind);
+    let first = batch.slots[0];
+    let Some(intent) = batch.intent else {
+        return fault(first, BatchFault::OtherKind);
     };
-    let successor = handle(ring, &wave.successor)?;
-    let old = handle(ring, &wave.owner)?;
+    let successor = handle(ring, &batch.successor)?;
+    let old = handle(ring, &batch.owner)?;
     // A replica counts if its current incarnation sealed after the failover began, and its tail was
     // stored.
     let mut counted = Vec::with_capacity(fenced.len());
@@ -109,7 +109,7 @@ pub(super) fn succeed(
             });
         };
         if member.incarnation != node.incarnation {
-            return fault(first, WaveFault::Incarnation);
+            return fault(first, BatchFault::Incarnation);
         }
         let tail_stored = member.handle == successor || read.contains(&node.node);
         let since = node.acked_epoch >= intent;
@@ -118,17 +118,17 @@ pub(super) fn succeed(
         }
     }
     if !counted.contains(&successor) {
-        return fault(first, WaveFault::NotHeld);
+        return fault(first, BatchFault::NotHeld);
     }
     let w = ring.replication().w;
-    let mut lists = Vec::with_capacity(wave.slots.len());
-    for slot in &wave.slots {
+    let mut lists = Vec::with_capacity(batch.slots.len());
+    for slot in &batch.slots {
         let list = ring.slots.list(*slot);
         if list.first() != Some(&old) {
-            return fault(*slot, WaveFault::NotOwner);
+            return fault(*slot, BatchFault::NotOwner);
         }
         if !successors(ring, *slot).any(|handle| handle == successor) {
-            return fault(*slot, WaveFault::NotInTarget);
+            return fault(*slot, BatchFault::NotInTarget);
         }
         let found = list
             .iter()
@@ -140,16 +140,16 @@ pub(super) fn succeed(
         }
         lists.push(reordered(ring, *slot, successor));
     }
-    Ok(vec![Event::WaveCommitted {
-        wave: wave.id,
+    Ok(vec![Event::BatchCommitted {
+        batch: batch.id,
         lists,
     }]
     .into())
 }
 
-fn quorum(found: usize, needed: usize) -> WaveFault {
+fn quorum(found: usize, needed: usize) -> BatchFault {
     let short = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
-    WaveFault::Quorum {
+    BatchFault::Quorum {
         found: short(found),
         needed: short(needed),
     }

@@ -6,19 +6,19 @@ use annulus_ring::{Availability, Handle, Incarnation, List, NodeId, Position, Sl
 
 use super::{Decision, failover};
 use crate::{
-    Event, HandOver, MAX_SEALED, MAX_WAVE, MAX_WAVES, Rejection, RingState, State, Wave, WaveFault,
-    WaveId,
+    BatchFault, BatchId, Event, HandOver, HandoverBatch, MAX_BATCHES, MAX_HANDOVER_SLOTS,
+    MAX_SEALED, Rejection, RingState, State,
 };
 
 /// One step of a batch that runs alone.
 pub(super) fn decide(ring: &RingState, hand_over: &HandOver) -> Result<Decision, Rejection> {
     if matches!(hand_over, HandOver::Begin { .. }) {
-        super::brake::moves(ring)?;
+        super::suspension::moves(ring)?;
     }
-    if let (HandOver::Begin { .. } | HandOver::Intend { .. }, Some(wave)) =
-        (hand_over, ring.waves.first())
+    if let (HandOver::Begin { .. } | HandOver::Intend { .. }, Some(batch)) =
+        (hand_over, ring.batches.first())
     {
-        return Err(Rejection::WaveRuns { wave: wave.id });
+        return Err(Rejection::WaveRuns { batch: batch.id });
     }
     step(ring, hand_over, false, false)
 }
@@ -30,36 +30,36 @@ pub(super) fn decide_all(
     steps: &[HandOver],
 ) -> Result<Decision, Rejection> {
     let mut busy: BTreeSet<Slot> = ring
-        .waves
+        .batches
         .values()
-        .flat_map(|wave| &wave.slots)
+        .flat_map(|batch| &batch.slots)
         .copied()
         .collect();
-    let (mut running, mut sealed) = (ring.waves.len(), ring.waves.sealed_slots());
-    let (mut last, mut ended, mut events) = (ring.last_wave, BTreeSet::new(), Vec::new());
+    let (mut running, mut sealed) = (ring.batches.len(), ring.batches.sealed_slots());
+    let (mut last, mut ended, mut events) = (ring.last_batch, BTreeSet::new(), Vec::new());
     for hand_over in steps {
         events.extend(step(ring, hand_over, true, state.rules().fails_over_by_slot)?.events);
     }
     for event in &mut events {
-        let seals = matches!(event, Event::WaveBegun { .. }) && !ring.config.is_cache();
+        let seals = matches!(event, Event::BatchStarted { .. }) && !ring.config.is_cache();
         match event {
-            Event::WaveBegun { wave } | Event::FailoverBegun { wave } => {
+            Event::BatchStarted { batch } | Event::FailoverBegun { batch } => {
                 let fault = |slot, reason| Err(Rejection::BadWave { slot, reason });
-                if let Some(slot) = wave.slots.iter().find(|slot| !busy.insert(**slot)) {
-                    return fault(*slot, WaveFault::Busy);
+                if let Some(slot) = batch.slots.iter().find(|slot| !busy.insert(**slot)) {
+                    return fault(*slot, BatchFault::Busy);
                 }
                 running += 1;
-                sealed += if seals { wave.slots.len() } else { 0 };
-                if running > MAX_WAVES || (seals && sealed > MAX_SEALED) {
-                    return fault(wave.slots[0], WaveFault::TooMany);
+                sealed += if seals { batch.slots.len() } else { 0 };
+                if running > MAX_BATCHES || (seals && sealed > MAX_SEALED) {
+                    return fault(batch.slots[0], BatchFault::TooMany);
                 }
-                last = WaveId(last.0 + 1);
-                wave.id = last;
+                last = BatchId(last.0 + 1);
+                batch.id = last;
             }
-            Event::WaveCommitted { wave, .. } | Event::WaveAborted { wave }
-                if !ended.insert(*wave) =>
+            Event::BatchCommitted { batch, .. } | Event::BatchAborted { batch }
+                if !ended.insert(*batch) =>
             {
-                return Err(Rejection::NoWave { wave: *wave });
+                return Err(Rejection::NoWave { batch: *batch });
             }
             _ => {}
         }
@@ -68,9 +68,9 @@ pub(super) fn decide_all(
 }
 
 pub(super) fn abort_all(ring: &RingState) -> Vec<Event> {
-    ring.waves
+    ring.batches
         .keys()
-        .map(|wave| Event::WaveAborted { wave: *wave })
+        .map(|batch| Event::BatchAborted { batch: *batch })
         .collect()
 }
 
@@ -87,31 +87,33 @@ fn step(
             slots,
         } => begin(ring, owner, successor, slots, concurrent),
         HandOver::Commit {
-            wave,
+            batch,
             sealed,
             confirmed,
             owner_incarnation,
             successor_incarnation,
         } => {
-            let running = running(ring, *wave)?;
+            let running = running(ring, *batch)?;
             let incarnations = [
                 (&running.owner, *owner_incarnation),
                 (&running.successor, *successor_incarnation),
             ];
             commit(ring, running, sealed, confirmed, incarnations)
         }
-        HandOver::Abort { wave } => {
-            running(ring, *wave)?;
-            Ok(vec![Event::WaveAborted { wave: *wave }].into())
+        HandOver::Abort { batch } => {
+            running(ring, *batch)?;
+            Ok(vec![Event::BatchAborted { batch: *batch }].into())
         }
         HandOver::Intend {
             owner,
             successor,
             slots,
         } => failover::intend(ring, owner, successor, slots, by_slot),
-        HandOver::Succeed { wave, fenced, read } => {
-            failover::succeed(ring, running(ring, *wave)?, fenced, read)
-        }
+        HandOver::Succeed {
+            batch,
+            fenced,
+            read,
+        } => failover::succeed(ring, running(ring, *batch)?, fenced, read),
     }
 }
 
@@ -120,8 +122,8 @@ pub(crate) fn passes(ring: &RingState, hand_over: &HandOver) -> bool {
     decide(ring, hand_over).is_ok()
 }
 
-fn running(ring: &RingState, wave: WaveId) -> Result<&Wave, Rejection> {
-    ring.waves.get(&wave).ok_or(Rejection::NoWave { wave })
+fn running(ring: &RingState, batch: BatchId) -> Result<&HandoverBatch, Rejection> {
+    ring.batches.get(&batch).ok_or(Rejection::NoWave { batch })
 }
 
 fn begin(
@@ -138,10 +140,10 @@ fn begin(
         .is_some_and(|one| one.availability == Availability::Down);
     let fails_over = concurrent && ring.config.is_cache() && is_down;
     if !fails_over {
-        super::brake::moves(ring)?;
+        super::suspension::moves(ring)?;
     }
     let (old, new) = (handle(ring, owner)?, handle(ring, successor)?);
-    in_order(ring, slots, MAX_WAVE)?;
+    in_order(ring, slots, MAX_HANDOVER_SLOTS)?;
     for slot in slots {
         let fault = |reason| {
             Err(Rejection::BadWave {
@@ -151,27 +153,27 @@ fn begin(
         };
         let sets = ring.sets(*slot);
         if sets.old.first() != Some(&old) {
-            return fault(WaveFault::NotOwner);
+            return fault(BatchFault::NotOwner);
         }
         if old == new || !sets.old.contains(&new) {
-            return fault(WaveFault::NotMember);
+            return fault(BatchFault::NotMember);
         }
         match sets.step {
             None => {}
             Some(_) if fails_over && sets.new.contains(&new) => {}
             Some(Step::Prepared) if sets.new.first() == Some(&new) => {}
-            Some(Step::Prepared) => return fault(WaveFault::NotInTarget),
-            Some(_) => return fault(WaveFault::Moving),
+            Some(Step::Prepared) => return fault(BatchFault::NotInTarget),
+            Some(_) => return fault(BatchFault::Moving),
         }
     }
-    let wave = Wave {
-        id: WaveId(ring.last_wave.0 + 1),
+    let batch = HandoverBatch {
+        id: BatchId(ring.last_batch.0 + 1),
         owner: owner.clone(),
         successor: successor.clone(),
         slots: slots.to_vec(),
         intent: None,
     };
-    Ok(vec![Event::WaveBegun { wave }].into())
+    Ok(vec![Event::BatchStarted { batch }].into())
 }
 
 pub(super) fn handle(ring: &RingState, node: &NodeId) -> Result<Handle, Rejection> {
@@ -190,7 +192,7 @@ pub(super) fn in_order(ring: &RingState, slots: &[Slot], most: usize) -> Result<
     if slots.is_empty() || slots.len() > most || !sorted || !known {
         return Err(Rejection::BadWave {
             slot: slots.first().copied().unwrap_or_default(),
-            reason: WaveFault::Order,
+            reason: BatchFault::Order,
         });
     }
     Ok(())
@@ -206,16 +208,16 @@ pub(crate) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, L
 
 fn commit(
     ring: &RingState,
-    wave: &Wave,
+    batch: &HandoverBatch,
     sealed: &[Position],
     confirmed: &[Position],
     incarnations: [(&NodeId, Incarnation); 2],
 ) -> Result<Decision, Rejection> {
-    let first = wave.slots[0];
-    if wave.intent.is_some() {
+    let first = batch.slots[0];
+    if batch.intent.is_some() {
         return Err(Rejection::BadWave {
             slot: first,
-            reason: WaveFault::OtherKind,
+            reason: BatchFault::OtherKind,
         });
     }
     for (node, incarnation) in incarnations {
@@ -226,15 +228,15 @@ fn commit(
         if member.incarnation != incarnation {
             return Err(Rejection::BadWave {
                 slot: first,
-                reason: WaveFault::Incarnation,
+                reason: BatchFault::Incarnation,
             });
         }
     }
-    let successor = ring.members[&wave.successor].handle;
+    let successor = ring.members[&batch.successor].handle;
     let reorder = |slot: &Slot| reordered(ring, *slot, successor);
-    let lists = wave.slots.iter().map(reorder).collect();
-    let done = Ok(vec![Event::WaveCommitted {
-        wave: wave.id,
+    let lists = batch.slots.iter().map(reorder).collect();
+    let done = Ok(vec![Event::BatchCommitted {
+        batch: batch.id,
         lists,
     }]
     .into());
@@ -242,20 +244,20 @@ fn commit(
         // A cache ring seals nothing, so there are no positions to compare.
         return done;
     }
-    if sealed.len() != wave.slots.len() || confirmed.len() != wave.slots.len() {
+    if sealed.len() != batch.slots.len() || confirmed.len() != batch.slots.len() {
         return Err(Rejection::BadWave {
             slot: first,
-            reason: WaveFault::NotHeld,
+            reason: BatchFault::NotHeld,
         });
     }
-    for (at, slot) in wave.slots.iter().enumerate() {
+    for (at, slot) in batch.slots.iter().enumerate() {
         // The sealed position must be from the current term. A seal of an older term proves nothing.
         let of_term = sealed[at].reign == ring.reigns[slot.index()];
         let held = sealed[at] == confirmed[at];
         if !of_term || !held {
             return Err(Rejection::BadWave {
                 slot: *slot,
-                reason: WaveFault::NotHeld,
+                reason: BatchFault::NotHeld,
             });
         }
     }

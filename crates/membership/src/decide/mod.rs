@@ -7,7 +7,6 @@ mod abort;
 mod access;
 mod advance;
 mod begin;
-mod brake;
 mod change;
 mod convert;
 mod failover;
@@ -21,16 +20,17 @@ mod register;
 mod repartition;
 mod replan;
 mod start;
+mod suspension;
 mod target;
 
 pub(crate) use advance::{leaving_owners, soak_left_ms};
-pub(crate) use brake::checked_reason;
 pub(crate) use change::decide as change;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
 pub(crate) use hand_over::{passes as hand_over_passes, reordered};
 pub(crate) use permit::PossibleSpread;
 pub(crate) use start::check_target;
+pub(crate) use suspension::checked_reason;
 pub(crate) use target::SetConstraints;
 
 use annulus_ring::{Checksum, Epoch, RingName};
@@ -303,15 +303,15 @@ fn decide_ring(
             incarnation,
             availability,
             others,
-        } => brake::availability(ring, (node, *incarnation), others, *availability),
+        } => suspension::availability(ring, (node, *incarnation), others, *availability),
         RingCommand::Maintain {
             node,
             for_ms,
             accept,
         } => maintain::decide(ring, now_ms, node, *for_ms, *accept),
-        RingCommand::Pause { reason } => brake::pause(ring, reason.as_ref()),
-        RingCommand::AutoRemove { after_ms } => brake::auto_remove(ring, *after_ms),
-        RingCommand::Hold { reason } => brake::hold(ring, reason.as_ref()),
+        RingCommand::Pause { reason } => suspension::pause(ring, reason.as_ref()),
+        RingCommand::AutoRemove { after_ms } => suspension::auto_remove(ring, *after_ms),
+        RingCommand::Hold { reason } => suspension::hold(ring, reason.as_ref()),
         RingCommand::DiscardRetained { node } => permit::discard(ring, node.as_ref()),
         RingCommand::Permit { copies, evidence } => permit::permit(ring, now_ms, copies, evidence),
         RingCommand::Released { copies } => permit::released(ring, copies),
@@ -410,7 +410,7 @@ pub(crate) fn applied(decision: &Decision, epoch: Epoch) -> Applied {
                 applied.change = changes.first().copied();
                 applied.changes.clone_from(changes);
             }
-            Event::WaveBegun { wave } => applied.wave = Some(wave.id),
+            Event::BatchStarted { batch } => applied.batch = Some(batch.id),
             Event::Registered { registered, .. } => {
                 applied.incarnation = Some(registered.incarnation);
             }

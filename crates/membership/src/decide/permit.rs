@@ -32,7 +32,7 @@ pub(super) fn discard(ring: &RingState, node: Option<&NodeId>) -> Result<Decisio
         });
     }
     let braked = ring.held.as_ref().or(ring.paused.as_ref());
-    let notes = braked.map(|brake| format!("deletion is postponed: {}", brake.reason));
+    let notes = braked.map(|suspension| format!("deletion is postponed: {}", suspension.reason));
     Ok(Decision {
         events: vec![Event::RetainedDiscarded {
             node: node.cloned(),
@@ -47,8 +47,8 @@ pub(super) fn permit(
     copies: &CopySet,
     evidence: &[SlotEvidence],
 ) -> Result<Decision, Rejection> {
-    super::brake::moves(ring)?;
-    super::brake::deletes(ring)?;
+    super::suspension::moves(ring)?;
+    super::suspension::deletes(ring)?;
     let first = copies.slots.first().copied().unwrap_or_default();
     let known = kept(ring, copies).ok_or_else(|| no_such(copies, first))?;
     let not = |slot, reason| Err(Rejection::NotPermitted { slot, reason });

@@ -2,7 +2,7 @@
 
 use annulus_ring::{HashName, NodeId, RingName, SessionId};
 
-use super::{Decision, brake, convert::at_rest};
+use super::{Decision, convert::at_rest, suspension};
 use crate::{Coordinates, Event, Rejection, Repartition, RingCommand, RingState, conversion};
 
 pub(super) fn begin(
@@ -53,7 +53,7 @@ pub(super) fn begin(
 }
 
 fn may_stop(ring: &RingState) -> Result<(), Rejection> {
-    brake::moves(ring)?;
+    suspension::moves(ring)?;
     at_rest(ring)?;
     match conversion::absent(ring) {
         Some(node) => Err(Rejection::NodeDown { node: node.clone() }),
@@ -89,7 +89,7 @@ pub(super) fn restrict(
     decide: impl FnOnce() -> Result<Decision, Rejection>,
 ) -> Result<Decision, Rejection> {
     match command {
-        RingCommand::Change { change, .. } if change.buries().is_some() => {
+        RingCommand::Change { change, .. } if change.forced_removal().is_some() => {
             let mut decision = decide()?;
             decision.events.insert(0, Event::RepartitionAborted);
             let note = "the repartition was canceled; start it again after the removal";

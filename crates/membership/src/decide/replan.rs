@@ -3,7 +3,7 @@
 use annulus_ring::{NodeId, Step, TransitionId};
 
 use super::Decision;
-use crate::{ChangeId, Event, Rejection, RingState, burial};
+use crate::{ChangeId, Event, Rejection, RingState, removal};
 
 pub(super) fn decide(
     ring: &RingState,
@@ -26,9 +26,9 @@ pub(super) fn decide(
         .ok_or_else(|| Rejection::NotMember {
             node: without.clone(),
         })?;
-    burial::check_down(ring, member)?;
+    removal::check_down(ring, member)?;
     // If the member stays in the ring, the next target would include it again.
-    let is_going = transition.joining.contains(without) || ring.buried(without);
+    let is_going = transition.joining.contains(without) || ring.is_force_removed(without);
     if !is_going || !ring.moves_with(member.handle) {
         return Err(Rejection::NothingToReplan {
             node: without.clone(),

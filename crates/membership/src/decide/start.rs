@@ -78,15 +78,15 @@ pub(super) fn may_start(name: &RingName, ring: &RingState) -> Result<(), Rejecti
     if !ring.founded {
         return Err(Rejection::NotFounded { ring: name.clone() });
     }
-    super::brake::moves(ring)?;
+    super::suspension::moves(ring)?;
     if let Some(transition) = &ring.transition {
         return Err(Rejection::TransitionRuns {
             transition: transition.id,
         });
     }
-    match ring.waves.first() {
+    match ring.batches.first() {
         None => Ok(()),
-        Some(wave) => Err(Rejection::WaveRuns { wave: wave.id }),
+        Some(batch) => Err(Rejection::WaveRuns { batch: batch.id }),
     }
 }
 

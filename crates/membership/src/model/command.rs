@@ -15,9 +15,9 @@ use annulus_ring::{
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    change::{Burial, Change},
+    change::{Change, ForcedRemoval},
     config::RingConfig,
-    ids::{Birth, Boot, ChangeId, RequestId, WaveId},
+    ids::{BatchId, Birth, Boot, ChangeId, RequestId},
     proof::{CopyEvidence, Evidence, NodeEvidence, Root, SlotEvidence},
 };
 use crate::{
@@ -180,7 +180,7 @@ pub enum RingCommand {
     ChangeBySteps {
         /// The requested change.
         change: Change,
-        /// The most transitions to use, from 2 to [`crate::MAX_ROW`].
+        /// The most transitions to use, from 2 to [`crate::MAX_CHANGE_STEPS`].
         steps: u32,
         /// As for [`RingCommand::Change`].
         expected_layout_epoch: Option<Epoch>,
@@ -451,13 +451,14 @@ pub enum HandOver {
         owner: NodeId,
         /// The next owner.
         successor: NodeId,
-        /// The slots, sorted; at most [`crate::MAX_WAVE`].
+        /// The slots, sorted; at most [`crate::MAX_HANDOVER_SLOTS`].
         slots: Vec<Slot>,
     },
     /// Completes a planned handover: the successor becomes the owner of all its slots in one epoch.
     Commit {
         /// The batch.
-        wave: WaveId,
+        #[serde(rename = "wave")]
+        batch: BatchId,
         /// Each slot's final position, in the batch's order, as the owner reported it after sealing.
         sealed: Vec<Position>,
         /// The positions that the successor confirmed holding. They must equal `sealed`.
@@ -470,7 +471,8 @@ pub enum HandOver {
     /// Aborts a batch, which lifts its seals.
     Abort {
         /// The batch.
-        wave: WaveId,
+        #[serde(rename = "wave")]
+        batch: BatchId,
     },
     /// Starts a failover: the slots' replicas must durably seal the owner's term. This publishes an epoch
     /// and updates the slots' last change.
@@ -486,7 +488,8 @@ pub enum HandOver {
     /// hold every acknowledged write.
     Succeed {
         /// The batch.
-        wave: WaveId,
+        #[serde(rename = "wave")]
+        batch: BatchId,
         /// The replicas that sealed the owner's term after the failover began, sorted by node.
         fenced: Vec<NodeEvidence>,
         /// The nodes in `fenced` whose tails the successor stored, sorted. The successor is not included.

@@ -8,8 +8,8 @@ use annulus_ring::{
 };
 
 use crate::{
-    Afterwards, Change, ChangeId, Coordinates, CopySet, Liveness, Plan, PlanId, Registered,
-    Rejection, Repartition, Requorum, RingConfig, RingState, Wave, WaveId,
+    BatchId, Change, ChangeId, Coordinates, CopySet, HandoverBatch, Liveness, PendingSettings,
+    Plan, PlanId, QuorumChange, Registered, Rejection, Repartition, RingConfig, RingState,
     access::Revocation,
     audit::{Action, Verdict},
 };
@@ -108,9 +108,9 @@ pub enum Event {
         /// The weights that take effect when the transition ends.
         weights: BTreeMap<NodeId, Weight>,
         /// The other settings that take effect when the transition ends.
-        afterwards: Afterwards,
+        afterwards: PendingSettings,
         /// The published replication settings of the old and new replica sets, if they differ.
-        requorum: Option<Requorum>,
+        requorum: Option<QuorumChange>,
         /// The new replica sets of the changed slots.
         target: Vec<SlotChange>,
     },
@@ -136,28 +136,28 @@ pub enum Event {
         change: Option<ChangeId>,
     },
     /// A planned handover started, so the owner must seal its slots.
-    WaveBegun {
+    BatchStarted {
         /// The new batch.
-        wave: Wave,
+        batch: HandoverBatch,
     },
     /// A failover started, so the replicas must seal the owner's term.
     FailoverBegun {
         /// The new batch.
-        wave: Wave,
+        batch: HandoverBatch,
     },
     /// A batch completed, and the successor now owns its slots.
-    WaveCommitted {
+    BatchCommitted {
         /// The completed batch.
-        wave: WaveId,
+        batch: BatchId,
         /// The reordered replica sets, successor first.
         lists: Vec<(Slot, List)>,
     },
     /// The failure-detection times changed.
     LivenessSet(Liveness),
     /// A batch was aborted, which lifts its seals.
-    WaveAborted {
+    BatchAborted {
         /// The aborted batch.
-        wave: WaveId,
+        batch: BatchId,
     },
     /// An operator ended the grace period of retained replicas.
     RetainedDiscarded {
@@ -327,7 +327,7 @@ impl Event {
             | Self::Settled
             | Self::TransitionAborted { .. }
             | Self::FailoverBegun { .. }
-            | Self::WaveCommitted { .. }
+            | Self::BatchCommitted { .. }
             | Self::BegunEmpty { .. }
             | Self::AvailabilityChanged { .. }
             | Self::ConversionBegun { .. }
@@ -360,8 +360,8 @@ impl Event {
             | Self::SettleAsked
             | Self::ChainEnded
             | Self::LivenessSet(_)
-            | Self::WaveBegun { .. }
-            | Self::WaveAborted { .. }
+            | Self::BatchStarted { .. }
+            | Self::BatchAborted { .. }
             | Self::RetainedDiscarded { .. }
             | Self::Permitted { .. }
             | Self::WindowRanOut { .. }

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod audit;
+pub(crate) mod batches;
 pub mod command;
 pub(crate) mod deleted;
 pub mod event;
@@ -12,4 +13,3 @@ pub mod pins;
 pub mod rejection;
 pub mod spans;
 pub mod state;
-pub(crate) mod waves;

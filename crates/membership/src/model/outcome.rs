@@ -3,7 +3,7 @@
 use annulus_ring::{Epoch, Incarnation, RingName};
 use serde::{Deserialize, Serialize};
 
-use crate::{ChangeId, PlanId, Rejection, WaveId};
+use crate::{BatchId, ChangeId, PlanId, Rejection};
 
 /// The result of one log entry. It is the same on every server, and for every retry of a request ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,8 @@ pub struct Applied {
     pub change: Option<ChangeId>,
     /// The planned handover batch that was started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub wave: Option<WaveId>,
+    #[serde(rename = "wave")]
+    pub batch: Option<BatchId>,
     /// The plan that was stored or committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<PlanId>,

@@ -13,9 +13,9 @@ use annulus_ring::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    Birth, Burial, Chain, Change, ChangeId, Conversion, Cutover, DeletedRings, Members, Outcome,
-    Pins, Plan, PlanId, Recovery, Registration, Rejection, Repartition, RequestId, RingConfig,
-    WaveId, Waves, access::Revocations, audit::Trail,
+    BatchId, Birth, Chain, Change, ChangeId, Conversion, Cutover, DeletedRings, ForcedRemoval,
+    Members, Outcome, Pins, Plan, PlanId, Recovery, Registration, Rejection, Repartition,
+    RequestId, RingConfig, RunningBatches, access::Revocations, audit::Trail,
 };
 
 /// Everything the control plane has decided.
@@ -125,20 +125,21 @@ pub struct RingState {
     pub last_transition: TransitionId,
     /// The running handover and failover batches.
     #[serde(rename = "wave")]
-    pub waves: Waves,
+    pub batches: RunningBatches,
     /// The ID of the last batch that was started.
-    pub last_wave: WaveId,
+    #[serde(rename = "last_wave")]
+    pub last_batch: BatchId,
     /// The retained replicas that nodes keep after moves and cutovers.
     pub retained: Vec<RetainedCopies>,
     /// Set while an operator has paused movement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub paused: Option<Brake>,
+    pub paused: Option<Suspension>,
     /// How long a member may be down before it is removed automatically, in ms of the leader's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_remove_ms: Option<u64>,
     /// Set while deletion is on hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub held: Option<Brake>,
+    pub held: Option<Suspension>,
     /// The slots that operators have pinned to nodes.
     #[serde(default, skip_serializing_if = "Pins::is_empty")]
     pub pins: Pins,
@@ -201,7 +202,7 @@ pub struct Maintenance {
 
 /// An operator's pause or deletion hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Brake {
+pub struct Suspension {
     /// The operator's reason; at most [`crate::MAX_REASON`] bytes.
     pub reason: String,
     /// When it was set, as Unix time in ms, for display.
@@ -213,15 +214,15 @@ pub struct Brake {
 pub struct RosterEntry {
     /// The highest incarnation ever given to this node ID.
     pub incarnation: Incarnation,
-    /// The node's latest data directories, newest last; at most [`crate::MAX_BIRTHS`].
-    pub births: Vec<KnownBirth>,
+    /// The node's latest data directories, newest last; at most [`crate::MAX_DIRECTORY_IDS`].
+    pub births: Vec<KnownDirectory>,
     /// The current registration; `None` after the node was removed or its join was aborted.
     pub registered: Option<Registered>,
 }
 
 /// A directory that was registered once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KnownBirth {
+pub struct KnownDirectory {
     /// The data-directory ID.
     pub birth: Birth,
     /// The incarnation that the directory was given.
@@ -301,8 +302,8 @@ impl ChangeRecord {
 
     /// The member that this change declares dead and the confirmed risks, unless the change has ended.
     #[must_use]
-    pub fn burial(&self) -> Option<(&NodeId, &Burial)> {
-        self.change.buries().filter(|_| !self.phase.ended())
+    pub fn removal(&self) -> Option<(&NodeId, &ForcedRemoval)> {
+        self.change.forced_removal().filter(|_| !self.phase.ended())
     }
 }
 
@@ -360,16 +361,16 @@ pub struct TransitionState {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<NodeId, Weight>,
     /// The other settings that take effect when the transition ends.
-    #[serde(default, skip_serializing_if = "Afterwards::is_nothing")]
-    pub afterwards: Afterwards,
+    #[serde(default, skip_serializing_if = "PendingSettings::is_nothing")]
+    pub afterwards: PendingSettings,
     /// The published replication settings of the old and new replica sets, if they differ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub requorum: Option<Requorum>,
+    pub requorum: Option<QuorumChange>,
 }
 
 /// rf, w and r before a transition and after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Requorum {
+pub struct QuorumChange {
     /// The settings of the old replica sets.
     pub from: Replication,
     /// The settings of the new replica sets.
@@ -379,7 +380,7 @@ pub struct Requorum {
 /// The settings, other than replica sets and weights, that take effect when a transition ends. An abort
 /// discards them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Afterwards {
+pub struct PendingSettings {
     /// The new zones of members that stay.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub zones: BTreeMap<NodeId, Zone>,
@@ -404,7 +405,7 @@ fn is_zero(count: &u8) -> bool {
     *count == 0
 }
 
-impl Afterwards {
+impl PendingSettings {
     /// Whether nothing is set.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
@@ -428,14 +429,14 @@ impl TransitionState {
 
 /// A running handover or failover batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wave {
+pub struct HandoverBatch {
     /// The batch's ID.
-    pub id: WaveId,
+    pub id: BatchId,
     /// The current owner of the slots.
     pub owner: NodeId,
     /// The next owner of the slots.
     pub successor: NodeId,
-    /// The slots, sorted; at most [`crate::MAX_WAVE`], or [`crate::MAX_FAILOVER`] in a failover.
+    /// The slots, sorted; at most [`crate::MAX_HANDOVER_SLOTS`], or [`crate::MAX_FAILOVER`] in a failover.
     pub slots: Vec<Slot>,
     /// For a failover, the epoch from which replicas seal the owner's term; `None` for a planned
     /// handover.
@@ -499,7 +500,7 @@ impl RingState {
     pub fn quorums(&self) -> Quorums {
         let running = self.transition.as_ref();
         match running.and_then(|transition| transition.requorum) {
-            Some(Requorum { from, to }) => Quorums { old: from, new: to },
+            Some(QuorumChange { from, to }) => Quorums { old: from, new: to },
             None => {
                 let one = self.replication();
                 Quorums { old: one, new: one }
@@ -537,24 +538,24 @@ impl RingState {
     }
 
     /// The members that queued or running changes declare dead, with the confirmed risks.
-    pub fn burials(&self) -> impl Iterator<Item = (&NodeId, &Burial)> {
-        self.changes.values().filter_map(ChangeRecord::burial)
+    pub fn forced_removals(&self) -> impl Iterator<Item = (&NodeId, &ForcedRemoval)> {
+        self.changes.values().filter_map(ChangeRecord::removal)
     }
 
     /// Whether a member that was declared dead has certainly stopped serving: an operator confirmed that
     /// its process is stopped, or its safety window expired.
     #[must_use]
-    pub fn silenced(&self, node: &NodeId) -> bool {
+    pub fn is_known_stopped(&self, node: &NodeId) -> bool {
         self.changes.values().any(|record| {
-            let confirmed = record.burial().filter(|(dead, _)| *dead == node);
-            confirmed.is_some_and(|(_, burial)| record.ran_out || burial.stopped.is_some())
+            let confirmed = record.removal().filter(|(dead, _)| *dead == node);
+            confirmed.is_some_and(|(_, removal)| record.ran_out || removal.stopped.is_some())
         })
     }
 
     /// Whether a queued or running change declares this member dead.
     #[must_use]
-    pub fn buried(&self, node: &NodeId) -> bool {
-        self.burials().any(|(dead, _)| dead == node)
+    pub fn is_force_removed(&self, node: &NodeId) -> bool {
+        self.forced_removals().any(|(dead, _)| dead == node)
     }
 
     /// Whether a queued or running change makes this node a member.

@@ -29,7 +29,7 @@ pub use lists::Base;
 pub use report::{
     HandOvers, Load, NodeOutlook, Outlook, PairOutlook, SpreadOutlook, ZoneOutlook, outlook,
 };
-pub use undo::{Undo, WayBack};
+pub use undo::{Undo, UndoMethod};
 
 use crate::{
     Change, ChangeId, ChangePhase, Rejection, RingCommand, RingState,
@@ -232,7 +232,7 @@ pub(crate) fn whole(ring: &RingState, changes: &[Change]) -> Result<Fold, Reject
             // Given-up slots must be recreated before a transition starts, so such a removal cannot be
             // planned.
             let begins = change
-                .buries()
+                .forced_removal()
                 .is_some_and(|(_, confirmed)| !confirmed.empty.is_empty());
             begins || !fold.accepted.contains(id)
         })

@@ -2,7 +2,7 @@
 
 use annulus_ring::NodeId;
 
-use crate::{Reports, RingState, due::current};
+use crate::{Reports, RingState, steps::current};
 
 /// One member's share, in bytes of keys and values. `None` means that a report is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::{
     lists::{after, each, without},
     undo, warn,
 };
-use crate::{Held, MAX_WAVE, RingState};
+use crate::{Held, MAX_HANDOVER_SLOTS, RingState};
 
 /// The predicted effects of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -479,10 +479,10 @@ fn spread(base: &Base<'_>, plan: &Plan, table: &SlotTable) -> SpreadOutlook {
 
 fn hand_overs(ring: &RingState, plan: &Plan, moves: &Moves, table: &SlotTable) -> HandOvers {
     let count = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
-    let waves = moves
+    let batches = moves
         .leaving
         .values()
-        .map(|ranges| ranges.div_ceil(MAX_WAVE));
+        .map(|ranges| ranges.div_ceil(MAX_HANDOVER_SLOTS));
     let evening = match plan.strategy(ring.config.strategy) {
         Strategy::Slots => place::even_owners(table, &plan.candidates()).len(),
         Strategy::Jump => 0,
@@ -500,7 +500,7 @@ fn hand_overs(ring: &RingState, plan: &Plan, moves: &Moves, table: &SlotTable) -
     };
     HandOvers {
         leaving: count(moves.leaving.values().sum()),
-        leaving_waves: count(waves.sum()),
+        leaving_waves: count(batches.sum()),
         evening: count(evening),
     }
 }

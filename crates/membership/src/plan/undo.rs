@@ -7,7 +7,7 @@ use crate::Held;
 
 /// How a transition is undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WayBack {
+pub enum UndoMethod {
     /// Nothing has started, so the plan is simply dropped.
     Drop,
     /// One log entry aborts the transition, and the replica sets stay unchanged.
@@ -19,7 +19,7 @@ pub enum WayBack {
     NewChange,
 }
 
-impl WayBack {
+impl UndoMethod {
     /// The name that status output and the API use.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -38,7 +38,7 @@ pub struct Undo {
     /// The step; `None` before the transition starts and after it ends.
     pub step: Option<Step>,
     /// The method of undoing.
-    pub way: WayBack,
+    pub way: UndoMethod,
     /// The number of copies that undoing needs.
     pub copies: u32,
     /// An upper bound on the copied data that is discarded.
@@ -52,7 +52,7 @@ pub(super) fn ways(outlook: &Outlook) -> Vec<Undo> {
     let nothing = Some(Held::default());
     let mut ways = vec![Undo {
         step: None,
-        way: WayBack::Drop,
+        way: UndoMethod::Drop,
         copies: 0,
         wasted: nothing,
         words: "nothing has started".to_owned(),
@@ -64,7 +64,7 @@ pub(super) fn ways(outlook: &Outlook) -> Vec<Undo> {
     let lost: u32 = outlook.nodes.iter().map(|node| node.lost).sum();
     ways.push(Undo {
         step: None,
-        way: WayBack::NewChange,
+        way: UndoMethod::NewChange,
         copies: lost,
         wasted: outlook.copied,
         words: format!(
@@ -87,26 +87,26 @@ fn at(step: Step, outlook: &Outlook) -> Undo {
                      {ranges} slot(s) that changed owner"
                 ),
             };
-            (WayBack::Abort, false, words)
+            (UndoMethod::Abort, false, words)
         }
         Step::Writing => {
             let words = "one log entry; incoming replicas discard the writes they received";
-            (WayBack::Abort, false, words.to_owned())
+            (UndoMethod::Abort, false, words.to_owned())
         }
         Step::Copying | Step::CatchingUp | Step::Verified | Step::Joint => {
             let words = "one log entry; incoming replicas discard the data they copied";
-            (WayBack::Abort, true, words.to_owned())
+            (UndoMethod::Abort, true, words.to_owned())
         }
         Step::Switched => {
             let words = format!(
                 "nothing is copied; reads return to the old replica sets immediately, and the \
                  change ends when {gainers} incoming node(s) have acknowledged the rollback"
             );
-            (WayBack::FlipBack, true, words)
+            (UndoMethod::FlipBack, true, words)
         }
         Step::FlippingBack => {
             let words = "the transition is already rolling back";
-            (WayBack::FlipBack, true, words.to_owned())
+            (UndoMethod::FlipBack, true, words.to_owned())
         }
     };
     Undo {

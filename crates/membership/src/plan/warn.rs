@@ -3,7 +3,7 @@
 use annulus_ring::NodeId;
 
 use super::{Base, Facts, Outlook, Plan};
-use crate::{RingState, chain, due, strategy};
+use crate::{RingState, chain, steps, strategy};
 
 /// The plan's warnings, one sentence each, with a remedy if there is one.
 pub(super) fn warnings(
@@ -20,17 +20,17 @@ pub(super) fn warnings(
     if outlook.nodes.iter().any(|node| node.gained > 0) {
         warnings.extend(ring.cold_start_warning());
     }
-    if let Some(brake) = &ring.paused {
+    if let Some(suspension) = &ring.paused {
         warnings.push(format!(
             "movement is paused ({}); run `annulus ring resume RING` before committing the plan",
-            brake.reason
+            suspension.reason
         ));
     }
-    if let Some(brake) = &ring.held {
+    if let Some(suspension) = &ring.held {
         warnings.push(format!(
             "deletion is on hold ({}): outgoing replicas keep their data until you run \
              `annulus ring unhold RING`",
-            brake.reason
+            suspension.reason
         ));
     }
     let is_current = plan.base_layout_epoch == ring.layout_epoch && plan.committed.is_empty();
@@ -48,7 +48,7 @@ pub(super) fn warnings(
              each with its own soak; an abort after the first copies data back", left + 1));
     }
     let uneven = match is_current {
-        true => due::even_owners(ring, &mut Default::default()).len(),
+        true => steps::even_owners(ring, &mut Default::default()).len(),
         false => 0,
     };
     if uneven > 0 {

@@ -8,7 +8,7 @@ use annulus_ring::{Epoch, NodeId, SessionId, Slot, TransitionId};
 use crate::{
     Reports, RingState, State,
     decide::PossibleSpread,
-    due::{current, differs},
+    steps::{current, differs},
 };
 
 /// One node's retained replicas from one session, and what delays their deletion.
@@ -79,7 +79,7 @@ pub enum Lack {
     /// The slot has too few replicas, or they span too few zones.
     TooFew,
     /// All conditions are met, and the permit is about to be proposed.
-    Due,
+    NextStep,
 }
 
 impl Lack {
@@ -96,7 +96,7 @@ impl Lack {
             Self::NotAdopted { .. } => "NotAdopted",
             Self::NotVerified { .. } => "NotVerified",
             Self::TooFew => "TooFew",
-            Self::Due => "Due",
+            Self::NextStep => "Due",
         }
     }
 
@@ -137,7 +137,7 @@ impl Lack {
             Self::TooFew => {
                 "the remaining replicas are too few or span too few zones; join a node".into()
             }
-            Self::Due => "nothing: deletion is about to be authorized".into(),
+            Self::NextStep => "nothing: deletion is about to be authorized".into(),
         }
     }
 }
@@ -177,7 +177,7 @@ pub fn why_kept(
                 lacks.clone_from(&unproven);
             }
             if lacks.is_empty() {
-                lacks.push(Lack::Due);
+                lacks.push(Lack::NextStep);
             }
             for lack in lacks {
                 *waits.entry(lack).or_default() += 1;
@@ -238,12 +238,12 @@ fn lacks(
             left_ms: grace_left_ms,
         });
     }
-    if let Some(brake) = &ring.held {
-        let reason = brake.reason.clone();
+    if let Some(suspension) = &ring.held {
+        let reason = suspension.reason.clone();
         lacks.push(Lack::Held { reason });
     }
-    if let Some(brake) = &ring.paused {
-        let reason = brake.reason.clone();
+    if let Some(suspension) = &ring.paused {
+        let reason = suspension.reason.clone();
         lacks.push(Lack::Paused { reason });
     }
     if let Some(transition) = &ring.transition {

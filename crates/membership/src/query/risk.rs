@@ -2,7 +2,7 @@
 
 use annulus_ring::{Availability, NodeId, Step};
 
-use crate::{ChangeId, ChangePhase, Rejection, RingState, Spans, burial};
+use crate::{ChangeId, ChangePhase, Rejection, RingState, Spans, removal};
 
 /// What a forced removal of `node` puts at risk: the slots that may lose acknowledged writes, and
 /// the slots without a live replica. Both are empty for a cache ring. O(slots x rf).
@@ -14,11 +14,11 @@ pub fn slots_at_risk(ring: &RingState, node: &NodeId) -> Result<(Spans, Spans), 
         .members
         .get(node)
         .ok_or_else(|| Rejection::NotMember { node: node.clone() })?;
-    burial::check_down(ring, member)?;
+    removal::check_down(ring, member)?;
     if ring.config.is_cache() {
         return Ok(Default::default());
     }
-    let doubt = burial::Doubt::about(ring, member);
+    let doubt = removal::AtRisk::about(ring, member);
     Ok((Spans::of(doubt.too_few), Spans::of(doubt.nobody)))
 }
 
@@ -45,7 +45,7 @@ pub fn check_abort(
         let node = &member.node_id;
         let dead = member.availability == Availability::Down || unresponsive(node);
         let leaves = transition.draining.contains(node) || record.change.vacates() == Some(node);
-        if !dead || !(transition.step == Step::Switched || leaves && !ring.buried(node)) {
+        if !dead || !(transition.step == Step::Switched || leaves && !ring.is_force_removed(node)) {
             continue;
         }
         let ranges = transition

@@ -8,7 +8,7 @@ use annulus_ring::{
     place::{self, Shortfall},
 };
 
-use crate::{Requorum, RingState, State, strategy};
+use crate::{QuorumChange, RingState, State, strategy};
 
 impl State {
     /// The newest snapshot of a ring; none before the cluster and the ring exist. O(slots x rf).
@@ -236,7 +236,7 @@ impl RingState {
             }
         }
         let running = self.transition.as_ref();
-        if let Some(Requorum { from, to }) = running.and_then(|one| one.requorum) {
+        if let Some(QuorumChange { from, to }) = running.and_then(|one| one.requorum) {
             warnings.push(format!(
                 "the running transition changes replication from rf {} w {} r {} to rf {} w {} r {}",
                 from.rf, from.w, from.r, to.rf, to.w, to.r

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Handle, NodeId, Slot};
 
-use crate::{RingState, Wave, WaveId, due::WAVE_PAUSE_MS};
+use crate::{BatchId, HandoverBatch, RingState, steps::BATCH_RETRY_DELAY_MS};
 
 /// The failover timeout doubles at most this many times.
 const MAX_DOUBLINGS: u32 = 10;
@@ -14,11 +14,11 @@ const BUDGET_RESET_MS: u64 = 10_000;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batches {
     /// The last ID and the number of batches. Every start or end changes this pair.
-    indexed: (WaveId, usize),
-    by_member: BTreeMap<Handle, Vec<WaveId>>,
+    indexed: (BatchId, usize),
+    by_member: BTreeMap<Handle, Vec<BatchId>>,
     slots: BTreeSet<Slot>,
-    started_ms: BTreeMap<WaveId, u64>,
-    ready_ms: BTreeMap<WaveId, u64>,
+    started_ms: BTreeMap<BatchId, u64>,
+    ready_ms: BTreeMap<BatchId, u64>,
     /// By owner, then successor: no new batch for the pair before this time.
     deferred: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
     /// The owners with a failover that timed out: how often that happened while fetching tails, and
@@ -28,13 +28,13 @@ pub(crate) struct Batches {
 
 /// The members that take part in a batch: the owner and successor, and in a failover every replica, since
 /// each must fence the owner.
-pub(crate) fn parties(ring: &RingState, wave: &Wave) -> BTreeSet<Handle> {
-    let pair = [&wave.owner, &wave.successor].into_iter();
+pub(crate) fn parties(ring: &RingState, batch: &HandoverBatch) -> BTreeSet<Handle> {
+    let pair = [&batch.owner, &batch.successor].into_iter();
     let mut parties: BTreeSet<Handle> = pair
         .filter_map(|node| Some(ring.members.get(node)?.handle))
         .collect();
-    if wave.intent.is_some() {
-        parties.extend(wave.slots.iter().flat_map(|slot| ring.slots.list(*slot)));
+    if batch.intent.is_some() {
+        parties.extend(batch.slots.iter().flat_map(|slot| ring.slots.list(*slot)));
     }
     parties
 }
@@ -43,33 +43,33 @@ impl Batches {
     /// Brings the index up to date. Directives must call this first: a node unseals a batch that
     /// its directive omits.
     pub(crate) fn index(&mut self, ring: &RingState) {
-        let current = (ring.last_wave, ring.waves.len());
+        let current = (ring.last_batch, ring.batches.len());
         if std::mem::replace(&mut self.indexed, current) == current {
             return;
         }
         self.by_member.clear();
         self.slots.clear();
-        for wave in ring.waves.values() {
-            self.slots.extend(&wave.slots);
-            for member in parties(ring, wave) {
-                self.by_member.entry(member).or_default().push(wave.id);
+        for batch in ring.batches.values() {
+            self.slots.extend(&batch.slots);
+            for member in parties(ring, batch) {
+                self.by_member.entry(member).or_default().push(batch.id);
             }
         }
         for times in [&mut self.started_ms, &mut self.ready_ms] {
-            times.retain(|id, _| ring.waves.contains_key(id));
+            times.retain(|id, _| ring.batches.contains_key(id));
         }
     }
 
     /// Starts the timers of new batches.
     pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
         self.index(ring);
-        if self.started_ms.len() < ring.waves.len() {
-            for id in ring.waves.keys() {
+        if self.started_ms.len() < ring.batches.len() {
+            for id in ring.batches.keys() {
                 self.started_ms.entry(*id).or_insert(now_ms);
             }
         }
         self.timed_out.retain(|owner, (_, last_ms)| {
-            if ring.waves.values().any(|wave| wave.owner == *owner) {
+            if ring.batches.values().any(|batch| batch.owner == *owner) {
                 *last_ms = now_ms;
             }
             now_ms.saturating_sub(*last_ms) < BUDGET_RESET_MS
@@ -81,7 +81,7 @@ impl Batches {
     }
 
     /// The batches that a member takes part in, oldest first.
-    pub(crate) fn of(&self, member: Handle) -> &[WaveId] {
+    pub(crate) fn of(&self, member: Handle) -> &[BatchId] {
         self.by_member.get(&member).map_or(&[], Vec::as_slice)
     }
 
@@ -89,21 +89,21 @@ impl Batches {
         self.slots.contains(&slot)
     }
 
-    pub(crate) fn age_ms(&self, wave: WaveId, now_ms: u64) -> u64 {
+    pub(crate) fn age_ms(&self, batch: BatchId, now_ms: u64) -> u64 {
         self.started_ms
-            .get(&wave)
+            .get(&batch)
             .map_or(0, |started| now_ms.saturating_sub(*started))
     }
 
     /// Notes that a batch can be committed, and returns when that was first noted.
-    pub(crate) fn ready_since(&mut self, wave: WaveId, now_ms: u64) -> u64 {
-        *self.ready_ms.entry(wave).or_insert(now_ms)
+    pub(crate) fn ready_since(&mut self, batch: BatchId, now_ms: u64) -> u64 {
+        *self.ready_ms.entry(batch).or_insert(now_ms)
     }
 
     /// Delays the next batch between the owner and successor of a batch that failed.
-    pub(crate) fn defer(&mut self, wave: &Wave, now_ms: u64) {
-        let successors = self.deferred.entry(wave.owner.clone()).or_default();
-        successors.insert(wave.successor.clone(), now_ms + WAVE_PAUSE_MS);
+    pub(crate) fn defer(&mut self, batch: &HandoverBatch, now_ms: u64) {
+        let successors = self.deferred.entry(batch.owner.clone()).or_default();
+        successors.insert(batch.successor.clone(), now_ms + BATCH_RETRY_DELAY_MS);
     }
 
     /// Records that a failover of `owner` timed out. If it was `fetching` tails, its next ones get
@@ -117,8 +117,8 @@ impl Batches {
         self.timed_out.contains_key(owner)
     }
 
-    pub(crate) fn doublings(&self, wave: &Wave) -> u32 {
-        self.timed_out.get(&wave.owner).map_or(0, |slow| slow.0)
+    pub(crate) fn doublings(&self, batch: &HandoverBatch) -> u32 {
+        self.timed_out.get(&batch.owner).map_or(0, |slow| slow.0)
     }
 
     pub(crate) fn is_deferred(&self, owner: &NodeId, successor: &NodeId) -> bool {

@@ -1,12 +1,12 @@
 //! The leader's side: derives the next command and each agent's directive from state and reports.
 
+pub(crate) mod assignments;
 pub(crate) mod batches;
-pub(crate) mod chores;
-pub mod due;
-pub mod greet;
+pub mod directives;
+pub mod handshake;
 mod probes;
 mod problems;
 pub mod reports;
 pub(crate) mod serving;
+pub mod steps;
 mod stops;
-pub mod wanted;

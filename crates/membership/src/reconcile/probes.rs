@@ -58,7 +58,7 @@ struct Target {
     endpoint: Endpoint,
     /// The next round starts at this witness, or the one that follows it.
     cursor: NodeId,
-    due_ms: u64,
+    deadline_ms: u64,
     reached: bool,
     outage: Option<Outage>,
 }
@@ -124,7 +124,7 @@ impl Probes {
         let target = known.unwrap_or_else(|| Target {
             endpoint: endpoint.clone(),
             cursor: node.clone(),
-            due_ms: 0,
+            deadline_ms: 0,
             reached: false,
             outage: None,
         });
@@ -195,12 +195,12 @@ impl Probes {
         let healthy = live.filter(|(_, target)| target.is_healthy());
         let healthy: Vec<_> = healthy.map(|(node, _)| node.clone()).collect();
         self.queued.retain(|node, _| is_live(node));
-        let mut due = Vec::new();
+        let mut next_step = Vec::new();
         for (node, target) in &mut self.targets {
             if !is_live(node) {
                 // Ignore probe failures of a node that has stopped; missed heartbeats will mark it down.
                 target.outage.take_if(|outage| !outage.down);
-            } else if now_ms >= target.due_ms {
+            } else if now_ms >= target.deadline_ms {
                 let round = target.round(node, &self.witnesses, self.liveness.down_ms);
                 let Some(last) = round.last() else {
                     target.outage = None;
@@ -212,12 +212,12 @@ impl Probes {
                 } else {
                     RETRY_MS
                 };
-                target.due_ms = now_ms + pause;
-                due.extend(round.into_iter().map(|witness| (witness, node.clone())));
+                target.deadline_ms = now_ms + pause;
+                next_step.extend(round.into_iter().map(|witness| (witness, node.clone())));
             }
         }
         let address = |node: &NodeId| (node.clone(), self.targets[node].endpoint.clone());
-        for (witness, node) in due {
+        for (witness, node) in next_step {
             let queue = self.queued.entry(witness.clone()).or_default();
             if queue.len() < MAX_QUEUED && queue.iter().all(|probe| probe.target.0 != node) {
                 let is_third = |other: &&NodeId| *other != witness && **other != node;

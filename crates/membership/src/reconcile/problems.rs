@@ -64,7 +64,10 @@ impl Reports {
             .iter()
             .map(|(node, (problem, _))| (node, problem));
         problems.filter(move |(node, problem)| {
-            let member = ring.members.get(*node).filter(|_| !ring.buried(node));
+            let member = ring
+                .members
+                .get(*node)
+                .filter(|_| !ring.is_force_removed(node));
             transition.step < Step::Switched
                 && member.is_some_and(|member| blocks(ring, transition, member, problem.severity))
         })

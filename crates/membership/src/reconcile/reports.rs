@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use annulus_ring::{Availability, Epoch, Member, MemberState, NodeId, SessionId};
 
 use self::detector::DownRecord;
-pub use self::detector::{DOWN_MS, HOLD_DOWN_MAX_MS, HOLD_DOWN_MS, SUSPECT_MS, Word};
-pub use self::node::{Digest, Held, NodeReport, Report, SlotReport, SlotStanding};
+pub use self::detector::{DOWN_MS, HOLD_DOWN_MAX_MS, HOLD_DOWN_MS, LivenessState, SUSPECT_MS};
+pub use self::node::{Digest, Held, NodeReport, ReplicaProgress, Report, SlotReport};
 pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 pub use super::problems::{Problem, Severity};
 use crate::{
-    ChangeId, Liveness, RingState, State, WaveId, batches::Batches, chores::Chores, due::current,
-    restart,
+    BatchId, ChangeId, Liveness, RingState, State, assignments::Assignments, batches::Batches,
+    restart, steps::current,
 };
 
 /// The leader's soft state about one ring's nodes. Its size is bounded by the roster and by slots x rf.
@@ -49,7 +49,7 @@ pub struct Reports {
     excused: BTreeMap<NodeId, u64>,
     /// The lowest epoch that any member had adopted at the last refresh.
     everyone_adopted: Epoch,
-    chores: Chores,
+    assignments: Assignments,
     probes: Probes,
     pub(super) problems: super::problems::Problems,
     /// Whether the feature level lets single slots of a running owner fail over.
@@ -68,7 +68,7 @@ impl Reports {
         self.liveness = ring.config.liveness;
         self.probes.liveness = self.liveness;
         self.batches.see(ring, now_ms);
-        let open = |id: &WaveId| *id > ring.last_wave || ring.waves.contains_key(id);
+        let open = |id: &BatchId| *id > ring.last_batch || ring.batches.contains_key(id);
         for report in self.nodes.values_mut() {
             report.sealed.retain(|id, _| open(id));
             report.confirmed.retain(|id, _| open(id));
@@ -80,7 +80,7 @@ impl Reports {
             self.converted = ring.converted;
             // Keep reports from streams opened after the conversion, since they use the new slot numbers.
             let reports = self.nodes.values_mut();
-            let older = reports.filter(|report| report.greeted_at < ring.converted);
+            let older = reports.filter(|report| report.connected_at_epoch < ring.converted);
             older.for_each(NodeReport::forget_slots);
         }
         let session = ring
@@ -95,11 +95,11 @@ impl Reports {
             .retain(|node, _| ring.members.contains_key(node));
         self.problems
             .retain(|node, _| ring.roster.contains_key(node));
-        let burials = ring
+        let forced_removals = ring
             .changes
             .iter()
-            .filter(|(_, record)| record.burial().is_some());
-        self.declared_dead_since = burials
+            .filter(|(_, record)| record.removal().is_some());
+        self.declared_dead_since = forced_removals
             .map(|(change, _)| {
                 (
                     *change,
@@ -126,7 +126,7 @@ impl Reports {
         }
         self.everyone_adopted = everyone_adopted;
         self.end_needed_hold_downs(ring, now_ms);
-        self.see_chores(state, ring);
+        self.update_assignments(state, ring);
     }
 
     fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {
@@ -162,12 +162,12 @@ impl Reports {
         self.probes.unverified(node)
     }
 
-    pub(crate) fn see_chores(&mut self, state: &State, ring: &RingState) {
-        self.chores.see(state, ring);
+    pub(crate) fn update_assignments(&mut self, state: &State, ring: &RingState) {
+        self.assignments.see(state, ring);
     }
 
-    pub(crate) fn chores(&self) -> &Chores {
-        &self.chores
+    pub(crate) fn assignments(&self) -> &Assignments {
+        &self.assignments
     }
 
     pub(crate) fn everyone_adopted(&self) -> Epoch {

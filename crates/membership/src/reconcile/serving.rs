@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use annulus_ring::{Availability, Handle, Member, NodeId, Quorums, RangeSets, Slot, Step};
 
 use crate::{
-    NodeReport, Reports, RingState, Word,
+    LivenessState, NodeReport, Reports, RingState,
     decide::needed,
-    due::{current, failover},
+    steps::{current, failover},
 };
 
 /// Why a slot takes no writes.
@@ -43,14 +43,14 @@ pub struct Outage {
 pub(crate) struct Replica<'a> {
     pub member: &'a Member,
     pub report: Option<&'a NodeReport>,
-    pub liveness: Word,
+    pub liveness: LivenessState,
     stalled: bool,
 }
 
 impl Replica<'_> {
     /// Whether the member can store writes.
     fn works(&self) -> bool {
-        self.liveness != Word::Down && !self.stalled
+        self.liveness != LivenessState::Down && !self.stalled
     }
 
     /// Whether it rejects writes to `slot` for lack of a replica. Reports list missing and old
@@ -61,8 +61,8 @@ impl Replica<'_> {
 
     /// Whether the member is connected, and its replica of `slot` has every write that it acknowledged.
     pub(crate) fn can_fence(&self, slot: Slot) -> bool {
-        let running =
-            self.member.availability == Availability::Up || self.liveness == Word::Recovering;
+        let running = self.member.availability == Availability::Up
+            || self.liveness == LivenessState::Recovering;
         running && (self.report).is_some_and(|report| report.linked && report.is_trusted(slot))
     }
 }
@@ -80,7 +80,7 @@ impl<'a> Fleet<'a> {
         let replica = |member: &'a Member| Replica {
             member,
             report: current(ring, reports, &member.node_id),
-            liveness: reports.word(member, now_ms),
+            liveness: reports.liveness_of(member, now_ms),
             stalled: reports.stalled_ms(&member.node_id, now_ms)
                 >= Some(ring.config.liveness.down_ms),
         };
@@ -141,7 +141,7 @@ impl<'a> Fleet<'a> {
             OutageCause::OwnerDiskStalled
         } else if reported(&|report| report.linked && report.untrusted.contains(&slot)) {
             OutageCause::OwnerDataOld
-        } else if owner.liveness == Word::Down {
+        } else if owner.liveness == LivenessState::Down {
             OutageCause::OwnerDown
         } else if self.has_quorum(slot, sets, is_reached) {
             return None;
@@ -156,7 +156,7 @@ impl<'a> Fleet<'a> {
     /// The recovering members of slots that have too few other replicas up to fence an owner.
     /// Their hold-down would delay a failover, or make a forced removal give up their data.
     pub(crate) fn needed_early(&self) -> Vec<NodeId> {
-        let is_recovering = |one: &&Replica<'_>| one.liveness == Word::Recovering;
+        let is_recovering = |one: &&Replica<'_>| one.liveness == LivenessState::Recovering;
         if self.is_healthy() || !self.replicas.values().any(|one| is_recovering(&one)) {
             return Vec::new();
         }
@@ -170,7 +170,7 @@ impl<'a> Fleet<'a> {
             }
             let faulty = self.fault(slot).map(|(owner, _)| owner.member.handle);
             let up = replicas().filter(|one| {
-                one.liveness < Word::Down
+                one.liveness < LivenessState::Down
                     && one.can_fence(slot)
                     && Some(one.member.handle) != faulty
             });
@@ -228,7 +228,8 @@ pub fn joint_blocker(
     // A member that is disconnected or suspect may be dead already.
     let is_present = |one: &Replica<'_>| {
         let excused = transition.step == Step::Joint;
-        excused || (one.liveness != Word::Suspect && one.report.is_some_and(|one| one.linked))
+        excused
+            || (one.liveness != LivenessState::Suspect && one.report.is_some_and(|one| one.linked))
     };
     let is_absent = |one: &&Replica<'_>| !(one.works() && is_present(one));
     fleet.replicas.values().find(is_absent)?;

@@ -8,7 +8,7 @@ use annulus_ring::{
 };
 
 use super::{HeldView, MAX_COUNTER, Mark, Standing, cannot_adopt, clock_generation, commit};
-use crate::{Hello, Rejection, RingCommand, RingState, State, WaveId};
+use crate::{BatchId, Hello, Rejection, RingCommand, RingState, State};
 
 /// Counters skip this many values, which clients and operators may have seen although no node has.
 const MARGIN: u64 = 1_000;
@@ -28,7 +28,7 @@ pub struct NodeState {
     /// See [`State::standing`].
     pub published: Option<Checksum>,
     /// The highest batch ID that it has seen.
-    pub last_wave: WaveId,
+    pub last_batch: BatchId,
     /// The highest session that it has seen.
     pub last_session: SessionId,
 }
@@ -104,7 +104,7 @@ pub fn assess(
     let absent: Vec<NodeId> = ring
         .members
         .keys()
-        .filter(|node| !reported.contains(*node) && !ring.buried(node))
+        .filter(|node| !reported.contains(*node) && !ring.is_force_removed(node))
         .cloned()
         .collect();
     let newest = Mark::of(&ring);
@@ -181,7 +181,7 @@ fn raise_counters(ring: &mut RingState, known: Option<&RingState>, nodes: &[Node
     let servers = known.map(|known| {
         (
             Mark::of(known),
-            known.last_wave,
+            known.last_batch,
             known.last_transition.0,
             known.highest_incarnation(),
         )
@@ -189,15 +189,15 @@ fn raise_counters(ring: &mut RingState, known: Option<&RingState>, nodes: &[Node
     let nodes = nodes.iter().map(|node| {
         (
             node.mark,
-            node.last_wave,
+            node.last_batch,
             node.last_session.0,
             node.hello.incarnation,
         )
     });
-    for (mark, wave, transition, incarnation) in nodes.chain(servers) {
+    for (mark, batch, transition, incarnation) in nodes.chain(servers) {
         ring.generation = ring.generation.max(mark.generation);
         ring.epoch = ring.epoch.max(mark.epoch);
-        ring.last_wave = ring.last_wave.max(wave);
+        ring.last_batch = ring.last_batch.max(batch);
         ring.last_transition = ring.last_transition.max(TransitionId(transition));
         ring.incarnation_floor = ring.incarnation_floor.max(incarnation);
     }
@@ -323,7 +323,7 @@ impl Assessment {
         let member = self.ring.members.get(node);
         self.absent.is_empty()
             && member.is_some_and(|one| one.incarnation == incarnation)
-            && !self.ring.buried(node)
+            && !self.ring.is_force_removed(node)
     }
 
     /// The commands that end the recovery, in order. Only the last one changes the ring.
@@ -358,7 +358,7 @@ impl Assessment {
             (&mut ring.generation.0, 1),
             (&mut ring.epoch.0, margin),
             (&mut ring.last_transition.0, margin),
-            (&mut ring.last_wave.0, WIDE_MARGIN),
+            (&mut ring.last_batch.0, WIDE_MARGIN),
             (&mut ring.next_change.0, margin),
             (&mut ring.last_plan.0, margin),
             (&mut ring.incarnation_floor.0, margin),
@@ -384,7 +384,7 @@ fn continue_from(ring: &mut RingState, (generation, epoch): (Generation, Epoch))
     ring.previous_checksum = ring.checksum;
     ring.layout_epoch = ring.epoch;
     ring.recovery = None;
-    ring.waves.0.clear();
+    ring.batches.0.clear();
     ring.plans.clear();
     ring.maintenance.clear();
     for record in ring.changes.values_mut() {

@@ -6,8 +6,8 @@ use sha2::{Digest, Sha256};
 
 use super::{MAX_COUNTER, cannot_adopt};
 use crate::{
-    Brake, Event, MAX_REASON, MAX_RINGS, Rejection, RingCommand, RingState, Root, SLOT_BITS, State,
-    decide::Decision,
+    Event, MAX_REASON, MAX_RINGS, Rejection, RingCommand, RingState, Root, SLOT_BITS, State,
+    Suspension, decide::Decision,
 };
 
 /// The most bytes of state per log entry. JSON escaping at most doubles them, which stays below the limit
@@ -112,8 +112,8 @@ pub(crate) fn adopt(
     for copies in &mut adopted.retained {
         copies.since_ms = state.ring_time_ms;
     }
-    for brake in [&mut adopted.paused, &mut adopted.held] {
-        brake.get_or_insert_with(|| Brake {
+    for suspension in [&mut adopted.paused, &mut adopted.held] {
+        suspension.get_or_insert_with(|| Suspension {
             reason: "the ring was recovered".to_owned(),
             since_ms: state.wall_ms,
         });

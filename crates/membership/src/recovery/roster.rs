@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{Incarnation, NodeId, Services, Weight, Zone};
 use serde::{Deserialize, Serialize};
 
-use crate::{Birth, Hello, KnownBirth, Registered, RingState, RosterEntry};
+use crate::{Birth, Hello, KnownDirectory, Registered, RingState, RosterEntry};
 
 /// The most removed nodes that a manifest lists. Others are still refused, as directories with unknown
 /// data.
@@ -51,7 +51,7 @@ impl Roster {
         let birth = Birth::UNKNOWN;
         ring.incarnation_floor = self.highest;
         for (node, (incarnation, aborted)) in self.ended {
-            let births = vec![KnownBirth {
+            let births = vec![KnownDirectory {
                 birth,
                 incarnation,
                 aborted,

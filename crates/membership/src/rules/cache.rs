@@ -122,8 +122,8 @@ pub(crate) fn barrier(
     }
     if state.rules().skips_stopped_cache_owners {
         let stopped = ring
-            .burials()
-            .filter(|(_, burial)| burial.stopped.is_some());
+            .forced_removals()
+            .filter(|(_, removal)| removal.stopped.is_some());
         for member in stopped.filter_map(|(node, _)| ring.members.get(node)) {
             if !transition.lists(member.handle) {
                 barrier.nodes.remove(&member.node_id);

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     NodeEvidence, NodeReport, Reports, RingCommand, RingState,
-    due::{Gap, Missing, current},
     pins::Pins,
+    steps::{Gap, Missing, current},
 };
 
 /// How long members may stay stopped before the leader cancels a conversion, in ms.
@@ -102,7 +102,7 @@ pub(crate) fn children(slot: Slot) -> [Slot; 2] {
 }
 
 /// The command that finishes the conversion once all members have stopped, or cancels it on timeout.
-pub(crate) fn due(
+pub(crate) fn next_step(
     ring: &RingState,
     conversion: &Conversion,
     reports: &Reports,

@@ -175,7 +175,7 @@ fn without_dead_members(
 ) -> BTreeMap<NodeId, Epoch> {
     let handle = |node: &NodeId| ring.members.get(node).map(|member| member.handle);
     let dead: Vec<_> = ring
-        .burials()
+        .forced_removals()
         .filter_map(|(node, _)| handle(node))
         .collect();
     let replication = match (transition.step, transition.requorum) {
@@ -195,8 +195,8 @@ fn without_dead_members(
             !read.contains(&node) || is_fenced
         })
     };
-    for (node, _) in ring.burials() {
-        if ring.silenced(node) || handle(node).is_some_and(fenced) {
+    for (node, _) in ring.forced_removals() {
+        if ring.is_known_stopped(node) || handle(node).is_some_and(fenced) {
             nodes.remove(node);
         }
     }

@@ -16,7 +16,9 @@ pub use self::{
     checks::{preflight, price},
     projection::{after_queue, current},
 };
-use crate::{Afterwards, Change, ChangeId, ChangePhase, Rejection, RingState, expected::Expected};
+use crate::{
+    Change, ChangeId, ChangePhase, PendingSettings, Rejection, RingState, expected::Expected,
+};
 
 /// The combined effect of the queued changes that can run together, and the changes that can no longer
 /// run.
@@ -35,7 +37,7 @@ pub struct Fold {
     /// New weights of members that stay, by id.
     pub weights: BTreeMap<NodeId, Weight>,
     /// The other settings that the changes make.
-    pub afterwards: Afterwards,
+    pub afterwards: PendingSettings,
     /// The members that may hold slots afterward.
     pub candidates: Vec<Candidate>,
 }
@@ -83,9 +85,9 @@ pub(crate) fn fold_of<'a>(
     let mut fold = Fold::default();
     let mut expected = current(ring);
     // Dead members' slots are rebuilt first. A node that holds a slot's last live replica leaves later.
-    let buried: BTreeSet<&NodeId> = changes
+    let is_force_removed: BTreeSet<&NodeId> = changes
         .iter()
-        .filter_map(|(_, change)| Some(change.buries()?.0))
+        .filter_map(|(_, change)| Some(change.forced_removal()?.0))
         .collect();
     let mut joining = BTreeSet::new();
     let mut leaving = BTreeSet::new();
@@ -94,7 +96,7 @@ pub(crate) fn fold_of<'a>(
     let mut is_closed = false;
     for (id, change) in changes.iter().copied() {
         let alone = ring.runs_alone(change);
-        if is_closed || (alone && !(fold.accepted.is_empty() && buried.is_empty())) {
+        if is_closed || (alone && !(fold.accepted.is_empty() && is_force_removed.is_empty())) {
             continue;
         }
         // A node cannot join and also leave or change in one transition, so later changes to a joining
@@ -105,7 +107,10 @@ pub(crate) fn fold_of<'a>(
             continue;
         }
         // One replica of each slot must stay, to take over ownership and serve the copy.
-        let dead = buried.iter().copied().filter(|_| change.buries().is_none());
+        let dead = is_force_removed
+            .iter()
+            .copied()
+            .filter(|_| change.forced_removal().is_none());
         let all = vacating.iter().chain(&vacated).chain(dead);
         if !vacated.is_empty() && slot_held_only_by(ring, all).is_some() {
             // The change that this one waits for may have been aborted. Reject it then, or it would wait

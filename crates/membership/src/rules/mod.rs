@@ -1,6 +1,5 @@
 //! Rules shared by `decide`, the reconciler and the planner.
 
-pub mod burial;
 pub(crate) mod cache;
 pub(crate) mod chain;
 pub mod conversion;
@@ -10,6 +9,7 @@ pub mod fold;
 mod levels;
 pub(crate) mod liveness;
 pub(crate) mod preflight;
+pub mod removal;
 pub mod repartition;
 pub mod restart;
 pub(crate) mod single;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_ring::{Availability, Epoch, Handle, HashName, SessionId, Slot};
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeReport, Reports, RetainedCopies, RingCommand, RingState, due::current};
+use crate::{NodeReport, Reports, RetainedCopies, RingCommand, RingState, steps::current};
 
 /// A running repartition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,14 +109,14 @@ impl RingState {
 }
 
 /// The command that stops the ring for the cutover, once every member is ready.
-pub(crate) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+pub(crate) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let session = ring.repartition.as_ref()?.session;
     let ready = ring.members.values().all(|member| {
         let report = current(ring, reports, &member.node_id);
         member.availability == Availability::Up
             && report.is_some_and(|report| report.linked && report.is_synced(session, ring.epoch))
     });
-    (ready && ring.waves.is_empty() && reports.stops.retry_in_ms(now_ms) == 0)
+    (ready && ring.batches.is_empty() && reports.stops.retry_in_ms(now_ms) == 0)
         .then_some(RingCommand::BeginCutover { session })
 }
 

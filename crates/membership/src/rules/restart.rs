@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Handle, NodeId, Replication, Slot};
 
-use crate::{Rejection, Reports, RingState, Word, due::current};
+use crate::{LivenessState, Rejection, Reports, RingState, steps::current};
 
 /// Whether, and in which groups, a set of members can be stopped safely.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,7 +71,8 @@ pub fn up<'a>(
             report.linked && report.untrusted.is_empty() && report.unheld == 0
         });
         let member = ring.members.get(node);
-        let up = member.is_some_and(|member| reports.word(member, now_ms) == Word::Up);
+        let up =
+            member.is_some_and(|member| reports.liveness_of(member, now_ms) == LivenessState::Up);
         linked && up && !ring.maintenance.contains_key(node)
     }
 }

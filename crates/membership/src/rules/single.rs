@@ -6,7 +6,7 @@
 
 use annulus_ring::{Availability, Handle, Step};
 
-use crate::{Change, Reports, RingCommand, RingState, TransitionState, due::current};
+use crate::{Change, Reports, RingCommand, RingState, TransitionState, steps::current};
 
 /// How long the joint step may keep slots sealed, in ms.
 const SEAL_LIMIT_MS: u64 = 5_000;

@@ -233,7 +233,7 @@ impl RingState {
                 .and_then(|one| one.afterwards.strategy)
                 .unwrap_or(strategy);
             let tokens = strategy.tokens(self.config.seed, node, member.weight);
-            if !tokens.is_empty() && crate::burial::drained(self, node).is_none() {
+            if !tokens.is_empty() && crate::removal::drained(self, node).is_none() {
                 placement.tokens.insert(node.clone(), tokens);
             }
         }

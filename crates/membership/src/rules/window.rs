@@ -61,8 +61,8 @@ pub(crate) fn awaited<'a>(
     let window_ms = ring.config.safety_window_ms;
     ring.changes.iter().filter_map(move |(change, record)| {
         let run_out_ms = run_out_ms(window_ms?);
-        let (node, _) = record.burial()?;
-        if ring.silenced(node) {
+        let (node, _) = record.removal()?;
+        if ring.is_known_stopped(node) {
             return None;
         }
         let left_ms = run_out_ms.saturating_sub(reports.declared_dead_ms(*change, now_ms));
@@ -71,7 +71,7 @@ pub(crate) fn awaited<'a>(
 }
 
 /// The command that records the first expired safety window.
-pub(crate) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+pub(crate) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     awaited(ring, reports, now_ms)
         .find(|(.., left_ms)| *left_ms == 0)
         .map(|(change, ..)| RingCommand::WindowRanOut { change })
@@ -84,7 +84,7 @@ pub(crate) fn ran_out(ring: &RingState, change: ChangeId) -> Result<Decision, Re
         && ring
             .changes
             .get(&change)
-            .is_some_and(|record| !record.ran_out && record.burial().is_some());
+            .is_some_and(|record| !record.ran_out && record.removal().is_some());
     if !awaits {
         return Err(Rejection::NoWindow { change });
     }

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
     Change, ChangePhase, Outage, OutageCause, Report, RingCommand,
-    burial::Doubt,
     condition::{Code, Since, conditions},
-    due::FAILOVER_BUDGET_MS,
-    joint_blocker, outages, restart,
+    joint_blocker, outages,
+    removal::AtRisk,
+    restart,
+    steps::FAILOVER_BUDGET_MS,
 };
 use annulus_ring::{Availability, FeatureLevel, NodeId, Replication, Step};
 
@@ -83,8 +84,8 @@ fn replicas_that_are_still_catching_up_take_over() {
         assert_eq!(stopped(&world), []);
         let ring = world.ring_state();
         assert_eq!(
-            Doubt::about(ring, &ring.members[&id("c")]),
-            Doubt::default()
+            AtRisk::about(ring, &ring.members[&id("c")]),
+            AtRisk::default()
         );
     }
 }
@@ -211,7 +212,7 @@ fn a_failover_completes_although_its_tails_take_longer_than_its_first_timeout() 
     world.falls_silent(&id("a"));
     let mut started_ms = BTreeMap::new();
     for _ in 0..(BOUND_MS + 2 * TAILS_MS) / 250 {
-        for batch in world.ring_state().waves.keys() {
+        for batch in world.ring_state().batches.keys() {
             started_ms.entry(*batch).or_insert(world.now_ms);
         }
         let now_ms = world.now_ms;

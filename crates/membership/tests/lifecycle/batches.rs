@@ -1,6 +1,6 @@
 //! Concurrent batches under failures, and the failure detection that starts them.
 
-use annulus_membership::{Rejection, RingCommand, Wave, Word};
+use annulus_membership::{HandoverBatch, LivenessState, Rejection, RingCommand};
 use annulus_ring::{Availability, FeatureLevel, NodeId};
 
 use crate::support::World;
@@ -19,9 +19,9 @@ fn cluster() -> (World, NodeId) {
 }
 
 /// Runs until several batches have started, and returns the first.
-fn started(world: &mut World) -> Wave {
-    world.run_until("batches", |world| world.ring_state().waves.len() > 1);
-    world.ring_state().waves.first().unwrap().clone()
+fn started(world: &mut World) -> HandoverBatch {
+    world.run_until("batches", |world| world.ring_state().batches.len() > 1);
+    world.ring_state().batches.first().unwrap().clone()
 }
 
 fn is_down(world: &World, node: &NodeId) -> bool {
@@ -40,11 +40,11 @@ fn a_slow_handover_does_not_delay_handovers_between_other_nodes() {
     let (mut world, _) = cluster();
     world.drain("a").unwrap();
     let slow = started(&mut world);
-    let batches = world.ring_state().waves.clone();
+    let batches = world.ring_state().batches.clone();
     world.silent.insert(slow.successor.clone());
-    world.run_until("other pairs", |world| world.ring_state().waves.len() <= 1);
+    world.run_until("other pairs", |world| world.ring_state().batches.len() <= 1);
     let ring = world.ring_state();
-    assert!(ring.waves.contains_key(&slow.id));
+    assert!(ring.batches.contains_key(&slow.id));
     for batch in batches.values().filter(|batch| batch.id != slow.id) {
         assert_eq!(
             ring.slots.list(batch.slots[0])[0],
@@ -79,7 +79,7 @@ fn failover_does_not_wait_for_a_planned_batch() {
     world
         .ring_command(RingCommand::HandOvers(vec![begin]))
         .unwrap();
-    let planned = world.ring_state().last_wave;
+    let planned = world.ring_state().last_batch;
     for _ in 0..15 {
         world.now_ms += 100;
         world.leader_acts();
@@ -97,7 +97,7 @@ fn failover_does_not_wait_for_a_planned_batch() {
         }
     }
     assert!(!world.owns(&dead));
-    assert!(world.ring_state().waves.contains_key(&planned));
+    assert!(world.ring_state().batches.contains_key(&planned));
 }
 
 #[test]
@@ -134,12 +134,12 @@ fn a_new_leader_commits_running_batches() {
             world.falls_silent(&owner);
         }
         started(&mut world);
-        let last = world.ring_state().last_wave;
+        let last = world.ring_state().last_batch;
         world.nodes_act();
         world.replicas_are_equal();
         world.new_leader();
         world.run_until("commits", |world| !world.owns(&owner));
-        assert_eq!(world.ring_state().last_wave, last, "a batch was retried");
+        assert_eq!(world.ring_state().last_batch, last, "a batch was retried");
     }
 }
 
@@ -153,17 +153,17 @@ fn a_ring_uses_its_own_suspect_and_down_times() {
         world.falls_silent(&dead);
         let start_ms = world.now_ms;
         for (after_ms, expected) in [
-            (suspect_ms - 1, Word::Up),
-            (suspect_ms, Word::Suspect),
-            (down_ms - 1, Word::Suspect),
-            (down_ms, Word::Down),
+            (suspect_ms - 1, LivenessState::Up),
+            (suspect_ms, LivenessState::Suspect),
+            (down_ms - 1, LivenessState::Suspect),
+            (down_ms, LivenessState::Down),
         ] {
             world.now_ms = start_ms + after_ms;
             world.nodes_act();
             world.leader_acts();
             let member = &world.ring_state().members[&dead];
-            assert_eq!(world.reports.word(member, world.now_ms), expected);
-            assert_eq!(is_down(&world, &dead), expected == Word::Down);
+            assert_eq!(world.reports.liveness_of(member, world.now_ms), expected);
+            assert_eq!(is_down(&world, &dead), expected == LivenessState::Down);
         }
     }
 }
@@ -178,7 +178,10 @@ fn a_new_leader_does_not_report_a_down_node_as_recovering() {
         world.nodes_act();
         world.leader_acts();
         let member = &world.ring_state().members[&dead];
-        assert_eq!(world.reports.word(member, world.now_ms), Word::Down);
+        assert_eq!(
+            world.reports.liveness_of(member, world.now_ms),
+            LivenessState::Down
+        );
         world.now_ms += 500;
     }
     assert!(!world.owns(&dead));

@@ -1,8 +1,8 @@
 //! Slots that lost every replica: which nodes may restart them empty, and on what evidence.
 
 use annulus_membership::{
-    Burial, Change, EvidenceFault, NodeEvidence, PinKind, Rejection, RingCommand, RingState, Spans,
-    TargetFault, burial::Doubt, due,
+    Change, EvidenceFault, ForcedRemoval, NodeEvidence, PinKind, Rejection, RingCommand, RingState,
+    Spans, TargetFault, next_step, removal::AtRisk,
 };
 use annulus_ring::{Epoch, Incarnation, NodeId, Slot, SlotChange};
 
@@ -39,18 +39,18 @@ fn about_to_begin() -> (World, Vec<SlotChange>, Vec<NodeEvidence>) {
     }
     for node in DEAD {
         let ring = world.ring_state();
-        let doubt = Doubt::about(ring, &ring.members[&id(node)]);
-        let burial = Burial {
+        let doubt = AtRisk::about(ring, &ring.members[&id(node)]);
+        let removal = ForcedRemoval {
             lost: Spans::of(doubt.too_few),
             empty: Spans::of(doubt.nobody),
             stopped: Some("seen".to_owned()),
         };
         let node = id(node);
-        world.change(Change::Remove { node, burial }).unwrap();
+        world.change(Change::Remove { node, removal }).unwrap();
     }
     for _ in 0..100 {
         let mut reports = world.reports.clone();
-        let next = due(&world.state, &world.ring, &mut reports, world.now_ms);
+        let next = next_step(&world.state, &world.ring, &mut reports, world.now_ms);
         if let Some(RingCommand::BeginEmpty {
             lists, evidence, ..
         }) = next
@@ -134,7 +134,7 @@ fn an_unsatisfied_pin_causes_a_warning() {
     world.found(&["a", "b"], false).unwrap();
     world.run_to_rest();
     let mut ring = world.ring_state().clone();
-    let told = |ring: &RingState| {
+    let response = |ring: &RingState| {
         let warnings = ring.warnings();
         let of_pins = warnings.iter().filter(|text| text.contains("pinned to a"));
         of_pins.cloned().collect::<Vec<_>>()
@@ -143,13 +143,13 @@ fn an_unsatisfied_pin_causes_a_warning() {
     let of_a = |slot: &Slot| ring.slots.list(*slot).contains(&a);
     let (kept, others): (Vec<Slot>, Vec<Slot>) = ring.slots.slots().partition(of_a);
     ring.pins.add(&id("a"), &Spans::of(kept), PinKind::Member);
-    assert_eq!(told(&ring), [""; 0]);
+    assert_eq!(response(&ring), [""; 0]);
     let count = others.len();
     ring.pins.add(&id("a"), &Spans::of(others), PinKind::Member);
-    let told = told(&ring);
+    let response = response(&ring);
     assert!(
-        told.len() == 1 && told[0].starts_with(&format!("{count} slot(s)")),
-        "{told:?}"
+        response.len() == 1 && response[0].starts_with(&format!("{count} slot(s)")),
+        "{response:?}"
     );
 }
 

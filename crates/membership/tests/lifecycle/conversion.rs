@@ -29,8 +29,8 @@ fn the_leader_keeps_reports_that_arrive_right_after_a_doubling() {
 
     world.new_leader();
     world.node_acts(&a);
-    let told = world.reports.node(&a).unwrap().clone();
-    assert!(told.retained.is_some(), "a whole report");
+    let response = world.reports.node(&a).unwrap().clone();
+    assert!(response.retained.is_some(), "a whole report");
     world.leader_acts();
-    assert_eq!(world.reports.node(&a).unwrap(), &told);
+    assert_eq!(world.reports.node(&a).unwrap(), &response);
 }

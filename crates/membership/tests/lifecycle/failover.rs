@@ -1,7 +1,7 @@
 //! The preconditions of a failover, and each reason for rejecting one.
 
 use annulus_membership::{
-    HandOver, NodeEvidence, Rejection, RingCommand, WaveFault, WaveId, waiting_for,
+    BatchFault, BatchId, HandOver, NodeEvidence, Rejection, RingCommand, waiting_for,
 };
 use annulus_ring::{Availability, Epoch, Incarnation, NodeId, SessionId, Slot};
 
@@ -57,7 +57,7 @@ fn owned(world: &World) -> (Vec<Slot>, NodeId, NodeId) {
     (slots.clone(), name(1), name(2))
 }
 
-fn fault(result: Result<(), Rejection>) -> WaveFault {
+fn fault(result: Result<(), Rejection>) -> BatchFault {
     match result {
         Err(Rejection::BadWave { reason, .. }) => reason,
         other => panic!("expected a refused wave, got {other:?}"),
@@ -94,9 +94,16 @@ fn succeed(
     fenced: Vec<NodeEvidence>,
     read: &[&NodeId],
 ) -> Result<(), Rejection> {
-    let wave = world.ring_state().last_wave;
+    let batch = world.ring_state().last_batch;
     let read = read.iter().map(|node| (*node).clone()).collect();
-    hand_over(world, HandOver::Succeed { wave, fenced, read })
+    hand_over(
+        world,
+        HandOver::Succeed {
+            batch,
+            fenced,
+            read,
+        },
+    )
 }
 
 #[test]
@@ -105,23 +112,26 @@ fn an_invalid_failover_intent_is_rejected_with_a_reason() {
     let (slots, second, _) = owned(&world);
     let one = &slots[..1];
     say(&mut world, "a", Availability::Up);
-    assert_eq!(fault(intend(&mut world, &second, one)), WaveFault::OwnerUp);
+    assert_eq!(fault(intend(&mut world, &second, one)), BatchFault::OwnerUp);
     say(&mut world, "a", Availability::Down);
     say(&mut world, second.as_str(), Availability::Down);
     let refused = fault(intend(&mut world, &second, one));
-    assert_eq!(refused, WaveFault::SuccessorDown);
+    assert_eq!(refused, BatchFault::SuccessorDown);
     say(&mut world, second.as_str(), Availability::Up);
-    assert_eq!(fault(intend(&mut world, &second, &[])), WaveFault::Order);
+    assert_eq!(fault(intend(&mut world, &second, &[])), BatchFault::Order);
     let twice = [one[0], one[0]];
-    assert_eq!(fault(intend(&mut world, &second, &twice)), WaveFault::Order);
+    assert_eq!(
+        fault(intend(&mut world, &second, &twice)),
+        BatchFault::Order
+    );
     let beyond = fault(intend(&mut world, &second, &[Slot(8)]));
-    assert_eq!(beyond, WaveFault::Order);
+    assert_eq!(beyond, BatchFault::Order);
     let foreign = world.ring_state().slots.slots();
     let foreign = foreign.into_iter().find(|slot| !slots.contains(slot));
     let refused = fault(intend(&mut world, &second, &[foreign.unwrap()]));
-    assert_eq!(refused, WaveFault::NotOwner);
+    assert_eq!(refused, BatchFault::NotOwner);
     let itself = fault(intend(&mut world, &id("a"), one));
-    assert_eq!(itself, WaveFault::SuccessorDown, "the owner is down");
+    assert_eq!(itself, BatchFault::SuccessorDown, "the owner is down");
     let ring = world.ring_state();
     let outside = ring
         .members
@@ -129,7 +139,7 @@ fn an_invalid_failover_intent_is_rejected_with_a_reason() {
         .find(|member| !ring.slots.list(one[0]).contains(&member.handle));
     let outside = outside.unwrap().node_id.clone();
     let refused = fault(intend(&mut world, &outside, one));
-    assert_eq!(refused, WaveFault::NotMember);
+    assert_eq!(refused, BatchFault::NotMember);
     assert!(matches!(
         intend(&mut world, &id("nobody"), one),
         Err(Rejection::NotMember { .. })
@@ -154,7 +164,7 @@ fn a_write_quorum_of_one_prevents_failover() {
     say(&mut world, "a", Availability::Down);
     let (slots, second, _) = owned(&world);
     let refused = fault(intend(&mut world, &second, &slots[..1]));
-    let quorum = WaveFault::Quorum {
+    let quorum = BatchFault::Quorum {
         found: 2,
         needed: 3,
     };
@@ -169,7 +179,7 @@ fn a_failover_is_rejected_until_the_successor_has_the_tails_of_enough_replicas()
     let one = &slots[..1];
     intend(&mut world, &second, one).unwrap();
     let (own, other) = (fence(&world, &second), fence(&world, &third));
-    let short = WaveFault::Quorum {
+    let short = BatchFault::Quorum {
         found: 1,
         needed: 2,
     };
@@ -189,27 +199,27 @@ fn a_failover_is_rejected_until_the_successor_has_the_tails_of_enough_replicas()
         ..other.clone()
     };
     let refused = succeed(&mut world, vec![own.clone(), reborn], &[&third]);
-    assert_eq!(fault(refused), WaveFault::Incarnation);
+    assert_eq!(fault(refused), BatchFault::Incarnation);
     // A node listed twice counts once, and the successor itself must seal.
     let twice = succeed(&mut world, vec![own.clone(), own.clone()], &[&third]);
     assert_eq!(fault(twice), short);
     let absent = succeed(&mut world, vec![other.clone()], &[&third]);
-    assert_eq!(fault(absent), WaveFault::NotHeld);
+    assert_eq!(fault(absent), BatchFault::NotHeld);
     // The commit of a planned handover cannot end a failover.
-    let wave = world.ring_state().last_wave;
+    let batch = world.ring_state().last_batch;
     let planned = HandOver::Commit {
-        wave,
+        batch,
         sealed: vec![annulus_ring::Position::default()],
         confirmed: vec![annulus_ring::Position::default()],
         owner_incarnation: Incarnation(1),
         successor_incarnation: Incarnation(1),
     };
     let refused = hand_over(&mut world, planned);
-    assert_eq!(fault(refused), WaveFault::OtherKind);
+    assert_eq!(fault(refused), BatchFault::OtherKind);
     let refused = hand_over(
         &mut world,
         HandOver::Succeed {
-            wave: WaveId(wave.0 + 1),
+            batch: BatchId(batch.0 + 1),
             fenced: vec![own.clone(), other.clone()],
             read: vec![third.clone()],
         },
@@ -226,7 +236,7 @@ fn a_failover_is_rejected_until_the_successor_has_the_tails_of_enough_replicas()
     assert_eq!(owner.node_id, second);
     assert_eq!(ring.epoch, before.next(), "one epoch");
     assert_eq!(ring.reigns[one[0].index()], ring.epoch, "a reign begins");
-    assert!(reign < ring.epoch && ring.waves.is_empty());
+    assert!(reign < ring.epoch && ring.batches.is_empty());
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use std::{fmt::Write, fs, path::Path};
 
 use annulus_membership::{
-    Burial, Change, PinKind, Reports, RingCommand, Spans, due::REPLAN_AFTER_MS,
+    Change, ForcedRemoval, PinKind, Reports, RingCommand, Spans, steps::REPLAN_AFTER_MS,
 };
 use annulus_ring::{Availability, Handle, NodeId, Replication, Slot, Step, Weight, Zone};
 
@@ -72,7 +72,7 @@ const KINDS: [Kind; 10] = [
         before: a_dies,
         change: || Change::Remove {
             node: id("a"),
-            burial: Burial::default(),
+            removal: ForcedRemoval::default(),
         },
     },
     Kind {
@@ -81,7 +81,7 @@ const KINDS: [Kind; 10] = [
         change: || Change::Replace {
             node: id("a"),
             by: id("x"),
-            burial: None,
+            removal: None,
         },
     },
     Kind {
@@ -90,7 +90,7 @@ const KINDS: [Kind; 10] = [
         change: || Change::Replace {
             node: id("a"),
             by: id("x"),
-            burial: Some(Burial::default()),
+            removal: Some(ForcedRemoval::default()),
         },
     },
     Kind {
@@ -208,11 +208,11 @@ impl Failure {
                 if !cell.until(Cell::has_ended) {
                     let waits = cell.waits_for(node);
                     cell.tell(waits);
-                    let before = cell.told.len();
+                    let before = cell.notes.len();
                     cell.world.now_ms += REPLAN_AFTER_MS;
                     cell.until(Cell::has_ended);
-                    if let Some(told) = cell.told.get_mut(before) {
-                        told.insert_str(0, "after 15 min ");
+                    if let Some(response) = cell.notes.get_mut(before) {
+                        response.insert_str(0, "after 15 min ");
                     }
                 }
                 cell.world.silent.remove(node);
@@ -221,7 +221,7 @@ impl Failure {
             Self::Dead(node) => {
                 cell.world.falls_silent(node);
                 cell.until(|cell| is_down(&cell.world, node));
-                if let Err(refused) = cell.buries(node) {
+                if let Err(refused) = cell.forced_removal(node) {
                     cell.tell(format!("removal refused {}", refused.name()));
                 }
             }
@@ -379,12 +379,12 @@ fn maintenance() -> String {
     let mut successor = None;
     for at in ["asked", "wave", "away"] {
         world.run_until(at, |world| match at {
-            "wave" => !world.ring_state().waves.is_empty(),
+            "wave" => !world.ring_state().batches.is_empty(),
             "away" => !world.owns(&a),
             _ => true,
         });
-        let wave = world.ring_state().waves.first();
-        successor = successor.or(wave.map(|wave| wave.successor.clone()));
+        let batch = world.ring_state().batches.first();
+        successor = successor.or(batch.map(|batch| batch.successor.clone()));
         let cell = Cell::at(&world, What::Maintenance(a.clone()));
         points.push((at.to_owned(), cell));
     }

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
-    Birth, Change, Command, Entry, Greeting, Hello, Outcome, Registration, RingCommand, RingConfig,
-    RingState, SlotReport, directive, due, found_command, founders, greet, waiting_for,
+    Birth, Change, Command, Entry, HandshakeAction, Hello, Outcome, Registration, RingCommand,
+    RingConfig, RingState, SlotReport, bootstrap_command, directive, founders, handshake,
+    next_step, waiting_for,
 };
 use annulus_ring::{Endpoint, FeatureLevel, Handle, NodeId, Step, Weight, Zone};
 
@@ -44,10 +45,10 @@ fn fleet(size: usize) -> World {
             empty: true,
         };
         node.incarnation = loop {
-            match greet(world.ring_state(), &hello) {
-                Greeting::Propose(command) => apply(&mut world, command),
-                Greeting::Welcome { incarnation, .. } => break incarnation,
-                Greeting::Refuse(rejection) => panic!("{rejection}"),
+            match handshake(world.ring_state(), &hello) {
+                HandshakeAction::Propose(command) => apply(&mut world, command),
+                HandshakeAction::Welcome { incarnation, .. } => break incarnation,
+                HandshakeAction::Refuse(rejection) => panic!("{rejection}"),
             }
         };
         world
@@ -57,7 +58,7 @@ fn fleet(size: usize) -> World {
     }
     let names: Vec<_> = (0..size).map(name).collect();
     let members = founders(&world.state, &world.ring, &names, &world.reports, 0).unwrap();
-    let command = found_command(world.ring_state(), members, true).unwrap();
+    let command = bootstrap_command(world.ring_state(), members, true).unwrap();
     apply(&mut world, command);
     epochs_until(&mut world, is_balanced);
     world
@@ -138,7 +139,7 @@ fn step(world: &mut World) {
             world.reports.take(id, report, world.now_ms);
         }
     }
-    if let Some(command) = due(&world.state, &world.ring, &mut world.reports, world.now_ms) {
+    if let Some(command) = next_step(&world.state, &world.ring, &mut world.reports, world.now_ms) {
         apply(world, command);
     }
 }
@@ -163,7 +164,7 @@ fn epochs_until(world: &mut World, done: impl Fn(&World) -> bool) -> u64 {
 fn is_balanced(world: &World) -> bool {
     let ring = world.ring_state();
     ring.changes.values().all(|change| change.phase.ended())
-        && ring.waves.is_empty()
+        && ring.batches.is_empty()
         && world.reports.is_tidy(ring)
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use annulus_membership::{
-    Burial, Change, ChangeId, ChangePhase, Outcome, PinKind, Rejection, RingCommand, RingConfig,
-    Spans, WarmUp,
+    Change, ChangeId, ChangePhase, ForcedRemoval, Outcome, PinKind, Rejection, RingCommand,
+    RingConfig, Spans, WarmUp,
 };
 use annulus_ring::{
     Availability, FeatureLevel, Handle, NodeId, Replication, Slot, SlotTable, Step, Weight, Zone,
@@ -134,7 +134,7 @@ fn replace(at: usize, by: usize) -> Change {
     Change::Replace {
         node: node(at),
         by: node(by),
-        burial: None,
+        removal: None,
     }
 }
 
@@ -152,14 +152,14 @@ fn replication(rf: u8) -> Change {
 fn remove(node: NodeId) -> Change {
     Change::Remove {
         node,
-        burial: stopped(),
+        removal: stopped(),
     }
 }
 
-fn stopped() -> Burial {
-    Burial {
+fn stopped() -> ForcedRemoval {
+    ForcedRemoval {
         stopped: Some("ops".to_owned()),
-        ..Burial::default()
+        ..ForcedRemoval::default()
     }
 }
 
@@ -491,7 +491,7 @@ fn a_dead_node_can_leave_a_cache_with_one_replica() {
             Change::Replace {
                 node: node(1),
                 by: node(4),
-                burial: Some(stopped()),
+                removal: Some(stopped()),
             },
         );
     }

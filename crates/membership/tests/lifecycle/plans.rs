@@ -1,7 +1,7 @@
 //! Which plans the state keeps, and whether a plan's predictions match the result.
 
 use annulus_membership::{
-    Burial, Change, Lack, PinKind, PlanId, Rejection, RingCommand, Spans,
+    Change, ForcedRemoval, Lack, PinKind, PlanId, Rejection, RingCommand, Spans,
     plan::{Base, MAX_PLAN_CHANGES, MAX_PLANS, outlook},
     why_kept,
 };
@@ -69,7 +69,7 @@ fn a_committed_plan_has_the_result_that_it_predicted() {
     };
     let plan = world.plan(&[join, weight("b", 50)]).unwrap();
     let planned = world.ring_state().plans[&plan].clone();
-    let told = world.describe_plan(plan, Some(1_000));
+    let response = world.describe_plan(plan, Some(1_000));
     world.commit(plan).unwrap();
     world.run_until("the end", |world| world.ring_state().transition.is_none());
     let ring = world.ring_state();
@@ -82,7 +82,7 @@ fn a_committed_plan_has_the_result_that_it_predicted() {
         assert_eq!(
             found,
             (holder.handle, holder.weight, &holder.zone),
-            "{told}"
+            "{response}"
         );
     }
 }
@@ -114,7 +114,7 @@ fn every_kind_of_change_can_be_planned() {
         Change::Replace {
             node: id("a"),
             by: id("x"),
-            burial: None,
+            removal: None,
         },
         pin,
         replication(5, 3, 3),
@@ -123,10 +123,10 @@ fn every_kind_of_change_can_be_planned() {
     for change in kinds {
         let mut world = world();
         let plan = world.plan(std::slice::from_ref(&change)).unwrap();
-        let told = world.describe_plan(plan, Some(1_000));
+        let response = world.describe_plan(plan, Some(1_000));
         let ring = world.ring_state();
         let outlook = outlook(&Base::of(ring), &ring.plans[&plan], ring, None, None);
-        assert_eq!(outlook.spread.short_after, 0, "{change:?}: {told}");
+        assert_eq!(outlook.spread.short_after, 0, "{change:?}: {response}");
         world.commit(plan).unwrap();
         world.run_until("the end", |world| world.ring_state().transition.is_none());
         for holder in &world.ring_state().plans[&plan].holders {
@@ -143,7 +143,7 @@ fn a_forced_removal_can_be_planned() {
     let dead = NodeId::new("a").unwrap();
     let remove = Change::Remove {
         node: dead.clone(),
-        burial: Burial::default(),
+        removal: ForcedRemoval::default(),
     };
     let alive = world.plan(std::slice::from_ref(&remove));
     assert!(alive.is_err(), "{alive:?}: nobody is dead yet");
@@ -167,27 +167,30 @@ fn the_reasons_for_retaining_a_replica_agree_with_its_deletion_permit() {
     let mut world = world();
     world.join("x").unwrap();
     world.run_until("the end", |world| world.ring_state().transition.is_none());
-    let mut seen_due = false;
+    let mut next_after_update = false;
     for _ in 0..400 {
         let ring = world.ring_state();
-        let told = why_kept(&world.state, ring, &world.reports, None, None);
-        let due: u32 = told
+        let response = why_kept(&world.state, ring, &world.reports, None, None);
+        let next_step: u32 = response
             .iter()
             .flat_map(|kept| &kept.waits)
-            .filter(|(lack, _)| *lack == Lack::Due)
+            .filter(|(lack, _)| *lack == Lack::NextStep)
             .map(|(_, ranges)| ranges)
             .sum();
-        let permits = world.promises.permits;
+        let permits = world.invariants.permits;
         world.leader_acts();
-        if world.promises.permits > permits {
-            assert!(due > 0, "a permit that was not foretold: {told:?}");
-            seen_due = true;
+        if world.invariants.permits > permits {
+            assert!(
+                next_step > 0,
+                "a permit that was not foretold: {response:?}"
+            );
+            next_after_update = true;
         }
         let ids: Vec<NodeId> = world.nodes.keys().cloned().collect();
         ids.iter().for_each(|id| world.node_acts(id));
         world.now_ms += 100;
     }
-    assert!(seen_due && world.ring_state().retained.is_empty());
+    assert!(next_after_update && world.ring_state().retained.is_empty());
     let none = why_kept(&world.state, world.ring_state(), &world.reports, None, None);
     assert_eq!(none, []);
 }

@@ -2,7 +2,7 @@
 //! and an acknowledgement during a rollback.
 
 use super::support::World;
-use annulus_membership::{Change, ChangeId, RingCommand, due, waiting_for};
+use annulus_membership::{Change, ChangeId, RingCommand, next_step, waiting_for};
 use annulus_ring::{NodeId, Replication, SessionId, Step};
 
 fn world(rf: u8) -> World {
@@ -42,7 +42,7 @@ fn report(world: &mut World, selected: impl Fn(&NodeId) -> bool, live: bool) {
 
 fn next(world: &mut World) -> Option<RingCommand> {
     let ring = world.ring.clone();
-    due(
+    next_step(
         &world.state,
         &ring,
         &mut world.reports.clone(),

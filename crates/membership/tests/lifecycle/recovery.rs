@@ -1,8 +1,8 @@
 //! Recovery, ring deletion and forgotten nodes. `tests/model` restores at every transition step.
 
 use annulus_membership::{
-    Birth, Command, Entry, Greeting, Hello, Outcome, Rejection, Reports, RingCommand, State,
-    WaveId, due, greet,
+    BatchId, Birth, Command, Entry, HandshakeAction, Hello, Outcome, Rejection, Reports,
+    RingCommand, State, handshake, next_step,
     recovery::{Assessment, HeldView, Mark, NodeState, Standing, assess},
 };
 use annulus_ring::{
@@ -57,7 +57,7 @@ fn report(world: &World, node: &str) -> NodeState {
             checksum: Some(ring.checksum),
         },
         published: None,
-        last_wave: ring.last_wave,
+        last_batch: ring.last_batch,
         last_session: SessionId(0),
     }
 }
@@ -137,7 +137,7 @@ fn a_restored_ring_rejects_changes_until_it_is_recovered() {
     let mut world = cluster();
     world.drain("a").unwrap();
     let mut state = world.state.clone().restored(NOW_MS);
-    let next = |state: &State| due(state, &name(), &mut Reports::default(), 0);
+    let next = |state: &State| next_step(state, &name(), &mut Reports::default(), 0);
     assert_eq!(next(&state), None);
     assert_eq!(
         apply(&mut state, next(&world.state).unwrap()).unwrap_err(),
@@ -160,15 +160,15 @@ fn adoption_continues_from_the_layout_that_nodes_hold() {
         (&lost.slots, &lost.reigns, &lost.members)
     );
     assert!(ring.generation.0 > NOW_MS && ring.epoch > lost.epoch);
-    assert!(ring.last_wave > lost.last_wave && ring.last_transition > lost.last_transition);
+    assert!(ring.last_batch > lost.last_batch && ring.last_transition > lost.last_transition);
     assert!(ring.recovery.is_none() && ring.paused.is_some() && ring.held.is_some());
     assert!(matches!(
-        greet(ring, &report(&world, "a").hello),
-        Greeting::Refuse(Rejection::RemovedIncarnation { .. })
+        handshake(ring, &report(&world, "a").hello),
+        HandshakeAction::Refuse(Rejection::RemovedIncarnation { .. })
     ));
     assert!(matches!(
-        greet(ring, &report(&world, "e").hello),
-        Greeting::Welcome { discard: false, .. }
+        handshake(ring, &report(&world, "e").hello),
+        HandshakeAction::Welcome { discard: false, .. }
     ));
 }
 
@@ -227,8 +227,8 @@ fn an_absent_member_returns_unless_it_was_wiped_or_saw_a_lost_epoch() {
     let (ring, mut node) = (&state.rings[&name()], report(&world, "e"));
     assert_eq!(standing(&state, &node), Standing::Known);
     assert!(matches!(
-        greet(ring, &node.hello),
-        Greeting::Welcome { discard: false, .. }
+        handshake(ring, &node.hello),
+        HandshakeAction::Welcome { discard: false, .. }
     ));
     node.mark.epoch = node.mark.epoch.next();
     assert!(matches!(
@@ -238,8 +238,8 @@ fn an_absent_member_returns_unless_it_was_wiped_or_saw_a_lost_epoch() {
     node.hello.registration.birth = Birth(9_999);
     (node.hello.incarnation, node.hello.empty) = (Incarnation(0), true);
     assert!(matches!(
-        greet(ring, &node.hello),
-        Greeting::Refuse(Rejection::EmptiedDirectory { .. })
+        handshake(ring, &node.hello),
+        HandshakeAction::Refuse(Rejection::EmptiedDirectory { .. })
     ));
 }
 
@@ -296,7 +296,7 @@ fn a_damaged_report_is_not_adopted() {
             "CannotAdopt"
         );
     }
-    nodes[0].last_wave = WaveId(u64::MAX);
+    nodes[0].last_batch = BatchId(u64::MAX);
     let assessment = assess(&state, &name(), &nodes, Some(&view(&world))).unwrap();
     assert_eq!(
         assessment.adopt(&[], NOW_MS).unwrap_err().name(),

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
 use super::support::World;
 use annulus_membership::{
-    Burial, Change, ChangeId, Command, NodeEvidence, Outcome, PinKind, PlanId, Rejection,
+    Change, ChangeId, Command, ForcedRemoval, NodeEvidence, Outcome, PinKind, PlanId, Rejection,
     RingCommand, Spans, WarmUp, restart, why_kept,
 };
 use annulus_ring::{Epoch, FeatureLevel, NodeId, Replication, SessionId, Slot, Step, Weight, Zone};
@@ -73,11 +73,11 @@ impl Stage {
             "replace" => self.change(Change::Replace {
                 node: NodeId::new(words[1]).unwrap(),
                 by: NodeId::new(words[2]).unwrap(),
-                burial: words.contains(&"dead").then(Burial::default),
+                removal: words.contains(&"dead").then(ForcedRemoval::default),
             }),
             "remove" => self.change(Change::Remove {
                 node: NodeId::new(words[1]).unwrap(),
-                burial: Burial {
+                removal: ForcedRemoval {
                     lost: option("lost").map_or_else(Spans::default, spans),
                     empty: option("begin-empty").map_or_else(Spans::default, spans),
                     stopped: option("stopped").map(str::to_owned),
@@ -212,9 +212,10 @@ impl Stage {
             "waits" => {
                 let world = self.world.as_ref().unwrap();
                 let (state, ring) = (&world.state, world.ring_state());
-                let told =
+                let response =
                     annulus_membership::waiting_for(state, ring, &world.reports, world.now_ms);
-                told.iter()
+                response
+                    .iter()
                     .for_each(|line| writeln!(self.answers, "{line}").unwrap());
                 Ok(())
             }
@@ -239,10 +240,10 @@ impl Stage {
             }
             "outlook" => {
                 let plan = PlanId(number(words[1]));
-                let told = self
+                let response = self
                     .world()
                     .describe_plan(plan, option("limit").map(number));
-                self.answers.push_str(&told);
+                self.answers.push_str(&response);
                 Ok(())
             }
             "discard" => {
@@ -346,7 +347,7 @@ impl Stage {
             let Some(member) = world.ring_state().members.get(&watched) else {
                 continue;
             };
-            let word = world.reports.word(member, world.now_ms).as_str();
+            let word = world.reports.liveness_of(member, world.now_ms).as_str();
             if self.word != word {
                 writeln!(self.answers, "{id} is {word}").unwrap();
                 self.word = word;
@@ -358,7 +359,7 @@ impl Stage {
         let world = self.world.as_mut().unwrap();
         match where_to {
             "rest" => world.run_to_rest(),
-            "wave" => world.run_until("a wave", |world| !world.ring_state().waves.is_empty()),
+            "wave" => world.run_until("a wave", |world| !world.ring_state().batches.is_empty()),
             "settled" => {
                 world.run_until("the end", |world| world.ring_state().transition.is_none())
             }
@@ -431,7 +432,7 @@ impl Stage {
                 ("replace", Some((id, by))) => Change::Replace {
                     node: node(id),
                     by: node(by),
-                    burial: None,
+                    removal: None,
                 },
                 other => panic!("unknown change {other:?}"),
             })
@@ -490,11 +491,11 @@ impl Stage {
             )
             .unwrap();
         }
-        if let Some(wave) = ring.waves.first() {
+        if let Some(batch) = ring.batches.first() {
             write!(
                 text,
                 "  [wave {}: {} -> {}]",
-                wave.id, wave.owner, wave.successor
+                batch.id, batch.owner, batch.successor
             )
             .unwrap();
         }

@@ -63,7 +63,7 @@ impl Shuffle {
                 let _ = self.world.change(Change::Replace {
                     node,
                     by,
-                    burial: None,
+                    removal: None,
                 });
             }
             9 => {
@@ -257,12 +257,12 @@ fn promises_hold_under_shuffled_commands_and_reports() {
         );
         commits += shuffle.commits;
         let world = &mut shuffle.world;
-        switches += world.promises.switches;
-        aborts += world.promises.aborts;
-        flips_back += world.promises.flips_back;
-        hand_overs += world.promises.hand_overs;
-        permits += world.promises.permits;
-        removals += world.promises.removals;
+        switches += world.invariants.switches;
+        aborts += world.invariants.aborts;
+        flips_back += world.invariants.flips_back;
+        hand_overs += world.invariants.hand_overs;
+        permits += world.invariants.permits;
+        removals += world.invariants.removals;
     }
     if count < SEEDS {
         return;

@@ -4,8 +4,8 @@
 //! Nodes a, b and c hold every slot, and g replaces c.
 
 use annulus_membership::{
-    Burial, Change, ChangeId, Rejection, RingCommand, RingConfig, RingState, SAFETY_WINDOW_MS,
-    Spans, WarmUp, waiting_for,
+    Change, ChangeId, ForcedRemoval, Rejection, RingCommand, RingConfig, RingState,
+    SAFETY_WINDOW_MS, Spans, WarmUp, waiting_for,
 };
 use annulus_ring::{NodeId, Replication, Slot, Step};
 
@@ -50,11 +50,11 @@ fn pass(world: &mut World, seconds: u64) {
     }
 }
 
-fn replace_c(world: &mut World, burial: Burial) -> Result<ChangeId, Rejection> {
+fn replace_c(world: &mut World, removal: ForcedRemoval) -> Result<ChangeId, Rejection> {
     world.change(Change::Replace {
         node: id("c"),
         by: id("g"),
-        burial: Some(burial),
+        removal: Some(removal),
     })
 }
 
@@ -141,14 +141,14 @@ fn a_safety_window_allows_a_change_to_quorums_that_need_one() {
 #[test]
 fn a_forced_removal_waits_out_the_safety_window_when_the_read_quorum_is_one() {
     let mut world = without_c(config(3, 1, None));
-    let unsaid = replace_c(&mut world, Burial::default());
+    let unsaid = replace_c(&mut world, ForcedRemoval::default());
     assert!(
         matches!(unsaid, Err(Rejection::NotStopped { .. })),
         "{unsaid:?}"
     );
 
     let mut world = without_c(config(3, 1, Some(WINDOW_MS)));
-    let change = replace_c(&mut world, Burial::default()).unwrap();
+    let change = replace_c(&mut world, ForcedRemoval::default()).unwrap();
     pass(&mut world, EXPIRY_SECONDS - 1);
     assert_eq!(step(&world), Some(Step::Switched), "{}", waits(&world));
     assert!(
@@ -156,7 +156,7 @@ fn a_forced_removal_waits_out_the_safety_window_when_the_read_quorum_is_one() {
         "{}",
         waits(&world)
     );
-    assert!(!world.ring_state().silenced(&id("c")));
+    assert!(!world.ring_state().is_known_stopped(&id("c")));
     pass(&mut world, 8);
     assert!(world.ring_state().changes[&change].ran_out);
     assert_eq!(step(&world), None, "{}", waits(&world));
@@ -166,13 +166,13 @@ fn a_forced_removal_waits_out_the_safety_window_when_the_read_quorum_is_one() {
 /// it held, and its window stops it from acknowledging more.
 #[test]
 fn a_failover_waits_out_the_safety_window_when_the_write_quorum_is_one() {
-    let lost = |world: &World| Burial {
+    let lost = |world: &World| ForcedRemoval {
         lost: Spans::of(world.ring_state().slots.slots()),
-        ..Burial::default()
+        ..ForcedRemoval::default()
     };
     let mut world = without_c(config(1, 3, None));
-    let burial = lost(&world);
-    let unsaid = replace_c(&mut world, burial);
+    let removal = lost(&world);
+    let unsaid = replace_c(&mut world, removal);
     let Err(Rejection::NotStopped { slots, .. }) = unsaid else {
         panic!("{unsaid:?}");
     };
@@ -181,8 +181,8 @@ fn a_failover_waits_out_the_safety_window_when_the_write_quorum_is_one() {
     let mut world = without_c(config(1, 3, Some(WINDOW_MS)));
     let owned = owned_by(world.ring_state(), "c");
     assert!(!owned.is_empty());
-    let burial = lost(&world);
-    replace_c(&mut world, burial).unwrap();
+    let removal = lost(&world);
+    replace_c(&mut world, removal).unwrap();
     pass(&mut world, EXPIRY_SECONDS - 1);
     assert_eq!(
         owned_by(world.ring_state(), "c"),
@@ -198,7 +198,7 @@ fn a_failover_waits_out_the_safety_window_when_the_write_quorum_is_one() {
 #[test]
 fn a_new_leader_waits_for_a_full_safety_window() {
     let mut world = without_c(config(3, 1, Some(WINDOW_MS)));
-    let change = replace_c(&mut world, Burial::default()).unwrap();
+    let change = replace_c(&mut world, ForcedRemoval::default()).unwrap();
     pass(&mut world, EXPIRY_SECONDS - 5);
     world.new_leader();
     pass(&mut world, EXPIRY_SECONDS - 1);
@@ -214,7 +214,7 @@ fn window_expiry_is_recorded_only_for_a_forced_removal_on_a_ring_with_a_window()
         let mut world = without_c(config(2, 2, window_ms));
         let none = world.ring_command(ran_out(ChangeId(99)));
         assert!(matches!(none, Err(Rejection::NoWindow { .. })), "{none:?}");
-        let change = replace_c(&mut world, Burial::default()).unwrap();
+        let change = replace_c(&mut world, ForcedRemoval::default()).unwrap();
         let said = world.ring_command(ran_out(change));
         assert_eq!(said.is_ok(), window_ms.is_some(), "{said:?}");
         let again = world.ring_command(ran_out(change));
@@ -229,13 +229,13 @@ fn window_expiry_is_recorded_only_for_a_forced_removal_on_a_ring_with_a_window()
 #[test]
 fn aborting_a_forced_removal_resets_the_wait_for_the_safety_window() {
     let mut world = without_c(config(3, 1, Some(WINDOW_MS)));
-    let change = replace_c(&mut world, Burial::default()).unwrap();
+    let change = replace_c(&mut world, ForcedRemoval::default()).unwrap();
     pass(&mut world, EXPIRY_SECONDS - 5);
     world.ring_command(RingCommand::Abort { change }).unwrap();
     pass(&mut world, 2);
     // The directory of g belongs to the aborted join, so g starts a new incarnation.
     world.link(&id("g")).unwrap();
-    let change = replace_c(&mut world, Burial::default()).unwrap();
+    let change = replace_c(&mut world, ForcedRemoval::default()).unwrap();
     pass(&mut world, EXPIRY_SECONDS - 1);
     assert!(!world.ring_state().changes[&change].ran_out);
     pass(&mut world, 8);

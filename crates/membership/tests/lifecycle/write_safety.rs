@@ -5,8 +5,8 @@
 //! the owner's last position when it acknowledges the joint step.
 
 use annulus_membership::{
-    Burial, Change, Evidence, EvidenceFault, HandOver, NodeEvidence, Rejection, RingCommand,
-    SlotReport, WaveFault, due, waiting_for,
+    BatchFault, Change, Evidence, EvidenceFault, ForcedRemoval, HandOver, NodeEvidence, Rejection,
+    RingCommand, SlotReport, next_step, waiting_for,
 };
 use annulus_ring::{Availability, NodeId, Position, Replication, SessionId, Slot, Step};
 
@@ -37,8 +37,8 @@ fn replacing(step: Step) -> World {
 }
 
 fn replace(world: &mut World) {
-    let (node, by, burial) = (id("c"), id("g"), None);
-    world.change(Change::Replace { node, by, burial }).unwrap();
+    let (node, by, removal) = (id("c"), id("g"), None);
+    world.change(Change::Replace { node, by, removal }).unwrap();
 }
 
 fn at(world: &World) -> Option<Step> {
@@ -72,7 +72,7 @@ fn pass(world: &mut World, seconds: u64, silent: &[&str]) {
 /// The command that the leader would propose now.
 fn proposal(world: &World) -> Option<RingCommand> {
     let mut reports = world.reports.clone();
-    due(&world.state, &world.ring, &mut reports, world.now_ms)
+    next_step(&world.state, &world.ring, &mut reports, world.now_ms)
 }
 
 fn availability(world: &mut World, node: &str, availability: Availability) {
@@ -121,10 +121,10 @@ fn seal(world: &World, node: &str) -> NodeEvidence {
 }
 
 fn succeed(world: &mut World, fenced: Vec<NodeEvidence>, read: &[&str]) -> Result<(), Rejection> {
-    let wave = world.ring_state().last_wave;
+    let batch = world.ring_state().last_batch;
     let read = read.iter().map(|node| id(node)).collect();
     world.ring_command(RingCommand::HandOver(HandOver::Succeed {
-        wave,
+        batch,
         fenced,
         read,
     }))
@@ -139,14 +139,14 @@ fn fail_over(world: &mut World, owner: &str, successor: &str, other: &str, slots
     availability(world, owner, Availability::Up);
 }
 
-fn fault(refused: Result<(), Rejection>) -> WaveFault {
+fn fault(refused: Result<(), Rejection>) -> BatchFault {
     match refused {
         Err(Rejection::BadWave { reason, .. }) => reason,
         other => panic!("expected a refused wave, got {other:?}"),
     }
 }
 
-const SHORT: WaveFault = WaveFault::Quorum {
+const SHORT: BatchFault = BatchFault::Quorum {
     found: 1,
     needed: 2,
 };
@@ -203,9 +203,9 @@ fn a_moving_slot_fails_over_only_to_a_node_in_both_replica_sets() {
         let slots = owned_by(&world, "a");
         availability(&mut world, "a", Availability::Down);
         let gainer = fault(intend(&mut world, "a", "g", &slots));
-        assert_eq!(gainer, WaveFault::NotMember, "{step}");
+        assert_eq!(gainer, BatchFault::NotMember, "{step}");
         let loser = fault(intend(&mut world, "a", "c", &slots));
-        assert_eq!(loser, WaveFault::NotInTarget, "{step}");
+        assert_eq!(loser, BatchFault::NotInTarget, "{step}");
         intend(&mut world, "a", "b", &slots).unwrap();
     }
     // The same holds during a rollback: the successor must be in the old replica set.
@@ -215,7 +215,7 @@ fn a_moving_slot_fails_over_only_to_a_node_in_both_replica_sets() {
     let slots = owned_by(&world, "a");
     availability(&mut world, "a", Availability::Down);
     let gainer = fault(intend(&mut world, "a", "g", &slots));
-    assert_eq!(gainer, WaveFault::NotMember);
+    assert_eq!(gainer, BatchFault::NotMember);
 }
 
 /// Until the transition ends, every write is on two old replicas. After that, it is on two new ones.
@@ -333,12 +333,12 @@ fn a_forced_removal_requires_that_the_dead_node_cannot_serve_reads_alone() {
     let asked = |w, r, stopped: Option<&str>| {
         let mut world = founded(w, r);
         pass(&mut world, 12, &["c"]);
-        let burial = Some(Burial {
+        let removal = Some(ForcedRemoval {
             stopped: stopped.map(str::to_owned),
-            ..Burial::default()
+            ..ForcedRemoval::default()
         });
         let (node, by) = (id("c"), id("g"));
-        let asked = world.change(Change::Replace { node, by, burial });
+        let asked = world.change(Change::Replace { node, by, removal });
         (world, asked)
     };
     let ends = |w, r, stopped| {

@@ -4,12 +4,12 @@
 use std::{collections::BTreeMap, fmt::Write};
 
 use annulus_membership::{
-    Change, ChangePhase, Command, EvidenceFault, HandOver, Outcome, PermitFault, Rejection,
-    RingCommand, RingState, TargetFault, WaveFault,
+    BatchFault, Change, ChangePhase, Command, EvidenceFault, HandOver, Outcome, PermitFault,
+    Rejection, RingCommand, RingState, TargetFault,
 };
 use annulus_ring::{Step, admission::Intent, forward::Next};
 
-use super::{promises::Seen, variants};
+use super::{invariants::Seen, variants};
 
 /// A state change: the old state, the command, and the new state.
 pub type Edge = (String, String, String);
@@ -542,7 +542,7 @@ fn rejections() -> Vec<String> {
         .flat_map(|name| match *name {
             "BadTarget" => with(name, variants::of::<TargetFault>()),
             "Evidence" => with(name, variants::of::<EvidenceFault>()),
-            "BadWave" => with(name, variants::of::<WaveFault>()),
+            "BadWave" => with(name, variants::of::<BatchFault>()),
             "NotPermitted" => with(name, variants::of::<PermitFault>()),
             name => vec![name.to_owned()],
         });

@@ -11,8 +11,8 @@ use fastrand::Rng;
 
 use super::{
     coverage::Coverage,
+    invariants::Violation,
     moves::quotes,
-    promises::Violation,
     verb::{self, Move},
     world::{Planted, World},
 };
@@ -300,7 +300,7 @@ impl Episode {
                 if self
                     .world
                     .ring_state()
-                    .is_some_and(|ring| !ring.waves.is_empty())
+                    .is_some_and(|ring| !ring.batches.is_empty())
                 {
                     self.run_line(&format!("forges wave-end-in-another-life {pick}"));
                 }

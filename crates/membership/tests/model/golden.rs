@@ -119,7 +119,7 @@ fn at(step: Option<Step>) -> World {
         step
     };
     for _ in 0..60 {
-        world.everybody_acts();
+        world.all_nodes_act();
         if soon.is_none() || running(&world) == soon {
             break;
         }
@@ -128,7 +128,7 @@ fn at(step: Option<Step>) -> World {
     }
     if step == Some(Step::FlippingBack) {
         verb::Move::parse("abort 2").unwrap().act(&mut world);
-        world.everybody_acts();
+        world.all_nodes_act();
     }
     assert_eq!(running(&world), step, "the story does not get there");
     assert_eq!(world.violation, None);

@@ -7,8 +7,8 @@ use std::{
 };
 
 use annulus_membership::{
-    Birth, Directive, Hello, Registration, Report, RingState, SlotReport, TransitionState, Wave,
-    WaveId, WaveOrder,
+    BatchId, BatchOrder, Birth, Directive, HandoverBatch, Hello, Registration, Report, RingState,
+    SlotReport, TransitionState,
 };
 use annulus_ring::{
     Epoch, Handle, Incarnation, NodeId, Position, RingName, SessionId, Slot, Step,
@@ -48,8 +48,8 @@ pub struct Head {
 pub type Tails = (Vec<NodeId>, Vec<Position>);
 
 /// A batch up to this ID is over for the node unless the directive lists it.
-fn horizon(directive: &Directive) -> WaveId {
-    directive.waves_over.max(directive.last_wave)
+fn horizon(directive: &Directive) -> BatchId {
+    directive.batches_over.max(directive.last_batch)
 }
 
 /// Whether `next` comes directly after `one`.
@@ -81,20 +81,20 @@ pub struct Node {
     /// Retained replicas, by session.
     pub kept: BTreeMap<SessionId, BTreeSet<Slot>>,
     /// The batches sealed here, with each slot's final position.
-    pub sealed: BTreeMap<WaveId, Vec<Position>>,
+    pub sealed: BTreeMap<BatchId, Vec<Position>>,
     /// The sealed slots and their ownership terms, by batch.
-    seals: BTreeMap<WaveId, Vec<(Slot, Epoch)>>,
+    seals: BTreeMap<BatchId, Vec<(Slot, Epoch)>>,
     /// Slots whose replica set includes this node, but for which it has no data.
     unheld: BTreeSet<Slot>,
     /// The view by which the node admits requests.
     pub view: NodeView,
-    confirmed: BTreeMap<WaveId, Vec<Position>>,
+    confirmed: BTreeMap<BatchId, Vec<Position>>,
     /// The failovers for which this node has sealed the old owner's term, so that its tails are final.
-    pub fenced: BTreeSet<WaveId>,
+    pub fenced: BTreeSet<BatchId>,
     /// The failovers in which this node stored tails as the successor, and the nodes that sent them.
-    succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    succeeded: BTreeMap<BatchId, Vec<NodeId>>,
     /// The highest batch ID that a directive has accounted for.
-    pub horizon: WaveId,
+    pub horizon: BatchId,
     /// The state that its last view was made from; see [`EpochView::state`].
     pub persisted: Option<Arc<RingState>>,
     /// The joint position of each owned slot, by session: its last write when the joint step was adopted.
@@ -131,7 +131,7 @@ impl Node {
             confirmed: BTreeMap::new(),
             fenced: BTreeSet::new(),
             succeeded: BTreeMap::new(),
-            horizon: WaveId(0),
+            horizon: BatchId(0),
             persisted: None,
             joint: BTreeMap::new(),
             owned: Vec::new(),
@@ -226,7 +226,7 @@ impl Node {
         self.confirmed.clear();
         self.fenced.clear();
         self.succeeded.clear();
-        self.horizon = WaveId(0);
+        self.horizon = BatchId(0);
         if let Some(aside) = &mut self.aside {
             aside.split();
         }
@@ -276,10 +276,10 @@ impl Node {
     /// replicas that were deleted under a permit.
     pub fn act(
         &mut self,
-        (ring, shown, told): (&RingState, &EpochView, Told<'_>),
+        (ring, shown, facts): (&RingState, &EpochView, Told<'_>),
         directive: &Directive,
         heads: &[Option<Head>],
-        tails: &BTreeMap<WaveId, Tails>,
+        tails: &BTreeMap<BatchId, Tails>,
     ) -> Vec<Slot> {
         self.persisted.clone_from(&shown.state);
         self.cut_over(ring);
@@ -291,7 +291,7 @@ impl Node {
         self.refuse(ring, directive);
         let me = self.handle(ring);
         if let (Some(me), true) = (me, ring.epoch > self.adopted) {
-            self.obey(told, me);
+            self.obey(facts, me);
         }
         self.adopted = self.adopted.max(ring.epoch);
         self.view = self.judges_by(ring, shown, me);
@@ -325,8 +325,8 @@ impl Node {
     }
 
     /// Updates the replicas before the node serves under a new epoch, using the real agent's rules.
-    fn obey(&mut self, told: Told<'_>, me: Handle) {
-        let asked = told.before(me, &self.held(), true, self.adopted);
+    fn obey(&mut self, facts: Told<'_>, me: Handle) {
+        let asked = facts.before(me, &self.held(), true, self.adopted);
         self.retain(asked.retain);
         for (session, slots) in asked.promote {
             for slot in slots {
@@ -356,7 +356,7 @@ impl Node {
         for (slot, reign) in asked.begin {
             self.live.insert(slot, Position::new(reign, 0));
         }
-        self.retain(told.given_up(me, &self.held()));
+        self.retain(facts.given_up(me, &self.held()));
     }
 
     fn judges_by(&self, ring: &RingState, shown: &EpochView, own: Option<Handle>) -> NodeView {
@@ -450,8 +450,8 @@ impl Node {
     }
 
     /// Seals the slots that the switch takes from their only replica, until the next view.
-    pub fn seal_for_switch(&mut self, told: Told<'_>) {
-        for (slot, term) in self.view.own.into_iter().flat_map(|own| told.sealed(own)) {
+    pub fn seal_for_switch(&mut self, facts: Told<'_>) {
+        for (slot, term) in self.view.own.into_iter().flat_map(|own| facts.sealed(own)) {
             Arc::make_mut(&mut self.view.seals).insert(slot, term);
         }
     }
@@ -512,42 +512,42 @@ impl Node {
         if horizon(directive) < self.horizon {
             return;
         }
-        let open = |id: &WaveId| {
-            *id > horizon(directive) || directive.waves.iter().any(|order| order.wave.id == *id)
+        let open = |id: &BatchId| {
+            *id > horizon(directive) || directive.batches.iter().any(|order| order.batch.id == *id)
         };
         self.seals.retain(|id, _| open(id));
         self.sealed.retain(|id, _| open(id));
         self.confirmed.retain(|id, _| open(id));
         self.succeeded.retain(|id, _| open(id));
         self.fenced.retain(open);
-        for WaveOrder { wave, .. } in &directive.waves {
-            if wave.intent.is_some() && wave.id > self.horizon {
-                self.fenced.insert(wave.id);
-                self.seal(ring, wave);
+        for BatchOrder { batch, .. } in &directive.batches {
+            if batch.intent.is_some() && batch.id > self.horizon {
+                self.fenced.insert(batch.id);
+                self.seal(ring, batch);
             }
         }
     }
 
     /// As a failover's successor, stores the sealed replicas' tails before it reports them as read.
-    fn succeed(&mut self, directive: &Directive, tails: &BTreeMap<WaveId, Tails>) {
-        for WaveOrder { wave, .. } in &directive.waves {
-            let Some((from, positions)) = tails.get(&wave.id) else {
+    fn succeed(&mut self, directive: &Directive, tails: &BTreeMap<BatchId, Tails>) {
+        for BatchOrder { batch, .. } in &directive.batches {
+            let Some((from, positions)) = tails.get(&batch.id) else {
                 continue;
             };
-            for (slot, tail) in wave.slots.iter().zip(positions) {
+            for (slot, tail) in batch.slots.iter().zip(positions) {
                 if let Some(at) = self.live.get_mut(slot) {
                     *at = (*at).max(*tail);
                 }
             }
-            self.succeeded.insert(wave.id, from.clone());
+            self.succeeded.insert(batch.id, from.clone());
         }
     }
 
     /// Seals the batch's slots in their current ownership terms.
-    fn seal(&mut self, ring: &RingState, wave: &Wave) {
+    fn seal(&mut self, ring: &RingState, batch: &HandoverBatch) {
         let reign = |slot: &Slot| (*slot, ring.reigns[slot.index()]);
-        let slots = wave.slots.iter().map(reign).collect();
-        self.seals.entry(wave.id).or_insert(slots);
+        let slots = batch.slots.iter().map(reign).collect();
+        self.seals.entry(batch.id).or_insert(slots);
         let seals = self.seals.values().flatten().copied();
         self.view.seals = Arc::new(seals.collect());
     }
@@ -556,22 +556,22 @@ impl Node {
         if horizon(directive) < self.horizon {
             return;
         }
-        for WaveOrder { wave, sealed, .. } in &directive.waves {
-            if wave.intent.is_some() {
+        for BatchOrder { batch, sealed, .. } in &directive.batches {
+            if batch.intent.is_some() {
                 continue;
             }
-            if wave.owner == *self.id() {
+            if batch.owner == *self.id() {
                 // Seal only once. No write follows, so the final positions cannot change.
-                if wave.id > self.horizon && !self.sealed.contains_key(&wave.id) {
+                if batch.id > self.horizon && !self.sealed.contains_key(&batch.id) {
                     let held = |slot| self.live.get(slot).copied().unwrap_or_default();
-                    let positions = wave.slots.iter().map(held).collect();
-                    self.sealed.insert(wave.id, positions);
-                    self.seal(ring, wave);
+                    let positions = batch.slots.iter().map(held).collect();
+                    self.sealed.insert(batch.id, positions);
+                    self.seal(ring, batch);
                 }
-            } else if sealed.len() == wave.slots.len() {
-                let mut pairs = wave.slots.iter().zip(sealed);
+            } else if sealed.len() == batch.slots.len() {
+                let mut pairs = batch.slots.iter().zip(sealed);
                 if pairs.all(|(slot, last)| self.live.get(slot) == Some(last)) {
-                    self.confirmed.insert(wave.id, sealed.clone());
+                    self.confirmed.insert(batch.id, sealed.clone());
                 }
             }
         }

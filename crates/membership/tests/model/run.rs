@@ -17,7 +17,7 @@ use std::{
     time::Instant,
 };
 
-use super::{coverage::Coverage, episode, golden, promises::Violation, shrink, verb};
+use super::{coverage::Coverage, episode, golden, invariants::Violation, shrink, verb};
 
 /// The number of steps in an ordinary `cargo test`. `ANNULUS_MODEL_STEPS` overrides it,
 /// `ANNULUS_MODEL_SEED` sets the seed, and `ANNULUS_MODEL_EPISODE` sets the first episode, to reproduce a

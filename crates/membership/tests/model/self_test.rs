@@ -5,7 +5,7 @@ use annulus_ring::Step;
 
 use super::{
     episode::{play, replay},
-    promises::Seen,
+    invariants::Seen,
     shrink::shrink,
     verb,
 };

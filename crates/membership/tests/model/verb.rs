@@ -115,7 +115,7 @@ fn slowdown(world: &World) -> u8 {
     let Some(ring) = world.ring_state() else {
         return 1;
     };
-    if ring.waves.values().any(|wave| wave.intent.is_some()) {
+    if ring.batches.values().any(|batch| batch.intent.is_some()) {
         return 4;
     }
     let waits = |record: &ChangeRecord| record.phase == ChangePhase::Queued;

@@ -4,8 +4,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_membership::{
-    Birth, Command, Entry, Greeting, Outcome, Registration, Rejection, Report, Reports, RequestId,
-    RingCommand, RingState, State, TransitionState, WaveOrder, directive, due, greet, tick_due,
+    BatchOrder, Birth, Command, Entry, HandshakeAction, Outcome, Registration, Rejection, Report,
+    Reports, RequestId, RingCommand, RingState, State, TransitionState, directive, handshake,
+    next_step, tick_due,
 };
 use annulus_ring::{
     Checksum, Epoch, Handle, Incarnation, Lookup, NodeId, Position, RingName, Slot, Step,
@@ -15,8 +16,8 @@ use annulus_ring::{
 
 use super::{
     coverage::{Coverage, Failure},
+    invariants::{self, Memory, Seen, Violation},
     node::{Head, Node, Tails, halves},
-    promises::{self, Memory, Seen, Violation},
 };
 
 /// The number of simulated clients.
@@ -186,7 +187,7 @@ impl World {
             let promise = "PLANTED";
             Some(Violation { promise, what })
         });
-        let violation = promises::judge(&seen, &self.memory).or(planted);
+        let violation = invariants::judge(&seen, &self.memory).or(planted);
         self.coverage.entry(&seen);
         self.memory.note(&seen);
         self.violation = self.violation.take().or(violation);
@@ -240,7 +241,7 @@ impl World {
         else {
             return;
         };
-        if let Some((node, said)) = change.buries()
+        if let Some((node, said)) = change.forced_removal()
             && said.stopped.is_some()
             && let Some(node) = self.nodes.get_mut(node)
         {
@@ -348,14 +349,14 @@ impl World {
     }
 
     /// The command that the leader would propose now.
-    pub fn due(&mut self) -> Option<RingCommand> {
-        due(&self.state, &self.ring, &mut self.reports, self.now_ms)
+    pub fn next_step(&mut self) -> Option<RingCommand> {
+        next_step(&self.state, &self.ring, &mut self.reports, self.now_ms)
     }
 
     /// The command that the deposed leader would propose now.
     pub fn deposed_proposal(&mut self) -> Option<RingCommand> {
         let reports = self.deposed.as_mut()?;
-        due(&self.state, &self.ring, reports, self.now_ms)
+        next_step(&self.state, &self.ring, reports, self.now_ms)
     }
 
     /// Commits the command that the leader would propose now.
@@ -365,7 +366,7 @@ impl World {
         {
             self.tick(elapsed_ms);
         }
-        let Some(command) = self.due() else {
+        let Some(command) = self.next_step() else {
             return false;
         };
         let said = self.propose(command.clone());
@@ -410,18 +411,18 @@ impl World {
             if !node.runs {
                 return false;
             }
-            match greet(ring, &node.hello()) {
-                Greeting::Refuse(rejection) => return self.refuse(&rejection),
-                Greeting::Propose(command) => {
+            match handshake(ring, &node.hello()) {
+                HandshakeAction::Refuse(rejection) => return self.refuse(&rejection),
+                HandshakeAction::Propose(command) => {
                     if let Outcome::Rejected(_) = self.request(command) {
                         return false;
                     }
                 }
-                Greeting::Welcome { discard: true, .. } => {
+                HandshakeAction::Welcome { discard: true, .. } => {
                     let birth = Birth(self.fresh_id());
                     self.nodes.get_mut(id).unwrap().reset_directory(birth);
                 }
-                Greeting::Welcome { incarnation, .. } => {
+                HandshakeAction::Welcome { incarnation, .. } => {
                     let node = self.nodes.get_mut(id).unwrap();
                     node.incarnation = incarnation;
                     node.linked = true;
@@ -462,7 +463,7 @@ impl World {
     pub fn node_acts(&mut self, id: &NodeId) -> Option<InFlightReport> {
         self.newest()?;
         let ring = self.state.rings.get(&self.ring)?;
-        if ring.buried(id) {
+        if ring.is_force_removed(id) {
             // The leader disconnects a node that is being removed by force.
             self.reports.unlink(id);
             self.nodes.get_mut(id)?.linked = false;
@@ -478,13 +479,13 @@ impl World {
         let directive = directive(&self.state, ring, &mut self.reports, id);
         let heads = heads(ring, &self.nodes, self.nodes.get(id)?);
         let tails = directive
-            .waves
+            .batches
             .iter()
-            .filter_map(|order| Some((order.wave.id, tails(ring, &self.nodes, order)?)))
+            .filter_map(|order| Some((order.batch.id, tails(ring, &self.nodes, order)?)))
             .collect();
         let shown = self.shown.as_ref()?;
         let retained = ring.retained_by(id);
-        let told = Told {
+        let facts = Told {
             retained: &retained,
             snapshot: shown.lookup.snapshot(),
             reigns: &ring.reigns,
@@ -493,11 +494,11 @@ impl World {
         };
         let node = self.nodes.get_mut(id)?;
         node.renewed_ms = self.now_ms;
-        let deleted = node.act((ring, shown, told), &directive, &heads, &tails);
+        let deleted = node.act((ring, shown, facts), &directive, &heads, &tails);
         if self.mutant != Some(Mutant::NoSeal) {
-            node.seal_for_switch(told);
+            node.seal_for_switch(facts);
         }
-        let lost = promises::last_copy::after_deletion(ring, &self.nodes, id, &deleted);
+        let lost = invariants::last_copy::after_deletion(ring, &self.nodes, id, &deleted);
         if let Err(what) = lost
             && !ring.config.is_cache()
         {
@@ -528,7 +529,7 @@ impl World {
         }
     }
 
-    pub fn everybody_acts(&mut self) {
+    pub fn all_nodes_act(&mut self) {
         let ids: Vec<NodeId> = self.nodes.keys().cloned().collect();
         ids.iter().for_each(|id| self.acts_and_reports(id));
     }
@@ -579,18 +580,18 @@ fn heads(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, asker: &Node) -> Vec<
 }
 
 /// The tails that a failover's successor reads, once all the nodes in its directive are reachable.
-fn tails(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, order: &WaveOrder) -> Option<Tails> {
-    let wave = &order.wave;
+fn tails(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, order: &BatchOrder) -> Option<Tails> {
+    let batch = &order.batch;
     let from = order.tails.clone()?;
-    let mut positions = vec![Position::default(); wave.slots.len()];
+    let mut positions = vec![Position::default(); batch.slots.len()];
     for id in &from {
         let member = ring.members.get(id)?;
         let node = nodes.get(id).filter(|node| node.runs)?;
-        let refuses = node.fenced.contains(&wave.id);
+        let refuses = node.fenced.contains(&batch.id);
         if node.incarnation != member.incarnation || !refuses {
             return None;
         }
-        for (slot, highest) in wave.slots.iter().zip(&mut positions) {
+        for (slot, highest) in batch.slots.iter().zip(&mut positions) {
             *highest = (*highest).max(node.live.get(slot).copied().unwrap_or_default());
         }
     }

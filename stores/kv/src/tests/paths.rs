@@ -825,7 +825,10 @@ async fn an_epoch_change_replicates_no_write_before_its_local_commit() {
         stalled.send(()).unwrap();
         stall.recv().unwrap_err();
     });
-    (owner.store.submit(slot, Copy::Live, Vec::new(), None, block)).unwrap();
+    (owner
+        .store
+        .submit(slot, Copy::Live, Vec::new(), None, block))
+    .unwrap();
     is_stalled.await.unwrap();
     let writing = tokio::spawn({
         let (client, key) = (client.clone(), key.clone());

@@ -8,7 +8,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{Cluster, SOON},
+    cluster::{Cluster, STARTUP_TIMEOUT},
     command::CommandOutput,
     ports,
     process::Process,
@@ -40,7 +40,7 @@ pub fn request(port: u16, line: &str, key: &str) -> Result<Value, String> {
     let mut response = String::new();
     TcpStream::connect(("127.0.0.1", port))
         .and_then(|mut stream| {
-            stream.set_read_timeout(Some(SOON))?;
+            stream.set_read_timeout(Some(STARTUP_TIMEOUT))?;
             stream.write_all(format!("{line} HTTP/1.0\r\nX-Key: {key}\r\n\r\n").as_bytes())?;
             stream.read_to_string(&mut response)
         })
@@ -126,7 +126,7 @@ impl Proxy {
         let haproxy = command.spawn().expect("this test needs haproxy");
         let mut sync = daemon(cluster, "sync", &format!("haproxy sync {target}"));
         sync.start();
-        until_true(SOON, "the first sync", || {
+        until_true(STARTUP_TIMEOUT, "the first sync", || {
             sync.log().contains("is up to date")
         })
         .await;
@@ -142,7 +142,7 @@ impl Proxy {
     pub async fn restart(&mut self) {
         self.haproxy.kill().await.expect("HAProxy is running");
         self.haproxy = self.command.spawn().expect("HAProxy starts");
-        until_true(SOON, "HAProxy to listen", || {
+        until_true(STARTUP_TIMEOUT, "HAProxy to listen", || {
             TcpStream::connect(("127.0.0.1", self.port)).is_ok()
         })
         .await;

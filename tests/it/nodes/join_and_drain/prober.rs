@@ -11,7 +11,7 @@ use std::{
 use annulus_kv::pb::ReadMode;
 use annulus_ring::{Incarnation, NodeId, Slot, Step};
 use annulus_tests::{
-    judge::{History, Meanings, Moment, Observation, Served, Service, Span, insist},
+    judge::{History, LayoutDiffer, Moment, Observation, Served, Service, Span, assert_valid},
     load::{Load, newest},
     probe::{Answer, Probe},
     timeline::{StoredEpochs, Timeline, moves},
@@ -83,7 +83,7 @@ impl Prober {
         self.stop.store(true, Ordering::Release);
         let answers = self.task.await.expect("the prober does not panic");
         let mut seen = History::default();
-        let mut meanings = Meanings::default();
+        let mut meanings = LayoutDiffer::default();
         for snapshot in meaning.snapshots() {
             seen.note(meanings.next(snapshot));
         }
@@ -110,7 +110,7 @@ impl Prober {
                 span,
             }));
         }
-        insist("early-reads", &seen);
+        assert_valid("early-reads", &seen);
         let total: usize = refused.values().sum();
         assert!(total > 0, "{} was asked before the switch", self.gainer);
         println!(

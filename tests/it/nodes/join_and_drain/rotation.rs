@@ -1,7 +1,7 @@
 //! A CA rotation in stages, which the join and drain test interleaves with the transition steps.
 
 use annulus_tests::{
-    cluster::{Cluster, SOON},
+    cluster::{Cluster, STARTUP_TIMEOUT},
     pki::Pki,
     process::Process,
     wait::until_true,
@@ -19,7 +19,7 @@ pub struct Rotation {
 impl Rotation {
     /// Waits until every daemon has loaded the previous stage, and writes the next one.
     pub async fn advance(&mut self, cluster: &Cluster) {
-        until_true(SOON, "every daemon to reload", || {
+        until_true(STARTUP_TIMEOUT, "every daemon to reload", || {
             let mut counts = cluster.processes().map(reloads).zip(&self.reloads);
             counts.all(|(now, &before)| now > before)
         })

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use annulus_ring::{NodeId, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     load::{Load, Plan, newest},
     probe::{self, Probe},
     timeline::{Timeline, moves},
@@ -66,13 +66,13 @@ async fn the_switch_waits_until_the_new_replica_set_has_every_acknowledged_write
         ..Plan::default()
     };
     let load = Load::start(cluster.client(RING).await, plan);
-    load.acknowledges(CHANGE, 1_000, "before anything moves", |_| true)
+    load.acknowledges(CHANGE_TIMEOUT, 1_000, "before anything moves", |_| true)
         .await;
 
     let change = cluster.change("join", RING, "n4").await;
-    let joint = timeline.at_step(CHANGE, Step::Joint).await;
+    let joint = timeline.at_step(CHANGE_TIMEOUT, Step::Joint).await;
     let mut in_joint = load.ack_count();
-    let switched = timeline.at_step(CHANGE, Step::Switched).await;
+    let switched = timeline.at_step(CHANGE_TIMEOUT, Step::Switched).await;
     in_joint = load.ack_count() - in_joint;
 
     let n3 = switched

@@ -3,7 +3,7 @@
 use annulus_proto::snapshot::{Expect, verify_and_decode};
 use annulus_ring::{Checksum, Epoch};
 use annulus_sim::{
-    judge::{Kept, Meanings, Observation, Stamp},
+    judge::{Kept, LayoutDiffer, Observation, Stamp},
     world::World,
 };
 
@@ -11,7 +11,7 @@ use annulus_sim::{
 #[derive(Debug, Default)]
 pub struct Archive {
     newest: Epoch,
-    meanings: Meanings,
+    meanings: LayoutDiffer,
 }
 
 impl Archive {

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use annulus_tests::{cluster::wide, wait::until};
+use annulus_tests::{cluster::json_u64, wait::until};
 
 use super::{Cost, Fleet, RING, TIMEOUT, ZONES, agents::Agents, node, owned_by};
 use crate::report::{Goal, Report};
@@ -53,7 +53,7 @@ async fn costs(binary: &Path, size: usize) -> Vec<(&'static str, Cost)> {
     let mut costs = Vec::new();
     for kind in ["join", "drain"] {
         let (before, start) = (fleet.snapshot(), Instant::now());
-        fleet.cluster.change_to_its_end(kind, RING, "spare").await;
+        fleet.cluster.run_change(kind, RING, "spare").await;
         idle(&fleet).await;
         costs.push((kind, Cost::since(start + IDLE, &before, &fleet.snapshot())));
     }
@@ -80,7 +80,7 @@ async fn idle(fleet: &Fleet) {
             .cluster
             .annulus(&["cluster", "status", "-o", "json"])
             .await;
-        wide(&status.json()["last_log_index"])
+        json_u64(&status.json()["last_log_index"])
     };
     until(TIMEOUT, "an idle log", || async {
         let before = index().await;

@@ -40,7 +40,8 @@ pub enum Change {
         by: NodeId,
         /// Set if the replaced member is dead.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        burial: Option<Burial>,
+        #[serde(rename = "burial")]
+        removal: Option<ForcedRemoval>,
     },
     /// Force the removal of a dead member, and rebuild its replicas from the others. Once the change is
     /// accepted, the member's agent is refused.
@@ -48,7 +49,8 @@ pub enum Change {
         /// The dead member.
         node: NodeId,
         /// The risks that the operator has confirmed.
-        burial: Burial,
+        #[serde(rename = "burial")]
+        removal: ForcedRemoval,
     },
     /// Keep a member in the replica sets of these slots, regardless of balance.
     Pin {
@@ -99,7 +101,7 @@ pub enum Change {
 
 /// The risks that an operator confirms for a forced removal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Burial {
+pub struct ForcedRemoval {
     /// The slots that may lose acknowledged writes, because too few other replicas are up to rule that
     /// out.
     #[serde(default, skip_serializing_if = "Spans::is_empty")]
@@ -115,7 +117,7 @@ pub struct Burial {
     pub stopped: Option<String>,
 }
 
-impl Burial {
+impl ForcedRemoval {
     /// Whether the operator accepts the loss of acknowledged writes in this slot.
     #[must_use]
     pub fn gives_up(&self, slot: Slot) -> bool {
@@ -209,10 +211,10 @@ impl Change {
 
     /// The node that this change declares dead, and the risks that the operator confirmed.
     #[must_use]
-    pub fn buries(&self) -> Option<(&NodeId, &Burial)> {
+    pub fn forced_removal(&self) -> Option<(&NodeId, &ForcedRemoval)> {
         match self {
-            Self::Remove { node, burial } => Some((node, burial)),
-            Self::Replace { node, burial, .. } => Some((node, burial.as_ref()?)),
+            Self::Remove { node, removal } => Some((node, removal)),
+            Self::Replace { node, removal, .. } => Some((node, removal.as_ref()?)),
             Self::Join { .. }
             | Self::Drain { .. }
             | Self::Weight { .. }

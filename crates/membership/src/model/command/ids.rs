@@ -71,9 +71,9 @@ impl fmt::Display for ChangeId {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
-pub struct WaveId(pub u64);
+pub struct BatchId(pub u64);
 
-impl fmt::Display for WaveId {
+impl fmt::Display for BatchId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }

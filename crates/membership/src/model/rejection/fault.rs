@@ -83,11 +83,11 @@ pub enum EvidenceFault {
 
 /// Why a step of a handover or failover batch is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum WaveFault {
+pub enum BatchFault {
     /// Two batches would share a slot.
     #[error("the slot is already in another batch")]
     Busy,
-    /// [`crate::MAX_WAVES`] or [`crate::MAX_SEALED`] would be exceeded.
+    /// [`crate::MAX_BATCHES`] or [`crate::MAX_SEALED`] would be exceeded.
     #[error("too many batches are running or too many slots are sealed")]
     TooMany,
     /// The slots are unsorted, repeated or outside the ring, or there are none or too many.

@@ -13,9 +13,9 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{ChangeId, PlanId, SAFETY_WINDOW_MS, Spans, WaveId};
+use crate::{BatchId, ChangeId, PlanId, SAFETY_WINDOW_MS, Spans};
 
-pub use fault::{EvidenceFault, PermitFault, TargetFault, WaveFault};
+pub use fault::{BatchFault, EvidenceFault, PermitFault, TargetFault};
 pub use layout::LayoutFault;
 use message::last_heard;
 pub(crate) use metadata::REPARTITION;
@@ -847,16 +847,18 @@ pub enum Rejection {
         reason: EvidenceFault,
     },
     /// A handover batch must finish first.
-    #[error("handover batch {wave} is running, and a ring runs only one at a time")]
+    #[error("handover batch {batch} is running, and a ring runs only one at a time")]
     WaveRuns {
         /// The running batch.
-        wave: WaveId,
+        #[serde(rename = "wave")]
+        batch: BatchId,
     },
     /// The named batch is not running.
-    #[error("handover batch {wave} is not running")]
+    #[error("handover batch {batch} is not running")]
     NoWave {
         /// The batch that the command named.
-        wave: WaveId,
+        #[serde(rename = "wave")]
+        batch: BatchId,
     },
     /// A step of a handover or failover batch is invalid.
     #[error("cannot hand over slot {slot}: {reason}")]
@@ -864,7 +866,7 @@ pub enum Rejection {
         /// The first affected slot.
         slot: Slot,
         /// The broken rule.
-        reason: WaveFault,
+        reason: BatchFault,
     },
     /// Outgoing owners must hand over their slots before the transition advances.
     #[error("{ranges} slot(s) are still owned by an outgoing replica")]

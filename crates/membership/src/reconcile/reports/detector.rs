@@ -22,7 +22,7 @@ pub const HOLD_DOWN_MAX_MS: u64 = 60 * 60 * 1000;
 /// A member's liveness, as the leader judges it by its own monotonic clock. It drives [`Availability`],
 /// status and the start of failovers, but safety never depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Word {
+pub enum LivenessState {
     /// The member has sent a heartbeat recently.
     Up,
     /// The member has sent no heartbeat for the ring's suspect time.
@@ -34,7 +34,7 @@ pub enum Word {
     Recovering,
 }
 
-impl Word {
+impl LivenessState {
     /// The lowercase name that status output and the API use.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -70,11 +70,11 @@ impl Reports {
         self.damped.retain(|_, until_ms| now_ms < *until_ms);
         // Keep slots away from a cut-off owner for a while: the fault shows only under writes and would
         // recur.
-        for wave in ring.waves.values().filter(|wave| wave.intent.is_some()) {
-            let owner = ring.members.get(&wave.owner);
-            let cut_off = (self.nodes.get(&wave.owner)).is_some_and(|one| !one.cut_off.is_empty());
+        for batch in ring.batches.values().filter(|batch| batch.intent.is_some()) {
+            let owner = ring.members.get(&batch.owner);
+            let cut_off = (self.nodes.get(&batch.owner)).is_some_and(|one| !one.cut_off.is_empty());
             if cut_off && owner.is_some_and(|one| one.availability == Availability::Up) {
-                (self.damped).insert(wave.owner.clone(), now_ms + HOLD_DOWN_MS);
+                (self.damped).insert(batch.owner.clone(), now_ms + HOLD_DOWN_MS);
             }
         }
         let nodes = self.nodes.iter().filter(|(_, report)| !report.linked);
@@ -198,10 +198,12 @@ impl Reports {
 
     /// A member's liveness, as of the last refresh.
     #[must_use]
-    pub fn word(&self, member: &Member, now_ms: u64) -> Word {
+    pub fn liveness_of(&self, member: &Member, now_ms: u64) -> LivenessState {
         match self.watched.get(&member.node_id) {
-            Some(watched) if watched.down && watched.back_since_ms.is_some() => Word::Recovering,
-            Some(watched) if watched.down => Word::Down,
+            Some(watched) if watched.down && watched.back_since_ms.is_some() => {
+                LivenessState::Recovering
+            }
+            Some(watched) if watched.down => LivenessState::Down,
             _ => {
                 let heard_ms = self
                     .nodes
@@ -212,9 +214,9 @@ impl Reports {
                 let silent = heard_ms.map_or(0, |heard| now_ms.saturating_sub(heard));
                 let store_down_ms = self.store_down_ms(&member.node_id, now_ms).unwrap_or(0);
                 if silent.max(store_down_ms) >= self.liveness.suspect_ms {
-                    Word::Suspect
+                    LivenessState::Suspect
                 } else {
-                    Word::Up
+                    LivenessState::Up
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use annulus_ring::{Epoch, Incarnation, NodeId};
 
-use super::{Digest, NodeReport, Report, Reports, SlotStanding};
+use super::{Digest, NodeReport, ReplicaProgress, Report, Reports};
 
 impl Reports {
     /// Records a new control stream, and drops what the node reported on earlier ones.
@@ -20,7 +20,7 @@ impl Reports {
             linked: true,
             heard_ms: now_ms,
             adopted,
-            greeted_at: adopted,
+            connected_at_epoch: adopted,
             ..NodeReport::default()
         };
         self.nodes.insert(node, report);
@@ -77,9 +77,9 @@ impl Reports {
                 continue;
             }
             if slot.attempt > standing.attempt {
-                *standing = SlotStanding {
+                *standing = ReplicaProgress {
                     joint: standing.joint,
-                    ..SlotStanding::default()
+                    ..ReplicaProgress::default()
                 };
                 standing.attempt = slot.attempt;
             }

@@ -7,7 +7,7 @@ use std::{
 
 use annulus_ring::{Epoch, Incarnation, NodeId, Position, SessionId, Slot};
 
-use crate::{WaveId, repartition::Progress};
+use crate::{BatchId, repartition::Progress};
 
 /// Everything that one node has reported on its latest control stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,19 +23,19 @@ pub struct NodeReport {
     /// The epoch that it has adopted, with no earlier request still in flight.
     pub adopted: Epoch,
     /// The epoch that it had adopted at the handshake. No report on this stream is older.
-    pub greeted_at: Epoch,
+    pub connected_at_epoch: Epoch,
     /// The progress of its replicas, by (session, slot). Session 0 holds the live replicas.
-    pub slots: BTreeMap<(SessionId, Slot), SlotStanding>,
+    pub slots: BTreeMap<(SessionId, Slot), ReplicaProgress>,
     /// The digests that it computed as an owner, by session and then by (slot, receiving node).
     pub source_digests: BTreeMap<SessionId, BTreeMap<(Slot, NodeId), Digest>>,
     /// The batches that it sealed as the owner, with each slot's final position.
-    pub sealed: BTreeMap<WaveId, Vec<Position>>,
+    pub sealed: BTreeMap<BatchId, Vec<Position>>,
     /// The batches in which it is the successor and holds the owner's final positions.
-    pub confirmed: BTreeMap<WaveId, Vec<Position>>,
+    pub confirmed: BTreeMap<BatchId, Vec<Position>>,
     /// The failovers for which it has durably sealed the owner's term in all of its slots.
-    pub fenced: BTreeSet<WaveId>,
+    pub fenced: BTreeSet<BatchId>,
     /// The failovers in which it is the successor, with the nodes whose tails it has stored.
-    pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    pub succeeded: BTreeMap<BatchId, Vec<NodeId>>,
     /// Its retained replicas, by session; `None` before its first report.
     pub retained: Option<BTreeMap<SessionId, Vec<Slot>>>,
     /// Payload bytes copied in the running session.
@@ -82,7 +82,7 @@ pub struct Held {
 
 /// The reported progress of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlotStanding {
+pub struct ReplicaProgress {
     /// The number of the current copy attempt within the session.
     pub attempt: u32,
     /// Whether the staging replica is durably open.
@@ -120,13 +120,13 @@ pub struct Report {
     /// The replicas whose progress has changed.
     pub slots: Vec<SlotReport>,
     /// See [`NodeReport::sealed`].
-    pub sealed: BTreeMap<WaveId, Vec<Position>>,
+    pub sealed: BTreeMap<BatchId, Vec<Position>>,
     /// See [`NodeReport::confirmed`].
-    pub confirmed: BTreeMap<WaveId, Vec<Position>>,
+    pub confirmed: BTreeMap<BatchId, Vec<Position>>,
     /// See [`NodeReport::fenced`].
-    pub fenced: BTreeSet<WaveId>,
+    pub fenced: BTreeSet<BatchId>,
     /// See [`NodeReport::succeeded`].
-    pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    pub succeeded: BTreeMap<BatchId, Vec<NodeId>>,
     /// See [`NodeReport::retained`]. Every report carries the complete list.
     pub retained: Vec<(SessionId, Vec<Slot>)>,
     /// See [`NodeReport::copied_bytes`].
@@ -157,28 +157,28 @@ pub struct Report {
     pub repartition: Option<Progress>,
 }
 
-/// An update for one replica. Each field that is set updates the leader's [`SlotStanding`].
+/// An update for one replica. Each field that is set updates the leader's [`ReplicaProgress`].
 #[derive(Clone, Debug, Default)]
 pub struct SlotReport {
     /// The slot.
     pub slot: Slot,
     /// The session; 0 for a live replica.
     pub session: SessionId,
-    /// See [`SlotStanding::attempt`].
+    /// See [`ReplicaProgress::attempt`].
     pub attempt: u32,
-    /// See [`SlotStanding::staged`].
+    /// See [`ReplicaProgress::staged`].
     pub staged: bool,
-    /// See [`SlotStanding::copied`].
+    /// See [`ReplicaProgress::copied`].
     pub copied: Option<Position>,
-    /// See [`SlotStanding::watermark`].
+    /// See [`ReplicaProgress::watermark`].
     pub watermark: Option<Position>,
     /// The cut, digest and record count. If `for_gainer` is set, this is the owner's digest.
     pub digest: Option<(Position, [u8; 32], u64)>,
     /// The receiving node for which the owner computed the digest.
     pub for_gainer: Option<NodeId>,
-    /// See [`SlotStanding::joint`].
+    /// See [`ReplicaProgress::joint`].
     pub joint: Option<Position>,
-    /// See [`SlotStanding::lag`]. `None` clears the lag.
+    /// See [`ReplicaProgress::lag`]. `None` clears the lag.
     pub lag: Option<u64>,
 }
 
@@ -219,7 +219,7 @@ impl NodeReport {
             linked: self.linked,
             heard_ms: self.heard_ms,
             adopted: self.adopted,
-            greeted_at: self.greeted_at,
+            connected_at_epoch: self.connected_at_epoch,
             copied_bytes: self.copied_bytes,
             free_bytes: self.free_bytes,
             held: self.held,

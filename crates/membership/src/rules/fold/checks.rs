@@ -6,8 +6,8 @@ use annulus_ring::{Availability, NodeId, Weight, Zone};
 
 use super::{projection::apply, slot_held_only_by};
 use crate::{
-    Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, burial, expected::Expected,
-    preflight as rules, strategy,
+    Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, expected::Expected,
+    preflight as rules, removal, strategy,
 };
 
 /// Warnings about the consequences of a change that passed preflight on `expected`, one sentence each.
@@ -114,17 +114,17 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             }
             rules::check_new_zone(expected, node, registered)
         }
-        Change::Remove { node, burial } => match burial::leaver(ring, expected, node) {
+        Change::Remove { node, removal } => match removal::leaver(ring, expected, node) {
             // The change that makes the member leave has already checked that the ring can do without it.
-            Some(member) => burial::check_removal(ring, member, burial),
+            Some(member) => removal::check_removal(ring, member, removal),
             None => {
-                burial::check_staying_member(ring, expected, node, burial)?;
+                removal::check_staying_member(ring, expected, node, removal)?;
                 check_vacate(expected, node)
             }
         },
-        Change::Replace { node, by, burial } => {
-            match burial {
-                Some(burial) => burial::check_staying_member(ring, expected, node, burial)?,
+        Change::Replace { node, by, removal } => {
+            match removal {
+                Some(removal) => removal::check_staying_member(ring, expected, node, removal)?,
                 None => check_active(ring, expected, node)?,
             }
             let registered = check_newcomer(ring, expected, by)?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{Member, MemberState, NodeId, Step, Weight, Zone};
 
 use crate::{
-    Afterwards, Change, ChangeId, ChangePhase, ChangeRecord, RingState, TransitionState,
+    Change, ChangeId, ChangePhase, ChangeRecord, PendingSettings, RingState, TransitionState,
     expected::Expected, strategy,
 };
 
@@ -39,7 +39,7 @@ pub fn current(ring: &RingState) -> Expected {
                 known.1 = *weight;
             }
         }
-        let Afterwards {
+        let PendingSettings {
             zones,
             replication: to,
             pins: set,

@@ -9,7 +9,7 @@ use annulus_ring::{
 };
 
 use super::Fold;
-use crate::{Rejection, Requorum, RingState, view};
+use crate::{QuorumChange, Rejection, RingState, view};
 
 impl Fold {
     /// Computes the replica sets that carry out the accepted changes. O(slots x rf) plus the cost of
@@ -128,14 +128,14 @@ impl Fold {
 
     /// The published replication settings before and after the changes, if they differ.
     #[must_use]
-    pub fn requorum(&self, ring: &RingState) -> Option<Requorum> {
+    pub fn requorum(&self, ring: &RingState) -> Option<QuorumChange> {
         let configured = self
             .afterwards
             .replication
             .unwrap_or(ring.config.replication);
         let from = ring.replication();
         let to = view::with_nodes(configured, view::weighted(&self.candidates));
-        (from != to).then_some(Requorum { from, to })
+        (from != to).then_some(QuorumChange { from, to })
     }
 
     /// The pins and replication factor that the new replica sets must satisfy.

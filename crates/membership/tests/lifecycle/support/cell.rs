@@ -1,7 +1,8 @@
 //! One cell of the failure table: a change, a failure during it, and a short description of the outcome.
 
 use annulus_membership::{
-    Burial, Change, ChangeId, ChangePhase, HandOver, Rejection, RingCommand, Spans, waiting_for,
+    Change, ChangeId, ChangePhase, ForcedRemoval, HandOver, Rejection, RingCommand, Spans,
+    waiting_for,
 };
 use annulus_ring::{NodeId, Step};
 
@@ -20,7 +21,7 @@ pub enum What {
 pub struct Cell {
     pub world: World,
     what: What,
-    pub told: Vec<String>,
+    pub notes: Vec<String>,
     /// The change was already rolling back before the failure.
     flips_back: bool,
     /// A rejection has told the operator to confirm that the dead node's process is stopped.
@@ -32,7 +33,7 @@ impl Cell {
         Self {
             world: world.clone(),
             what,
-            told: Vec::new(),
+            notes: Vec::new(),
             flips_back: world.step() == Some(Step::FlippingBack),
             stopped: false,
         }
@@ -42,7 +43,7 @@ impl Cell {
     pub fn ends(mut self) -> String {
         let ended = self.rests();
         self.tell(ended);
-        self.told.join("; ")
+        self.notes.join("; ")
     }
 
     pub fn has_ended(&self) -> bool {
@@ -72,8 +73,8 @@ impl Cell {
     }
 
     pub fn tell(&mut self, what: String) {
-        if !self.told.contains(&what) {
-            self.told.push(what);
+        if !self.notes.contains(&what) {
+            self.notes.push(what);
         }
     }
 
@@ -82,13 +83,13 @@ impl Cell {
     fn advance(&mut self) -> bool {
         let world = &mut self.world;
         // Nodes send heartbeats more often than every five seconds.
-        world.now_ms += if world.ring_state().waves.is_empty() {
+        world.now_ms += if world.ring_state().batches.is_empty() {
             4_000
         } else {
             500
         };
         world.nodes_act();
-        let waves = world.ring_state().waves.clone();
+        let batches = world.ring_state().batches.clone();
         let had_ended = self.has_ended();
         let Some(command) = self.world.leader_acts() else {
             return false;
@@ -97,8 +98,8 @@ impl Cell {
             return true;
         }
         for step in super::batch_steps(&command) {
-            if let HandOver::Succeed { wave, .. } = step {
-                self.tell(format!("{} takes over", waves[wave].successor));
+            if let HandOver::Succeed { batch, .. } = step {
+                self.tell(format!("{} takes over", batches[batch].successor));
             }
         }
         if let RingCommand::Replan { without, .. } = command {
@@ -165,18 +166,23 @@ impl Cell {
     }
 
     fn operator_acts(&mut self) {
-        let (waits, had_ended, told) = (self.waits(), self.has_ended(), self.told.clone());
+        let (waits, had_ended, notes) = (self.waits(), self.has_ended(), self.notes.clone());
         for node in self.world.silent.clone() {
             let ring = self.world.ring_state();
             if !ring.members.contains_key(&node) {
                 continue;
             }
-            let buries = |change: &Change| change.buries().is_some_and(|(dead, _)| *dead == node);
+            let forced_removal = |change: &Change| {
+                change
+                    .forced_removal()
+                    .is_some_and(|(dead, _)| *dead == node)
+            };
             let mut changes = ring.changes.iter();
-            let burial = changes.find(|(_, one)| !one.phase.ended() && buries(&one.change));
+            let removal =
+                changes.find(|(_, one)| !one.phase.ended() && forced_removal(&one.change));
             let withdraw = |line: &String| names(line, &node) && line.contains("abort");
-            match burial.map(|(change, _)| *change) {
-                None => self.buries(&node).unwrap(),
+            match removal.map(|(change, _)| *change) {
+                None => self.forced_removal(&node).unwrap(),
                 Some(change) if waits.iter().any(withdraw) => {
                     self.tell(format!("removal of {node} withdrawn"));
                     self.world
@@ -188,32 +194,32 @@ impl Cell {
             }
         }
         if had_ended {
-            self.told = told;
+            self.notes = notes;
         }
     }
 
     /// Removes a node by force, adding the confirmations that the rejections ask for.
-    pub fn buries(&mut self, node: &NodeId) -> Result<(), Rejection> {
+    pub fn forced_removal(&mut self, node: &NodeId) -> Result<(), Rejection> {
         let stopped = || Some("seen".to_owned());
-        let mut burial = Burial {
+        let mut removal = ForcedRemoval {
             lost: Spans::default(),
             empty: Spans::default(),
             stopped: self.stopped.then(stopped).flatten(),
         };
         loop {
-            let removal = Change::Remove {
+            let change = Change::Remove {
                 node: node.clone(),
-                burial: burial.clone(),
+                removal: removal.clone(),
             };
-            match self.world.change(removal) {
+            match self.world.change(change) {
                 Ok(_) => return Ok(()),
-                Err(Rejection::MayLose { slots, .. }) if burial.lost == Spans::default() => {
+                Err(Rejection::MayLose { slots, .. }) if removal.lost == Spans::default() => {
                     self.tell("--lost".to_owned());
-                    burial.lost = slots;
+                    removal.lost = slots;
                 }
-                Err(Rejection::NotStopped { .. }) if burial.stopped.is_none() => {
+                Err(Rejection::NotStopped { .. }) if removal.stopped.is_none() => {
                     self.tell("--stopped".to_owned());
-                    burial.stopped = stopped();
+                    removal.stopped = stopped();
                 }
                 Err(Rejection::Pinned { .. }) => {
                     self.tell("unpinned".to_owned());

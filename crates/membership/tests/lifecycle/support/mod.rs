@@ -2,23 +2,23 @@
 //! track only which slots they hold. Both the scripted and the randomized tests use it.
 
 pub mod cell;
+pub mod invariants;
 pub mod node;
 pub mod plans;
-pub mod promises;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
-    Birth, Change, ChangeId, Command, Entry, Greeting, HandOver, Hello, Outcome, Registration,
-    Rejection, Reports, Request, RequestId, RingCommand, RingConfig, State, WarmUp, directive, due,
-    found_command, founders, greet, tick_due,
+    Birth, Change, ChangeId, Command, Entry, HandOver, HandshakeAction, Hello, Outcome,
+    Registration, Rejection, Reports, Request, RequestId, RingCommand, RingConfig, State, WarmUp,
+    bootstrap_command, directive, founders, handshake, next_step, tick_due,
 };
 use annulus_ring::{
     Checksum, ClusterId, Endpoint, FeatureLevel, HashName, NodeId, Replication, RingKind, RingName,
     Snapshot, Step, Weight, Zone,
 };
+use invariants::Invariants;
 use node::Node;
-use promises::Invariants;
 
 /// The state machine, its leader and the data nodes.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub struct World {
     next_request: u128,
     /// Every published snapshot, from epoch 1.
     pub history: Vec<Snapshot>,
-    pub promises: Invariants,
+    pub invariants: Invariants,
 }
 
 impl World {
@@ -57,7 +57,7 @@ impl World {
             last_tick_ms: 0,
             next_request: 1,
             history: Vec::new(),
-            promises: Invariants::default(),
+            invariants: Invariants::default(),
         };
         world.apply(
             None,
@@ -168,7 +168,7 @@ impl World {
             same.wall_ms = before.wall_ms;
             assert_eq!(same, before, "a rejection touched the state");
         }
-        self.promises.check(
+        self.invariants.check(
             &before,
             &self.state,
             &self.history,
@@ -273,15 +273,15 @@ impl World {
                 incarnation: node.incarnation,
                 empty: node.is_empty(),
             };
-            match greet(self.ring_state(), &hello) {
-                Greeting::Refuse(rejection) => return Err(rejection),
-                Greeting::Propose(command) => self.ring_command(command)?,
-                Greeting::Welcome { discard: true, .. } => {
+            match handshake(self.ring_state(), &hello) {
+                HandshakeAction::Refuse(rejection) => return Err(rejection),
+                HandshakeAction::Propose(command) => self.ring_command(command)?,
+                HandshakeAction::Welcome { discard: true, .. } => {
                     let birth = Birth(self.next_request);
                     self.next_request += 1;
                     self.nodes.get_mut(id).unwrap().reset_directory(birth);
                 }
-                Greeting::Welcome {
+                HandshakeAction::Welcome {
                     incarnation,
                     discard: false,
                 } => {
@@ -310,7 +310,7 @@ impl World {
     pub fn found(&mut self, nodes: &[&str], accept: bool) -> Result<(), Rejection> {
         let nodes: Vec<NodeId> = nodes.iter().map(|id| NodeId::new(id).unwrap()).collect();
         let founders = founders(&self.state, &self.ring, &nodes, &self.reports, 0)?;
-        let command = found_command(self.ring_state(), founders, accept)?;
+        let command = bootstrap_command(self.ring_state(), founders, accept)?;
         self.ring_command(command)
     }
 
@@ -376,7 +376,7 @@ impl World {
             self.last_tick_ms = self.now_ms;
         }
         let ring = self.ring.clone();
-        let command = due(&self.state, &ring, &mut self.reports, self.now_ms)?;
+        let command = next_step(&self.state, &ring, &mut self.reports, self.now_ms)?;
         let full = Command::Ring {
             ring,
             command: command.clone(),
@@ -421,13 +421,13 @@ impl World {
         let ring = self.ring_state();
         ring.transition.is_none()
             && ring.chain.is_none()
-            && ring.waves.is_empty()
+            && ring.batches.is_empty()
             && ring.retained.is_empty()
             && ring
                 .members
                 .values()
                 .all(|member| member.availability == annulus_ring::Availability::Up)
-            && due(
+            && next_step(
                 &self.state,
                 &self.ring,
                 &mut self.reports.clone(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
-    Birth, Directive, Held, Registration, Report, RingState, SlotReport, WaveId,
+    BatchId, Birth, Directive, Held, Registration, Report, RingState, SlotReport,
     repartition::Progress,
 };
 use annulus_ring::{Epoch, Handle, Incarnation, NodeId, Position, SessionId, Slot, Snapshot, Step};
@@ -21,13 +21,13 @@ pub struct Node {
     /// Retained replicas, by session.
     pub kept: BTreeMap<SessionId, BTreeSet<Slot>>,
     /// The batches sealed here, with their positions.
-    pub sealed: BTreeMap<WaveId, Vec<Position>>,
-    confirmed: BTreeMap<WaveId, Vec<Position>>,
+    pub sealed: BTreeMap<BatchId, Vec<Position>>,
+    confirmed: BTreeMap<BatchId, Vec<Position>>,
     /// The failovers for which this node has sealed the old owner's term.
-    pub fenced: BTreeSet<WaveId>,
-    succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    pub fenced: BTreeSet<BatchId>,
+    succeeded: BTreeMap<BatchId, Vec<NodeId>>,
     /// The highest batch ID that a directive has covered.
-    horizon: WaveId,
+    horizon: BatchId,
     joint: BTreeMap<Slot, Position>,
     last_session: SessionId,
     verify: Vec<Slot>,
@@ -61,7 +61,7 @@ impl Node {
             confirmed: BTreeMap::new(),
             fenced: BTreeSet::new(),
             succeeded: BTreeMap::new(),
-            horizon: WaveId(0),
+            horizon: BatchId(0),
             joint: BTreeMap::new(),
             last_session: SessionId(0),
             verify: Vec::new(),
@@ -197,29 +197,33 @@ impl Node {
 
     /// Does this node's part in each running batch.
     pub fn hand_over(&mut self, ring: &RingState, directive: &Directive) {
-        let horizon = directive.waves_over.max(directive.last_wave);
+        let horizon = directive.batches_over.max(directive.last_batch);
         if horizon < self.horizon {
             return;
         }
         let seen = std::mem::replace(&mut self.horizon, horizon);
-        let listed: BTreeSet<_> = directive.waves.iter().map(|order| order.wave.id).collect();
-        let open = |id: &WaveId| *id > horizon || listed.contains(id);
+        let listed: BTreeSet<_> = directive
+            .batches
+            .iter()
+            .map(|order| order.batch.id)
+            .collect();
+        let open = |id: &BatchId| *id > horizon || listed.contains(id);
         self.sealed.retain(|id, _| open(id));
         self.confirmed.retain(|id, _| open(id));
         self.succeeded.retain(|id, _| open(id));
         self.fenced.clear();
-        for order in &directive.waves {
-            let wave = &order.wave;
-            if wave.intent.is_some() {
-                self.fenced.insert(wave.id);
+        for order in &directive.batches {
+            let batch = &order.batch;
+            if batch.intent.is_some() {
+                self.fenced.insert(batch.id);
                 if let Some(tails) = &order.tails {
-                    self.succeeded.insert(wave.id, tails.clone());
+                    self.succeeded.insert(batch.id, tails.clone());
                 }
-            } else if wave.owner == *self.id() && wave.id > seen {
-                let positions = wave.slots.iter().map(|slot| last_write(ring, *slot));
-                self.sealed.insert(wave.id, positions.collect());
+            } else if batch.owner == *self.id() && batch.id > seen {
+                let positions = batch.slots.iter().map(|slot| last_write(ring, *slot));
+                self.sealed.insert(batch.id, positions.collect());
             } else if !order.sealed.is_empty() {
-                self.confirmed.insert(wave.id, order.sealed.clone());
+                self.confirmed.insert(batch.id, order.sealed.clone());
             }
         }
     }

@@ -133,14 +133,14 @@ impl World {
         for undo in &outlook.undo {
             let step = undo.step.map_or("-".into(), |step| step.to_string());
             let (way, wasted) = (undo.way.as_str(), amount(undo.wasted));
-            let told = format!("{way}, {wasted} in vain; {}", undo.words);
+            let response = format!("{way}, {wasted} in vain; {}", undo.words);
             match ways.last_mut() {
-                Some((steps, last)) if *last == told => write!(steps, ", {step}").unwrap(),
-                _ => ways.push((step, told)),
+                Some((steps, last)) if *last == response => write!(steps, ", {step}").unwrap(),
+                _ => ways.push((step, response)),
             }
         }
-        for (steps, told) in ways {
-            writeln!(text, "  undo at {steps}: {told}").unwrap();
+        for (steps, response) in ways {
+            writeln!(text, "  undo at {steps}: {response}").unwrap();
         }
         for warning in &outlook.warnings {
             writeln!(text, "  note: {warning}").unwrap();

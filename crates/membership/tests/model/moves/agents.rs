@@ -1,6 +1,6 @@
 //! Moves that affect data nodes and their reports.
 
-use annulus_membership::{Birth, Greeting, Hello, due::REPLAN_AFTER_MS, greet};
+use annulus_membership::{Birth, HandshakeAction, Hello, handshake, steps::REPLAN_AFTER_MS};
 use annulus_ring::{Endpoint, Incarnation, NodeId, Weight, Zone};
 use fastrand::Rng;
 
@@ -30,7 +30,7 @@ pub const VERBS: &[Verb] = &[
         name: "everybody",
         weight: 16,
         draw: plain,
-        act: |world, _| world.everybody_acts(),
+        act: |world, _| world.all_nodes_act(),
     },
     // Like `acts`, but the report stays in flight.
     Verb {
@@ -123,11 +123,11 @@ pub const VERBS: &[Verb] = &[
             dies(world, words);
             for _ in 0..ROUNDS_UNTIL_DOWN {
                 world.now_ms += 1_000;
-                world.everybody_acts();
+                world.all_nodes_act();
             }
             world.leader_acts();
             world.now_ms += REPLAN_AFTER_MS;
-            world.everybody_acts();
+            world.all_nodes_act();
             world.leader_acts();
         },
     },
@@ -268,7 +268,7 @@ pub const VERBS: &[Verb] = &[
             let mut hello = node.hello();
             hello.registration.endpoint = Endpoint::new(format!("{id}-b:1")).unwrap();
             world.failure(Failure::SecondProcess);
-            greets(world, &hello);
+            sends_handshake(world, &hello);
         },
     },
     // `listens NODE HOST`: the agent restarts at another address.
@@ -386,18 +386,18 @@ fn parts(world: &World, id: &NodeId) -> Vec<Failure> {
 }
 
 /// Checks a handshake without opening a control stream.
-fn greets(world: &mut World, hello: &Hello) {
+fn sends_handshake(world: &mut World, hello: &Hello) {
     let Some(ring) = world.ring_state() else {
         return;
     };
-    match greet(ring, hello) {
-        Greeting::Refuse(rejection) => {
+    match handshake(ring, hello) {
+        HandshakeAction::Refuse(rejection) => {
             world.refuse(&rejection);
         }
-        Greeting::Propose(command) => {
+        HandshakeAction::Propose(command) => {
             world.request(command);
         }
-        Greeting::Welcome { .. } => {}
+        HandshakeAction::Welcome { .. } => {}
     }
 }
 
@@ -417,5 +417,5 @@ fn mistaken(world: &mut World, words: Words<'_>) {
             hello.empty = false;
         }
     }
-    greets(world, &hello);
+    sends_handshake(world, &hello);
 }

@@ -2,7 +2,7 @@
 //! stepwise changes and plans.
 
 use annulus_membership::{
-    Burial, Change, PinKind, PlanId, RingCommand, Spans, burial::Doubt, plan_command,
+    Change, ForcedRemoval, PinKind, PlanId, RingCommand, Spans, plan_command, removal::AtRisk,
 };
 use annulus_ring::{Availability, HashName, NodeId, Replication, Slot};
 use fastrand::Rng;
@@ -28,7 +28,7 @@ pub const VERBS: &[Verb] = &[
         act: |world, _| {
             for _ in 0..ROUNDS_UNTIL_DOWN {
                 world.now_ms += 1_000;
-                world.everybody_acts();
+                world.all_nodes_act();
             }
             world.leader_acts();
         },
@@ -43,8 +43,8 @@ pub const VERBS: &[Verb] = &[
         },
         act: |world, words| {
             if let Some(node) = words.node(0) {
-                let burial = burial(words);
-                asks(world, Change::Remove { node, burial });
+                let removal = removal(words);
+                asks(world, Change::Remove { node, removal });
             }
         },
     },
@@ -58,8 +58,8 @@ pub const VERBS: &[Verb] = &[
         },
         act: |world, words| {
             if let (Some(node), Some(by)) = (words.node(0), words.node(1)) {
-                let burial = Some(burial(words));
-                asks(world, Change::Replace { node, by, burial });
+                let removal = Some(removal(words));
+                asks(world, Change::Replace { node, by, removal });
             }
         },
     },
@@ -85,7 +85,7 @@ pub const VERBS: &[Verb] = &[
         },
         act: |world, _| {
             world.now_ms += annulus_membership::MIN_AUTO_REMOVE_MS;
-            world.everybody_acts();
+            world.all_nodes_act();
             world.leader_acts();
         },
     },
@@ -382,9 +382,9 @@ fn removal_options(world: &World, rng: &mut Rng, node: &NodeId) -> String {
 pub fn quotes(world: &World, node: &NodeId) -> [String; 2] {
     let doubt = world.ring_state().and_then(|ring| {
         let member = ring.members.get(node)?;
-        Some(Doubt::about(ring, member))
+        Some(AtRisk::about(ring, member))
     });
-    let Doubt { too_few, nobody } = doubt.unwrap_or_default();
+    let AtRisk { too_few, nobody } = doubt.unwrap_or_default();
     [("lost", too_few), ("empty", nobody)].map(|(word, slots)| {
         let slots: Vec<String> = slots.iter().map(Slot::to_string).collect();
         match slots.is_empty() {
@@ -394,8 +394,8 @@ pub fn quotes(world: &World, node: &NodeId) -> [String; 2] {
     })
 }
 
-fn burial(words: Words<'_>) -> Burial {
-    Burial {
+fn removal(words: Words<'_>) -> ForcedRemoval {
+    ForcedRemoval {
         lost: words.option("lost").map(spans).unwrap_or_default(),
         empty: words.option("empty").map(spans).unwrap_or_default(),
         stopped: words.option("stopped").map(str::to_owned),

@@ -1,16 +1,16 @@
 //! Moves of the current leader and of deposed leaders, including delayed proposals.
 
 use annulus_membership::{
-    Burial, Change, ChangeId, ChangeRecord, Outcome, Rejection, RingCommand, RingState, Spans,
-    burial::Doubt, due,
+    Change, ChangeId, ChangeRecord, ForcedRemoval, Outcome, Rejection, RingCommand, RingState,
+    Spans, next_step, removal::AtRisk,
 };
 use annulus_ring::{Availability, Endpoint, MemberState, NodeId};
 
 use super::clients::all_are_served;
 use crate::{
     coverage::Failure,
+    invariants::layout,
     node::Node,
-    promises::layout,
     verb::{Verb, plain},
     world::{MAX_IN_FLIGHT, World},
 };
@@ -35,7 +35,7 @@ pub const VERBS: &[Verb] = &[
         weight: 360,
         draw: plain,
         act: |world, _| {
-            world.everybody_acts();
+            world.all_nodes_act();
             world.leader_acts();
         },
     },
@@ -45,7 +45,7 @@ pub const VERBS: &[Verb] = &[
         weight: 20,
         draw: |world, _| (world.parked.len() < MAX_IN_FLIGHT).then(String::new),
         act: |world, _| {
-            let command = world.due();
+            let command = world.next_step();
             world.parked.extend(command);
         },
     },
@@ -152,8 +152,8 @@ fn rests(world: &mut World) {
             world.compare_twins();
             // Two rounds, because replicas that act before a new owner starts its term catch up only in
             // the next.
-            world.everybody_acts();
-            world.everybody_acts();
+            world.all_nodes_act();
+            world.all_nodes_act();
             if !world.is_cache() {
                 all_are_served(world);
             }
@@ -164,13 +164,13 @@ fn rests(world: &mut World) {
         }
         let acted = world.leader_acts();
         retries_handshakes(world);
-        world.everybody_acts();
+        world.all_nodes_act();
         // Advance the clock faster while the leader is only waiting for a timer.
         world.now_ms += if acted { 100 } else { 500 };
     }
     let ring = world.ring_state().expect("it is founded");
     let waits = annulus_membership::waiting_for(&world.state, ring, &world.reports, world.now_ms);
-    let (running, wave, kept) = (&ring.transition, &ring.waves, &ring.retained);
+    let (running, batch, kept) = (&ring.transition, &ring.batches, &ring.retained);
     let mut open: Vec<_> = ring.changes.values().collect();
     open.retain(|record| !record.phase.ended());
     let members: Vec<_> = ring.members.values().collect();
@@ -179,15 +179,15 @@ fn rests(world: &mut World) {
         .slots()
         .map(|slot| ring.slots.list(slot))
         .collect();
-    let due = due(
+    let next_step = next_step(
         &world.state,
         &world.ring,
         &mut world.reports.clone(),
         world.now_ms + look_ahead_ms(ring),
     );
     let what = format!(
-        "waiting for {waits:?}; changes {open:?}; transition {running:?}; wave {wave:?}; kept \
-         {kept:?}; due {due:?}; members {members:?}; lists {lists:?}"
+        "waiting for {waits:?}; changes {open:?}; transition {running:?}; wave {batch:?}; kept \
+         {kept:?}; due {next_step:?}; members {members:?}; lists {lists:?}"
     );
     world.fail("NEVER-STUCK", what);
 }
@@ -198,14 +198,14 @@ fn follows_status_advice(world: &mut World) {
         return;
     };
     let waits = annulus_membership::waiting_for(&world.state, ring, &world.reports, world.now_ms);
-    let told = |node: &NodeId| {
+    let response = |node: &NodeId| {
         let names =
             |wait: &String| wait.starts_with(&format!("{node} was declared dead, but too few"));
         waits.iter().any(names)
     };
     let of_the_told = |(id, record): (&ChangeId, &ChangeRecord)| {
-        let (dead, _) = record.change.buries()?;
-        (!record.phase.ended() && told(dead)).then_some(*id)
+        let (dead, _) = record.change.forced_removal()?;
+        (!record.phase.ended() && response(dead)).then_some(*id)
     };
     let mut changes: Vec<ChangeId> = ring.changes.iter().filter_map(of_the_told).collect();
     // A switch to a single replica that has died is rolled back.
@@ -235,15 +235,15 @@ fn removes_lost_nodes(world: &mut World) {
         let Some(ring) = world.ring_state() else {
             return;
         };
-        if ring.buried(&node) {
+        if ring.is_force_removed(&node) {
             continue;
         }
         if !is_lost(world, &node) {
             comes_back(world, &node);
             continue;
         }
-        let doubt = Doubt::about(ring, &ring.members[&node]);
-        let burial = Burial {
+        let doubt = AtRisk::about(ring, &ring.members[&node]);
+        let removal = ForcedRemoval {
             lost: Spans::of(doubt.too_few),
             empty: Spans::of(doubt.nobody),
             stopped: Some("its machine is gone".to_owned()),
@@ -251,7 +251,7 @@ fn removes_lost_nodes(world: &mut World) {
         let running = ring.transition.as_ref().filter(|_| ring.seals_at_switch());
         let running = running.and_then(|one| one.changes.first().copied());
         let outcome = world.request(RingCommand::Change {
-            change: Change::Remove { node, burial },
+            change: Change::Remove { node, removal },
             expected_layout_epoch: None,
         });
         // With rf 1, all members can be leaving at once. One of them must then stay.
@@ -326,7 +326,7 @@ fn at_rest(world: &World) -> bool {
     let mut reports = world.reports.clone();
     ring.transition.is_none()
         && ring.chain.is_none()
-        && ring.waves.is_empty()
+        && ring.batches.is_empty()
         && ring.conversion.is_none()
         && ring.repartition.is_none()
         && ring.retained.is_empty()
@@ -337,7 +337,7 @@ fn at_rest(world: &World) -> bool {
             .all(|member| member.availability == Availability::Up)
         // A rollback can end before the leader notices that the restored owner is dead.
         && !ring.members.keys().any(|id| world.nodes.get(id).is_some_and(|node| !node.runs))
-        && due(
+        && next_step(
             &world.state,
             &world.ring,
             &mut reports,

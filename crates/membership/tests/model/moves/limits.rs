@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use annulus_membership::{
-    Birth, Change, Command, KnownBirth, MAX_MEMBERS, MAX_QUEUE, MAX_RINGS, MAX_SEALED, Outcome,
+    Birth, Change, Command, KnownDirectory, MAX_MEMBERS, MAX_QUEUE, MAX_RINGS, MAX_SEALED, Outcome,
     PinKind, Registered, RingCommand, RingConfig, RosterEntry, Spans,
 };
 use annulus_ring::{
@@ -102,7 +102,7 @@ fn members(world: &mut World) {
             let birth = Birth(u128::MAX / 2 + at as u128);
             let entry = RosterEntry {
                 incarnation: member.incarnation,
-                births: vec![KnownBirth {
+                births: vec![KnownDirectory {
                     birth,
                     incarnation: member.incarnation,
                     aborted: false,

@@ -91,7 +91,7 @@ pub const VERBS: &[Verb] = &[
                     Change::Replace {
                         node,
                         by,
-                        burial: None,
+                        removal: None,
                     },
                 );
             }

@@ -59,7 +59,7 @@ fn report(node: &Node) -> NodeState {
         hello: node.hello(),
         mark: mark.unwrap_or_default(),
         published: None,
-        last_wave: node.horizon,
+        last_batch: node.horizon,
         last_session: SessionId(0),
     }
 }

@@ -1,7 +1,7 @@
 //! Moves that set up a world: creating the ring, starting agents and bootstrapping.
 
 use annulus_membership::{
-    Birth, Command, Outcome, Registration, RingCommand, RingConfig, found_command, founders,
+    Birth, Command, Outcome, Registration, RingCommand, RingConfig, bootstrap_command, founders,
 };
 use annulus_ring::{ClusterId, Endpoint, NodeId, Replication, RingKind, Weight, Zone};
 
@@ -143,7 +143,7 @@ fn found(world: &mut World, words: Words<'_>) {
     let founders = founders(&world.state, &ring, &nodes, &world.reports, now_ms);
     let command = founders.and_then(|founders| {
         let ring = &world.state.rings[&ring];
-        found_command(ring, founders, accept)
+        bootstrap_command(ring, founders, accept)
     });
     match command {
         Ok(command) => {

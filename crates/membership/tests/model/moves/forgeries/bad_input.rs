@@ -68,7 +68,7 @@ pub const FORGERIES: &[Forgery] = &[
         let ring = world.ring_state()?;
         let change = *pick_of(ring.changes.keys(), pick)?;
         let awaited =
-            ring.changes[&change].burial().is_some() && ring.config.safety_window_ms.is_some();
+            ring.changes[&change].removal().is_some() && ring.config.safety_window_ms.is_some();
         (!awaited).then(|| world.on_ring(RingCommand::WindowRanOut { change }))
     }),
     ("ring-that-is-never-warm", |_, pick| {

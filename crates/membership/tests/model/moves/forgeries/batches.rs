@@ -13,13 +13,13 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     // Legal unless the slot is busy or moving.
     ("batch-beside-another", |world, pick| {
-        let ring = founded(world).filter(|ring| !ring.waves.is_empty())?;
+        let ring = founded(world).filter(|ring| !ring.batches.is_empty())?;
         let step = begin(ring, pick_of(ring.slots.slots(), pick)?)?;
         Some(world.on_ring(RingCommand::HandOvers(vec![step])))
     }),
     ("batch-ends-twice", |world, pick| {
-        let wave = *pick_of(founded(world)?.waves.keys(), pick)?;
-        Some(world.on_ring(RingCommand::HandOvers(vec![HandOver::Abort { wave }; 2])))
+        let batch = *pick_of(founded(world)?.batches.keys(), pick)?;
+        Some(world.on_ring(RingCommand::HandOvers(vec![HandOver::Abort { batch }; 2])))
     }),
     ("set-liveness", |world, pick| {
         let times = [None, Some(1_999), Some(2_000), Some(3_000), Some(10_000)];

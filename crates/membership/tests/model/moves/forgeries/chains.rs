@@ -9,7 +9,7 @@ use crate::world::World;
 pub const FORGERIES: &[Forgery] = &[
     ("realign-out-of-turn", |world, _| {
         let ring = world.ring_state().filter(|_| world.varies_layout)?;
-        let busy = ring.transition.is_some() || !ring.waves.is_empty() || ring.paused.is_some();
+        let busy = ring.transition.is_some() || !ring.batches.is_empty() || ring.paused.is_some();
         let command = RingCommand::Realign {
             base_layout_epoch: ring.layout_epoch,
             target: Vec::new(),

@@ -7,11 +7,11 @@ pub mod batches;
 mod chains;
 mod conversions;
 mod copies;
+mod handovers;
 mod plans;
 mod replans;
 mod steps;
 mod targets;
-mod waves;
 
 use annulus_membership::{Command, RingState};
 
@@ -23,7 +23,7 @@ pub fn all() -> impl Iterator<Item = &'static Forgery> {
     [
         steps::FORGERIES,
         targets::FORGERIES,
-        waves::FORGERIES,
+        handovers::FORGERIES,
         copies::FORGERIES,
         plans::FORGERIES,
         conversions::FORGERIES,
@@ -42,7 +42,7 @@ pub fn rare() -> impl Iterator<Item = &'static Forgery> {
         targets::FORGERIES,
         // Twice, because few rings have a zone spread that a target can break.
         targets::FORGERIES,
-        waves::FORGERIES,
+        handovers::FORGERIES,
         copies::FORGERIES,
         // Twice, because the grace period, in which deletion must be rejected, is short.
         copies::FORGERIES,

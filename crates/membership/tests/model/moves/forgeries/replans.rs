@@ -24,7 +24,8 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     ("replan-for-nothing", |world, pick| {
         without(world, pick, |ring, one, member| {
-            let goes = one.joining.contains(&member.node_id) || ring.buried(&member.node_id);
+            let goes =
+                one.joining.contains(&member.node_id) || ring.is_force_removed(&member.node_id);
             member.availability == Availability::Down && one.step < Step::Switched && !goes
         })
     }),

@@ -78,7 +78,7 @@ pub const FORGERIES: &[Forgery] = &[
             _ => false,
         };
         let paused = ring.paused.is_some() && one.step != Step::FlippingBack;
-        let early = waits || paused || !ring.waves.is_empty();
+        let early = waits || paused || !ring.batches.is_empty();
         early.then(|| advance(world, one, one.step, whole(ring, one)))
     }),
     ("step-from-another", |world, pick| {

@@ -150,7 +150,7 @@ pub const FORGERIES: &[Forgery] = &[
     // Starts the queued changes while the ring is busy, paused or not bootstrapped.
     ("start-while-busy", |world, _| {
         let ring = world.ring_state()?;
-        let busy = ring.transition.is_some() || !ring.waves.is_empty() || ring.paused.is_some();
+        let busy = ring.transition.is_some() || !ring.batches.is_empty() || ring.paused.is_some();
         (busy || !ring.founded).then(|| start(world, ring))?
     }),
 ];
@@ -183,7 +183,8 @@ fn altered(
     world: &World,
     alter: impl FnOnce(&RingState, &mut Target) -> Option<()>,
 ) -> Option<Command> {
-    let ring = founded(world).filter(|ring| ring.transition.is_none() && ring.waves.is_empty())?;
+    let ring =
+        founded(world).filter(|ring| ring.transition.is_none() && ring.batches.is_empty())?;
     let fold = fold::fold(ring);
     if fold.accepted.is_empty() {
         return None;

@@ -6,8 +6,8 @@ use annulus_ring::{Handle, List, SessionId, SlotChange, place};
 
 use super::current;
 use crate::{
-    Change, ChangeId, NodeEvidence, Reports, RingCommand, RingState, burial, chain,
-    decide::check_target, fold,
+    Change, ChangeId, NodeEvidence, Reports, RingCommand, RingState, chain, decide::check_target,
+    fold, removal,
 };
 
 /// When changes cannot run together, all subsets of one size are tried only if there are at most this
@@ -17,7 +17,7 @@ const MAX_SUBSETS_PER_SIZE: usize = 8;
 /// The queued changes that may start.
 pub(super) fn waiting(ring: &RingState) -> fold::Fold {
     let mut fold = fold::fold(ring);
-    if !burial::given_up(ring).is_empty() {
+    if !removal::given_up(ring).is_empty() {
         // No transition could end before the given-up slots are recreated.
         fold.accepted.clear();
     }
@@ -87,16 +87,18 @@ fn start(ring: &RingState, fold: &fold::Fold) -> Option<RingCommand> {
 /// each half, changes that add capacity are kept while the others shrink, and then all shrink.
 fn parts(ring: &RingState, accepted: &[ChangeId]) -> Vec<Vec<ChangeId>> {
     let change = |id: &&ChangeId| ring.changes.get(id).map(|record| &record.change);
-    let buries = |id: &&ChangeId| change(id).is_some_and(|change| change.buries().is_some());
+    let forced_removal =
+        |id: &&ChangeId| change(id).is_some_and(|change| change.forced_removal().is_some());
     let eases = |id: &&ChangeId| match change(id) {
         Some(Change::Join { .. } | Change::Unpin { .. }) => true,
         Some(Change::Weight { weight, .. }) => weight.get() > 0,
         _ => false,
     };
-    let (burials, others): (Vec<ChangeId>, Vec<ChangeId>) = accepted.iter().partition(buries);
+    let (forced_removals, others): (Vec<ChangeId>, Vec<ChangeId>) =
+        accepted.iter().partition(forced_removal);
     let (easing, taking): (Vec<ChangeId>, Vec<ChangeId>) = others.iter().partition(eases);
     let mut parts: Vec<Vec<ChangeId>> = Vec::new();
-    for first in [&burials[..], &[]] {
+    for first in [&forced_removals[..], &[]] {
         parts.extend(pieces(&taking).map(|piece| [first, &easing, piece].concat()));
         parts.extend(pieces(&others).map(|piece| [first, piece].concat()));
     }
@@ -124,7 +126,7 @@ fn pieces(changes: &[ChangeId]) -> impl Iterator<Item = &[ChangeId]> {
 /// Whether a new replica set contains a member that was declared dead, which would force a replan.
 fn includes_dead_member(ring: &RingState, target: &[SlotChange]) -> bool {
     let dead: BTreeSet<Handle> = ring
-        .burials()
+        .forced_removals()
         .filter_map(|(node, _)| Some(ring.members.get(node)?.handle))
         .collect();
     let mut lists = target.iter().map(|change| &change.to);
@@ -133,13 +135,13 @@ fn includes_dead_member(ring: &RingState, target: &[SlotChange]) -> bool {
 
 /// The command that recreates given-up slots, once their new replicas have acknowledged the last change.
 pub(super) fn begin_empty(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
-    let slots = burial::recreatable(ring);
+    let slots = removal::recreatable(ring);
     if slots.is_empty() {
         // Some of the slots' dead replicas may still be serving.
         return None;
     }
     let rules = place::Rules::default();
-    let table = place::assign_with(&ring.slots, &burial::live_candidates(ring), &rules);
+    let table = place::assign_with(&ring.slots, &removal::live_candidates(ring), &rules);
     // Placement fails if no node with a nonzero weight is up.
     let table = table.ok()?.table;
     let lists: Vec<SlotChange> = slots

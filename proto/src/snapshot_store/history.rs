@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{Epoch, Generation, Handle, NodeId, RingName, Slot, TransitionId};
 use prost::Message;
 
-use super::{History, SectionHash, Shelf, StoredSnapshot};
+use super::{History, SectionHash, SnapshotStore, StoredSnapshot};
 use crate::{packing, snapshot::SLOTS_PER_SECTION, v1};
 
 /// A slot's replica set, starting at a given epoch.
@@ -25,7 +25,7 @@ pub struct KeptList {
     pub transition_before: Option<TransitionId>,
 }
 
-impl Shelf {
+impl SnapshotStore {
     /// A slot's successive replica sets, starting at the oldest stored epoch. They come from the slot
     /// table, so a transition's target appears only when it ends. Empty for an unknown ring. Costs
     /// O(stored epochs), plus unpacking one slot section for each epoch that changed it.

@@ -23,8 +23,8 @@ use std::{
 };
 
 use annulus_membership::{
-    Command, Effect, Entry, HandOver, Outcome, RequestId, RingCommand, RingState, State,
-    TransitionState, Wave,
+    Command, Effect, Entry, HandOver, HandoverBatch, Outcome, RequestId, RingCommand, RingState,
+    State, TransitionState,
 };
 use annulus_ring::{Handle, Incarnation, List, NodeId, Position, RingName, Slot};
 
@@ -245,12 +245,12 @@ fn commit_of<'a>(
     command: &'a RingCommand,
     before: &'a RingState,
     slot: Slot,
-) -> Option<(&'a HandOver, &'a Wave)> {
+) -> Option<(&'a HandOver, &'a HandoverBatch)> {
     hand_overs(command).iter().find_map(|step| {
-        let (HandOver::Commit { wave, .. } | HandOver::Succeed { wave, .. }) = step else {
+        let (HandOver::Commit { batch, .. } | HandOver::Succeed { batch, .. }) = step else {
             return None;
         };
-        let wave = before.waves.get(wave)?;
-        wave.slots.contains(&slot).then_some((step, wave))
+        let batch = before.batches.get(batch)?;
+        batch.slots.contains(&slot).then_some((step, batch))
     })
 }

@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use annulus_membership::{HandOver, MAX_SEALED, MAX_WAVES, RingCommand, RingState, Wave};
+use annulus_membership::{
+    HandOver, HandoverBatch, MAX_BATCHES, MAX_SEALED, RingCommand, RingState,
+};
 use annulus_ring::{Slot, Step, admission::Intent};
 
 use super::{Memory, Seen, as_set, commit_of, ensure, is_single};
@@ -17,7 +19,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some(command) = seen.done() else {
         return Ok(());
     };
-    waves(after)?;
+    batches(after)?;
     if !before.founded {
         return Ok(());
     }
@@ -39,11 +41,11 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
             format!("slot {slot}: a new owner in an old reign")
         })?;
         match (command, commit_of(command, before, slot)) {
-            (_, Some((HandOver::Commit { .. }, wave))) => {
-                handed_over(seen, before, after, slot, wave)?;
+            (_, Some((HandOver::Commit { .. }, batch))) => {
+                handed_over(seen, before, after, slot, batch)?;
             }
-            (_, Some((HandOver::Succeed { .. }, wave))) => {
-                succeeded(seen, before, after, slot, wave)?;
+            (_, Some((HandOver::Succeed { .. }, batch))) => {
+                succeeded(seen, before, after, slot, batch)?;
             }
             (RingCommand::BeginEmpty { .. }, _) => begun_empty(seen, before, after, slot)?,
             (RingCommand::Advance { .. }, _) if is_single(seen, before) => {
@@ -92,12 +94,14 @@ fn begun_empty(
     after: &RingState,
     slot: Slot,
 ) -> Result<(), String> {
-    let given_up = before.burials().any(|(_, said)| said.empty.contains(slot));
+    let given_up = before
+        .forced_removals()
+        .any(|(_, said)| said.empty.contains(slot));
     ensure(given_up, || format!("slot {slot}: nobody gave it up"))?;
     for handle in before.slots.list(slot) {
         let mut open = before.changes.values().filter(|one| !one.phase.ended());
         let is_silent = open.any(|record| {
-            let said = record.change.buries();
+            let said = record.change.forced_removal();
             said.is_some_and(|(node, said)| {
                 let member = before.members.get(node);
                 let is_it = member.is_some_and(|member| member.handle == *handle);
@@ -124,7 +128,7 @@ fn converted(seen: &Seen<'_>, before: &RingState, after: &RingState) -> Result<(
     let Some(running) = &before.conversion else {
         return Err("converted, and nobody was asked to stop".to_owned());
     };
-    let rests = before.transition.is_none() && before.waves.is_empty();
+    let rests = before.transition.is_none() && before.batches.is_empty();
     ensure(rests, || "converted while something moves".to_owned())?;
     for member in before.members.values() {
         let node = seen.holder(before, member.handle);
@@ -143,10 +147,10 @@ fn converted(seen: &Seen<'_>, before: &RingState, after: &RingState) -> Result<(
 }
 
 /// Batches share no slot, and seal a bounded number of slots.
-fn waves(ring: &RingState) -> Result<(), String> {
+fn batches(ring: &RingState) -> Result<(), String> {
     let (mut busy, mut sealed) = (BTreeSet::new(), 0);
-    for one in ring.waves.values() {
-        wave(ring, one)?;
+    for one in ring.batches.values() {
+        batch(ring, one)?;
         for slot in &one.slots {
             ensure(busy.insert(slot), || {
                 format!("slot {slot} is in two batches")
@@ -154,40 +158,40 @@ fn waves(ring: &RingState) -> Result<(), String> {
             sealed += usize::from(one.intent.is_none());
         }
     }
-    let running = ring.waves.len();
-    ensure(running <= MAX_WAVES && sealed <= MAX_SEALED, || {
+    let running = ring.batches.len();
+    ensure(running <= MAX_BATCHES && sealed <= MAX_SEALED, || {
         format!("{running} batches seal {sealed} slots")
     })
 }
 
 /// Checks that a batch has one owner and one successor from each replica set, and no moving slot.
-fn wave(ring: &RingState, wave: &Wave) -> Result<(), String> {
+fn batch(ring: &RingState, batch: &HandoverBatch) -> Result<(), String> {
     let handle = |node| ring.members.get(node).map(|member| member.handle);
-    let (Some(owner), Some(successor)) = (handle(&wave.owner), handle(&wave.successor)) else {
-        return Err(format!("wave {}: its ends are no members", wave.id));
+    let (Some(owner), Some(successor)) = (handle(&batch.owner), handle(&batch.successor)) else {
+        return Err(format!("wave {}: its ends are no members", batch.id));
     };
-    let sorted = wave.slots.windows(2).all(|pair| pair[0] < pair[1]);
-    let most = match wave.intent {
-        None => annulus_membership::MAX_WAVE,
+    let sorted = batch.slots.windows(2).all(|pair| pair[0] < pair[1]);
+    let most = match batch.intent {
+        None => annulus_membership::MAX_HANDOVER_SLOTS,
         Some(_) => annulus_membership::MAX_FAILOVER,
     };
-    let bounded = !wave.slots.is_empty() && wave.slots.len() <= most;
+    let bounded = !batch.slots.is_empty() && batch.slots.len() <= most;
     ensure(sorted && bounded && owner != successor, || {
-        format!("wave {} is bent", wave.id)
+        format!("wave {} is bent", batch.id)
     })?;
-    for slot in &wave.slots {
+    for slot in &batch.slots {
         let sets = ring.sets(*slot);
         let led = sets.old.first() == Some(&owner) && sets.old.contains(&successor);
         ensure(led, || {
-            format!("wave {}: slot {slot} is not theirs", wave.id)
+            format!("wave {}: slot {slot} is not theirs", batch.id)
         })?;
         let still = match sets.step {
             None => true,
             // A failover may include a moving slot, if the successor is in both the old and the new set.
-            Some(_) if wave.intent.is_some() => sets.new.contains(&successor),
+            Some(_) if batch.intent.is_some() => sets.new.contains(&successor),
             Some(step) => step == Step::Prepared && sets.new.first() == Some(&successor),
         };
-        ensure(still, || format!("wave {}: slot {slot} moves", wave.id))?;
+        ensure(still, || format!("wave {}: slot {slot} moves", batch.id))?;
     }
     Ok(())
 }
@@ -197,31 +201,31 @@ fn handed_over(
     before: &RingState,
     after: &RingState,
     slot: Slot,
-    wave: &Wave,
+    batch: &HandoverBatch,
 ) -> Result<(), String> {
     let (was, is) = (before.slots.list(slot), after.slots.list(slot));
     ensure(as_set(was) == as_set(is), || {
         format!("slot {slot}: a hand-over moved data")
     })?;
-    ensure(wave.intent.is_none(), || {
+    ensure(batch.intent.is_none(), || {
         format!("slot {slot}: handed over in a failover")
     })?;
     let (from, to) = (
-        seen.node(before, &wave.owner),
-        seen.node(before, &wave.successor),
+        seen.node(before, &batch.owner),
+        seen.node(before, &batch.successor),
     );
     let (Some(from), Some(to)) = (from, to) else {
         return Err(format!("slot {slot}: nobody has the life of its ends"));
     };
-    let sealed = from.sealed.contains_key(&wave.id);
+    let sealed = from.sealed.contains_key(&batch.id);
     ensure(sealed, || {
-        format!("slot {slot}: {} has not sealed", wave.owner)
+        format!("slot {slot}: {} has not sealed", batch.owner)
     })?;
     let (last, held) = (from.live.get(&slot), to.live.get(&slot));
     ensure(last.is_some() && held >= last, || {
         format!(
             "slot {slot}: {} wrote {last:?}, {} holds {held:?}",
-            wave.owner, wave.successor
+            batch.owner, batch.successor
         )
     })
 }
@@ -233,27 +237,30 @@ fn succeeded(
     before: &RingState,
     after: &RingState,
     slot: Slot,
-    wave: &Wave,
+    batch: &HandoverBatch,
 ) -> Result<(), String> {
-    let Some(intent) = wave.intent else {
+    let Some(intent) = batch.intent else {
         return Err(format!("slot {slot}: a new owner without an intent"));
     };
     let (was, is) = (before.slots.list(slot), after.slots.list(slot));
     ensure(as_set(was) == as_set(is), || {
         format!("slot {slot}: a failover moved data")
     })?;
-    let Some(to) = seen.node(before, &wave.successor) else {
+    let Some(to) = seen.node(before, &batch.successor) else {
         return Err(format!("slot {slot}: nobody has the successor's life"));
     };
     let refuses = |node: &Node| {
-        let fenced = node.fenced.contains(&wave.id);
+        let fenced = node.fenced.contains(&batch.id);
         fenced && node.adopted >= intent
     };
     ensure(refuses(to), || {
-        format!("slot {slot}: {} does not refuse the owner", wave.successor)
+        format!("slot {slot}: {} does not refuse the owner", batch.successor)
     })?;
     // Skip slots for which an operator accepted data loss.
-    if before.burials().any(|(_, said)| said.gives_up(slot)) {
+    if before
+        .forced_removals()
+        .any(|(_, said)| said.gives_up(slot))
+    {
         return Ok(());
     }
     let holders = || was.iter().filter_map(|handle| seen.holder(before, *handle));
@@ -268,7 +275,7 @@ fn succeeded(
     ensure(to.live.get(&slot) >= acknowledged, || {
         format!(
             "slot {slot}: {acknowledged:?} may be acknowledged, {} holds {:?}",
-            wave.successor,
+            batch.successor,
             to.live.get(&slot)
         )
     })

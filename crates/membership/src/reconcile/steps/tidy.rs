@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use annulus_ring::{Availability, Handle, Slot, place};
 
-use super::{start_batches, wave};
+use super::{batch, start_batches};
 use crate::{
     HandOver, Reports, RingCommand, RingState, State,
     decide::{check_target, reordered},
@@ -21,11 +21,11 @@ pub(super) fn tidy(
     reports: &mut Reports,
     now_ms: u64,
 ) -> Option<RingCommand> {
-    if !ring.founded || reports.is_tidy(ring) || !wave::round_is_due(ring, reports, now_ms) {
+    if !ring.founded || reports.is_tidy(ring) || !batch::should_start_round(ring, reports, now_ms) {
         return None;
     }
     match complete_replica_sets(ring) {
-        Some(start) => ring.waves.is_empty().then_some(start),
+        Some(start) => ring.batches.is_empty().then_some(start),
         None => start_batches(state, ring, rebalance_owners(ring, reports, now_ms)),
     }
 }
@@ -87,11 +87,11 @@ pub(crate) fn even_owners(
     pinned.retain(|pin| !away(pin.handle) && up(pin.handle));
     // Count running batches as done, or their successors would be given too much.
     let mut table = ring.slots.clone();
-    for wave in ring.waves.values() {
-        let Some(successor) = ring.members.get(&wave.successor) else {
+    for batch in ring.batches.values() {
+        let Some(successor) = ring.members.get(&batch.successor) else {
             continue;
         };
-        for slot in &wave.slots {
+        for slot in &batch.slots {
             table.set(*slot, &reordered(ring, *slot, successor.handle).1);
         }
     }
@@ -100,12 +100,15 @@ pub(crate) fn even_owners(
 
 /// The next batches that hand over slots from members in maintenance. They run even during a transition,
 /// but skip the slots that it moves.
-pub(super) fn maintenance_wave(
+pub(super) fn maintenance_batch(
     ring: &RingState,
     reports: &mut Reports,
     now_ms: u64,
 ) -> Vec<HandOver> {
-    if ring.maintenance.is_empty() || !ring.founded || !wave::round_is_due(ring, reports, now_ms) {
+    if ring.maintenance.is_empty()
+        || !ring.founded
+        || !batch::should_start_round(ring, reports, now_ms)
+    {
         return Vec::new();
     }
     let leads = |slot: Slot| ring.slots.list(slot).first().copied();
@@ -125,17 +128,17 @@ pub(super) fn maintenance_wave(
     let hand_overs = even_owners(ring, &mut reports.preferred_owners)
         .into_iter()
         .filter(|(slot, _)| leaves(*slot));
-    wave::round(ring, reports, hand_overs, now_ms)
+    batch::round(ring, reports, hand_overs, now_ms)
 }
 
 /// The next batches of primary rebalancing, which changes owners but not replicas.
 fn rebalance_owners(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
     let mut wanted = even_owners(ring, &mut reports.preferred_owners);
-    if wanted.is_empty() && ring.waves.is_empty() {
+    if wanted.is_empty() && ring.batches.is_empty() {
         reports.note_tidy(ring);
     }
     wanted.retain(|(_, successor)| {
         (ring.by_handle(*successor)).is_some_and(|one| !reports.is_damped(&one.node_id))
     });
-    wave::round(ring, reports, wanted, now_ms)
+    batch::round(ring, reports, wanted, now_ms)
 }

@@ -11,8 +11,8 @@ use crate::{Event, MAX_REASON, MIN_AUTO_REMOVE_MS, Rejection, RingState};
 pub(super) fn moves(ring: &RingState) -> Result<(), Rejection> {
     match &ring.paused {
         None => Ok(()),
-        Some(brake) => Err(Rejection::Paused {
-            reason: brake.reason.clone(),
+        Some(suspension) => Err(Rejection::Paused {
+            reason: suspension.reason.clone(),
         }),
     }
 }
@@ -21,8 +21,8 @@ pub(super) fn moves(ring: &RingState) -> Result<(), Rejection> {
 pub(super) fn deletes(ring: &RingState) -> Result<(), Rejection> {
     match &ring.held {
         None => Ok(()),
-        Some(brake) => Err(Rejection::Held {
-            reason: brake.reason.clone(),
+        Some(suspension) => Err(Rejection::Held {
+            reason: suspension.reason.clone(),
         }),
     }
 }

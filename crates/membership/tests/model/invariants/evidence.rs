@@ -226,7 +226,7 @@ fn is_excused(ring: &RingState, transition: &TransitionState, handle: Handle) ->
         return false;
     }
     let dead: BTreeSet<Handle> = ring
-        .burials()
+        .forced_removals()
         .filter_map(|(node, _)| Some(ring.members.get(node)?.handle))
         .collect();
     let quorums = ring.quorums();
@@ -245,7 +245,7 @@ fn is_excused(ring: &RingState, transition: &TransitionState, handle: Handle) ->
     open.any(|record| {
         let said = record
             .change
-            .buries()
+            .forced_removal()
             .filter(|(node, _)| **node == member.node_id);
         said.is_some_and(|(_, said)| said.stopped.is_some() || record.ran_out || fenced)
     })

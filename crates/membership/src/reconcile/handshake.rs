@@ -25,7 +25,7 @@ impl Hello {
 
 /// The leader's decision on a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Greeting {
+pub enum HandshakeAction {
     /// Accept the control stream.
     Welcome {
         /// The node's incarnation.
@@ -43,19 +43,19 @@ pub enum Greeting {
 /// Checks a handshake against the roster. Do not call it for a ring in recovery, whose roster is
 /// outdated.
 #[must_use]
-pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
+pub fn handshake(ring: &RingState, hello: &Hello) -> HandshakeAction {
     let reported = &hello.registration;
     let node = &reported.node;
     let entry = ring.roster.get(node);
     let current = entry.and_then(|entry| entry.registered.as_ref());
-    if ring.buried(node) {
-        return Greeting::Refuse(Rejection::TakenForDead { node: node.clone() });
+    if ring.is_force_removed(node) {
+        return HandshakeAction::Refuse(Rejection::TakenForDead { node: node.clone() });
     }
     if let Some(current) =
         current.filter(|current| hello.is_from(current.birth, current.incarnation))
     {
         let differs = |what: &str, registered: String, found: String| {
-            Greeting::Refuse(Rejection::FactsDiffer {
+            HandshakeAction::Refuse(Rejection::FactsDiffer {
                 node: node.clone(),
                 what: what.to_owned(),
                 registered,
@@ -77,7 +77,7 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
         }
         let unassigned = Incarnation(0);
         if hello.incarnation != unassigned && hello.incarnation != current.incarnation {
-            return Greeting::Refuse(Rejection::WrongIncarnation {
+            return HandshakeAction::Refuse(Rejection::WrongIncarnation {
                 node: node.clone(),
                 expected: current.incarnation,
                 found: hello.incarnation,
@@ -86,19 +86,19 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
         // The directory ID matches but the data is gone, so the node must not count as a replica.
         let holds = ring.founded && ring.members.contains_key(node);
         if hello.empty && holds && has_data(ring, node) && hello.incarnation == unassigned {
-            return Greeting::Refuse(Rejection::EmptiedDirectory {
+            return HandshakeAction::Refuse(Rejection::EmptiedDirectory {
                 node: node.clone(),
                 endpoint: current.endpoint.clone(),
             });
         }
         if current.endpoint != reported.endpoint {
-            return Greeting::Propose(RingCommand::SetEndpoint {
+            return HandshakeAction::Propose(RingCommand::SetEndpoint {
                 node: node.clone(),
                 incarnation: current.incarnation,
                 endpoint: reported.endpoint.clone(),
             });
         }
-        return Greeting::Welcome {
+        return HandshakeAction::Welcome {
             incarnation: current.incarnation,
             discard: false,
         };
@@ -111,33 +111,33 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
     });
     if let Some(known) = known {
         if known.aborted {
-            return Greeting::Welcome {
+            return HandshakeAction::Welcome {
                 incarnation: known.incarnation,
                 discard: true,
             };
         }
-        return Greeting::Refuse(Rejection::RemovedIncarnation {
+        return HandshakeAction::Refuse(Rejection::RemovedIncarnation {
             node: node.clone(),
             incarnation: known.incarnation,
         });
     }
     if let Some(member) = ring.members.get(node) {
-        return Greeting::Refuse(Rejection::EmptiedDirectory {
+        return HandshakeAction::Refuse(Rejection::EmptiedDirectory {
             node: node.clone(),
             endpoint: member.endpoint.clone(),
         });
     }
     if !hello.empty {
-        return Greeting::Refuse(Rejection::ForeignData { node: node.clone() });
+        return HandshakeAction::Refuse(Rejection::ForeignData { node: node.clone() });
     }
     if !hello.incarnation.is_zero() && hello.incarnation <= ring.incarnation_floor {
         // The node's registration was forgotten or lost. It holds no data, so it can register again.
-        return Greeting::Welcome {
+        return HandshakeAction::Welcome {
             incarnation: hello.incarnation,
             discard: true,
         };
     }
-    Greeting::Propose(RingCommand::Register(reported.clone()))
+    HandshakeAction::Propose(RingCommand::Register(reported.clone()))
 }
 
 /// The zones and weights that a member's handshake may report: the current ones, previous ones, and those

@@ -3,8 +3,8 @@
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 
 use crate::{
-    Reports, RingState, State, Wave, WaveId,
-    due::{current, failover},
+    BatchId, HandoverBatch, Reports, RingState, State,
+    steps::{current, failover},
 };
 
 /// The leader's complete instructions to one node, except those that follow from the snapshot.
@@ -13,12 +13,12 @@ pub struct Directive {
     /// An epoch that every member had adopted at the leader's last refresh.
     pub everyone_adopted: Epoch,
     /// All running batches that this node takes part in, oldest first.
-    pub waves: Vec<WaveOrder>,
+    pub batches: Vec<BatchOrder>,
     /// A batch up to this ID that `waves` omits is over, or does not involve this node. 0 at a
     /// feature level without concurrent batches.
-    pub last_wave: WaveId,
+    pub last_batch: BatchId,
     /// All batches up to this ID have ended.
-    pub waves_over: WaveId,
+    pub batches_over: BatchId,
     /// The position that this incoming replica must reach in each slot during the joint step.
     pub joint: Vec<(Slot, Position)>,
     /// The slots whose live replicas the node must compare with their owners'.
@@ -33,9 +33,9 @@ pub struct Directive {
 
 /// One node's part in a running batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WaveOrder {
+pub struct BatchOrder {
     /// The batch.
-    pub wave: Wave,
+    pub batch: HandoverBatch,
     /// For the successor of a handover: each slot's final position, once the owner has sealed.
     pub sealed: Vec<Position>,
     /// For the successor of a failover, once enough replicas have fenced the owner: the other nodes
@@ -52,35 +52,35 @@ pub fn directive(
     reports: &mut Reports,
     node: &NodeId,
 ) -> Directive {
-    if reports.chores().epoch() != ring.epoch {
-        reports.see_chores(state, ring);
+    if reports.assignments().epoch() != ring.epoch {
+        reports.update_assignments(state, ring);
     }
     reports.batches.index(ring);
-    let (reports, chores) = (&*reports, reports.chores());
+    let (reports, assignments) = (&*reports, reports.assignments());
     let own = ring.members.get(node).map(|member| member.handle);
     // A cache ring's handovers need no seal, so nodes get no orders for them.
     let sealing = own.filter(|_| !ring.config.is_cache());
     let ids = sealing.map_or(&[][..], |own| reports.batches.of(own));
-    let waves = ids.iter().map(|id| {
-        let wave = &ring.waves[id];
-        let succeeds = wave.successor == *node;
-        let owner = current(ring, reports, &wave.owner).filter(|_| succeeds);
-        WaveOrder {
-            wave: wave.clone(),
+    let batches = ids.iter().map(|id| {
+        let batch = &ring.batches[id];
+        let succeeds = batch.successor == *node;
+        let owner = current(ring, reports, &batch.owner).filter(|_| succeeds);
+        BatchOrder {
+            batch: batch.clone(),
             sealed: owner
                 .and_then(|report| report.sealed.get(id))
                 .cloned()
                 .unwrap_or_default(),
-            tails: wave
+            tails: batch
                 .intent
                 .filter(|_| succeeds)
-                .and_then(|_| failover::tails(ring, reports, wave)),
+                .and_then(|_| failover::tails(ring, reports, batch)),
         }
     });
-    let waves_over = ring
-        .waves
+    let batches_over = ring
+        .batches
         .first()
-        .map_or(ring.last_wave, |oldest| WaveId(oldest.id.0 - 1));
+        .map_or(ring.last_batch, |oldest| BatchId(oldest.id.0 - 1));
     let concurrent = state.rules().concurrent_batches;
     let collects = state.rules().collects_tombstones
         && !ring.config.is_cache()
@@ -90,16 +90,16 @@ pub fn directive(
     Directive {
         tombstone_grace_ms: collects.then_some(ring.config.grace_ms),
         everyone_adopted: reports.everyone_adopted(),
-        waves: waves.collect(),
-        last_wave: if concurrent {
-            ring.last_wave
+        batches: batches.collect(),
+        last_batch: if concurrent {
+            ring.last_batch
         } else {
-            WaveId(0)
+            BatchId(0)
         },
-        waves_over,
-        joint: own.map_or_else(Vec::new, |own| joint(ring, reports, chores.joint(own))),
-        verify: own.map_or(&[][..], |own| chores.verify(own)).to_vec(),
-        permits: chores.permits(node).to_vec(),
+        batches_over,
+        joint: own.map_or_else(Vec::new, |own| joint(ring, reports, assignments.joint(own))),
+        verify: own.map_or(&[][..], |own| assignments.verify(own)).to_vec(),
+        permits: assignments.permits(node).to_vec(),
         paused: ring.paused.is_some(),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Availability, Zone};
 
-use crate::{Burial, Change, ChangeRecord, Reports, RingCommand, RingState, decide};
+use crate::{Change, ChangeRecord, ForcedRemoval, Reports, RingCommand, RingState, decide};
 
 /// Automatic removal is suspended if any zone has more members down than this.
 const MAX_DOWN_PER_ZONE: usize = 1;
@@ -13,7 +13,7 @@ const MAX_DOWN_PER_ZONE: usize = 1;
 const MEMBERS_PER_DOWN_NODE: usize = 4;
 
 /// The removal of the member that has been down longest, if its delay has passed and the removal is safe.
-pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let after_ms = ring.auto_remove_ms?;
     // A chain waits for the dead node, so it must not prevent the removal.
     let waits = |record: &ChangeRecord| !record.phase.ended() && !record.is_chained();
@@ -32,7 +32,7 @@ pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ri
     let change = Change::Remove {
         node: member.node_id.clone(),
         // Confirm no risks, so a removal that could lose data is left to an operator.
-        burial: Burial::default(),
+        removal: ForcedRemoval::default(),
     };
     let expected_layout_epoch = Some(ring.layout_epoch);
     decide::change(ring, &change, expected_layout_epoch).ok()?;

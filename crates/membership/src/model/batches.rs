@@ -4,42 +4,42 @@ use std::{collections::BTreeMap, ops::Deref};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{Wave, WaveId};
+use crate::{BatchId, HandoverBatch};
 
 /// Batches by ID. No slot is in two of them.
 ///
 /// Stored as `null`, one batch, or an array. Feature level 1 has only the first two forms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Waves(pub(crate) BTreeMap<WaveId, Wave>);
+pub struct RunningBatches(pub(crate) BTreeMap<BatchId, HandoverBatch>);
 
-impl Waves {
+impl RunningBatches {
     /// The oldest batch.
     #[must_use]
-    pub fn first(&self) -> Option<&Wave> {
+    pub fn first(&self) -> Option<&HandoverBatch> {
         self.0.values().next()
     }
 
     /// The batches whose owner takes part, as opposed to failovers.
-    pub fn planned(&self) -> impl Iterator<Item = &Wave> {
-        self.0.values().filter(|wave| wave.intent.is_none())
+    pub fn planned(&self) -> impl Iterator<Item = &HandoverBatch> {
+        self.0.values().filter(|batch| batch.intent.is_none())
     }
 
     /// The number of slots that planned batches may have sealed.
     #[must_use]
     pub fn sealed_slots(&self) -> usize {
-        self.planned().map(|wave| wave.slots.len()).sum()
+        self.planned().map(|batch| batch.slots.len()).sum()
     }
 }
 
-impl Deref for Waves {
-    type Target = BTreeMap<WaveId, Wave>;
+impl Deref for RunningBatches {
+    type Target = BTreeMap<BatchId, HandoverBatch>;
 
     fn deref(&self) -> &Self::Target {
         &self.0
     }
 }
 
-impl Serialize for Waves {
+impl Serialize for RunningBatches {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.len() {
             0 | 1 => self.first().serialize(serializer),
@@ -48,20 +48,20 @@ impl Serialize for Waves {
     }
 }
 
-impl<'de> Deserialize<'de> for Waves {
+impl<'de> Deserialize<'de> for RunningBatches {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
         enum Stored {
-            Many(Vec<Wave>),
-            AtMostOne(Option<Wave>),
+            Many(Vec<HandoverBatch>),
+            AtMostOne(Option<HandoverBatch>),
         }
-        let waves = match Stored::deserialize(deserializer)? {
-            Stored::Many(waves) => waves,
-            Stored::AtMostOne(wave) => Vec::from_iter(wave),
+        let batches = match Stored::deserialize(deserializer)? {
+            Stored::Many(batches) => batches,
+            Stored::AtMostOne(batch) => Vec::from_iter(batch),
         };
         Ok(Self(
-            waves.into_iter().map(|wave| (wave.id, wave)).collect(),
+            batches.into_iter().map(|batch| (batch.id, batch)).collect(),
         ))
     }
 }

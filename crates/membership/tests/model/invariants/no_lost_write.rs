@@ -14,7 +14,11 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     for (slot, done) in seen.acknowledged {
         let begins = before.reigns[slot.index()] != after.reigns[slot.index()];
         // Skip slots for which an operator accepted data loss.
-        if !begins || before.burials().any(|(_, said)| said.gives_up(*slot)) {
+        if !begins
+            || before
+                .forced_removals()
+                .any(|(_, said)| said.gives_up(*slot))
+        {
             continue;
         }
         let owner = after.sets(*slot).owner();

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot, Step};
 
 use crate::{
-    Burial, Change, Rejection, RingState, Spans, decide::checked_reason, expected::Expected, fold,
+    Change, ForcedRemoval, Rejection, RingState, Spans, decide::checked_reason, expected::Expected,
+    fold,
 };
 
 /// Checks that the node is a member that is not already leaving, and that its forced removal is valid.
@@ -13,10 +14,10 @@ pub(crate) fn check_staying_member(
     ring: &RingState,
     expected: &Expected,
     node: &NodeId,
-    burial: &Burial,
+    removal: &ForcedRemoval,
 ) -> Result<(), Rejection> {
     match ring.members.get(node) {
-        Some(member) if expected.members.contains_key(node) => check_removal(ring, member, burial),
+        Some(member) if expected.members.contains_key(node) => check_removal(ring, member, removal),
         Some(_) | None => fold::check_active(ring, expected, node),
     }
 }
@@ -28,7 +29,7 @@ pub(crate) fn leaver<'a>(
     expected: &Expected,
     node: &NodeId,
 ) -> Option<&'a Member> {
-    let leaves = !expected.members.contains_key(node) && !ring.buried(node);
+    let leaves = !expected.members.contains_key(node) && !ring.is_force_removed(node);
     let member = ring.members.get(node).filter(|_| leaves);
     member.filter(|_| drained(ring, node).is_none())
 }
@@ -58,20 +59,20 @@ pub(crate) fn check_down(ring: &RingState, member: &Member) -> Result<(), Reject
 pub(crate) fn check_removal(
     ring: &RingState,
     member: &Member,
-    burial: &Burial,
+    removal: &ForcedRemoval,
 ) -> Result<(), Rejection> {
     let node = &member.node_id;
     check_down(ring, member)?;
-    if let Some(confirmation) = &burial.stopped {
+    if let Some(confirmation) = &removal.stopped {
         checked_reason(confirmation)?;
     }
     if ring.config.is_cache() {
         // A lost cache entry only causes a miss.
         return Ok(());
     }
-    let doubt = Doubt::about(ring, member);
+    let doubt = AtRisk::about(ring, member);
     let nobody = Spans::of(doubt.nobody);
-    if !nobody.slots().all(|slot| burial.empty.contains(slot)) {
+    if !nobody.slots().all(|slot| removal.empty.contains(slot)) {
         return Err(Rejection::NoSurvivor {
             node: node.clone(),
             slots: nobody,
@@ -83,7 +84,7 @@ pub(crate) fn check_removal(
     let ranges = doubt.too_few.len();
     let too_few = Spans::of(doubt.too_few);
     // The operator may have confirmed more slots than are at risk now: replicas can return or move.
-    if !too_few.slots().all(|slot| burial.gives_up(slot)) {
+    if !too_few.slots().all(|slot| removal.gives_up(slot)) {
         return Err(Rejection::MayLose {
             node: node.clone(),
             ranges,
@@ -91,7 +92,7 @@ pub(crate) fn check_removal(
         });
     }
     // Without confirmation that the process is stopped, the removal can wait out a safety window.
-    let waits = burial.stopped.is_some() || ring.config.safety_window_ms.is_some();
+    let waits = removal.stopped.is_some() || ring.config.safety_window_ms.is_some();
     let mut unfenced = unfenced(ring, member);
     unfenced.extend(unsealed(ring, &too_few));
     // These slots have no live replica that could fence the member.
@@ -108,13 +109,13 @@ pub(crate) fn check_removal(
 /// Checks that the operator gives up only slots without a live replica. This runs only when the change is
 /// accepted, because replicas may return or slots may be recreated later.
 pub(crate) fn check_given_up_slots(ring: &RingState, change: &Change) -> Result<(), Rejection> {
-    let Some((node, burial)) = change.buries().filter(|_| !ring.config.is_cache()) else {
+    let Some((node, removal)) = change.forced_removal().filter(|_| !ring.config.is_cache()) else {
         return Ok(());
     };
     let member = ring.members.get(node);
-    let doubt = member.map(|member| Doubt::about(ring, member));
+    let doubt = member.map(|member| AtRisk::about(ring, member));
     let nobody = doubt.unwrap_or_default().nobody;
-    let quoted = burial.empty.slots();
+    let quoted = removal.empty.slots();
     let mut alive = quoted.filter(|slot| nobody.binary_search(slot).is_err());
     // Stop at the first mismatch, because the given intervals may be far larger than the ring.
     let Some(first) = alive.next() else {
@@ -131,8 +132,8 @@ pub(crate) fn check_given_up_slots(ring: &RingState, change: &Change) -> Result<
 /// them can end until they are recreated. O(slots x rf) if any slots were given up.
 pub(crate) fn given_up(ring: &RingState) -> Vec<Slot> {
     let quoted: Vec<&Spans> = ring
-        .burials()
-        .map(|(_, burial)| &burial.empty)
+        .forced_removals()
+        .map(|(_, removal)| &removal.empty)
         .filter(|slots| !slots.is_empty())
         .collect();
     if quoted.is_empty() || ring.config.is_cache() {
@@ -181,7 +182,7 @@ fn up(ring: &RingState) -> BTreeSet<Handle> {
 /// must remain, so that every read quorum includes one. O(slots x rf).
 fn unfenced(ring: &RingState, dead: &Member) -> Vec<Slot> {
     let gone: BTreeSet<Handle> = ring
-        .burials()
+        .forced_removals()
         .filter_map(|(node, _)| Some(ring.members.get(node)?.handle))
         .chain([dead.handle])
         .collect();
@@ -214,24 +215,24 @@ fn unsealed(ring: &RingState, doubted: &Spans) -> Vec<Slot> {
 
 /// Counts the replicas in `list` that were declared dead and have certainly stopped serving.
 pub(crate) fn stopped_count(ring: &RingState, list: &[Handle]) -> usize {
-    let silenced = |handle: &&Handle| {
+    let is_known_stopped = |handle: &&Handle| {
         let member = ring.by_handle(**handle);
-        member.is_some_and(|member| ring.silenced(&member.node_id))
+        member.is_some_and(|member| ring.is_known_stopped(&member.node_id))
     };
-    list.iter().filter(silenced).count()
+    list.iter().filter(is_known_stopped).count()
 }
 
 /// The slots of a dead member that may have lost acknowledged writes. With fewer than n - w + 1 of n
 /// replicas up, a write may exist only on replicas that are down.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Doubt {
+pub struct AtRisk {
     /// The slots that have live replicas, but too few.
     pub too_few: Vec<Slot>,
     /// The slots that have no live replica.
     pub nobody: Vec<Slot>,
 }
 
-impl Doubt {
+impl AtRisk {
     /// Finds the slots that removing `dead` puts at risk. O(slots x rf).
     #[must_use]
     pub fn about(ring: &RingState, dead: &Member) -> Self {

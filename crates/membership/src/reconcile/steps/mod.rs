@@ -2,13 +2,13 @@
 //! leaves no pending side effects, so a new leader simply continues from the same state.
 
 pub(crate) mod auto_remove;
+mod batch;
 mod delete;
 pub(crate) mod failover;
 mod finish;
 mod proven;
 mod start;
 mod tidy;
-mod wave;
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
@@ -21,10 +21,10 @@ pub(crate) use self::{
     tidy::even_owners,
 };
 use crate::{
-    Command, Founder, HandOver, MAX_TICK_MS, MAX_WAVES, NodeReport, Rejection, Reports,
-    RingCommand, RingState, State, TransitionState, burial, cache, chain, conversion,
+    Command, Founder, HandOver, MAX_BATCHES, MAX_TICK_MS, NodeReport, Rejection, Reports,
+    RingCommand, RingState, State, TransitionState, cache, chain, conversion,
     decide::{collected, leaving_owners, soak_left_ms},
-    fold, joint_blocker, repartition, single, strategy, window,
+    fold, joint_blocker, removal, repartition, single, strategy, window,
 };
 
 /// How long a failover may wait for seals and tails before another successor is tried, in ms.
@@ -34,7 +34,7 @@ pub const REPLAN_AFTER_MS: u64 = 15 * 60 * 1000;
 /// How long a planned handover may keep slots sealed before the leader aborts it, in ms.
 pub const SEAL_BUDGET_MS: u64 = 2_000;
 /// The delay before an owner and successor retry after their batch timed out, in ms.
-pub const WAVE_PAUSE_MS: u64 = 1_000;
+pub const BATCH_RETRY_DELAY_MS: u64 = 1_000;
 /// Keeps an entry with many batches below the log's limit of 8 MiB.
 const MAX_BATCHED_BYTES: usize = 6 << 20;
 /// The approximate interval between ticks while any ring-time deadline is pending, in ms.
@@ -50,7 +50,7 @@ pub enum Next {
 }
 
 /// The next command for a ring, if one is due. `now_ms` is the leader's monotonic clock.
-pub fn due(
+pub fn next_step(
     state: &State,
     name: &RingName,
     reports: &mut Reports,
@@ -62,7 +62,7 @@ pub fn due(
     }
 }
 
-/// Like [`due`], but leaves computing a target to the caller. On a large ring that takes too long to do
+/// Like [`next_step`], but leaves computing a target to the caller. On a large ring that takes too long to do
 /// while holding the leader's lock.
 pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) -> Option<Next> {
     let ring = state
@@ -75,12 +75,12 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
     }
     if ring.founded {
         // A transition starts only between batches, so no new round starts while one waits.
-        let idle = ring.waves.is_empty();
+        let idle = ring.batches.is_empty();
         let waiting = start::waiting(ring);
         if !waiting.accepted.is_empty() || !waiting.refused.is_empty() {
             return idle.then_some(Next::Plan);
         }
-        if !burial::given_up(ring).is_empty() {
+        if !removal::given_up(ring).is_empty() {
             return start::begin_empty(ring, reports)
                 .filter(|_| idle)
                 .map(Next::Propose);
@@ -90,9 +90,9 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         }
     }
     // The deletions of an earlier repartition can take minutes, so the cutover goes first.
-    repartition::due(ring, reports, now_ms)
+    repartition::next_step(ring, reports, now_ms)
         .or_else(|| delete::released(ring, reports))
-        .or_else(|| auto_remove::due(ring, reports, now_ms))
+        .or_else(|| auto_remove::next_step(ring, reports, now_ms))
         .or_else(|| delete::permit(state, ring, reports, now_ms))
         .or_else(|| match ring.repartition {
             // Skip rebalancing during a repartition, because each new owner's slots would need verifying
@@ -115,16 +115,22 @@ fn urgent_or_running(
     }
     if let Some(running) = &ring.conversion {
         // A conversion finishes or is canceled even during a pause, because it stops every member.
-        return ControlFlow::Break(conversion::due(ring, running, reports, now_ms));
+        return ControlFlow::Break(conversion::next_step(ring, running, reports, now_ms));
     }
     // Batches end even during a pause, so that slots do not stay sealed.
-    let ends = batched(state, finish::due(ring, reports, now_ms));
-    if ends.is_some() || !(ring.waves.is_empty() || state.rules().concurrent_batches) {
+    let ends = batched(state, finish::next_step(ring, reports, now_ms));
+    if ends.is_some() || !(ring.batches.is_empty() || state.rules().concurrent_batches) {
         return ControlFlow::Break(ends);
     }
     // A pause must not leave slots without an owner either, or a transition unable to end.
-    if let Some(command) = window::due(ring, reports, now_ms)
-        .or_else(|| start_batches(state, ring, failover::due(state, ring, reports, now_ms)))
+    if let Some(command) = window::next_step(ring, reports, now_ms)
+        .or_else(|| {
+            start_batches(
+                state,
+                ring,
+                failover::next_step(state, ring, reports, now_ms),
+            )
+        })
         .or_else(|| replan(ring, reports, now_ms))
         .or_else(|| failover::requeue(ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
@@ -139,13 +145,13 @@ fn urgent_or_running(
         return ControlFlow::Break(delete::released(ring, reports));
     }
     if ring.paused.is_none()
-        && let Some(wave) =
-            start_batches(state, ring, tidy::maintenance_wave(ring, reports, now_ms))
+        && let Some(batch) =
+            start_batches(state, ring, tidy::maintenance_batch(ring, reports, now_ms))
     {
-        return ControlFlow::Break(Some(wave));
+        return ControlFlow::Break(Some(batch));
     }
     if let Some(transition) = &ring.transition {
-        let step = transition_due(state, ring, transition, reports, now_ms);
+        let step = next_transition_step(state, ring, transition, reports, now_ms);
         return ControlFlow::Break(step);
     }
     ControlFlow::Continue(())
@@ -173,7 +179,7 @@ fn batched(state: &State, steps: Vec<HandOver>) -> Option<RingCommand> {
 }
 
 fn start_batches(state: &State, ring: &RingState, mut steps: Vec<HandOver>) -> Option<RingCommand> {
-    steps.truncate(MAX_WAVES.saturating_sub(ring.waves.len()));
+    steps.truncate(MAX_BATCHES.saturating_sub(ring.batches.len()));
     batched(state, steps)
 }
 
@@ -298,7 +304,7 @@ pub fn founders(
 ///
 /// # Errors
 /// The rejection that `decide` would return.
-pub fn found_command(
+pub fn bootstrap_command(
     ring: &RingState,
     founders: Vec<Founder>,
     accept: bool,
@@ -341,7 +347,7 @@ fn replan(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingComman
         let silent = transition.joining.contains(&member.node_id)
             && down_ms.is_some_and(|down| down >= REPLAN_AFTER_MS);
         member.availability == Availability::Down
-            && (silent || ring.buried(&member.node_id))
+            && (silent || ring.is_force_removed(&member.node_id))
             && ring.moves_with(member.handle)
     })?;
     Some(RingCommand::Replan {
@@ -350,7 +356,7 @@ fn replan(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingComman
     })
 }
 
-fn transition_due(
+fn next_transition_step(
     state: &State,
     ring: &RingState,
     transition: &TransitionState,
@@ -358,16 +364,16 @@ fn transition_due(
     now_ms: u64,
 ) -> Option<RingCommand> {
     if transition.step == Step::Prepared && leaving_owners(ring, transition) > 0 {
-        if !wave::round_is_due(ring, reports, now_ms) {
+        if !batch::should_start_round(ring, reports, now_ms) {
             return None;
         }
         return start_batches(
             state,
             ring,
-            wave::round(ring, reports, wave::leaving(ring, transition), now_ms),
+            batch::round(ring, reports, batch::leaving(ring, transition), now_ms),
         );
     }
-    if !ring.waves.is_empty() {
+    if !ring.batches.is_empty() {
         return None;
     }
     if transition.step == Step::Switched && soak_left_ms(ring, transition, state.ring_time_ms) > 0 {

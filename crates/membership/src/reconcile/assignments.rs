@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Epoch, Handle, NodeId, SessionId, Slot, Step};
 
-use crate::{RingState, State, due::grace_over};
+use crate::{RingState, State, steps::grace_over};
 
 /// The pending work by member, as of the last refresh. Building it is O(moving slots x rf + retained
 /// replicas).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Chores {
+pub(crate) struct Assignments {
     cache_key: (Epoch, Vec<RetainedCounts>),
     joint: ByMember,
     verify: ByMember,
@@ -41,12 +41,12 @@ impl ByMember {
     }
 }
 
-impl Chores {
+impl Assignments {
     /// Rebuilds the cache if the state has changed.
     pub(crate) fn see(&mut self, state: &State, ring: &RingState) {
         let standing = ring.retained.iter().map(|copies| {
-            let due = grace_over(state, ring, copies).then_some(copies.kept.len());
-            (due.unwrap_or(0), copies.permitted.len())
+            let next_step = grace_over(state, ring, copies).then_some(copies.kept.len());
+            (next_step.unwrap_or(0), copies.permitted.len())
         });
         let cache_key = (ring.epoch, standing.collect());
         if self.cache_key != cache_key {
@@ -55,22 +55,22 @@ impl Chores {
     }
 
     fn of(state: &State, ring: &RingState, cache_key: (Epoch, Vec<RetainedCounts>)) -> Self {
-        let mut chores = Self {
+        let mut assignments = Self {
             cache_key,
             ..Self::default()
         };
         for copies in &ring.retained {
             if !copies.permitted.is_empty() {
                 let permitted = copies.permitted.iter().copied().collect();
-                let permits = chores.permits.entry(copies.node.clone()).or_default();
+                let permits = assignments.permits.entry(copies.node.clone()).or_default();
                 permits.push((copies.session, permitted));
             }
         }
-        chores.compare(state, ring);
-        chores.join(ring);
-        let lists = chores.verify.0.iter_mut();
+        assignments.compare(state, ring);
+        assignments.join(ring);
+        let lists = assignments.verify.0.iter_mut();
         lists.for_each(|slots| slots.sort_unstable());
-        chores
+        assignments
     }
 
     /// Schedules digest comparisons for the slots that have a retained replica past its grace period.

@@ -35,12 +35,13 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         })?;
     }
     let may_start = matches!(command, RingCommand::HandOvers(_))
-        || (before.waves.is_empty() && after.waves.len() == 1);
-    for (id, is) in after.waves.iter() {
-        let is_new = may_start && *id > before.last_wave && *id <= after.last_wave;
-        ensure(before.waves.get(id).map_or(is_new, |was| was == is), || {
-            format!("batch {id} changed or started out of turn")
-        })?;
+        || (before.batches.is_empty() && after.batches.len() == 1);
+    for (id, is) in after.batches.iter() {
+        let is_new = may_start && *id > before.last_batch && *id <= after.last_batch;
+        ensure(
+            before.batches.get(id).map_or(is_new, |was| was == is),
+            || format!("batch {id} changed or started out of turn"),
+        )?;
     }
     let running = after.transition.as_ref();
     for (id, record) in &after.changes {
@@ -106,8 +107,8 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
                 .is_some_and(|one| one.availability == Availability::Down)
     };
     let began = after
-        .waves
+        .batches
         .planned()
-        .any(|wave| !before.waves.contains_key(&wave.id) && !cache_fails_over(&wave.owner));
+        .any(|batch| !before.batches.contains_key(&batch.id) && !cache_fails_over(&batch.owner));
     ensure(!began, || "paused, and yet a wave began".to_owned())
 }

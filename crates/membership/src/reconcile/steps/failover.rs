@@ -7,8 +7,8 @@ use annulus_ring::{Availability, Handle, Member, NodeId, RangeSets, SessionId, S
 
 use super::current;
 use crate::{
-    HandOver, MAX_FAILOVER, MAX_WAVE, NodeEvidence, OutageCause, Reports, RingCommand, RingState,
-    State, Wave, Word,
+    HandOver, HandoverBatch, LivenessState, MAX_FAILOVER, MAX_HANDOVER_SLOTS, NodeEvidence,
+    OutageCause, Reports, RingCommand, RingState, State,
     batches::parties,
     decide::{needed, successors},
     joint_blocker,
@@ -25,7 +25,7 @@ pub(crate) struct Takeovers {
 }
 
 /// The batches for every pair of a failed owner and a successor that can take over.
-pub(super) fn due(
+pub(super) fn next_step(
     state: &State,
     ring: &RingState,
     reports: &Reports,
@@ -70,7 +70,11 @@ pub(super) fn due(
             let suspects = ring.slots.list(slot).iter().copied().filter(is_suspect);
             groups.entry(suspects.collect()).or_default().push(slot);
         }
-        let most = if is_cache { MAX_WAVE } else { MAX_FAILOVER };
+        let most = if is_cache {
+            MAX_HANDOVER_SLOTS
+        } else {
+            MAX_FAILOVER
+        };
         for slots in groups.values().flat_map(|slots| slots.chunks(most)) {
             let (owner, successor, slots) = (
                 owner.node_id.clone(),
@@ -119,7 +123,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
     let w = ring.replication().w;
     let is_cache = ring.config.is_cache();
     let is_down = |one: &Replica<'_>| {
-        one.member.availability == Availability::Down && one.liveness == Word::Down
+        one.member.availability == Availability::Down && one.liveness == LivenessState::Down
     };
     for slot in ring.slots.slots() {
         let (sets, list) = (ring.sets(slot), ring.slots.list(slot));
@@ -162,7 +166,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             // Replace an owner that still runs only with a live successor that can reach a write quorum.
             .filter(|one| {
                 !cut_off
-                    || (one.liveness == Word::Up
+                    || (one.liveness == LivenessState::Up
                         && fleet.reaches_quorum(slot, sets, one.member.handle))
             });
         if let Some(successor) = choice {
@@ -187,14 +191,18 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
 
 /// The connected, trusted replicas that have reported sealing the owner's term since this failover began,
 /// sorted by node.
-pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<NodeEvidence> {
-    let Some(intent) = wave.intent else {
+pub(crate) fn fenced(
+    ring: &RingState,
+    reports: &Reports,
+    batch: &HandoverBatch,
+) -> Vec<NodeEvidence> {
+    let Some(intent) = batch.intent else {
         return Vec::new();
     };
     let refuses = |member: &Member| {
         let report = current(ring, reports, &member.node_id)?;
-        let fenced = report.linked && report.fenced.contains(&wave.id) && report.adopted >= intent;
-        let trusted = || !(wave.slots.iter()).any(|slot| report.untrusted.contains(slot));
+        let fenced = report.linked && report.fenced.contains(&batch.id) && report.adopted >= intent;
+        let trusted = || !(batch.slots.iter()).any(|slot| report.untrusted.contains(slot));
         (fenced && trusted()).then(|| NodeEvidence {
             node: member.node_id.clone(),
             incarnation: member.incarnation,
@@ -203,7 +211,7 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
             hit_permille: None,
         })
     };
-    let members = parties(ring, wave)
+    let members = parties(ring, batch)
         .into_iter()
         .filter_map(|handle| ring.by_handle(handle));
     let mut fenced: Vec<NodeEvidence> = members.filter_map(refuses).collect();
@@ -213,15 +221,19 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
 
 /// The sealed replicas whose tails the successor must store, once there are enough for every slot. It
 /// excludes nodes that the successor cannot reach, even if they are connected to the leader.
-pub(crate) fn tails(ring: &RingState, reports: &Reports, wave: &Wave) -> Option<Vec<NodeId>> {
-    let mut fenced = fenced(ring, reports, wave);
-    let failing = &current(ring, reports, &wave.successor)?.failing;
+pub(crate) fn tails(
+    ring: &RingState,
+    reports: &Reports,
+    batch: &HandoverBatch,
+) -> Option<Vec<NodeId>> {
+    let mut fenced = fenced(ring, reports, batch);
+    let failing = &current(ring, reports, &batch.successor)?.failing;
     fenced
         .retain(|one| reports.down_ms(&one.node, 0).is_none() && !failing.contains_key(&one.node));
     let handle = |node: &NodeId| ring.members.get(node).map(|member| member.handle);
     let handles: Vec<Handle> = fenced.iter().filter_map(|one| handle(&one.node)).collect();
     let w = ring.replication().w;
-    let enough = wave.slots.iter().all(|slot| {
+    let enough = batch.slots.iter().all(|slot| {
         let list = ring.slots.list(*slot);
         let found = list
             .iter()
@@ -229,29 +241,33 @@ pub(crate) fn tails(ring: &RingState, reports: &Reports, wave: &Wave) -> Option<
             .count();
         found >= needed(ring, w, *slot)
     });
-    let ready = enough && fenced.iter().any(|one| one.node == wave.successor);
+    let ready = enough && fenced.iter().any(|one| one.node == batch.successor);
     let others = fenced.into_iter().map(|one| one.node);
-    ready.then(|| others.filter(|node| *node != wave.successor).collect())
+    ready.then(|| others.filter(|node| *node != batch.successor).collect())
 }
 
 /// The nodes whose tails the successor has stored; `None` until it has stored them all.
 pub(super) fn stored<'a>(
     ring: &RingState,
-    wave: &Wave,
+    batch: &HandoverBatch,
     reports: &'a Reports,
 ) -> Option<&'a Vec<NodeId>> {
-    current(ring, reports, &wave.successor)?
+    current(ring, reports, &batch.successor)?
         .succeeded
-        .get(&wave.id)
+        .get(&batch.id)
 }
 
 /// The commit of a failover. It is invalid if a node that supplied a tail has since disconnected.
-pub(super) fn commit(ring: &RingState, wave: &Wave, reports: &Reports) -> Option<HandOver> {
-    let read = stored(ring, wave, reports)?.clone();
-    let mut fenced = fenced(ring, reports, wave);
-    fenced.retain(|one| one.node == wave.successor || read.contains(&one.node));
+pub(super) fn commit(
+    ring: &RingState,
+    batch: &HandoverBatch,
+    reports: &Reports,
+) -> Option<HandOver> {
+    let read = stored(ring, batch, reports)?.clone();
+    let mut fenced = fenced(ring, reports, batch);
+    fenced.retain(|one| one.node == batch.successor || read.contains(&one.node));
     Some(HandOver::Succeed {
-        wave: wave.id,
+        batch: batch.id,
         fenced,
         read,
     })

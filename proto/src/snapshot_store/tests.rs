@@ -50,10 +50,16 @@ const LARGE_LIMITS: Limits = Limits {
     bytes: usize::MAX,
 };
 
-fn push(shelf: &mut Shelf, name: &str, epoch: u64, transition: Option<u64>, limits: &Limits) {
+fn push(
+    snapshot_store: &mut SnapshotStore,
+    name: &str,
+    epoch: u64,
+    transition: Option<u64>,
+    limits: &Limits,
+) {
     let encoded = encode(&snapshot(epoch, transition));
     let (generation, epoch) = (Generation(1), Epoch(epoch));
-    shelf.push_within(
+    snapshot_store.push_within(
         &ring(name),
         generation,
         epoch,
@@ -63,8 +69,8 @@ fn push(shelf: &mut Shelf, name: &str, epoch: u64, transition: Option<u64>, limi
     );
 }
 
-fn kept(shelf: &Shelf, name: &str) -> Vec<u64> {
-    shelf
+fn kept(snapshot_store: &SnapshotStore, name: &str) -> Vec<u64> {
+    snapshot_store
         .epochs(&ring(name))
         .into_iter()
         .map(|(_, epoch, _)| epoch.0)
@@ -73,37 +79,40 @@ fn kept(shelf: &Shelf, name: &str) -> Vec<u64> {
 
 #[test]
 fn stored_epochs_are_returned_and_share_equal_sections() {
-    let mut shelf = Shelf::default();
+    let mut snapshot_store = SnapshotStore::default();
     for epoch in 1..=5 {
-        push(&mut shelf, "r", epoch, None, &LARGE_LIMITS);
+        push(&mut snapshot_store, "r", epoch, None, &LARGE_LIMITS);
     }
     let encoded = encode(&snapshot(3, None));
-    assert_eq!(shelf.get(&ring("r"), Epoch(3)), Some(encoded.message()));
     assert_eq!(
-        shelf.newest(&ring("r")),
+        snapshot_store.get(&ring("r"), Epoch(3)),
+        Some(encoded.message())
+    );
+    assert_eq!(
+        snapshot_store.newest(&ring("r")),
         Some(encode(&snapshot(5, None)).message())
     );
     assert_eq!(
-        shelf.epochs(&ring("r"))[2],
+        snapshot_store.epochs(&ring("r"))[2],
         (Generation(1), Epoch(3), encoded.checksum)
     );
-    assert_eq!(shelf.get(&ring("r"), Epoch(6)), None);
-    assert_eq!(shelf.newest(&ring("other")), None);
-    assert!(shelf.epochs(&ring("other")).is_empty());
+    assert_eq!(snapshot_store.get(&ring("r"), Epoch(6)), None);
+    assert_eq!(snapshot_store.newest(&ring("other")), None);
+    assert!(snapshot_store.epochs(&ring("other")).is_empty());
     // Five distinct headers share the two slot sections.
     let header = encoded.sections[0].len();
     let slots: usize = encoded.sections[1..].iter().map(Bytes::len).sum();
-    assert_eq!(shelf.bytes(), 5 * header + slots);
+    assert_eq!(snapshot_store.bytes(), 5 * header + slots);
 }
 
 #[test]
 fn storing_a_repeated_or_older_epoch_changes_nothing() {
-    let mut shelf = Shelf::default();
-    push(&mut shelf, "r", 2, None, &LARGE_LIMITS);
-    let before = shelf.clone();
-    push(&mut shelf, "r", 2, None, &LARGE_LIMITS);
-    push(&mut shelf, "r", 1, Some(1), &LARGE_LIMITS);
-    assert_eq!(shelf, before);
+    let mut snapshot_store = SnapshotStore::default();
+    push(&mut snapshot_store, "r", 2, None, &LARGE_LIMITS);
+    let before = snapshot_store.clone();
+    push(&mut snapshot_store, "r", 2, None, &LARGE_LIMITS);
+    push(&mut snapshot_store, "r", 1, Some(1), &LARGE_LIMITS);
+    assert_eq!(snapshot_store, before);
 }
 
 #[test]
@@ -112,16 +121,16 @@ fn trimming_drops_the_oldest_epochs_and_their_sections() {
         epochs: 3,
         ..LARGE_LIMITS
     };
-    let mut shelf = Shelf::default();
+    let mut snapshot_store = SnapshotStore::default();
     for epoch in 1..=10 {
-        push(&mut shelf, "r", epoch, None, &limits);
+        push(&mut snapshot_store, "r", epoch, None, &limits);
     }
-    assert_eq!(kept(&shelf, "r"), [8, 9, 10]);
-    let mut fresh = Shelf::default();
+    assert_eq!(kept(&snapshot_store, "r"), [8, 9, 10]);
+    let mut fresh = SnapshotStore::default();
     for epoch in 8..=10 {
         push(&mut fresh, "r", epoch, None, &limits);
     }
-    assert_eq!(shelf, fresh, "nothing is left of the trimmed ones");
+    assert_eq!(snapshot_store, fresh, "nothing is left of the trimmed ones");
 }
 
 #[test]
@@ -130,17 +139,17 @@ fn the_epoch_before_a_running_transition_is_never_trimmed() {
         epochs: 3,
         ..LARGE_LIMITS
     };
-    let mut shelf = Shelf::default();
-    push(&mut shelf, "r", 1, None, &limits);
-    push(&mut shelf, "r", 2, None, &limits);
+    let mut snapshot_store = SnapshotStore::default();
+    push(&mut snapshot_store, "r", 1, None, &limits);
+    push(&mut snapshot_store, "r", 2, None, &limits);
     for epoch in 3..=9 {
-        push(&mut shelf, "r", epoch, Some(1), &limits);
+        push(&mut snapshot_store, "r", epoch, Some(1), &limits);
     }
-    assert_eq!(kept(&shelf, "r"), [2, 8, 9]);
-    push(&mut shelf, "r", 10, None, &limits);
-    push(&mut shelf, "r", 11, None, &limits);
+    assert_eq!(kept(&snapshot_store, "r"), [2, 8, 9]);
+    push(&mut snapshot_store, "r", 10, None, &limits);
+    push(&mut snapshot_store, "r", 11, None, &limits);
     assert_eq!(
-        kept(&shelf, "r"),
+        kept(&snapshot_store, "r"),
         [9, 10, 11],
         "over: it goes like any other"
     );
@@ -148,22 +157,25 @@ fn the_epoch_before_a_running_transition_is_never_trimmed() {
 
 #[test]
 fn the_byte_limit_trims_the_largest_ring_first() {
-    let mut shelf = Shelf::default();
-    push(&mut shelf, "small", 1, None, &LARGE_LIMITS);
-    push(&mut shelf, "small", 2, None, &LARGE_LIMITS);
+    let mut snapshot_store = SnapshotStore::default();
+    push(&mut snapshot_store, "small", 1, None, &LARGE_LIMITS);
+    push(&mut snapshot_store, "small", 2, None, &LARGE_LIMITS);
     for epoch in 1..=20 {
-        push(&mut shelf, "large", epoch, None, &LARGE_LIMITS);
+        push(&mut snapshot_store, "large", epoch, None, &LARGE_LIMITS);
     }
     let limits = Limits {
-        bytes: shelf.bytes(),
+        bytes: snapshot_store.bytes(),
         ..LARGE_LIMITS
     };
     for epoch in 21..=30 {
-        push(&mut shelf, "large", epoch, None, &limits);
-        assert!(shelf.bytes() <= limits.bytes);
+        push(&mut snapshot_store, "large", epoch, None, &limits);
+        assert!(snapshot_store.bytes() <= limits.bytes);
     }
-    assert_eq!(kept(&shelf, "small"), [1, 2]);
-    assert_eq!(kept(&shelf, "large"), (11..=30).collect::<Vec<_>>());
+    assert_eq!(kept(&snapshot_store, "small"), [1, 2]);
+    assert_eq!(
+        kept(&snapshot_store, "large"),
+        (11..=30).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -172,49 +184,52 @@ fn the_newest_epoch_is_never_trimmed() {
         epochs: 1,
         bytes: 0,
     };
-    let mut shelf = Shelf::default();
-    push(&mut shelf, "r", 1, None, &limits);
-    push(&mut shelf, "s", 1, None, &limits);
-    push(&mut shelf, "r", 2, None, &limits);
-    assert_eq!((kept(&shelf, "r"), kept(&shelf, "s")), (vec![2], vec![1]));
-    assert!(shelf.newest(&ring("r")).is_some());
+    let mut snapshot_store = SnapshotStore::default();
+    push(&mut snapshot_store, "r", 1, None, &limits);
+    push(&mut snapshot_store, "s", 1, None, &limits);
+    push(&mut snapshot_store, "r", 2, None, &limits);
+    assert_eq!(
+        (kept(&snapshot_store, "r"), kept(&snapshot_store, "s")),
+        (vec![2], vec![1])
+    );
+    assert!(snapshot_store.newest(&ring("r")).is_some());
 }
 
 #[test]
 fn the_snapshot_store_round_trips_through_serialization() {
-    let mut shelf = Shelf::default();
+    let mut snapshot_store = SnapshotStore::default();
     for epoch in 1..=4 {
         push(
-            &mut shelf,
+            &mut snapshot_store,
             "r",
             epoch,
             (epoch > 2).then_some(1),
             &LARGE_LIMITS,
         );
-        push(&mut shelf, "s", epoch, None, &LARGE_LIMITS);
+        push(&mut snapshot_store, "s", epoch, None, &LARGE_LIMITS);
     }
-    let text = serde_json::to_string(&shelf).unwrap();
-    let back: Shelf = serde_json::from_str(&text).unwrap();
-    assert_eq!(back, shelf);
+    let text = serde_json::to_string(&snapshot_store).unwrap();
+    let back: SnapshotStore = serde_json::from_str(&text).unwrap();
+    assert_eq!(back, snapshot_store);
     assert_eq!(serde_json::to_string(&back).unwrap(), text);
     assert_eq!(
-        serde_json::from_slice::<Shelf>(text.as_bytes()).unwrap(),
-        shelf
+        serde_json::from_slice::<SnapshotStore>(text.as_bytes()).unwrap(),
+        snapshot_store
     );
     assert_eq!(
-        serde_json::from_reader::<_, Shelf>(text.as_bytes()).unwrap(),
-        shelf
+        serde_json::from_reader::<_, SnapshotStore>(text.as_bytes()).unwrap(),
+        snapshot_store
     );
 }
 
 #[test]
 fn a_corrupt_serialized_snapshot_store_is_rejected() {
-    let mut shelf = Shelf::default();
-    push(&mut shelf, "r", 1, None, &LARGE_LIMITS);
-    let text = serde_json::to_string(&shelf).unwrap();
+    let mut snapshot_store = SnapshotStore::default();
+    push(&mut snapshot_store, "r", 1, None, &LARGE_LIMITS);
+    let text = serde_json::to_string(&snapshot_store).unwrap();
     let section = hex::encode(&encode(&snapshot(1, None)).sections[1]);
     let bent = text.replace(&section, &section.replace('f', "e"));
-    let error = serde_json::from_str::<Shelf>(&bent)
+    let error = serde_json::from_str::<SnapshotStore>(&bent)
         .unwrap_err()
         .to_string();
     assert!(
@@ -222,7 +237,7 @@ fn a_corrupt_serialized_snapshot_store_is_rejected() {
         "{error}"
     );
     let bent = text.replace("\"sections\":[", "\"sections\":[\"00\",");
-    assert!(serde_json::from_str::<Shelf>(&bent).is_err());
+    assert!(serde_json::from_str::<SnapshotStore>(&bent).is_err());
 }
 
 /// A snapshot with three members, in which slot 1,500 has the replica set `list`.
@@ -247,7 +262,7 @@ fn with_list(epoch: u64, list: &[u16], transition: Option<u64>) -> Snapshot {
 
 #[test]
 fn slot_history_lists_each_replica_set_with_its_transition() {
-    let mut shelf = Shelf::default();
+    let mut snapshot_store = SnapshotStore::default();
     let epochs = [
         with_list(1, &[], None),
         with_list(2, &[0, 1], None),
@@ -258,9 +273,9 @@ fn slot_history_lists_each_replica_set_with_its_transition() {
     ];
     for snapshot in &epochs {
         let encoded = encode(snapshot);
-        shelf.push(&ring("r"), snapshot.generation, snapshot.epoch, &encoded);
+        snapshot_store.push(&ring("r"), snapshot.generation, snapshot.epoch, &encoded);
     }
-    let lists: Vec<_> = shelf
+    let lists: Vec<_> = snapshot_store
         .lists(&ring("r"), Slot(1_500))
         .into_iter()
         .map(|kept| {
@@ -281,13 +296,13 @@ fn slot_history_lists_each_replica_set_with_its_transition() {
     );
     // These slots, one in another section and one in the same, never had replicas.
     for slot in [0, 1_501] {
-        let lists = shelf.lists(&ring("r"), Slot(slot));
+        let lists = snapshot_store.lists(&ring("r"), Slot(slot));
         assert!(lists.len() == 1 && lists[0].nodes.is_empty(), "{lists:?}");
     }
-    assert_eq!(shelf.lists(&ring("other"), Slot(0)), []);
-    assert_eq!(shelf.lists(&ring("r"), Slot(1 << 11)), []);
+    assert_eq!(snapshot_store.lists(&ring("other"), Slot(0)), []);
+    assert_eq!(snapshot_store.lists(&ring("r"), Slot(1 << 11)), []);
 
-    let of = |id| shelf.transition(&ring("r"), TransitionId(id));
+    let of = |id| snapshot_store.transition(&ring("r"), TransitionId(id));
     assert_eq!(of(4), (Some(Epoch(3)), Some(Epoch(5))));
     assert_eq!(of(5), (None, None));
 }

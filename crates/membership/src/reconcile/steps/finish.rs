@@ -2,8 +2,8 @@
 
 use annulus_ring::Availability;
 
-use super::{FAILOVER_BUDGET_MS, SEAL_BUDGET_MS, failover, wave};
-use crate::{HandOver, Reports, RingState, Wave, decide::hand_over_passes};
+use super::{FAILOVER_BUDGET_MS, SEAL_BUDGET_MS, batch, failover};
+use crate::{HandOver, HandoverBatch, Reports, RingState, decide::hand_over_passes};
 
 /// The minimum and maximum time that a finished handover waits to share an epoch with others, in ms.
 const HANDOVER_LINGER_MS: (u64, u64) = (5, 200);
@@ -15,14 +15,15 @@ const FAILOVER_LINGER_MS: (u64, u64) = (250, 1_000);
 ///
 /// A finished batch waits for unfinished ones about as long as it took itself. So a slow pair at
 /// most doubles the others' pause, and the number of epochs does not grow with the number of pairs.
-pub(super) fn due(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
-    let is_ready = |batch: &&Wave| match batch.intent {
+pub(super) fn next_step(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+    let is_ready = |batch: &&HandoverBatch| match batch.intent {
         Some(_) => failover::stored(ring, batch, reports).is_some(),
-        None => wave::commit(ring, batch, reports).is_some(),
+        None => batch::commit(ring, batch, reports).is_some(),
     };
-    let (ready, mut unfinished): (Vec<&Wave>, Vec<&Wave>) = ring.waves.values().partition(is_ready);
+    let (ready, mut unfinished): (Vec<&HandoverBatch>, Vec<&HandoverBatch>) =
+        ring.batches.values().partition(is_ready);
     let batches = &mut reports.batches;
-    let round = |batch: &Wave, age_ms: u64| (batch.intent, age_ms);
+    let round = |batch: &HandoverBatch, age_ms: u64| (batch.intent, age_ms);
     let rounds = unfinished
         .iter()
         .map(|batch| round(batch, batches.age_ms(batch.id, now_ms)));
@@ -40,7 +41,7 @@ pub(super) fn due(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<H
     for batch in ready.into_iter().filter(|_| commits) {
         let step = match batch.intent {
             Some(_) => failover::commit(ring, batch, reports),
-            None => wave::commit(ring, batch, reports),
+            None => batch::commit(ring, batch, reports),
         };
         // One invalid step would get the whole entry rejected.
         match step.filter(|step| hand_over_passes(ring, step)) {
@@ -60,14 +61,14 @@ pub(super) fn due(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<H
         });
         // Abort at once, so that these slots can fail over without waiting for the batch's timeout.
         if is_down(&batch.successor) || (batch.intent.is_none() && is_down(&batch.owner)) {
-            steps.push(HandOver::Abort { wave: batch.id });
+            steps.push(HandOver::Abort { batch: batch.id });
         } else if reports.batches.age_ms(batch.id, now_ms) > budget_ms {
             reports.batches.defer(batch, now_ms);
             if batch.intent.is_some() {
                 let fetching = failover::tails(ring, reports, batch).is_some();
                 *timed_out.entry(&batch.owner).or_default() |= fetching;
             }
-            steps.push(HandOver::Abort { wave: batch.id });
+            steps.push(HandOver::Abort { batch: batch.id });
         }
     }
     for (owner, fetching) in timed_out {

@@ -19,12 +19,12 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     };
     // A forced removal drops the dead node's retained replicas, which are unreachable anyway.
     let taken_out = match command {
-        RingCommand::Change { change, .. } => change.buries().map(|(dead, _)| dead),
+        RingCommand::Change { change, .. } => change.forced_removal().map(|(dead, _)| dead),
         _ => None,
     };
     let reached = |ring: &RingState, count: fn(&RetainedCopies) -> usize| -> usize {
         let all = ring.retained.iter();
-        let is_out = |node| before.buried(node) || taken_out == Some(node);
+        let is_out = |node| before.is_force_removed(node) || taken_out == Some(node);
         let of_living = all.filter(|one| !is_out(&one.node));
         of_living.map(count).sum()
     };
@@ -180,13 +180,16 @@ pub fn after_deletion(
             let begins = |node: &Node| begun.is_some_and(|begun| node.adopted < *begun);
             node.is_some_and(|node| node.holds(*slot) || begins(node))
         };
-        let buried = |handle: &&annulus_ring::Handle| {
+        let is_force_removed = |handle: &&annulus_ring::Handle| {
             let member = ring.by_handle(**handle);
-            member.is_some_and(|member| ring.buried(&member.node_id))
+            member.is_some_and(|member| ring.is_force_removed(&member.node_id))
         };
         let list = ring.slots.list(*slot);
         let held = list.iter().filter(holds).count();
-        let needed = list.iter().filter(|one| !buried(one) || holds(one)).count();
+        let needed = list
+            .iter()
+            .filter(|one| !is_force_removed(one) || holds(one))
+            .count();
         ensure(held == needed && held > 0, || {
             format!("{deleter} deleted slot {slot}, and {held} of {needed} hold it")
         })?;

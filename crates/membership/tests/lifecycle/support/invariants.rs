@@ -237,7 +237,7 @@ fn edges(old: &RingState, ring: &RingState) {
 }
 
 fn owners(
-    promises: &mut Invariants,
+    invariants: &mut Invariants,
     old: &RingState,
     ring: &RingState,
     command: &Command,
@@ -275,23 +275,27 @@ fn owners(
         if ring.config.is_cache() || switches {
             continue;
         }
-        let Some(wave) = old.waves.values().find(|wave| wave.slots.contains(&slot)) else {
+        let Some(batch) = old
+            .batches
+            .values()
+            .find(|batch| batch.slots.contains(&slot))
+        else {
             panic!("ONE-OWNER: slot {slot} without a wave")
         };
-        let commits = |step: &HandOver| matches!(step, HandOver::Commit { wave: id, .. } | HandOver::Succeed { wave: id, .. } if *id == wave.id);
+        let commits = |step: &HandOver| matches!(step, HandOver::Commit { batch: id, .. } | HandOver::Succeed { batch: id, .. } if *id == batch.id);
         assert!(steps.iter().any(commits), "ONE-OWNER: slot {slot}");
-        if wave.intent.is_some() {
+        if batch.intent.is_some() {
             let succeeds =
                 |step: &HandOver| matches!(step, HandOver::Succeed { .. }) && commits(step);
             assert!(steps.iter().any(succeeds), "ONE-OWNER: slot {slot}");
             continue;
         }
-        let owner = &nodes[&wave.owner];
-        let sealed = owner.sealed.contains_key(&wave.id);
+        let owner = &nodes[&batch.owner];
+        let sealed = owner.sealed.contains_key(&batch.id);
         assert!(sealed, "ONE-OWNER: {} did not seal slot {slot}", owner.id());
     }
     if changed {
-        promises.hand_overs += 1;
+        invariants.hand_overs += 1;
         assert!(
             steps
                 .iter()
@@ -311,12 +315,14 @@ fn begun_empty(old: &RingState, ring: &RingState) {
             continue;
         }
         assert_eq!(ring.reigns[slot.index()], ring.epoch, "ONE-OWNER");
-        let quoted = old.burials().any(|(_, said)| said.empty.contains(slot));
+        let quoted = old
+            .forced_removals()
+            .any(|(_, said)| said.empty.contains(slot));
         assert!(quoted, "NO-LOST-WRITE: nobody gave slot {slot} up");
         for handle in was {
             let node = &old.by_handle(*handle).unwrap().node_id;
             assert!(
-                old.silenced(node),
+                old.is_known_stopped(node),
                 "ONE-OWNER: {node} may serve slot {slot}"
             );
         }

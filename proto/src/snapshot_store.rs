@@ -27,8 +27,11 @@ pub const MAX_BYTES: usize = 256 << 20;
 /// starting with the largest ring. A ring always keeps its newest epoch, and the base of its running
 /// transition (the last epoch before it).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "stored::StoredShelf", into = "stored::StoredShelf")]
-pub struct Shelf {
+#[serde(
+    try_from = "stored::StoredSnapshotStore",
+    into = "stored::StoredSnapshotStore"
+)]
+pub struct SnapshotStore {
     rings: BTreeMap<RingName, History>,
 }
 
@@ -62,7 +65,7 @@ struct SharedSection {
     uses: usize,
 }
 
-impl Shelf {
+impl SnapshotStore {
     /// Stores a ring's newest epoch and trims the store. Ignores an epoch that is not newer than the last
     /// one. O(sections x log(stored sections)).
     pub fn push(

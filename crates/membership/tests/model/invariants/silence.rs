@@ -13,7 +13,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     match command {
         RingCommand::WindowRanOut { change } => {
             let record = before.changes.get(change);
-            let dead = record.and_then(|record| record.change.buries());
+            let dead = record.and_then(|record| record.change.forced_removal());
             let Some((dead, _)) = dead else {
                 return Err(format!("change {change} takes nobody for dead"));
             };
@@ -26,14 +26,14 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
             })
         }
         _ => hand_overs(command).iter().try_for_each(|step| {
-            let HandOver::Succeed { wave, fenced, .. } = step else {
+            let HandOver::Succeed { batch, fenced, .. } = step else {
                 return Ok(());
             };
-            let Some(wave) = before.waves.get(wave) else {
-                return Err(format!("batch {wave} was not running"));
+            let Some(batch) = before.batches.get(batch) else {
+                return Err(format!("batch {batch} was not running"));
             };
             let refuses = |member: &Member| fenced.iter().any(|one| one.node == member.node_id);
-            let all = wave.slots.iter();
+            let all = batch.slots.iter();
             all.copied()
                 .try_for_each(|slot| no_write_quorum_remains(before, slot, refuses))
         }),
@@ -51,7 +51,10 @@ fn no_write_quorum_remains(
         !member.is_some_and(|member| {
             let mut changes = ring.changes.values();
             let silent = changes.any(|record| {
-                let said = record.change.buries().filter(|_| !record.phase.ended());
+                let said = record
+                    .change
+                    .forced_removal()
+                    .filter(|_| !record.phase.ended());
                 said.is_some_and(|(node, said)| {
                     *node == member.node_id && (said.stopped.is_some() || record.ran_out)
                 })

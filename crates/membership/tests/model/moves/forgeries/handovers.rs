@@ -1,6 +1,8 @@
 //! Forged handover batches that break one rule, and batch commits with too little evidence.
 
-use annulus_membership::{Command, HandOver, NodeEvidence, RingCommand, RingState, Wave, WaveId};
+use annulus_membership::{
+    BatchId, Command, HandOver, HandoverBatch, NodeEvidence, RingCommand, RingState,
+};
 use annulus_ring::{
     Availability, Epoch, Handle, Incarnation, Member, NodeId, Position, SessionId, Slot, Step,
 };
@@ -11,7 +13,7 @@ use crate::{moves::transition, world::World};
 pub const FORGERIES: &[Forgery] = &[
     ("wave-while-another-runs", |world, pick| {
         let ring = founded(world)?;
-        ring.waves.first()?;
+        ring.batches.first()?;
         let slot = pick_of(ring.slots.slots().filter(|slot| still(ring, *slot)), pick)?;
         let list = ring.slots.list(slot);
         begin(world, ring, *list.first()?, *list.get(1)?, vec![slot])
@@ -72,7 +74,7 @@ pub const FORGERIES: &[Forgery] = &[
     ("wave-out-of-turn", |world, pick| {
         let (ring, slot) = any_slot(world, pick)?;
         let list = ring.slots.list(slot);
-        (list.len() > 1 && ring.waves.is_empty() && still(ring, slot)).then(|| {
+        (list.len() > 1 && ring.batches.is_empty() && still(ring, slot)).then(|| {
             let successor = list[1 + pick % (list.len() - 1)];
             begin(world, ring, list[0], successor, vec![slot])
         })?
@@ -87,39 +89,39 @@ pub const FORGERIES: &[Forgery] = &[
     // Commits a failover with only the successor's seal.
     ("failover-on-too-few", |world, _| {
         let ring = founded(world)?;
-        let wave = ring.waves.first()?;
-        let intent = wave.intent?;
-        let successor = ring.members.get(&wave.successor)?;
+        let batch = ring.batches.first()?;
+        let intent = batch.intent?;
+        let successor = ring.members.get(&batch.successor)?;
         // One seal is enough if every write needs all replicas, so require a set larger than w.
         let w = usize::from(ring.replication().w);
-        let asks_more = wave
+        let asks_more = batch
             .slots
             .iter()
             .any(|slot| ring.slots.list(*slot).len() > w);
-        if ring.burials().next().is_some() || !asks_more {
+        if ring.forced_removals().next().is_some() || !asks_more {
             return None;
         }
         let fenced = vec![NodeEvidence {
-            node: wave.successor.clone(),
+            node: batch.successor.clone(),
             incarnation: successor.incarnation,
             session: SessionId(0),
             acked_epoch: intent,
             hit_permille: None,
         }];
         Some(world.on_ring(RingCommand::HandOver(HandOver::Succeed {
-            wave: wave.id,
+            batch: batch.id,
             fenced,
             read: Vec::new(),
         })))
     }),
     ("wave-end-of-none", |world, _| {
         let ring = founded(world)?;
-        let wave = WaveId(ring.last_wave.0 + 1);
-        Some(world.on_ring(RingCommand::HandOver(HandOver::Abort { wave })))
+        let batch = BatchId(ring.last_batch.0 + 1);
+        Some(world.on_ring(RingCommand::HandOver(HandOver::Abort { batch })))
     }),
     ("wave-given-up", |world, pick| {
-        let wave = *pick_of(founded(world)?.waves.keys(), pick / 4)?;
-        let command = RingCommand::HandOver(HandOver::Abort { wave });
+        let batch = *pick_of(founded(world)?.batches.keys(), pick / 4)?;
+        let command = RingCommand::HandOver(HandOver::Abort { batch });
         pick.is_multiple_of(4).then(|| world.on_ring(command))
     }),
     ("wave-end-in-another-life", |world, pick| {
@@ -165,7 +167,7 @@ fn failover(
     of: Availability,
     to: impl Fn(&Member) -> bool,
 ) -> Option<Command> {
-    let ring = founded(world).filter(|ring| ring.waves.is_empty())?;
+    let ring = founded(world).filter(|ring| ring.batches.is_empty())?;
     let pairs = ring.slots.slots().flat_map(|slot| {
         let list = ring.slots.list(slot);
         let owner = list.first().and_then(|owner| ring.by_handle(*owner));
@@ -213,21 +215,21 @@ struct BatchEvidence {
 /// A commit of the running batch, with fabricated evidence that the caller then alters.
 fn end(
     world: &World,
-    alter: impl FnOnce(&Wave, &mut BatchEvidence) -> Option<()>,
+    alter: impl FnOnce(&HandoverBatch, &mut BatchEvidence) -> Option<()>,
 ) -> Option<Command> {
     let ring = founded(world)?;
-    let wave = ring.waves.first()?;
+    let batch = ring.batches.first()?;
     let last = |slot: &Slot| Position::new(ring.reigns[slot.index()], 1);
-    let sealed: Vec<Position> = wave.slots.iter().map(last).collect();
+    let sealed: Vec<Position> = batch.slots.iter().map(last).collect();
     let mut said = BatchEvidence {
         confirmed: sealed.clone(),
         sealed,
-        owner: ring.members.get(&wave.owner)?.incarnation,
-        successor: ring.members.get(&wave.successor)?.incarnation,
+        owner: ring.members.get(&batch.owner)?.incarnation,
+        successor: ring.members.get(&batch.successor)?.incarnation,
     };
-    alter(wave, &mut said)?;
+    alter(batch, &mut said)?;
     let command = RingCommand::HandOver(HandOver::Commit {
-        wave: wave.id,
+        batch: batch.id,
         sealed: said.sealed,
         confirmed: said.confirmed,
         owner_incarnation: said.owner,

@@ -9,7 +9,7 @@ use annulus_ring::{Checksum, Epoch, Generation, RingName, TransitionId};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::{History, Shelf, StoredSnapshot};
+use super::{History, SnapshotStore, StoredSnapshot};
 use crate::snapshot::{checksum, hash_section};
 
 /// Why a serialized snapshot store was rejected.
@@ -37,7 +37,7 @@ pub(super) enum LoadError {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct StoredShelf {
+pub(super) struct StoredSnapshotStore {
     rings: BTreeMap<RingName, StoredHistory>,
 }
 
@@ -106,9 +106,9 @@ impl<'de> Deserialize<'de> for Section {
     }
 }
 
-impl From<Shelf> for StoredShelf {
-    fn from(shelf: Shelf) -> Self {
-        let rings = shelf.rings.into_iter();
+impl From<SnapshotStore> for StoredSnapshotStore {
+    fn from(snapshot_store: SnapshotStore) -> Self {
+        let rings = snapshot_store.rings.into_iter();
         Self {
             rings: rings
                 .map(|(ring, history)| (ring, history.into()))
@@ -137,15 +137,15 @@ impl From<History> for StoredHistory {
     }
 }
 
-impl TryFrom<StoredShelf> for Shelf {
+impl TryFrom<StoredSnapshotStore> for SnapshotStore {
     type Error = LoadError;
-    fn try_from(stored: StoredShelf) -> Result<Self, LoadError> {
-        let mut shelf = Self::default();
+    fn try_from(stored: StoredSnapshotStore) -> Result<Self, LoadError> {
+        let mut snapshot_store = Self::default();
         for (ring, history) in stored.rings {
             let history = history.restore(&ring)?;
-            shelf.rings.insert(ring, history);
+            snapshot_store.rings.insert(ring, history);
         }
-        Ok(shelf)
+        Ok(snapshot_store)
     }
 }
 

@@ -6,7 +6,8 @@ use annulus_ring::{Availability, Handle, Member, Slot};
 
 use super::current;
 use crate::{
-    HandOver, MAX_SEALED, MAX_WAVE, Reports, RingState, TransitionState, Wave, serving::Fleet,
+    HandOver, HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, Reports, RingState, TransitionState,
+    serving::Fleet,
 };
 
 /// Slots sealed by one round. The rest of [`MAX_SEALED`] is room for slow batches of earlier rounds.
@@ -15,29 +16,33 @@ const ROUND_SLOTS: usize = MAX_SEALED / 2;
 const STRAGGLER_MS: u64 = 500;
 
 /// The commit of a batch whose successor holds everything that its owner sealed.
-pub(super) fn commit(ring: &RingState, wave: &Wave, reports: &Reports) -> Option<HandOver> {
+pub(super) fn commit(
+    ring: &RingState,
+    batch: &HandoverBatch,
+    reports: &Reports,
+) -> Option<HandOver> {
     let mut positions = Vec::new();
     if !ring.config.is_cache() {
-        let confirmed = current(ring, reports, &wave.successor)?
+        let confirmed = current(ring, reports, &batch.successor)?
             .confirmed
-            .get(&wave.id)?;
-        let sealed = current(ring, reports, &wave.owner)?.sealed.get(&wave.id);
+            .get(&batch.id)?;
+        let sealed = current(ring, reports, &batch.owner)?.sealed.get(&batch.id);
         positions.clone_from(sealed.filter(|sealed| *sealed == confirmed)?);
     }
     Some(HandOver::Commit {
-        wave: wave.id,
+        batch: batch.id,
         sealed: positions.clone(),
         confirmed: positions,
-        owner_incarnation: ring.members.get(&wave.owner)?.incarnation,
-        successor_incarnation: ring.members.get(&wave.successor)?.incarnation,
+        owner_incarnation: ring.members.get(&batch.owner)?.incarnation,
+        successor_incarnation: ring.members.get(&batch.successor)?.incarnation,
     })
 }
 
 /// Whether the next round may start. Cheap, unlike working out its handovers.
-pub(super) fn round_is_due(ring: &RingState, reports: &Reports, now_ms: u64) -> bool {
-    ring.waves
+pub(super) fn should_start_round(ring: &RingState, reports: &Reports, now_ms: u64) -> bool {
+    ring.batches
         .values()
-        .all(|wave| reports.batches.age_ms(wave.id, now_ms) >= STRAGGLER_MS)
+        .all(|batch| reports.batches.age_ms(batch.id, now_ms) >= STRAGGLER_MS)
 }
 
 /// The handovers of a transition's outgoing owners: (slot, successor).
@@ -75,9 +80,9 @@ pub(super) fn round(
         }
     }
     let running: BTreeSet<_> = ring
-        .waves
+        .batches
         .planned()
-        .map(|wave| (&wave.owner, &wave.successor))
+        .map(|batch| (&batch.owner, &batch.successor))
         .collect();
     // An owner that is down does not seal, even if it is connected: its slots fail over.
     let live = |member: &Member| {
@@ -93,7 +98,7 @@ pub(super) fn round(
         let waits = running.contains(&pair) || reports.batches.is_deferred(pair.0, pair.1);
         (!waits).then(|| {
             slots
-                .chunks(MAX_WAVE)
+                .chunks(MAX_HANDOVER_SLOTS)
                 .enumerate()
                 .map(move |(turn, slots)| (turn, pair, slots))
         })
@@ -103,7 +108,7 @@ pub(super) fn round(
     batches.sort_by_key(|(turn, ..)| *turn);
     let mut room = match ring.config.is_cache() {
         true => usize::MAX,
-        false => ROUND_SLOTS.min(MAX_SEALED.saturating_sub(ring.waves.sealed_slots())),
+        false => ROUND_SLOTS.min(MAX_SEALED.saturating_sub(ring.batches.sealed_slots())),
     };
     let steps = batches
         .into_iter()
