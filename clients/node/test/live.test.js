@@ -96,7 +96,7 @@ test(
     assert.deepEqual(
       before.map((found, at) => told(found, KEYS[at])),
       theirs.map((one) => [one.key_hex, one.hash, Object.values(one.range), one.replicas.map((replica) => replica.node)]),
-      'the command line says the same (C07)',
+      'the command line says the same',
     );
     assert.deepEqual(client.status().refused, {});
     const holders = (found) => `${found.nodes.map((node) => node.nodeId).sort()}`;

@@ -135,7 +135,7 @@ class Live(unittest.TestCase):
                 self.assertIsNone(event["bye"])
 
     def agree(self, client, keys):
-        """The same answers as the command line's, by the same epoch (C07)."""
+        """The same answers as the command line's, by the same epoch."""
         lines = "\n".join(key.hex() for key in keys) + "\n"
 
         def same_epoch():

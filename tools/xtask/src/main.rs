@@ -55,7 +55,7 @@ enum Task {
         #[arg(required = true)]
         files: Vec<String>,
     },
-    /// Regenerate the scenario tables and the CLI and metrics references
+    /// Regenerate the scenario tables and the error, CLI and metrics references
     Golden,
     /// Regenerate the language-neutral test vectors
     Vectors,
@@ -245,6 +245,11 @@ fn golden() -> Result<()> {
         .env("UPDATE_GOLDEN", "1")
         .env("INSTA_UPDATE", "always")
         .run()
+    })?;
+    step("error reference", || {
+        Cargo::new(["test", "--workspace", "--test", "error_reasons"])
+            .env("UPDATE_GOLDEN", "1")
+            .run()
     })?;
     step("CLI and metrics references", || {
         Cargo::new(["test", "--workspace", "--test", "it", "the_cli_reference"])
