@@ -1,5 +1,5 @@
 //! Generates the reference of error reasons from the source, and checks that the page is current.
-//! `UPDATE_GOLDEN=1` rewrites the page.
+//! `cargo x golden` (`UPDATE_GOLDEN=1`) rewrites the page.
 //!
 //! Doc comments are not available at run time, so this test reads the source files as text.
 
@@ -10,7 +10,7 @@ use std::{
 };
 
 const PAGE: &str = "docs/reference/errors.md";
-const UPDATE: &str = "UPDATE_GOLDEN=1 cargo test -p annulus-control-plane --test error_reasons";
+const UPDATE: &str = "cargo x golden";
 const REJECTIONS: &str = "crates/membership/src/model/rejection/mod.rs";
 const STATUS: &str = "control-plane/src/api/status.rs";
 
