@@ -9,8 +9,11 @@ use super::{
     catalog::{Replicas, State},
 };
 use crate::{
-    Copy, Cut, DigestAt, Health, Holding, NodeView, RangeStore, Record, SlotOf, StoreError, Stray,
-    Usage, Versions, WarmUp, Watermark,
+    guard::NodeView,
+    store::{
+        Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, SlotOf, StoreError, Stray, Usage,
+        Versions, WarmUp, Watermark,
+    },
 };
 
 type Result<T = ()> = std::result::Result<T, StoreError>;

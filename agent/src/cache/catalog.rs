@@ -12,7 +12,10 @@ use annulus_ring::{Epoch, SessionId, Slot};
 use annulus_util::write_atomically;
 use serde::{Deserialize, Serialize};
 
-use crate::{Copy, EpochGuard, NodeView, StoreError};
+use crate::{
+    guard::{EpochGuard, NodeView},
+    store::{Copy, StoreError},
+};
 
 const FILE: &str = "copies.json";
 

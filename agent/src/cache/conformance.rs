@@ -11,8 +11,11 @@ use annulus_ring::{
 };
 
 use crate::{
-    Copy, EpochGuard, NodeView, RangeStore, Record, StoreError,
-    conformance::{Failure, Report},
+    guard::{EpochGuard, NodeView},
+    store::{
+        Copy, RangeStore, Record, StoreError,
+        conformance::{Failure, Report},
+    },
 };
 
 /// The store under test, and its clients' access to it.

@@ -8,7 +8,10 @@ use std::collections::BTreeSet;
 use annulus_ring::{Endpoint, SessionId, Slot};
 use bytes::Bytes;
 
-use crate::{Health, NodeView, StoreError, Usage, WarmUp};
+use crate::{
+    guard::NodeView,
+    store::{Health, StoreError, Usage, WarmUp},
+};
 
 mod adapter;
 mod catalog;

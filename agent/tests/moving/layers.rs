@@ -2,8 +2,8 @@
 
 use std::{fs, path::Path};
 
-const LAYERS: [&str; 8] = [
-    "types", "store", "identity", "guard", "context", "peer", "transfer", "control",
+const LAYERS: [&str; 9] = [
+    "types", "store", "identity", "guard", "context", "peer", "transfer", "control", "cache",
 ];
 
 /// The first segment of every path that follows `root`, including each entry of a `{..}` group.
