@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_has_its_own_exit_code() {
+    fn each_kind_of_failure_has_its_own_exit_code() {
         let kinds = [
             Kind::Failed,
             Kind::Usage,

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_split_key_are_distinct_keys() {
+    fn splitting_a_hot_key_gives_distinct_keys_with_a_common_prefix() {
         let pieces: std::collections::BTreeSet<_> = (0..300).map(|at| part_of(b"k", at)).collect();
         assert_eq!(pieces.len(), 300);
         assert!(pieces.iter().all(|piece| piece.starts_with(b"k#")));

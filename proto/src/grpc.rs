@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_deadline_leaves_time_to_work() {
+    fn the_margin_reserved_for_the_response_never_uses_up_a_short_deadline() {
         for (timeout, work) in [(0, 0), (20, 15), (200, 150), (5_000, 4_800)] {
             assert_eq!(
                 working_time(Duration::from_millis(timeout)).as_millis(),
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_slot_list_becomes_its_digest() {
+    fn a_long_slot_list_in_an_error_message_is_replaced_by_its_digest() {
         assert_eq!(shorten("lost (slots 3,5-7)"), "lost (slots 3,5-7)");
         let list = ["1234"; 5_000].join(",");
         let expected = format!("lost (slots {})", slots_digest(&list));

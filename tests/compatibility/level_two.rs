@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use crate::fixture::{self, Fixture, object, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_ring_keeps_every_key_and_revives_no_collected_one_through_a_drain() {
+async fn an_upgraded_token_ring_keeps_every_key_and_revives_no_deleted_one_through_a_drain() {
     let mut fixture = Fixture::start("format-2/tokens").await;
     fixture.start_kv_nodes();
     fixture.assert_checksums().await;
@@ -52,7 +52,7 @@ async fn a_cluster_killed_during_a_repartition_keeps_every_key_and_cuts_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recorded_backup_restores_and_adopts_a_later_join_from_the_nodes() {
+async fn a_saved_backup_restores_and_ring_recovery_learns_of_a_later_join_from_the_nodes() {
     let mut fixture = Fixture::open("format-2/tokens");
     let ring = fixture.ring().to_owned();
     let path = |name| fixture.dir.path().join(name).display().to_string();
@@ -103,7 +103,7 @@ async fn a_recorded_backup_restores_and_adopts_a_later_join_from_the_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recorded_sidecars_keep_their_slots_and_can_drain_a_node() {
+async fn upgraded_sidecars_keep_their_slots_and_can_drain_a_node() {
     let mut fixture = Fixture::start("format-2/sidecar").await;
     for name in fixture.node_names() {
         let mut sidecar = fixture.node("sidecar", &name);

@@ -61,7 +61,7 @@ async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs redis-server"]
-async fn recorded_redis_agents_keep_every_key_and_can_drain_a_node() {
+async fn upgraded_redis_agents_keep_every_key_and_can_drain_a_node() {
     let mut fixture = Fixture::start("format-1/redis").await;
     let mut servers = start_redis_nodes(&mut fixture).await;
     fixture.assert_checksums().await;
@@ -78,7 +78,7 @@ async fn recorded_redis_agents_keep_every_key_and_can_drain_a_node() {
 /// An agent that has fenced a server before must not trust that server's entries after a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs redis-server"]
-async fn recorded_fencing_agents_purge_restarted_servers_and_can_drain_a_node() {
+async fn upgraded_redis_agents_purge_restarted_servers_and_can_drain_a_node() {
     let mut fixture = Fixture::start("format-2/redis").await;
     let servers = start_redis_nodes(&mut fixture).await;
     fixture.assert_checksums().await;

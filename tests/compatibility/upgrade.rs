@@ -32,7 +32,7 @@ const STATUS: &[&str] = &["cluster", "upgrade", "status", "-o", "json"];
 const VERIFY: &[&str] = &["cluster", "verify"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_released_cluster_gets_new_features_only_after_finalize() {
+async fn an_upgraded_cluster_gets_new_features_only_after_the_upgrade_is_finalized() {
     let mut fixture = Fixture::start("format-1/cluster").await;
     let _ = fixture
         .annulus(&["ring", "pause", fixture.ring(), "--reason", "test"])
@@ -67,7 +67,7 @@ async fn a_released_cluster_gets_new_features_only_after_finalize() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_level_two_cluster_keeps_its_level_until_finalize_and_its_keys_after_it() {
+async fn an_upgrade_from_feature_level_2_raises_the_level_only_at_finalize_and_keeps_all_keys() {
     let mut fixture = Fixture::start("format-2/tokens").await;
     fixture.start_kv_nodes();
     fixture.wait_for_nodes().await;

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_identifies_its_write_unless_it_is_corrupted() {
+    fn a_test_value_identifies_the_write_that_produced_it_unless_it_is_corrupted() {
         let mut key = Key::new(b"k".to_vec(), Slot(0));
         let _ = key.next_put(16);
         let (act, mut value) = key.next_put(16);

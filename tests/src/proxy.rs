@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_chunk_delays_only_its_own_connection() {
+    async fn simulated_packet_loss_in_the_proxy_delays_only_the_affected_connection() {
         let (at, _echo) = echo().await;
         let link = Link {
             loses_one_in: 3,

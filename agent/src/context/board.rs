@@ -435,7 +435,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_batch_is_reported() {
+    fn the_end_of_a_handover_batch_triggers_a_report_to_the_leader() {
         let board = Board::default();
         board.progress(|batches| batches.fenced.extend([1]));
         board.take(false);

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_reset_or_conversion_starts_a_new_window() {
+    fn request_rates_are_measured_afresh_after_a_counter_reset_or_a_repartition() {
         for (total, converted) in [(10, 0), (200, 7)] {
             let mut window = Window::default();
             push(&mut window, 0, &[], 0);

@@ -435,7 +435,7 @@ async fn a_seal_stops_new_writes_and_lets_old_ones_finish() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn draining_waits_only_for_older_requests_on_changed_slots() {
+async fn an_epoch_change_waits_only_for_older_requests_on_the_slots_that_changed() {
     let guard = ViewBuilder::of("a", 5).guard();
     let write = guard
         .admit(place(SLOT), stamp(5), Intent::Write)
@@ -465,7 +465,7 @@ async fn draining_waits_only_for_older_requests_on_changed_slots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_in_flight_is_not_restamped_into_another_ownership_term() {
+async fn an_in_flight_write_cannot_continue_in_a_newer_ownership_term() {
     let guard = ViewBuilder::of("a", 5).guard();
     let write = guard
         .admit(place(SLOT), stamp(5), Intent::Write)
@@ -483,7 +483,7 @@ async fn a_write_in_flight_is_not_restamped_into_another_ownership_term() {
 }
 
 #[tokio::test]
-async fn draining_misses_no_request_admitted_during_a_view_swap() {
+async fn waiting_for_in_flight_requests_covers_those_admitted_during_a_view_change() {
     let guard = ViewBuilder::of("a", 1).guard();
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..4)
@@ -550,7 +550,7 @@ async fn a_request_with_a_newer_epoch_waits_briefly_for_that_epoch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_replicas_that_know_no_newer_term_confirm_an_ownership_term() {
+async fn a_node_confirms_an_owners_term_only_if_it_is_a_replica_and_knows_no_newer_term() {
     let member = ViewBuilder {
         reign: 4,
         last_change: 6,
@@ -743,7 +743,7 @@ async fn an_admitted_write_is_not_acknowledged_after_the_safety_window_expires()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_conversion_blocks_all_requests_and_waiting_ones_proceed_afterward() {
+async fn a_cutover_blocks_all_requests_and_waiting_ones_proceed_if_it_is_canceled() {
     let guard = ViewBuilder::of("a", 5).guard();
     let converting = NodeView {
         converting: true,
@@ -764,7 +764,7 @@ async fn a_conversion_blocks_all_requests_and_waiting_ones_proceed_afterward() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slot_number_computed_before_a_conversion_is_rejected_after_it() {
+async fn a_slot_number_computed_before_a_repartition_is_rejected_after_it() {
     let guard = ViewBuilder::of("a", 5).guard();
     let before = guard.view().locate(b"k").unwrap();
     let converting = NodeView {

@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_temporary_file_changes_nothing() {
+    fn a_half_written_temporary_file_is_removed_and_the_node_keeps_its_identity() {
         let dir = tempfile::tempdir().unwrap();
         let (ring, node) = names();
         let birth = IdentityFile::open(dir.path(), &ring, &node)

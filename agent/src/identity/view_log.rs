@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_file_is_rewritten_with_one_manifest() {
+    fn a_full_view_log_is_replaced_by_a_file_with_only_the_new_views() {
         let dir = tempfile::tempdir().unwrap();
         let log = ViewLog::new(dir.path());
         let limit = MAX_RECORDS as u64;

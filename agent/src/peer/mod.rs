@@ -719,7 +719,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_bounded_and_the_last_one_carries_the_cut() {
+    fn records_are_sent_in_bounded_chunks_and_the_last_chunk_carries_the_cut_position() {
         let position = Position::new(Epoch(1), 5_000);
         let records = (0..2_500).map(|n: u32| {
             let value = Bytes::from(vec![0; if n == 7 { CHUNK_BYTES * 2 } else { 10 }]);

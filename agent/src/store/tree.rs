@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_of_another_depth_are_rejected() {
+    fn merkle_trees_of_different_depths_cannot_be_compared() {
         let here = leaves(&some(10), 2);
         assert_eq!(here.differing(&[0; 32]), None);
         assert_eq!(here.differing(&here.to_bytes()), Some(vec![]));

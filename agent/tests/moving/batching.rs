@@ -94,7 +94,7 @@ async fn small_slots_share_calls_and_a_large_slot_is_streamed() {
 }
 
 #[tokio::test]
-async fn a_peer_without_batches_is_read_slot_by_slot() {
+async fn a_peer_that_does_not_support_batched_reads_is_read_slot_by_slot() {
     let calls = transfer(false).await;
     assert_eq!(calls("Pull"), SLOTS as usize - 1);
     assert!(calls("Digest") >= SLOTS as usize - 1);
@@ -102,7 +102,7 @@ async fn a_peer_without_batches_is_read_slot_by_slot() {
 }
 
 #[tokio::test]
-async fn each_read_of_a_batch_is_admitted_separately() {
+async fn one_rejected_read_in_a_batch_does_not_fail_the_other_reads() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     ring.nodes.write("a", SLOT, "k", Some("v")).await.unwrap();
     let script = ring.leader.script().clone();

@@ -191,7 +191,7 @@ async fn a_copy_from_an_unresponsive_owner_switches_to_the_new_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_end_out_of_order_and_a_stale_directive_changes_no_seal() {
+async fn ending_a_handover_batch_lifts_only_its_seals_and_stale_directives_are_ignored() {
     let ring = three().await;
     let direct = |ids: &[u64], last_wave| {
         let mut waves = ids.iter().map(|id| v1::Wave {

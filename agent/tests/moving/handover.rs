@@ -233,7 +233,7 @@ async fn a_seal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() {
 
 /// A new owner's write may have no quorum until a later epoch, so it must not block that epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_admitted_after_its_slot_changed_blocks_no_later_epoch() {
+async fn a_node_acknowledges_an_epoch_without_waiting_for_writes_begun_after_the_slot_changed() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     let owner = ring.node("a");
     let admit = || {
@@ -262,7 +262,7 @@ async fn a_write_admitted_after_its_slot_changed_blocks_no_later_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_conversion_is_acknowledged_only_after_restamped_writes_finish() {
+async fn a_node_acknowledges_a_cutover_only_after_its_in_flight_writes_finish() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     let owner = ring.node("a");
     let admitted = owner

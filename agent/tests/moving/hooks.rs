@@ -20,7 +20,7 @@ fn hooks(node: &Node) -> MutexGuard<'_, Hooks> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failing_epoch_hook_is_reported_and_withholds_the_acknowledgment() {
+async fn a_node_reports_a_failing_store_hook_and_acknowledges_the_epoch_only_once_it_succeeds() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     let cases = [("a", "begin"), ("b", "commit")];
     for (node, hook) in cases {
@@ -46,7 +46,7 @@ async fn a_failing_epoch_hook_is_reported_and_withholds_the_acknowledgment() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_acknowledged_epoch_is_committed_again_after_a_restart() {
+async fn a_restarted_agent_calls_the_stores_commit_hook_again_for_its_current_epoch() {
     let mut ring = Ring::bootstrapped(&["a", "b"]).await;
     let epoch = ring.leader.reported("a").adopted;
     let node = std::sync::Arc::into_inner(ring.nodes.0.remove(0)).unwrap();
@@ -72,7 +72,7 @@ async fn an_acknowledged_epoch_is_committed_again_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_can_warm_itself_and_its_health_is_reported_with_the_result() {
+async fn a_cache_store_with_its_own_warm_up_reports_completion_together_with_its_health() {
     let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
     let warm = CancellationToken::new();

@@ -49,7 +49,7 @@ fn check(path: &Path, depth: usize, allowed: &[&str]) {
 }
 
 #[test]
-fn a_source_folder_imports_only_earlier_layers() {
+fn modules_import_only_from_lower_layers() {
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
@@ -61,7 +61,7 @@ fn a_source_folder_imports_only_earlier_layers() {
 }
 
 #[test]
-fn grouped_and_inline_imports_are_found() {
+fn the_import_scanner_finds_grouped_imports_and_inline_paths() {
     let code = "use crate::{a::{b, c},\n d,\n}; fn f(_: crate::E, _: u8) {}";
     assert_eq!(imports(code, "crate::"), ["a", "d", "E"]);
 }

@@ -178,7 +178,7 @@ fn as_if_later(
 
 /// Unknown fields are ignored. An unknown hash, layout or member state makes the node reject the view.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_view_from_a_newer_release_is_adopted_or_leaves_the_last_view_in_force() {
+async fn a_node_ignores_unknown_view_fields_but_keeps_its_last_view_on_unknown_values() {
     type Change = fn(&mut v1::SnapshotHeader, &mut v1::MemberSection);
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     let cases: [(&str, Change, bool); 4] = [
@@ -219,7 +219,7 @@ async fn a_view_from_a_newer_release_is_adopted_or_leaves_the_last_view_in_force
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_a_cluster_leaves_a_member_ready() {
+async fn a_node_stays_ready_when_an_uninitialized_server_rejects_its_handshake() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     let handshakes = || ring.leader.reported("a").hellos.len();
     for (rejection, ready) in [("NotInitialised", true), ("SecondProcess", false)] {

@@ -414,7 +414,7 @@ async fn requests_of_a_completed_transition_are_rejected() {
 
 /// All nodes but the owner have adopted the joint step, so they reject its write as stale.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_rejected_as_stale_is_restamped_and_does_not_block_the_epoch() {
+async fn an_owner_retries_a_write_with_the_new_epoch_after_replicas_reject_the_old_one() {
     let ring = moving(Step::Verified).await;
     ring.leader.freeze(&["a"]);
     ring.enter(1, "g", Step::Joint).await;

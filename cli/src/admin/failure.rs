@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_steps_carry_the_values_of_the_rejection() {
+    fn the_advice_after_a_rejection_names_the_affected_slots_or_node() {
         for (reason, entries, expected) in [
             ("MayLose", &[("slots", "3,5-7")][..], "`--lost 3,5-7`"),
             ("Survivors", &[("slots", "4")], "`--begin-empty 4`"),

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn old_servers_rejection_messages_fill_only_missing_metadata() {
+    fn missing_error_metadata_is_parsed_from_an_old_servers_message() {
         let mut metadata = BTreeMap::from([("node".to_owned(), "sent".to_owned())]);
         complete_metadata(
             "MayLose",

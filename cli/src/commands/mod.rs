@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_in_one_group() {
+    fn every_command_is_in_exactly_one_help_group() {
         let command = command();
         let mut all: Vec<_> = command
             .get_subcommands()
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn every_example_parses() {
+    fn every_example_in_the_help_parses() {
         let mut pending = vec![command()];
         while let Some(next) = pending.pop() {
             let help = next
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn bootstrap_is_also_spelled_found() {
+    fn the_bootstrap_command_has_the_alias_found() {
         for verb in ["bootstrap", "found"] {
             assert_parses(&format!("annulus ring {verb} users n1 n2"));
             assert_parses(&format!("annulus ring create users --{verb}-with n1,n2"));

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_start_together_can_create_the_same_parent() {
+    fn servers_that_start_together_can_create_the_same_parent_directory() {
         let root = tempfile::tempdir().expect("a directory");
         let dir = root.path().join("a/b/c/d/e/f/g/h/s1");
         let start = std::sync::Barrier::new(8);

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_window_reports_the_count_and_lifts_the_limit() {
+    fn suppressed_warnings_are_summarized_when_the_rate_limit_window_ends() {
         let (mut windows, now) = (Windows::default(), Instant::now());
         let subject = || vec![("peer", "a".to_owned())];
         for _ in 0..BURST + 7 {

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_change_decides_the_exit_code() {
+    fn waiting_for_a_change_fails_if_the_change_is_aborted_or_refused() {
         let users: RingName = "users".parse().expect("a name");
         assert!(ended(&change("queued"), &users).is_none());
         assert!(ended(&change("running"), &users).is_none());

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_keeps_the_details_of_its_latest_errors() {
+    fn the_admin_client_keeps_the_details_of_only_its_latest_errors() {
         let error = |number: usize| AdminError::Invalid {
             message: number.to_string(),
         };

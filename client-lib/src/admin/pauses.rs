@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_stay_short_during_an_election_and_double_when_no_server_runs() {
+    fn retry_delays_stay_short_during_an_election_and_double_when_no_server_runs() {
         let ms = Duration::from_millis;
         let ceilings = |running| {
             let mut pauses = Pauses::new((ms(100), ms(1_000)));

@@ -819,7 +819,7 @@ async fn admin_client_rejects_a_corrupt_snapshot() {
 }
 
 #[tokio::test]
-async fn a_layout_is_not_sent_until_the_feature_level_is_confirmed() {
+async fn the_client_requests_a_newer_layout_only_if_the_cluster_is_known_to_support_it() {
     let (admin, address, _server) = Admin::start(done).await;
     let client = client(&[&address], 0);
     let request = |layout: &str| v1::CreateRingRequest {
@@ -854,7 +854,7 @@ async fn a_read_retries_through_an_election() {
 }
 
 #[tokio::test]
-async fn changes_are_listed_and_awaited_on_a_server_without_those_calls() {
+async fn listing_and_awaiting_changes_also_works_with_older_servers_that_lack_those_rpcs() {
     let (_, address, _server) = Admin::start(done).await;
     let (client, ring) = (client(&[&address], 0), RingName::new(RING).unwrap());
     assert_eq!(
@@ -866,7 +866,7 @@ async fn changes_are_listed_and_awaited_on_a_server_without_those_calls() {
 }
 
 #[tokio::test]
-async fn a_rate_limit_is_final_only_if_no_earlier_attempt_may_have_succeeded() {
+async fn a_rate_limited_mutation_is_retried_only_if_an_earlier_attempt_may_have_succeeded() {
     let limited =
         annulus_proto::grpc::error(Code::ResourceExhausted, "RateLimited", "wait", [].into());
     let (_, address, _server) = Admin::start(move |call| match call {

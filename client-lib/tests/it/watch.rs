@@ -466,7 +466,7 @@ async fn client_switches_away_from_a_server_that_lags_behind_the_nodes() {
 }
 
 #[tokio::test]
-async fn the_watch_ends_with_the_last_handle() {
+async fn the_watch_stops_once_the_client_and_all_its_readers_are_dropped() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();
     at_epoch(&client, 1).await;
@@ -592,7 +592,7 @@ async fn client_asks_to_stay_connected_when_no_server_has_a_leader() {
 }
 
 #[tokio::test]
-async fn lost_epoch_report_is_retried_on_an_idle_ring() {
+async fn a_client_resends_a_lost_report_of_its_epoch_even_if_the_ring_is_idle() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     stub.lose_reports(2);
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn naming_the_current_layout_keeps_its_token_count_and_allows_doubling() {
+    fn a_request_to_double_the_slots_may_also_name_the_current_layout() {
         let command = conversion(CURRENT, &request(Some("tokens"), None, true));
         assert!(matches!(
             command,

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_wins_a_state_hash_tie_unless_a_lagging_server_can_break_it() {
+    fn a_state_hash_tie_goes_to_the_leader_unless_a_lagging_server_has_yet_to_report() {
         assert_eq!(verdict_of(2, &["ab", "ax", ""]), Some(Differs(1)));
         assert_eq!(verdict_of(1, &["b", "x", ""]), None);
         assert_eq!(verdict_of(2, &["ab", "ax", "a"]), Some(Agrees(0)));

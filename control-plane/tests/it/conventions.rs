@@ -27,7 +27,7 @@ async fn a_mutation_succeeds_within_a_short_deadline_and_without_an_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tonic_client_gets_the_old_error_form_unless_it_opts_in() {
+async fn a_tonic_client_gets_legacy_error_details_unless_it_asks_for_standard_ones() {
     let cluster = Cluster::three().await;
     let mut admin = cluster.admin(cluster.follower().await);
     let message = v1::GetRingRequest {

@@ -95,7 +95,7 @@ async fn a_leader_with_a_different_state_steps_down_and_recovers_by_replay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_does_not_clear_a_divergence_that_no_peer_can_disprove() {
+async fn a_diverged_server_stays_out_of_service_after_a_restart_while_its_peers_are_down() {
     let mut cluster = Cluster::three().await;
     cluster.create(1).await;
     add_phantom_epochs(cluster.server(3).node()).await;

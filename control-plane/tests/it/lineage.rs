@@ -27,7 +27,7 @@ async fn snapshot(cluster: &Cluster) -> Result<(), (String, Code)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_ahead_freezes_the_ring_of_its_own_cluster_only() {
+async fn a_node_with_newer_state_than_its_own_cluster_puts_the_ring_into_recovery() {
     type Edit = fn(&mut v1::Lineage);
     let cases: [(u32, Edit); 4] = [
         (1, |seen| seen.epoch = 9),
@@ -65,7 +65,7 @@ async fn a_node_that_is_ahead_freezes_the_ring_of_its_own_cluster_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn adoption_after_an_upgrade_exceeds_a_restore_made_with_a_fast_clock() {
+async fn a_ring_recovered_after_an_upgrade_accepts_nodes_from_a_restore_with_a_fast_clock() {
     let cluster = Cluster::start(1, |_| {}).await;
     let cluster_id = Some(cluster.init_at(1).await);
     cluster.create(1).await;

@@ -40,7 +40,7 @@ async fn single_server() -> (Cluster, Vec<Agent>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn load_and_skew_follow_connected_members() {
+async fn load_and_skew_statistics_count_only_connected_members() {
     let (cluster, mut agents) = single_server().await;
     let outsider = Agent::start(&cluster, hello("d")).await;
     // Like an agent of version 0.1.0, c sends only its size.

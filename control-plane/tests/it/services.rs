@@ -5,7 +5,7 @@ use annulus_proto::{snapshot, v1};
 use crate::support::{Agent, Cluster, create, found, hello, join, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn service_addresses_are_checked_and_published_and_a_cold_join_warns() {
+async fn service_addresses_are_validated_and_published_and_a_join_without_warm_up_warns() {
     let cluster = Cluster::three().await;
     let mut admin = cluster.admin(1);
     let request = v1::CreateRingRequest {

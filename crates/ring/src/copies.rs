@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_restarted_empty_is_opened_once_and_never_reuses_old_data() {
+    fn a_slot_reset_to_empty_gets_a_new_replica_once_and_never_reuses_old_data() {
         let begun = View {
             begun_empty: BTreeMap::from([(Slot(0), Epoch(6))]),
             ..view([&[A, B], &[A, C]], [6, 2], None)
@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_new_owner_begins_the_ownership_term() {
+    fn after_a_handover_only_the_new_owner_records_the_new_ownership_term_in_its_store() {
         let handed = view([&[B, A], &[A, B]], [8, 8], None);
         let held = Held::from(vec![
             holding(0, Copy::Live, Some(2), true),

@@ -67,7 +67,7 @@ fn a_slots_ring_numbers_its_initial_members_by_name() {
 }
 
 #[test]
-fn default_events_suit_every_layout() {
+fn the_default_simulated_membership_changes_move_keys_on_every_layout() {
     for layout in LAYOUTS {
         let events = run(layout, "", false).expect("a report").events;
         assert_eq!(events.len(), if layout == "jump" { 2 } else { 5 });
@@ -76,7 +76,7 @@ fn default_events_suit_every_layout() {
 }
 
 #[test]
-fn the_slot_and_token_count_sweep_includes_the_simulated_configuration() {
+fn the_comparison_of_slot_and_token_counts_agrees_with_the_main_simulation() {
     for layout in ["tokens", "jump"] {
         let report = run(layout, "events = []", true).expect("a report");
         let row = report.sweep.iter().find(|row| row.pieces == 256);

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_huge_error_fits_in_8_kib_and_keeps_its_reason_in_both_forms() {
+    fn a_huge_error_is_truncated_to_8_kib_and_keeps_its_reason_in_old_and_new_formats() {
         let cause = v1::Refused {
             name: "BadField".to_owned(),
             message: format!("found {}; fix it", "€".repeat(50_000)),

@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn usage_comes_from_the_check_and_a_malformed_value_is_unknown() {
+    async fn usage_is_read_from_health_check_headers_and_a_malformed_value_is_unknown() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
         tokio::spawn(async move {
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn grpc_and_tcp_checks_follow_the_server() {
+    async fn grpc_and_tcp_health_checks_pass_only_while_the_service_is_serving() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
         let (reporter, health) = tonic_health::server::health_reporter();

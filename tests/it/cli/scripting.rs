@@ -67,7 +67,7 @@ async fn kill(cluster: &mut Cluster, nodes: &[&str]) {
 
 #[tokio::test]
 #[ignore = "runs a join and a drain on real processes"]
-async fn changes_can_be_awaited_and_repeated() {
+async fn cli_changes_can_be_awaited_and_are_idempotent_with_the_if_needed_flag() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let create = "ring create r --slot-bits 5 --soak 200ms --grace 1s --bootstrap-with n1,n2,n3";
     expect(&cluster, create, 3, "NotRegistered").await;
@@ -138,7 +138,7 @@ async fn the_status_command_waits_out_a_leader_election() {
 
 #[tokio::test]
 #[ignore = "waits for a node to be marked down"]
-async fn an_abort_needs_consent_to_restore_a_dead_node_which_then_recovers() {
+async fn aborting_the_drain_of_a_dead_node_needs_the_accept_flag_and_the_node_can_return() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
         .bootstrap_new_ring(
@@ -187,7 +187,7 @@ async fn an_abort_needs_consent_to_restore_a_dead_node_which_then_recovers() {
 
 #[tokio::test]
 #[ignore = "runs six nodes with 2^14 slots"]
-async fn thousands_of_slots_at_risk_are_confirmed_by_digest() {
+async fn an_operator_can_confirm_the_loss_of_thousands_of_slots_with_a_digest_of_the_list() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
         .bootstrap_new_ring(

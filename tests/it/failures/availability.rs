@@ -67,7 +67,7 @@ impl Ring {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn two_replicas_that_restarted_in_turn_take_over_from_the_third() {
+async fn writes_continue_when_two_replicas_restart_in_turn_and_then_the_third_dies() {
     let mut ring = Ring::start().await;
     for name in ["n1", "n2"] {
         ring.node(name).kill().await;

@@ -130,7 +130,7 @@ impl Ring {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_owner_serves_nothing_old_even_after_another_restart() {
+async fn an_owner_restored_from_a_backup_serves_no_stale_data_even_after_another_restart() {
     let mut ring = Ring::start().await;
     let backup = ring.back_up("n1").await;
     ring.put("new").await;
@@ -251,7 +251,7 @@ async fn slots_with_two_of_three_replicas_restored_from_backups_stop_until_an_op
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn an_old_owner_with_uncollected_tombstones_spoils_no_replica() {
+async fn an_owner_restored_from_a_backup_with_old_tombstones_does_not_alter_other_replicas() {
     let mut ring = Ring::start().await;
     ring.run("ring hold users --reason backup").await;
     write(&ring.kv, &keys("gone", 100), None).await;

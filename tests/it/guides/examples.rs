@@ -59,7 +59,7 @@ fn example(name: &str) -> PathBuf {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the examples, which `cargo test --workspace` builds"]
-async fn the_examples_watch_join_drain_and_forward() {
+async fn the_example_programs_for_watching_joining_draining_and_forwarding_work() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
         .bootstrap_new_ring(

@@ -142,7 +142,7 @@ async fn haproxy_honors_hash_tags_and_the_seed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python3"]
-async fn failures_show_in_status_and_hooks_are_replayed() {
+async fn sidecar_failures_show_in_status_and_hooks_are_called_again_after_a_restart() {
     let (cluster, [mut n1, mut n2]) = bootstrap("--warm-up 10m --slot-bits 6").await;
     n1.agent.kill().await;
     n1.agent.start();

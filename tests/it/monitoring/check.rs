@@ -100,7 +100,7 @@ async fn check_with_the_viewer_role_reports_each_stage_from_healthy_to_unreachab
 
 #[tokio::test]
 #[ignore = "waits for failure detection on real processes"]
-async fn removal_never_suggests_emptying_slots_that_a_restarted_node_still_holds() {
+async fn removing_a_dead_node_does_not_advise_discarding_data_that_a_restarted_node_holds() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
         .bootstrap_new_ring(RingPlan::small("r"), &NODES)

@@ -96,7 +96,7 @@ async fn a_rollback_keeps_the_writes_since_the_switch() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn either_node_may_be_killed_while_the_slots_are_sealed() {
+async fn killing_the_old_or_new_owner_while_slots_are_sealed_loses_no_write() {
     let cluster = Cluster::start_paced(crate::BINARY, Duration::from_millis(500)).await;
     let (mut cluster, load) = start(cluster, "200ms").await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;

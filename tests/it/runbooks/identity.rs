@@ -89,7 +89,7 @@ async fn nodes_keep_serving_when_another_cluster_takes_over_a_server_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: two control-plane outages under load"]
-async fn nodes_of_a_reinitialized_cluster_point_to_a_restore_that_works() {
+async fn nodes_reject_a_reinitialized_cluster_and_accept_it_once_the_backup_is_restored() {
     let mut site = Deployment::with_ring(1).await;
     let traffic = Traffic::start(&site.cluster).await;
     let (own_id, before) = (site.cluster_id().await, site.cluster.show(RING).await);

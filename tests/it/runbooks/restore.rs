@@ -116,7 +116,7 @@ async fn a_cluster_is_recovered_from_one_survivor_and_grows_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: two restores and four ring changes under load"]
-async fn a_backup_from_before_a_join_and_a_drain_is_restored_twice() {
+async fn restoring_a_backup_from_before_a_join_and_a_drain_twice_loses_no_write() {
     let mut site = Deployment::with_ring(3).await;
     let traffic = Traffic::start(&site.cluster).await;
     let id = site.cluster_id().await;

@@ -86,7 +86,7 @@ async fn a_cluster_grows_from_one_server_to_five_shrinks_to_three_and_moves_one(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits for a timeout"]
-async fn add_waits_for_a_starting_server_until_the_timeout() {
+async fn cluster_add_waits_for_a_starting_server_until_the_timeout() {
     let mut site = Deployment::bootstrap(1).await;
     site.serve(2, 2, "").await;
     site.kill(&[2]).await;

@@ -59,7 +59,7 @@ fn keys_are_private_and_never_overwritten() {
 }
 
 #[test]
-fn issuing_refuses_wildcard_addresses_and_warns_about_a_changed_renewal() {
+fn cert_issue_refuses_wildcard_addresses_and_warns_if_a_renewal_changes_hosts_or_rings() {
     let home = Home::new();
     for (args, code, expected, warns) in [
         ("0.0.0.0", 2, "wildcard", false),

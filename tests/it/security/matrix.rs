@@ -149,7 +149,7 @@ async fn call_without_a_certificate(deployment: &Deployment, daemon: &Daemon) {
 }
 
 #[test]
-fn every_rpc_has_a_policy_that_fits_its_request() {
+fn every_rpc_has_an_access_policy_with_the_expected_roles_and_ring_scope() {
     for rpc in rpcs::all() {
         let path = &rpc.path;
         let policy = policy::lookup(path).unwrap_or_else(|| panic!("{path} has no policy"));

@@ -172,7 +172,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn raft_contact_distinguishes_slow_servers_from_a_lost_majority() {
+    fn a_server_that_times_out_but_still_answers_raft_is_reported_as_slow_not_down() {
         let down = &["server_down", "server_down", "quorum_at_risk"][..];
         for (timed_out, contact_ms, expected) in [
             (true, 100, &["server_slow"; 2][..]),

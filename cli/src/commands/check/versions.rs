@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_stage_of_an_upgrade_has_its_finding() {
+    fn check_reports_mixed_versions_and_an_upgrade_that_is_not_finalized() {
         for (versions, feature_level, expected) in [
             (["1", "2"], 1, &["mixed_versions"][..]),
             (["2", "2"], 1, &["upgrade_not_finalized"]),

@@ -317,12 +317,12 @@ mod tests {
     }
 
     #[test]
-    fn healthy_probing_costs_a_constant_per_node() {
+    fn reachability_probes_per_node_stay_few_in_a_healthy_ring_of_1000_nodes() {
         assert!((5..=15).contains(&Fleet::new(1_000).run(10, |_, _| true)));
     }
 
     #[test]
-    fn an_unreachable_node_is_down_after_the_down_time_until_it_is_reached() {
+    fn an_unreachable_node_is_marked_down_after_a_timeout_and_up_once_a_probe_succeeds() {
         for size in [3, 1_000] {
             let mut fleet = Fleet::new(size);
             fleet.run(10, |_, to| to != 1);

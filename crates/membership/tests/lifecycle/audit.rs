@@ -88,7 +88,7 @@ fn a_retried_command_is_recorded_once_with_its_epoch() {
 }
 
 #[test]
-fn level_1_stores_no_records_or_revocations() {
+fn feature_level_1_stores_no_audit_records_or_revocations() {
     let mut state = cluster(1);
     for command in [
         create(),
@@ -124,7 +124,7 @@ fn a_flood_of_audit_records_evicts_only_records_of_the_same_class() {
 }
 
 #[test]
-fn the_revocation_version_counts_changes_and_the_caller_keeps_access() {
+fn revocations_are_versioned_and_bounded_and_cannot_lock_out_the_caller() {
     let mut state = cluster(2);
     for (command, outcome, version) in [
         (revoke("admin/ann", "admin/ann"), "LocksOut", 0),

@@ -66,7 +66,7 @@ fn all_slots(world: &World) -> BTreeSet<annulus_ring::Slot> {
 }
 
 #[test]
-fn replicas_that_are_still_catching_up_take_over() {
+fn failover_succeeds_even_if_the_surviving_replicas_are_still_catching_up() {
     for level in [FeatureLevel::FIRST, FeatureLevel::NEWEST] {
         let mut world = ring_of(level, &["a", "b", "c"]);
         let lagging = |node: &str, report: &mut Report| report.behind = u32::from(node != "c");
@@ -91,7 +91,7 @@ fn replicas_that_are_still_catching_up_take_over() {
 }
 
 #[test]
-fn one_stalled_disk_fails_over_and_a_slow_fleet_does_not() {
+fn a_stalled_disk_causes_a_failover_unless_the_disks_of_all_nodes_stall() {
     let mut world = three();
     let commands = run(&mut world, BOUND_MS, |_, report| {
         report.stalled_ms = Some(12_000)
@@ -139,7 +139,7 @@ fn no_slot_fails_over_when_no_successor_would_reach_a_quorum() {
 }
 
 #[test]
-fn an_old_replica_loses_its_slots_and_does_not_fence() {
+fn a_node_with_outdated_data_loses_ownership_and_does_not_count_toward_a_failover() {
     let mut world = three();
     let slots = all_slots(&world);
     let old = |node: &str, report: &mut Report| {
@@ -224,7 +224,7 @@ fn a_failover_completes_although_its_tails_take_longer_than_its_first_timeout() 
 }
 
 #[test]
-fn an_old_replica_does_not_stand_in_for_a_peer_that_restarts() {
+fn a_node_is_not_safe_to_restart_while_another_replica_has_outdated_data() {
     let mut world = three();
     let slots = all_slots(&world);
     let may_restart = |world: &World, node: &str| {
@@ -241,7 +241,7 @@ fn an_old_replica_does_not_stand_in_for_a_peer_that_restarts() {
 }
 
 #[test]
-fn every_outage_says_since_when() {
+fn every_kind_of_slot_outage_reports_when_it_began() {
     let slots = all_slots(&three());
     type Fault<'a> = &'a dyn Fn(&mut Report);
     let faults: [(Code, &[&str], Fault<'_>); 4] = [
@@ -273,7 +273,7 @@ fn every_outage_says_since_when() {
 }
 
 #[test]
-fn a_replica_that_never_fences_delays_only_its_own_slots() {
+fn a_replica_that_never_seals_delays_the_failover_of_its_own_slots_only() {
     let mut world = World::at_level(FeatureLevel::NEWEST, World::config(6, 3));
     let nodes = ["a", "b", "c", "d", "e"];
     for node in nodes {

@@ -101,7 +101,7 @@ fn failover_does_not_wait_for_a_planned_batch() {
 }
 
 #[test]
-fn a_successor_may_die_during_a_failover() {
+fn slots_fail_over_to_another_replica_if_the_chosen_successor_also_dies() {
     let (mut world, dead) = cluster();
     world.falls_silent(&dead);
     let successor = started(&mut world).successor;
@@ -125,7 +125,7 @@ fn an_owner_unseals_when_its_successor_dies() {
 }
 
 #[test]
-fn a_new_leader_commits_running_batches() {
+fn a_new_leader_finishes_running_handovers_and_failovers_without_restarting_them() {
     for planned in [true, false] {
         let (mut world, owner) = cluster();
         if planned {

@@ -7,7 +7,7 @@ use annulus_ring::NodeId;
 /// An agent can reconnect and send a full report before the leader next reconciles. If the leader
 /// discarded that report along with those under the old slot numbers, the agent would not resend it.
 #[test]
-fn the_leader_keeps_reports_that_arrive_right_after_a_doubling() {
+fn the_leader_keeps_agent_reports_that_arrive_right_after_the_slot_count_doubles() {
     let mut world = World::new(World::config(2, 2));
     for (id, zone) in [("a", "z1"), ("b", "z2")] {
         world.agent(id, zone, 100);

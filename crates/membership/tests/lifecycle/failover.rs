@@ -107,7 +107,7 @@ fn succeed(
 }
 
 #[test]
-fn an_invalid_failover_intent_is_rejected_with_a_reason() {
+fn an_invalid_command_to_start_a_failover_is_rejected_with_a_reason() {
     let mut world = a_is_down();
     let (slots, second, _) = owned(&world);
     let one = &slots[..1];
@@ -240,7 +240,7 @@ fn a_failover_is_rejected_until_the_successor_has_the_tails_of_enough_replicas()
 }
 
 #[test]
-fn a_failover_intent_updates_the_last_change_of_its_own_slots_only() {
+fn starting_a_failover_marks_only_the_affected_slots_as_changed() {
     let mut world = a_is_down();
     let (slots, second, _) = owned(&world);
     let before = world.ring_state().clone();

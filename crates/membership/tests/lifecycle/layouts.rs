@@ -187,7 +187,7 @@ fn stages(mut world: World, change: ChangeId) -> Vec<World> {
 }
 
 #[test]
-fn every_change_ends_on_the_table_of_the_strategy() {
+fn after_every_change_the_replica_sets_match_what_the_layout_computes() {
     let zone = Zone::new("z3").unwrap();
     for config in RANKED
         .into_iter()
@@ -267,7 +267,7 @@ fn ownership_returns_after_a_failover_and_after_maintenance() {
 }
 
 #[test]
-fn doubling_is_followed_by_the_recomputed_table() {
+fn after_doubling_the_slot_count_replicas_move_to_where_the_layout_places_them() {
     for config in [
         durable(TOKENS),
         durable(Strategy::Rendezvous),
@@ -301,7 +301,7 @@ fn the_table_does_not_depend_on_join_order() {
 }
 
 #[test]
-fn jump_numbers_nodes_in_join_order_and_shrinks_only_at_the_end() {
+fn a_jump_ring_numbers_nodes_in_join_order_and_can_remove_only_the_last() {
     let mut world = ring(cache(Strategy::Jump, 1), [4, 0, 2]);
     world.change(join(7)).unwrap();
     complete(&mut world, join(1));
@@ -354,7 +354,7 @@ fn changes_that_a_layout_does_not_support_are_rejected() {
 }
 
 #[test]
-fn level_1_refuses_layouts() {
+fn feature_level_1_rejects_non_default_layouts() {
     let mut world = World::new(durable(Strategy::Slots));
     let change = Change::Layout { to: TOKENS };
     let base_layout_epoch = world.ring_state().layout_epoch;
@@ -404,7 +404,7 @@ fn every_layout_converts_to_every_other() {
 }
 
 #[test]
-fn each_link_of_a_chain_replaces_one_replica_per_slot() {
+fn each_transition_of_a_chain_replaces_one_replica_per_slot() {
     let mut world = ring(durable(Strategy::Slots), 0..9);
     let change = world.change(Change::Layout { to: TOKENS }).unwrap();
     let mut left = Vec::new();
@@ -431,7 +431,7 @@ fn main_stages(world: World, change: ChangeId) -> Vec<World> {
 }
 
 #[test]
-fn an_abort_at_any_link_restores_the_layout_and_the_replica_sets() {
+fn an_abort_at_any_point_in_a_chain_restores_the_layout_and_the_replica_sets() {
     for from in [Strategy::Slots, Strategy::Rendezvous] {
         let mut world = ring(durable(from), 0..9);
         let before = sets(&world);
@@ -472,7 +472,7 @@ fn aborting_one_of_two_layout_changes_leaves_the_other() {
 }
 
 #[test]
-fn a_change_to_one_replica_waits_for_the_chain() {
+fn lowering_the_replication_factor_to_one_waits_for_a_running_layout_change() {
     let mut world = ring(durable(Strategy::Slots), 0..9);
     world.change(Change::Layout { to: TOKENS }).unwrap();
     complete(&mut world, replication(1));
@@ -480,7 +480,7 @@ fn a_change_to_one_replica_waits_for_the_chain() {
 }
 
 #[test]
-fn a_dead_node_can_leave_a_cache_with_one_replica() {
+fn a_dead_node_can_be_removed_or_replaced_in_a_cache_ring_with_one_replica() {
     for strategy in [Strategy::Slots, TOKENS, Strategy::Jump] {
         let mut world = ring(cache(strategy, 1), 0..4);
         kill(&mut world, &node(3));
@@ -516,7 +516,7 @@ fn a_chain_ends_after_a_failed_node_returns_or_is_removed() {
 }
 
 #[test]
-fn a_large_ring_starts_a_chain_that_keeps_two_replicas_and_every_zone() {
+fn a_layout_change_on_a_large_ring_moves_one_replica_per_slot_and_keeps_zone_spread() {
     // The per-entry checks visit every slot, so the ring is enlarged after the registrations.
     let mut world = World::at_level(FeatureLevel(2), durable(Strategy::Slots));
     let ids: Vec<NodeId> = (0..120).map(node).collect();

@@ -40,7 +40,7 @@ fn run(world: &mut World, seconds: u64) {
 }
 
 #[test]
-fn a_blocking_problem_outlasts_the_warm_up_and_a_warning_does_not_block() {
+fn a_cache_join_waits_while_a_node_reports_a_blocking_problem_but_not_for_a_warning() {
     for (node, severity) in [
         ("a", Severity::Blocked),
         ("c", Severity::Blocked),

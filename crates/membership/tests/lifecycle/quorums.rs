@@ -53,7 +53,7 @@ fn next(world: &mut World) -> Option<RingCommand> {
 /// Five replicas become three. A write acknowledged by node a and the two outgoing replicas would be
 /// missed by a read from the other two replicas that stay.
 #[test]
-fn remaining_replicas_prove_completeness_before_reads_use_fewer_replicas() {
+fn a_smaller_read_quorum_takes_effect_only_after_the_remaining_replicas_catch_up() {
     for (rf, to) in [(5, (3, 2, 2)), (3, (3, 3, 1))] {
         let mut world = world(rf);
         replication(&mut world, to.0, to.1, to.2);
@@ -93,7 +93,7 @@ fn remaining_replicas_prove_completeness_before_reads_use_fewer_replicas() {
 
 /// The new replica sets already hold every acknowledged write, so no extra proof is needed.
 #[test]
-fn remaining_replicas_need_no_proof_when_the_replication_factor_grows() {
+fn raising_the_replication_factor_does_not_wait_to_verify_the_existing_replicas() {
     let mut world = world(3);
     replication(&mut world, 5, 3, 3);
     world.run_until("joint", |world| at(world, Step::Joint));

@@ -146,7 +146,7 @@ fn a_restored_ring_rejects_changes_until_it_is_recovered() {
 }
 
 #[test]
-fn adoption_continues_from_the_layout_that_nodes_hold() {
+fn ring_recovery_continues_from_the_layout_that_the_nodes_hold() {
     let (backup, world) = outdated_backup();
     let state = backup.restored(NOW_MS);
     assert_eq!(
@@ -173,7 +173,7 @@ fn adoption_continues_from_the_layout_that_nodes_hold() {
 }
 
 #[test]
-fn differences_name_a_drained_node_that_still_retains_copies() {
+fn the_recovery_report_lists_a_node_that_was_drained_after_the_backup() {
     let mut world = cluster();
     let state = world.state.clone().restored(NOW_MS);
     world.drain("a").unwrap();
@@ -197,7 +197,7 @@ fn a_second_restore_is_newer_even_if_the_clock_went_back() {
 }
 
 #[test]
-fn recovery_needs_absent_members_confirmed_and_stops_lease_renewals() {
+fn ring_recovery_needs_absent_members_confirmed_and_renews_no_lease_while_any_is_absent() {
     let (backup, world) = outdated_backup();
     let state = backup.restored(NOW_MS);
     let partial = assessed(&state, &world, "b c");
@@ -221,7 +221,7 @@ fn recovery_needs_absent_members_confirmed_and_stops_lease_renewals() {
 }
 
 #[test]
-fn an_absent_member_returns_unless_it_was_wiped_or_saw_a_lost_epoch() {
+fn a_member_absent_from_ring_recovery_can_return_unless_wiped_or_ahead_of_the_ring() {
     let (backup, world) = outdated_backup();
     let state = adopt(backup.restored(NOW_MS), &world, "b c d");
     let (ring, mut node) = (&state.rings[&name()], report(&world, "e"));
@@ -276,7 +276,7 @@ fn a_ring_created_after_the_backup_is_recovered() {
 }
 
 #[test]
-fn a_damaged_report_is_not_adopted() {
+fn ring_recovery_rejects_a_corrupt_report_from_a_node() {
     let (state, world) = outdated_backup();
     let damages: [fn(&mut HeldView); 5] = [
         |view| view.manifest.truncate(20),
@@ -305,7 +305,7 @@ fn a_damaged_report_is_not_adopted() {
 }
 
 #[test]
-fn a_large_ring_is_adopted_in_parts_that_cannot_mix() {
+fn recovery_of_a_large_ring_rejects_log_entries_out_of_order_or_from_another_attempt() {
     let mut state = World::new(World::config(17, 4)).state.restored(NOW_MS);
     let assessment = assess(&state, &name(), &[], None).unwrap();
     let parts = |now_ms| {
@@ -322,7 +322,7 @@ fn a_large_ring_is_adopted_in_parts_that_cannot_mix() {
 }
 
 #[test]
-fn a_failover_does_not_change_the_manifest() {
+fn a_failover_does_not_change_the_ring_metadata_that_nodes_store_for_recovery() {
     let mut world = cluster();
     let manifest = world.ring_state().manifest();
     world.falls_silent(&id("a"));
@@ -362,7 +362,7 @@ fn a_recreated_ring_refuses_the_nodes_of_the_deleted_one() {
 }
 
 #[test]
-fn a_forgotten_node_never_gets_an_incarnation_twice() {
+fn a_node_that_registers_again_after_being_forgotten_gets_a_new_incarnation() {
     let (_, mut world) = outdated_backup();
     world.agent("f", "f", 100);
     world.join("f").unwrap();
@@ -376,7 +376,7 @@ fn a_forgotten_node_never_gets_an_incarnation_twice() {
 }
 
 #[test]
-fn new_times_apply_to_a_running_soak_and_grace() {
+fn changed_soak_and_grace_periods_apply_to_a_drain_in_progress() {
     let mut world = cluster();
     let times = |soak_ms, grace_ms| RingCommand::SetTimes { soak_ms, grace_ms };
     assert_eq!(
@@ -406,7 +406,7 @@ fn retired_server_ids_survive_a_restore() {
 }
 
 #[test]
-fn services_and_hash_tags_need_level_2_and_survive_adoption() {
+fn service_addresses_and_hash_tags_need_feature_level_2_and_survive_ring_recovery() {
     let mut config = World::config(4, 1);
     config.hash_tags = true;
     let set_service = RingCommand::SetService {

@@ -126,7 +126,7 @@ fn ring_creation_validates_the_safety_window() {
 }
 
 #[test]
-fn a_safety_window_allows_a_change_to_quorums_that_need_one() {
+fn lowering_the_write_quorum_to_one_requires_a_safety_window() {
     let to = Replication { rf: 3, w: 1, r: 3 };
     let asked = |window_ms| {
         let mut world = without_c(config(2, 2, window_ms));

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lookup_cells_have_a_power_of_two_size_and_return_their_replicas() {
+    fn lookup_table_entries_have_a_power_of_two_size_and_return_the_stored_replicas() {
         assert_eq!(size_of::<Cell<SHORT>>(), 8);
         assert_eq!(size_of::<Cell<LONG>>(), 16);
         let list: Vec<_> = (0..7).map(Handle).collect();

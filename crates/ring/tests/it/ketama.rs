@@ -91,7 +91,7 @@ fn ketama_point_counts_round_as_in_memcached_clients() {
 }
 
 #[test]
-fn weights_names_and_handles_are_checked() {
+fn ketama_ignores_zero_weight_servers_and_rejects_duplicate_names_or_handles() {
     let new = |servers: &[KetamaServer]| Ketama::new(KetamaClient::Libmemcached, servers);
     let (a, b) = (server(0, "a", 1), server(1, "b", 0));
     // A server of weight 0 owns nothing and is not counted, so `a` gets all 160 points.
@@ -118,7 +118,7 @@ fn weights_names_and_handles_are_checked() {
 
 /// As in the clients, a server whose share is below one group of four points gets none.
 #[test]
-fn a_very_small_share_may_own_nothing() {
+fn a_ketama_server_with_a_tiny_weight_gets_no_keys() {
     let servers = [server(0, "a", 1), server(1, "b", 1_000)];
     let ketama = Ketama::new(KetamaClient::Libmemcached, &servers).unwrap();
     assert!(ketama.points().iter().all(|(_, owner)| *owner == Handle(1)));

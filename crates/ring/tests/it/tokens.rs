@@ -191,7 +191,7 @@ fn tokens_at_both_ends_of_the_hash_space_route_correctly() {
 }
 
 #[test]
-fn one_token_holds_the_whole_circle() {
+fn a_single_token_owns_the_whole_hash_space() {
     for token in [0, 1, 77, u64::MAX] {
         let table = TokenTable::place(3, &[node(4, 0, 1, &[token])]).unwrap();
         for hash in [0, 1, 76, 77, 78, u64::MAX] {

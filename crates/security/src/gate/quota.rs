@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_refills_at_its_rate_up_to_its_burst() {
+    fn the_rate_limiter_refills_at_its_rate_up_to_its_burst_size() {
         let bucket = TokenBucket::new(10, 5);
         let start = Instant::now();
         let drain = |ms| {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_is_forgotten_only_when_idle() {
+    fn a_callers_quota_entry_is_evicted_only_when_it_has_no_open_stream() {
         let quotas = Quotas::new(Limits::default());
         let identity = "viewer/v".parse().unwrap();
         let stream = quotas.of(Some(&identity)).unwrap().stream();

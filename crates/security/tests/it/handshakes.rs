@@ -84,7 +84,7 @@ async fn a_plaintext_port_serves_plaintext_and_is_explained_to_tls_clients() {
 }
 
 #[tokio::test]
-async fn adjacent_migration_modes_interoperate() {
+async fn peers_in_adjacent_tls_migration_modes_can_connect() {
     use Mode::{Accept, Prefer, Require};
     let pki = Pki::new();
     let tls = |mode| Tls::load_with_mode(pki.files(&pki.issue("server/s")), mode).unwrap();

@@ -90,7 +90,7 @@ async fn expiry_closes_a_stream_and_the_channel_reconnects_with_the_new_certific
 }
 
 #[tokio::test]
-async fn a_reload_repeats_the_listeners_checks() {
+async fn a_certificate_reload_rejects_the_wrong_role_name_ring_or_host() {
     let pki = Pki::new();
     let tls = pki.tls("node/n");
     tls.check_listener(&[Role::Node], Some("127.0.0.1"))

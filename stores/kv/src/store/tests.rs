@@ -562,7 +562,7 @@ fn a_newer_storage_engine_format_is_not_reported_as_corruption() {
 }
 
 #[test]
-fn a_cut_does_not_see_later_writes() {
+fn reading_a_slot_at_a_cut_excludes_later_writes() {
     let (_dir, store) = live();
     store
         .merge(SLOT, Copy::Live, vec![put("a", at(1, 1), "1")], None)

@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn starting_an_ownership_term_overtakes_only_the_jobs_of_other_slots() {
+    fn the_write_queue_moves_a_new_ownership_term_ahead_of_other_slots_writes_only() {
         let reign = |slot| Work::Reigns(vec![(Slot(slot), Epoch(7))]);
         let mut jobs: Vec<Job> = [
             merge(Slot(1)),

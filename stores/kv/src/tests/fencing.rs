@@ -79,7 +79,7 @@ async fn a_replicated_write_is_not_acknowledged_after_the_safety_window_expires(
 /// The replicas reach the joint step before the owner, and reject the write's old epoch. Unless the owner
 /// restamps it, the write and the new epoch would wait for each other forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_rejected_for_its_old_epoch_does_not_block_the_new_epoch() {
+async fn a_write_rejected_for_its_old_epoch_succeeds_once_the_owner_has_the_new_epoch() {
     let mut cluster = Cluster::start(4, 3).await;
     let client = cluster.client_with(Duration::from_secs(20)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);

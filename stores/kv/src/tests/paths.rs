@@ -329,7 +329,7 @@ async fn a_read_that_replicas_reject_as_stale_succeeds_once_the_owner_has_the_ne
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_is_restamped_concurrently_keeps_the_newer_epoch() {
+async fn concurrent_updates_of_a_pending_writes_epoch_keep_the_newer_epoch() {
     let mut cluster = Cluster::start(3, 3).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
@@ -811,7 +811,7 @@ async fn restarting_a_replica_under_load_loses_no_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_epoch_change_replicates_no_write_before_its_local_commit() {
+async fn an_owner_replicates_a_write_only_after_storing_it_even_across_an_epoch_change() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client_with(Duration::from_secs(20)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);

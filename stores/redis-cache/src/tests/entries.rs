@@ -52,7 +52,7 @@ fn restoring_a_dump_in_an_unknown_format_is_an_error() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn restores_leave_memory_for_clients() {
+fn copying_entries_into_redis_stops_early_to_leave_memory_for_client_writes() {
     let (from, to, ring) = copying();
     to.redis.run("CONFIG SET maxmemory 8mb");
     from.redis.run("SETRANGE k 1000000 x");
@@ -68,7 +68,7 @@ fn restores_leave_memory_for_clients() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_full_server_still_invalidates_and_adopts_epochs() {
+fn redis_at_its_memory_limit_still_invalidates_keys_and_accepts_new_epochs() {
     let (from, to, ring) = copying();
     from.redis.run("SET k old");
     let entry = from.dump(&ring, "k").unwrap();
@@ -87,7 +87,7 @@ fn a_full_server_still_invalidates_and_adopts_epochs() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn only_probes_count_toward_the_hit_ratio() {
+fn the_hit_ratio_counts_only_the_agents_own_probes_and_not_client_reads() {
     let (_from, to, ring) = copying();
     to.redis.run("SET k v");
     to.redis.run("MGET k k k k");

@@ -25,7 +25,7 @@ fn the_python_and_node_clients_ship_the_same_fence_script() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn bootstrap_keeps_owned_entries_and_staging_purges_leftovers() {
+fn existing_redis_keys_are_kept_at_bootstrap_but_purged_on_an_incoming_replica() {
     let (a, b, ring) = (Node::start(A), Node::start(B), Ring::new(&[A]));
     let prepared = ring.prepare(B);
     for node in [&a, &b] {
@@ -66,7 +66,7 @@ fn entries_loaded_from_an_old_dump_file_are_never_served() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_sole_owner_stays_warm_through_an_agent_outage_and_an_evicted_fence() {
+fn a_sole_owner_keeps_its_cached_entries_if_its_agent_restarts_or_its_fence_key_is_lost() {
     let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
     a.adopt(&ring);
     let down = ring.mark(A, Down);

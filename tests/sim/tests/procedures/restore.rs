@@ -123,7 +123,7 @@ fn adopt(cluster: &mut Cluster, absent: Vec<String>) -> Generation {
 
 #[test]
 #[ignore = "slow"]
-fn one_backup_is_restored_twice_even_with_a_clock_that_is_behind() {
+fn restoring_a_backup_again_raises_the_generation_even_if_the_clock_is_behind() {
     simulate(|cluster| {
         let backup = save(cluster);
         let [first, second] = [(10, 0), (20, -3_600_000)].map(|(id, ahead_ms)| {

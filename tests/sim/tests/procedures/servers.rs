@@ -47,7 +47,7 @@ fn replace(cluster: &mut Cluster, old: u64, id: u64, host: &'static str) {
 }
 
 #[tokio::test]
-async fn a_joining_server_restarts_with_a_vote_and_no_entries() {
+async fn a_joining_server_can_restart_with_a_stored_raft_vote_and_an_empty_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = Log::open(dir.path(), 4).unwrap();
     log.vote(2, 1).await.unwrap();
@@ -99,7 +99,7 @@ fn the_cluster_grows_to_five_and_shrinks_to_one_by_removing_leaders() {
 
 #[test]
 #[ignore = "slow"]
-fn a_wiped_server_is_replaced_in_place_and_another_moves_and_leads() {
+fn a_wiped_server_can_be_replaced_and_another_can_change_address_and_become_leader() {
     simulate(|cluster| {
         cluster
             .world
