@@ -325,8 +325,9 @@ async fn seals_stop_a_deposed_owner_from_acknowledging_without_a_safety_window()
         .guard
         .admit(crate::placed(SLOT), stamp(owner), Intent::Write)
         .await;
-    let version = owner.store.assign(SLOT, "w".into(), Some("1".into()));
     ring.fail_over(1, "b", "c").await;
+    // Stored any earlier, it could reach a replica in the owner's tail.
+    let version = owner.store.assign(SLOT, "w".into(), Some("1".into()));
     let (nodes, admission) = (ring.nodes.clone(), admission.unwrap());
     let late: Write = tokio::spawn(async move {
         let record = Record {
