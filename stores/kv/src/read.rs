@@ -26,6 +26,8 @@ pub(crate) struct Answer {
     pub record: Option<Record>,
     /// The position up to which this replica has every write.
     pub watermark: Option<Position>,
+    /// The epoch under which the read was admitted.
+    pub epoch: annulus_ring::Epoch,
 }
 
 impl Node {
@@ -98,7 +100,11 @@ impl Node {
             .store
             .get(slot, key)
             .map_err(|error| refuse(error.into()))?;
-        Ok(Answer { record, watermark })
+        Ok(Answer {
+            record,
+            watermark,
+            epoch: admission.epoch,
+        })
     }
 
     /// Waits until w replicas of the read set, including this node, have confirmed the ownership term.

@@ -379,15 +379,21 @@ impl Kv for KvService {
             .as_ref()
             .map_or_else(|refused| refused.cause.kind(), |_| "ok");
         self.0.metrics.count("get", kind);
+        // An outgoing replica may have adopted the switch since it admitted a stale read.
+        let epoch = match &found {
+            Ok(answer) if mode == pb::ReadMode::Any => answer.epoch.0,
+            _ => self.0.epoch().0,
+        };
         let result = match found {
-            Ok(Answer { record, watermark }) => pb::get_response::Result::Found(pb::Found {
+            Ok(Answer {
+                record, watermark, ..
+            }) => pb::get_response::Result::Found(pb::Found {
                 version: record.as_ref().map(|record| record.version.into()),
                 value: record.and_then(|record| record.value),
                 watermark: watermark.map(Into::into),
             }),
             Err(refused) => pb::get_response::Result::Refused(refused.into()),
         };
-        let epoch = self.0.epoch().0;
         Ok(Response::new(pb::GetResponse {
             epoch,
             result: Some(result),
