@@ -30,14 +30,14 @@
 //!     .endpoints(["127.0.0.1:1", "127.0.0.1:2"])
 //!     .name("example")
 //!     .connect_lazy()?;
-//! With `cache_dir` set, a restarted client is ready without reaching a server.
+//! // With `cache_dir` set, a restarted client is ready without reaching a server.
 //! match client.ready(Duration::from_millis(20)).await {
 //!     Ok(held) => {
 //!         let route = client.lookup(b"user:42")?;
 //!         let owner = route.owner();
 //!         println!("epoch {}: {} at {}", held.epoch, owner.node_id, owner.endpoint);
 //!     }
-//! No server listens on this example's ports.
+//!     // No server listens on this example's ports.
 //!     Err(error) => assert!(error.is_retryable()),
 //! }
 //! # Ok(())

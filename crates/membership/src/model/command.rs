@@ -270,7 +270,7 @@ pub enum RingCommand {
     /// Steps of several batches, all or none, in at most one epoch. Batches started this way may run
     /// beside others, on disjoint slots.
     HandOvers(Vec<HandOver>),
-    /// Changes the failure-detection times; see [`Liveness::with`].
+    /// Changes the failure-detection times; see [`crate::Liveness::with`].
     SetLiveness {
         /// The suspect time, in ms.
         suspect_ms: Option<u64>,
