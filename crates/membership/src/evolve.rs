@@ -414,14 +414,32 @@ impl RingState {
             Event::PauseSet { reason } => self.paused = suspension(reason.as_ref(), wall_ms),
             Event::AutoRemoveSet { after_ms } => self.auto_remove_ms = *after_ms,
             Event::HoldSet { reason } => self.held = suspension(reason.as_ref(), wall_ms),
-            Event::MaintenanceSet { node, until_ms } => {
+            Event::MaintenanceSet {
+                node,
+                until_ms,
+                by_node,
+            } => {
                 self.maintenance.remove(node);
                 if let Some(until_ms) = *until_ms {
-                    let since_ms = wall_ms;
-                    let maintenance = Maintenance { until_ms, since_ms };
+                    let maintenance = Maintenance {
+                        until_ms,
+                        since_ms: wall_ms,
+                        by_node: *by_node,
+                    };
                     self.maintenance.insert(node.clone(), maintenance);
                 }
             }
+            Event::DirectoryLost { node, lost } => {
+                if let Some(registered) = self.registered_mut(node) {
+                    registered.lost = *lost;
+                }
+            }
+            Event::RebuildFinished { node } => {
+                if let Some(registered) = self.registered_mut(node) {
+                    registered.rebuilding = false;
+                }
+            }
+            Event::MemberRebuilt { node } => self.rebuild(node),
             Event::ConversionBegun { to } => {
                 self.last_changes.fill(self.epoch);
                 self.conversion = Some(Conversion {
@@ -474,6 +492,23 @@ impl RingState {
             entry.births.remove(0);
         }
         entry.registered = Some(registered.clone());
+    }
+
+    /// Gives a member the incarnation and address of its new registration.
+    fn rebuild(&mut self, node: &NodeId) {
+        let registered = self.registered(node).cloned();
+        let (Some(registered), Some(member)) = (registered, self.members.get_mut(node)) else {
+            return;
+        };
+        (member.incarnation, member.endpoint) = (registered.incarnation, registered.endpoint);
+        let handle = member.handle;
+        // The old process may still run, so its peers must reject requests routed by older epochs.
+        for slot in self.slots.slots() {
+            if self.sets(slot).write_set().contains(&handle) {
+                self.last_changes[slot.index()] = self.epoch;
+            }
+        }
+        self.retained.retain(|copies| copies.node != *node);
     }
 
     /// Ends a node's incarnation, because the node was removed or its join was aborted.

@@ -51,7 +51,7 @@ pub use reconcile::{directives, handshake, reports, steps};
 pub use rules::{conversion, evidence, expected, fold, removal, repartition, restart};
 
 use model::{members, packed};
-use reconcile::{assignments, batches, serving};
+use reconcile::{assignments, batches, leaving, serving};
 use rules::{cache, chain, preflight, single, strategy, window};
 
 pub use cache::WarmUp;
@@ -118,6 +118,8 @@ pub const MAX_PINS: usize = 10_000;
 pub const MAX_CHANGE_STEPS: u32 = 100;
 /// The longest maintenance period, in ms of ring time.
 pub const MAX_MAINTENANCE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// The longest maintenance that a member can take for its own restart, in ms of ring time.
+pub const MAX_RESTART_MS: u64 = 60 * 60 * 1000;
 /// How many previous zones, and how many previous weights, are kept per member.
 pub const MAX_FORMER: usize = 8;
 /// How many data-directory IDs are kept per node ID.

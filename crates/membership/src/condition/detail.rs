@@ -35,6 +35,7 @@ pub(super) enum Detail {
     },
     NodeMaintenance {
         left_ms: u64,
+        by_node: bool,
     },
     DrainedNodeDown,
     RingRecovery {
@@ -143,6 +144,8 @@ pub(super) enum Heartbeat {
 #[derive(Clone, Debug)]
 pub(super) enum HandoverDelay {
     MarkedDown(NodeId),
+    /// The successor is in maintenance.
+    InMaintenance,
     /// The successor lost this many slots.
     Restoring(u32),
     /// The successor is behind in this many slots.

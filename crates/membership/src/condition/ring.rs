@@ -48,10 +48,10 @@ impl Observed<'_> {
         }
         for (node, maintenance) in &ring.maintenance {
             let left_ms = maintenance.until_ms.saturating_sub(state.ring_time_ms);
-            let handle = ring.handle(node);
+            let (handle, by_node) = (ring.handle(node), maintenance.by_node);
             let owns = |slot: &Slot| handle.is_some() && ring.sets(*slot).owner() == handle;
             found.push(
-                Condition::at(node, Detail::NodeMaintenance { left_ms })
+                Condition::at(node, Detail::NodeMaintenance { left_ms, by_node })
                     .with_slots(ring.slots.slots().filter(owns))
                     .with_since(Some(Since::WallMs(maintenance.since_ms))),
             );

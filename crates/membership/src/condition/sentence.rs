@@ -50,7 +50,14 @@ impl Display for Condition {
                 "{node} is recovering: {} s left until it is marked up",
                 seconds(*left_ms)
             ),
-            Detail::NodeMaintenance { left_ms } => {
+            Detail::NodeMaintenance { left_ms, by_node: true } => write!(
+                f,
+                "{node} is restarting and owns {slots} slot(s); it is in maintenance until it has \
+                 caught up, for at most another {} s; if it will not return, run `annulus node \
+                 maintain RING {node} --end`",
+                seconds(*left_ms)
+            ),
+            Detail::NodeMaintenance { left_ms, .. } => {
                 write!(f, "{node} is in maintenance for another {} s: ", seconds(*left_ms))?;
                 match slots {
                     0 => f.write_str("it owns nothing and can be stopped")?,
@@ -163,6 +170,9 @@ impl Display for Condition {
                     None => Ok(()),
                     Some(HandoverDelay::MarkedDown(down)) => {
                         write!(f, "; {down} stays marked down until its heartbeats are stable")
+                    }
+                    Some(HandoverDelay::InMaintenance) => {
+                        write!(f, "; {successor} takes no slots until its maintenance ends")
                     }
                     Some(HandoverDelay::Restoring(count)) => {
                         write!(f, "; {successor} is still restoring {count} lost slot(s)")

@@ -38,7 +38,7 @@ impl Observed<'_> {
                 found.push(Condition::at(node, Detail::AwaitingProbe { probe }));
             }
         }
-        if transition.step == Step::Prepared && leaving_owners(ring, transition) > 0 {
+        if leaving_owners(ring, transition) > 0 {
             return self.outgoing_owners(transition, found);
         }
         if transition.step >= Step::Verified
@@ -150,6 +150,9 @@ impl Observed<'_> {
         let mut pair = [owner, successor].into_iter();
         if let Some(down) = pair.find(|node| self.ring.is_down(node)) {
             return Some(HandoverDelay::MarkedDown(down.clone()));
+        }
+        if self.ring.maintenance.contains_key(successor) {
+            return Some(HandoverDelay::InMaintenance);
         }
         let report = current(self.ring, self.reports, successor)?;
         if report.unheld > 0 {

@@ -32,11 +32,8 @@ pub(super) fn decide(
     if let Some(batch) = ring.batches.first() {
         return Err(Rejection::WaveRuns { batch: batch.id });
     }
-    if from_step == Step::Prepared {
-        let ranges = leaving_owners(ring, transition);
-        if ranges > 0 {
-            return Err(Rejection::OwnersLeave { ranges });
-        }
+    if let ranges @ 1.. = leaving_owners(ring, transition) {
+        return Err(Rejection::OwnersLeave { ranges });
     }
     let left_ms = soak_left_ms(ring, transition, state.ring_time_ms);
     if left_ms > 0 {
@@ -117,10 +114,12 @@ pub(crate) fn soak_left_ms(ring: &RingState, transition: &TransitionState, now_m
     (transition.step_since_ms + ring.config.soak_ms).saturating_sub(now_ms)
 }
 
-/// Counts the slots whose outgoing owner has not handed over yet. It is 0 on a cache ring or with one
-/// replica, where the switch itself changes the owner.
+/// Counts the slots whose outgoing owner must hand over before the next step: before copying, and again
+/// before the joint step, since a restart may have made an outgoing replica the owner. It is 0 on a cache
+/// ring or with one replica, where the switch itself changes the owner.
 pub(crate) fn leaving_owners(ring: &RingState, transition: &TransitionState) -> u32 {
-    if ring.config.is_cache() || ring.seals_at_switch() {
+    let is_checked = matches!(transition.step, Step::Prepared | Step::Verified);
+    if !is_checked || ring.config.is_cache() || ring.seals_at_switch() {
         return 0;
     }
     u32::try_from(required_handovers(ring, transition).count()).unwrap_or(u32::MAX)

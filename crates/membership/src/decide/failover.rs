@@ -22,7 +22,7 @@ pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
     if !ring.forced_removals().any(given_up) {
         return quorum;
     }
-    let up = |handle: &&Handle| ring.is_up(**handle);
+    let up = |handle: &&Handle| ring.is_intact(**handle);
     let list = ring.slots.list(slot);
     let left = list.iter().filter(up).count().clamp(1, quorum);
     left.max(quorum.saturating_sub(removal::stopped_count(ring, list)))

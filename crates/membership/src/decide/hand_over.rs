@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use annulus_ring::{Handle, Incarnation, List, NodeId, Position, Slot, Step};
+use annulus_ring::{Handle, Incarnation, List, NodeId, Position, RangeSets, Slot, Step};
 
 use super::{Decision, failover};
 use crate::{
     BatchFault, BatchId, Event, HandOver, HandoverBatch, MAX_BATCHES, MAX_HANDOVER_SLOTS,
-    MAX_SEALED, Rejection, RingState, State,
+    MAX_SEALED, Rejection, RingState, State, rules::levels::Rules,
 };
 
 /// Starts or ends a single batch, which may start only while no other is running.
@@ -20,7 +20,7 @@ pub(super) fn decide(ring: &RingState, hand_over: &HandOver) -> Result<Decision,
     {
         return Err(Rejection::WaveRuns { batch: batch.id });
     }
-    step(ring, hand_over, false, false)
+    step(ring, hand_over, None)
 }
 
 /// Starts or ends several concurrent batches. Their slots are disjoint, so each is decided against the
@@ -35,7 +35,7 @@ pub(super) fn decide_all(
     let (mut running, mut sealed) = (ring.batches.len(), ring.batches.sealed_slots());
     let (mut last, mut ended, mut events) = (ring.last_batch, BTreeSet::new(), Vec::new());
     for hand_over in steps {
-        events.extend(step(ring, hand_over, true, state.rules().fails_over_by_slot)?.events);
+        events.extend(step(ring, hand_over, Some(state.rules()))?.events);
     }
     for event in &mut events {
         let seals = matches!(event, Event::BatchStarted { .. }) && !ring.config.is_cache();
@@ -70,12 +70,13 @@ pub(super) fn abort_all(ring: &RingState) -> Vec<Event> {
         .collect()
 }
 
+/// `concurrent` holds the level's rules if the step is one of [`crate::RingCommand::HandOvers`].
 fn step(
     ring: &RingState,
     hand_over: &HandOver,
-    concurrent: bool,
-    by_slot: bool,
+    concurrent: Option<Rules>,
 ) -> Result<Decision, Rejection> {
+    let by_slot = concurrent.is_some_and(|rules| rules.fails_over_by_slot);
     match hand_over {
         HandOver::Begin {
             owner,
@@ -127,10 +128,11 @@ fn begin(
     owner: &NodeId,
     successor: &NodeId,
     slots: &[Slot],
-    concurrent: bool,
+    concurrent: Option<Rules>,
 ) -> Result<Decision, Rejection> {
+    let while_moving = concurrent.is_some_and(|rules| rules.plans_restarts);
     // A cache fails over by a plain handover, which must not wait for a pause or a transition.
-    let fails_over = concurrent && ring.config.is_cache() && ring.is_down(owner);
+    let fails_over = concurrent.is_some() && ring.config.is_cache() && ring.is_down(owner);
     if !fails_over {
         super::suspension::moves(ring)?;
     }
@@ -148,6 +150,7 @@ fn begin(
         match sets.step {
             None => {}
             Some(_) if fails_over && sets.new.contains(&new) => {}
+            Some(_) if while_moving && may_succeed_while_moving(sets, new) => {}
             Some(Step::Prepared) if sets.new.first() == Some(&new) => {}
             Some(Step::Prepared) => return fault(BatchFault::NotInTarget),
             Some(_) => return fault(BatchFault::Moving),
@@ -155,6 +158,12 @@ fn begin(
     }
     let batch = next_batch(ring, owner, successor, slots);
     Ok(vec![Event::BatchStarted { batch }].into())
+}
+
+/// Whether an old replica of a moving slot may become its owner. An outgoing one may only while the old
+/// replicas alone decide, and must hand the slot back before the joint step.
+pub(crate) fn may_succeed_while_moving(sets: RangeSets<'_>, successor: Handle) -> bool {
+    sets.new.contains(&successor) || sets.step < Some(Step::Joint)
 }
 
 /// A batch with the ring's next batch ID.

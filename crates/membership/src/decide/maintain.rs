@@ -3,7 +3,7 @@
 use annulus_ring::NodeId;
 
 use super::Decision;
-use crate::{Event, MAX_MAINTENANCE_MS, Rejection, RingState, restart};
+use crate::{Event, MAX_MAINTENANCE_MS, MAX_RESTART_MS, Rejection, RingState, restart};
 
 pub(super) fn decide(
     ring: &RingState,
@@ -17,7 +17,7 @@ pub(super) fn decide(
         if !ring.maintenance.contains_key(node) {
             return Err(Rejection::NotMaintained { node: node.clone() });
         }
-        return Ok(set(node, None).into());
+        return Ok(set(node, None, false).into());
     };
     if for_ms == 0 || for_ms > MAX_MAINTENANCE_MS {
         return Err(Rejection::MaintenanceTime {
@@ -45,11 +45,29 @@ pub(super) fn decide(
         "the node hands over its slots first; `annulus status RING` shows when it can be stopped"
             .to_owned(),
     );
-    let events = set(node, Some(now_ms + for_ms));
+    let events = set(node, Some(now_ms + for_ms), false);
     Ok(Decision { events, notes })
 }
 
-fn set(node: &NodeId, until_ms: Option<u64>) -> Vec<Event> {
-    let node = node.clone();
-    vec![Event::MaintenanceSet { node, until_ms }]
+/// The member stops whatever the quorums, so nothing is rejected for their sake.
+pub(super) fn restart(
+    ring: &RingState,
+    now_ms: u64,
+    node: &NodeId,
+    for_ms: Option<u64>,
+) -> Result<Decision, Rejection> {
+    ring.member(node)?;
+    if ring.maintenance.get(node).is_some_and(|one| !one.by_node) {
+        return Ok(Decision::default());
+    }
+    let until_ms = for_ms.map(|for_ms| now_ms + for_ms.clamp(1, MAX_RESTART_MS));
+    Ok(set(node, until_ms, true).into())
+}
+
+fn set(node: &NodeId, until_ms: Option<u64>, by_node: bool) -> Vec<Event> {
+    vec![Event::MaintenanceSet {
+        node: node.clone(),
+        until_ms,
+        by_node,
+    }]
 }

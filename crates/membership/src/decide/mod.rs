@@ -16,6 +16,7 @@ mod housekeeping;
 mod maintain;
 mod permit;
 mod plan;
+mod rebuild;
 mod register;
 mod repartition;
 mod replan;
@@ -27,7 +28,7 @@ pub(crate) use advance::{leaving_owners, required_handovers, soak_left_ms};
 pub(crate) use change::decide as change;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
-pub(crate) use hand_over::{passes as hand_over_passes, reordered};
+pub(crate) use hand_over::{may_succeed_while_moving, passes as hand_over_passes, reordered};
 pub(crate) use permit::PossibleSpread;
 pub(crate) use start::check_target;
 pub(crate) use suspension::checked_reason;
@@ -301,6 +302,12 @@ fn decide_ring(
             for_ms,
             accept,
         } => maintain::decide(ring, now_ms, node, *for_ms, *accept),
+        RingCommand::Restart { node, for_ms } => maintain::restart(ring, now_ms, node, *for_ms),
+        RingCommand::Rebuild { node, stopped } => rebuild::allow(ring, node, stopped.as_deref()),
+        RingCommand::CancelRebuild { node } => rebuild::cancel(ring, node),
+        RingCommand::FinishRebuild { node, incarnation } => {
+            rebuild::finish(ring, node, *incarnation)
+        }
         RingCommand::Pause { reason } => suspension::pause(ring, reason.as_ref()),
         RingCommand::AutoRemove { after_ms } => suspension::auto_remove(ring, *after_ms),
         RingCommand::Hold { reason } => suspension::hold(ring, reason.as_ref()),
@@ -376,6 +383,10 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::SetLiveness { .. }
         | RingCommand::Availability { .. }
         | RingCommand::Maintain { .. }
+        | RingCommand::Restart { .. }
+        | RingCommand::Rebuild { .. }
+        | RingCommand::CancelRebuild { .. }
+        | RingCommand::FinishRebuild { .. }
         | RingCommand::Pause { .. }
         | RingCommand::Hold { .. }
         | RingCommand::AutoRemove { .. }

@@ -24,7 +24,8 @@ pub(super) fn register(
             })
         };
     }
-    if let Some(member) = ring.members.get(node) {
+    let lost = ring.registered(node).filter(|current| current.lost);
+    if let Some(member) = ring.members.get(node).filter(|_| lost.is_none()) {
         return Err(Rejection::EmptiedDirectory {
             node: node.clone(),
             endpoint: member.endpoint.clone(),
@@ -35,6 +36,9 @@ pub(super) fn register(
         .map_or(Incarnation(0), |entry| entry.incarnation)
         .max(ring.incarnation_floor)
         .next();
+    if let Some(lost) = lost.filter(|_| ring.members.contains_key(node)) {
+        return super::rebuild::replace(ring, lost, registration, incarnation);
+    }
     let registered = Registered::new(registration, incarnation);
     let node = node.clone();
     Ok(vec![Event::Registered { node, registered }].into())

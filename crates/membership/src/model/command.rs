@@ -316,6 +316,35 @@ pub enum RingCommand {
         /// Accept that slots may have fewer live replicas than their quorums need.
         accept: bool,
     },
+    /// Starts or ends the maintenance that a member takes for its own restart. It never changes an
+    /// operator's maintenance. Only the leader proposes this.
+    Restart {
+        /// The member.
+        node: NodeId,
+        /// The duration in ms of ring time, at most [`crate::MAX_RESTART_MS`]; `None` ends the
+        /// maintenance.
+        for_ms: Option<u64>,
+    },
+    /// Declares a member's directory lost, so that the next empty directory to register under its name
+    /// replaces it and is filled from the other replicas.
+    Rebuild {
+        /// The member.
+        node: NodeId,
+        /// See [`ForcedRemoval::stopped`].
+        stopped: Option<String>,
+    },
+    /// Withdraws a [`RingCommand::Rebuild`], because the directory has connected again.
+    CancelRebuild {
+        /// The member.
+        node: NodeId,
+    },
+    /// Records that a rebuilt member holds all its replicas again. Only the leader proposes this.
+    FinishRebuild {
+        /// The member.
+        node: NodeId,
+        /// The incarnation that reported it.
+        incarnation: Incarnation,
+    },
     /// Pauses or resumes transition steps, planned handovers, copying and deletion. A transition can stay
     /// in any step safely. Aborts, rollbacks and failovers continue during a pause.
     Pause {

@@ -207,6 +207,25 @@ pub enum Event {
         node: NodeId,
         /// The ring time at which the maintenance expires; `None` if it ended now.
         until_ms: Option<u64>,
+        /// Whether the member took it for its own restart.
+        by_node: bool,
+    },
+    /// A member's directory was declared lost, or has turned up again.
+    DirectoryLost {
+        /// The member.
+        node: NodeId,
+        /// Whether the directory is lost.
+        lost: bool,
+    },
+    /// A rebuilt member holds all its replicas again.
+    RebuildFinished {
+        /// The member.
+        node: NodeId,
+    },
+    /// An empty directory replaced a member's lost one. It follows the directory's registration.
+    MemberRebuilt {
+        /// The member.
+        node: NodeId,
     },
     /// Automatic removal of dead members was configured.
     AutoRemoveSet {
@@ -339,6 +358,7 @@ impl Event {
             | Self::RepartitionAborted
             | Self::Unsealed
             | Self::RollbackBegun
+            | Self::MemberRebuilt { .. }
             | Self::MemberRemoved { .. } => true,
             Self::EndpointChanged { node, .. } | Self::ServiceChanged { node, .. } => member(node),
             Self::Initialised { .. }
@@ -370,6 +390,8 @@ impl Event {
             | Self::HoldSet { .. }
             | Self::AutoRemoveSet { .. }
             | Self::MaintenanceSet { .. }
+            | Self::DirectoryLost { .. }
+            | Self::RebuildFinished { .. }
             | Self::PlanStored { .. }
             | Self::PlanCommitted { .. }
             | Self::PlanDropped { .. }

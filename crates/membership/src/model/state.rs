@@ -193,13 +193,16 @@ pub struct RingState {
     pub moves_single_replicas: bool,
 }
 
-/// A period in which an operator expects a member to be stopped.
+/// A period in which a member is expected to be stopped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Maintenance {
     /// The ring time at which the maintenance expires.
     pub until_ms: u64,
     /// When the maintenance began, as Unix time in ms, for display.
     pub since_ms: u64,
+    /// Whether the member took it for its own restart. It then ends when the member is back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub by_node: bool,
 }
 
 /// An operator's pause or deletion hold.
@@ -257,6 +260,12 @@ pub struct Registered {
     /// Where applications reach its service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<Endpoint>,
+    /// Whether an operator has declared this directory lost, so that an empty one may replace it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lost: bool,
+    /// Whether this directory replaced a lost one, and has yet to fill all the member's replicas.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebuilding: bool,
 }
 
 impl Registered {
@@ -270,6 +279,8 @@ impl Registered {
             former_zones: Vec::new(),
             former_weights: Vec::new(),
             service: None,
+            lost: false,
+            rebuilding: false,
         }
     }
 }
@@ -552,6 +563,12 @@ impl RingState {
     pub(crate) fn is_up(&self, handle: Handle) -> bool {
         let member = self.by_handle(handle);
         member.is_some_and(|member| member.availability == Availability::Up)
+    }
+
+    /// Whether the member is up, and can be counted on to hold the writes that it acknowledged.
+    pub(crate) fn is_intact(&self, handle: Handle) -> bool {
+        let registered = (self.by_handle(handle)).and_then(|one| self.registered(&one.node_id));
+        self.is_up(handle) && registered.is_none_or(|one| !one.rebuilding)
     }
 
     /// Whether `node` is a member that is marked down.

@@ -29,6 +29,10 @@ pub struct Directive {
     pub paused: bool,
     /// The age at which an owner may collect a tombstone, in ms; `None` if it must collect none.
     pub tombstone_grace_ms: Option<u64>,
+    /// See [`crate::NodeReport::ready`].
+    pub ready: bool,
+    /// See [`crate::NodeReport::may_exit`].
+    pub may_exit: bool,
 }
 
 /// One node's part in a running batch.
@@ -89,6 +93,8 @@ pub fn directive(
         && ring.repartition.is_none();
     Directive {
         tombstone_grace_ms: collects.then_some(ring.config.grace_ms),
+        ready: reports.node(node).is_some_and(|report| report.ready),
+        may_exit: reports.node(node).is_some_and(|report| report.may_exit),
         everyone_adopted: reports.everyone_adopted,
         batches: batches.collect(),
         last_batch: if concurrent {

@@ -54,26 +54,8 @@ pub fn handshake(ring: &RingState, hello: &Hello) -> HandshakeAction {
     if let Some(current) =
         current.filter(|current| hello.is_from(current.birth, current.incarnation))
     {
-        let differs = |what: &str, registered: String, found: String| {
-            HandshakeAction::Refuse(Rejection::FactsDiffer {
-                node: node.clone(),
-                what: what.to_owned(),
-                registered,
-                found,
-            })
-        };
-        // An agent keeps its configured zone and weight until its file is edited, so accept both the old
-        // and the new values after an operator has changed them.
-        let (zones, weights) = accepted_zones_and_weights(ring, current, node);
-        if !zones.contains(&&reported.zone) {
-            return differs("zone", current.zone.to_string(), reported.zone.to_string());
-        }
-        if !weights.contains(&reported.weight) {
-            return differs(
-                "weight",
-                current.weight.to_string(),
-                reported.weight.to_string(),
-            );
+        if let Err(rejection) = check_settings(ring, current, reported) {
+            return HandshakeAction::Refuse(rejection);
         }
         let unassigned = Incarnation(0);
         if hello.incarnation != unassigned && hello.incarnation != current.incarnation {
@@ -84,12 +66,15 @@ pub fn handshake(ring: &RingState, hello: &Hello) -> HandshakeAction {
             });
         }
         // The directory ID matches but the data is gone, so the node must not count as a replica.
-        let holds = ring.founded && ring.members.contains_key(node);
+        let holds = ring.founded && ring.members.contains_key(node) && !current.rebuilding;
         if hello.empty && holds && has_data(ring, node) && hello.incarnation == unassigned {
             return HandshakeAction::Refuse(Rejection::EmptiedDirectory {
                 node: node.clone(),
                 endpoint: current.endpoint.clone(),
             });
+        }
+        if current.lost {
+            return HandshakeAction::Propose(RingCommand::CancelRebuild { node: node.clone() });
         }
         if current.endpoint != reported.endpoint {
             return HandshakeAction::Propose(RingCommand::SetEndpoint {
@@ -117,6 +102,12 @@ pub fn handshake(ring: &RingState, hello: &Hello) -> HandshakeAction {
         });
     }
     if let Some(member) = ring.members.get(node) {
+        if let Some(lost) = current.filter(|current| current.lost && hello.empty) {
+            return match check_settings(ring, lost, reported) {
+                Ok(()) => HandshakeAction::Propose(RingCommand::Register(reported.clone())),
+                Err(rejection) => HandshakeAction::Refuse(rejection),
+            };
+        }
         return HandshakeAction::Refuse(Rejection::EmptiedDirectory {
             node: node.clone(),
             endpoint: member.endpoint.clone(),
@@ -133,6 +124,32 @@ pub fn handshake(ring: &RingState, hello: &Hello) -> HandshakeAction {
         };
     }
     HandshakeAction::Propose(RingCommand::Register(reported.clone()))
+}
+
+/// An agent keeps its configured zone and weight until its file is edited, so both the old and the new
+/// values pass after an operator has changed them.
+fn check_settings(
+    ring: &RingState,
+    current: &Registered,
+    reported: &Registration,
+) -> Result<(), Rejection> {
+    let differs = |what: &str, registered: String, found: String| {
+        Err(Rejection::FactsDiffer {
+            node: reported.node.clone(),
+            what: what.to_owned(),
+            registered,
+            found,
+        })
+    };
+    let (zones, weights) = accepted_zones_and_weights(ring, current, &reported.node);
+    if !zones.contains(&&reported.zone) {
+        return differs("zone", current.zone.to_string(), reported.zone.to_string());
+    }
+    if !weights.contains(&reported.weight) {
+        let (registered, found) = (current.weight, reported.weight);
+        return differs("weight", registered.to_string(), found.to_string());
+    }
+    Ok(())
 }
 
 /// The zones and weights that a member's handshake may report: the current ones, previous ones, and those

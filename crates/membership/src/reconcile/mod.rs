@@ -4,6 +4,7 @@ pub(crate) mod assignments;
 pub(crate) mod batches;
 pub mod directives;
 pub mod handshake;
+pub(crate) mod leaving;
 mod probes;
 mod problems;
 pub mod reports;

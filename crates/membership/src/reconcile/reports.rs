@@ -6,8 +6,9 @@
 mod detector;
 mod intake;
 mod node;
+mod restarts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Availability, Epoch, Member, MemberState, NodeId, SessionId};
 
@@ -18,7 +19,7 @@ pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 pub use super::problems::{Problem, Severity};
 use crate::{
     BatchId, ChangeId, Liveness, RingState, State, assignments::Assignments, batches::Batches,
-    restart, steps::current,
+    steps::current,
 };
 
 /// What the leader keeps in memory about one ring's nodes. Its size is bounded by the number of
@@ -49,6 +50,8 @@ pub struct Reports {
     /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
     /// from then.
     excused: BTreeMap<NodeId, u64>,
+    /// The excused members that are not running.
+    absent: BTreeSet<NodeId>,
     /// The lowest epoch that any member had adopted at the last refresh.
     pub(crate) everyone_adopted: Epoch,
     pub(crate) assignments: Assignments,
@@ -56,6 +59,8 @@ pub struct Reports {
     pub(super) problems: super::problems::Problems,
     /// Whether the feature level lets single slots of a running owner fail over.
     pub(crate) by_slot: bool,
+    /// Whether the feature level lets members take their own maintenance and hand over moving slots.
+    pub(crate) plans_restarts: bool,
     /// Members that rebalancing gives no slots before this time.
     damped: BTreeMap<NodeId, u64>,
     /// When each member last reported a stalled disk.
@@ -99,14 +104,10 @@ impl Reports {
         let removals = removals.filter(|(_, record)| record.removal().is_some());
         let since = |id: &ChangeId| self.declared_dead_since.get(id).copied().unwrap_or(now_ms);
         self.declared_dead_since = removals.map(|(id, _)| (*id, since(id))).collect();
-        // Maintenance hides missed heartbeats only after the member has handed over its slots, which
-        // would otherwise take no writes.
-        let maintained = ring.maintenance.keys();
-        for node in maintained.filter(|node| restart::may_stop(ring, node)) {
-            self.excused.insert(node.clone(), now_ms);
-        }
+        self.excuse(ring, now_ms);
         self.schedule_probes(ring, now_ms);
         self.by_slot = state.rules().fails_over_by_slot;
+        self.plans_restarts = state.rules().plans_restarts;
         self.refresh_faults(ring, now_ms);
         let mut everyone_adopted = ring.epoch;
         for (node, member) in &ring.members {
@@ -116,6 +117,7 @@ impl Reports {
         }
         self.everyone_adopted = everyone_adopted;
         self.end_needed_hold_downs(ring, now_ms);
+        self.judge_restarts(ring, now_ms);
         self.assignments.see(state, ring);
     }
 
@@ -164,12 +166,12 @@ impl Reports {
     pub fn is_tidy(&self, ring: &RingState) -> bool {
         let known = self.tidy_at.as_ref();
         known.is_some_and(|(epoch, unavailable)| {
-            *epoch == ring.layout_epoch && *unavailable == unavailable_members(ring)
+            *epoch == ring.layout_epoch && *unavailable == unavailable_members(ring, self)
         })
     }
 
     pub(crate) fn note_tidy(&mut self, ring: &RingState) {
-        self.tidy_at = Some((ring.layout_epoch, unavailable_members(ring)));
+        self.tidy_at = Some((ring.layout_epoch, unavailable_members(ring, self)));
     }
 
     /// Drops what belongs to sessions that have ended, so that memory stays bounded.
@@ -196,14 +198,11 @@ impl Reports {
     }
 }
 
-/// A member that is down or in maintenance, and so should own no slots. Its availability tells the two
-/// apart.
+/// A member that should own no slots. Its availability tells whether that is because it is down.
 type Unavailable = (NodeId, Availability);
 
-fn unavailable_members(ring: &RingState) -> Vec<Unavailable> {
-    let is_unavailable = |member: &&Member| {
-        member.availability == Availability::Down || ring.maintenance.contains_key(&member.node_id)
-    };
+fn unavailable_members(ring: &RingState, reports: &Reports) -> Vec<Unavailable> {
+    let is_unavailable = |member: &&Member| !crate::leaving::takes_slots(ring, reports, member);
     let members = ring.members.values().filter(is_unavailable);
     members
         .map(|member| (member.node_id.clone(), member.availability))

@@ -45,12 +45,14 @@ pub(crate) struct Replica<'a> {
     pub report: Option<&'a NodeReport>,
     pub liveness: LivenessState,
     stalled: bool,
+    /// Whether it is stopped for maintenance, and so not marked down.
+    absent: bool,
 }
 
 impl Replica<'_> {
     /// Whether the member can store writes.
     fn works(&self) -> bool {
-        self.liveness != LivenessState::Down && !self.stalled
+        self.liveness != LivenessState::Down && !self.absent && !self.stalled
     }
 
     /// Whether it rejects writes to `slot` for lack of a replica. Reports list missing and old
@@ -81,6 +83,7 @@ impl<'a> Fleet<'a> {
             member,
             report: current(ring, reports, &member.node_id),
             liveness: reports.liveness_of(member, now_ms),
+            absent: reports.is_absent(&member.node_id),
             stalled: reports.stalled_ms(&member.node_id, now_ms)
                 >= Some(ring.config.liveness.down_ms),
         };
@@ -145,7 +148,7 @@ impl<'a> Fleet<'a> {
             OutageCause::OwnerDiskStalled
         } else if reported(&|report| report.linked && report.untrusted.contains(&slot)) {
             OutageCause::OwnerDataOld
-        } else if owner.liveness == LivenessState::Down {
+        } else if owner.liveness == LivenessState::Down || owner.absent {
             OutageCause::OwnerDown
         } else if self.has_quorum(slot, sets, is_reached) {
             return None;

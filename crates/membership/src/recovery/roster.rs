@@ -3,7 +3,7 @@
 //! A view names incarnations but no directory IDs. Nodes that report supply theirs. The others get
 //! [`Birth::UNKNOWN`] and are recognized by their incarnation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Incarnation, NodeId, Services, Weight, Zone};
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,9 @@ pub(super) struct Roster {
     ended: BTreeMap<NodeId, (Incarnation, bool)>,
     /// Earlier zones and weights that agents may still be configured with.
     former: BTreeMap<NodeId, (Vec<Zone>, Vec<Weight>)>,
+    /// The members that had yet to fill their replicas after a rebuild.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    rebuilding: BTreeSet<NodeId>,
 }
 
 impl Roster {
@@ -39,7 +42,10 @@ impl Roster {
             (zones.len() + weights.len() > 0)
                 .then(|| (node.clone(), (zones.clone(), weights.clone())))
         });
+        let is_rebuilding =
+            |node: &&NodeId| ring.registered(node).is_some_and(|one| one.rebuilding);
         Self {
+            rebuilding: ring.members.keys().filter(is_rebuilding).cloned().collect(),
             highest: ring.highest_incarnation(),
             ended: ended.take(MAX_ENDED).collect(),
             former: former.collect(),
@@ -77,6 +83,8 @@ impl Roster {
                 former_zones,
                 former_weights,
                 service: services.get(&member.node_id).cloned(),
+                lost: false,
+                rebuilding: self.rebuilding.contains(&member.node_id),
             };
             ring.register(&member.node_id, &registered);
         }

@@ -31,6 +31,9 @@ pub(crate) struct Rules {
     /// Whether [`RingCommand::HandOvers`] may start the failover of an owner that is not marked down,
     /// and whether the leader proposes [`RingCommand::Requeue`].
     pub(crate) fails_over_by_slot: bool,
+    /// Whether [`RingCommand::HandOvers`] may start planned handovers of moving slots, and whether the
+    /// leader proposes [`RingCommand::Restart`].
+    pub(crate) plans_restarts: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -42,6 +45,7 @@ const LEVEL_1: Rules = Rules {
     moves_single_replicas: false,
     collects_tombstones: false,
     fails_over_by_slot: false,
+    plans_restarts: false,
 };
 /// Released. Do not edit.
 const LEVEL_2: Rules = Rules {
@@ -53,6 +57,7 @@ const LEVEL_2: Rules = Rules {
 };
 const LEVEL_3: Rules = Rules {
     fails_over_by_slot: true,
+    plans_restarts: true,
     ..LEVEL_2
 };
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3];
@@ -124,7 +129,11 @@ impl RingCommand {
             | Self::AbortRepartition
             | Self::Unseal { .. }
             | Self::Adopt(_) => FeatureLevel(2),
-            Self::Requeue { .. } => FeatureLevel(3),
+            Self::Requeue { .. }
+            | Self::Restart { .. }
+            | Self::Rebuild { .. }
+            | Self::CancelRebuild { .. }
+            | Self::FinishRebuild { .. } => FeatureLevel(3),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }

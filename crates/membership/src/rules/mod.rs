@@ -6,7 +6,7 @@ pub mod conversion;
 pub mod evidence;
 pub mod expected;
 pub mod fold;
-mod levels;
+pub(crate) mod levels;
 pub(crate) mod liveness;
 pub(crate) mod preflight;
 pub mod removal;

@@ -106,6 +106,35 @@ pub(crate) fn check_removal(
     Ok(())
 }
 
+/// Checks that an empty directory can replace the member's: the other replicas hold every acknowledged
+/// write, and can fence the old process unless it is `stopped`.
+pub(crate) fn check_rebuild(
+    ring: &RingState,
+    member: &Member,
+    stopped: bool,
+) -> Result<(), Rejection> {
+    let node = member.node_id.clone();
+    if ring.is_force_removed(&node) {
+        return Err(Rejection::TakenForDead { node });
+    }
+    if drained(ring, &node).is_some() {
+        return Err(Rejection::NothingToRebuild { node });
+    }
+    if ring.config.is_cache() {
+        return Ok(());
+    }
+    let mut others = up(ring);
+    others.remove(&member.handle);
+    let AtRisk { too_few, nobody } = AtRisk::among(ring, member, &others);
+    if let slots @ 1.. = too_few.len() + nobody.len() {
+        return Err(Rejection::CannotRebuild { node, slots });
+    }
+    match Spans::of(unfenced(ring, member)) {
+        slots if stopped || slots.is_empty() => Ok(()),
+        slots => Err(Rejection::NotStopped { node, slots }),
+    }
+}
+
 /// Checks that the operator abandons only slots without a live replica. This runs only when the change is
 /// accepted, because replicas may return or slots may be recreated later.
 pub(crate) fn check_given_up_slots(ring: &RingState, change: &Change) -> Result<(), Rejection> {
@@ -199,8 +228,11 @@ fn unsealed(ring: &RingState, at_risk: &Spans) -> Vec<Slot> {
     let w = ring.replication().w;
     let open = |slot: &Slot| {
         let list = ring.slots.list(*slot);
-        let refuse = list.iter().filter(|handle| ring.is_up(**handle)).count();
-        list.first().is_some_and(|owner| !ring.is_up(*owner))
+        let refuse = list
+            .iter()
+            .filter(|handle| ring.is_intact(**handle))
+            .count();
+        list.first().is_some_and(|owner| !ring.is_intact(*owner))
             && refuse + stopped_count(ring, list) < quorum(ring, w, *slot)
     };
     at_risk.slots().filter(open).collect()
@@ -229,7 +261,11 @@ impl AtRisk {
     /// Finds the slots that removing `dead` puts at risk. O(slots x rf).
     #[must_use]
     pub fn about(ring: &RingState, dead: &Member) -> Self {
-        let (up, w) = (up(ring), ring.replication().w);
+        Self::among(ring, dead, &up(ring))
+    }
+
+    fn among(ring: &RingState, dead: &Member, up: &BTreeSet<Handle>) -> Self {
+        let w = ring.replication().w;
         let mut at_risk = Self::default();
         for slot in ring.slots.slots() {
             let list = ring.slots.list(slot);
@@ -245,10 +281,11 @@ impl AtRisk {
             if !list.contains(&dead.handle) || moved {
                 continue;
             }
-            match list.iter().filter(|handle| up.contains(handle)).count() {
-                0 => at_risk.nobody.push(slot),
-                some if some < quorum(ring, w, slot) => at_risk.too_few.push(slot),
-                _ => {}
+            let live = list.iter().filter(|handle| up.contains(handle));
+            if live.clone().next().is_none() {
+                at_risk.nobody.push(slot);
+            } else if live.filter(|one| ring.is_intact(**one)).count() < quorum(ring, w, slot) {
+                at_risk.too_few.push(slot);
             }
         }
         at_risk

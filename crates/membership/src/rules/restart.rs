@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Handle, NodeId, Replication, Slot};
 
-use crate::{LivenessState, Rejection, Reports, RingState, steps::current};
+use crate::{Rejection, Reports, RingState, steps::current};
 
 /// Whether, and in which groups, a set of members can be stopped safely.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,6 +16,10 @@ pub struct Restart {
     pub batches: Vec<Vec<NodeId>>,
     /// The members that cannot be stopped even alone.
     pub blocked: Vec<Blocked>,
+    /// The members in maintenance that cannot be stopped yet, with the slots that each must hand over.
+    pub handing_over: Vec<(NodeId, usize)>,
+    /// The running members that do not count toward quorums because they have not caught up.
+    pub catching_up: Vec<NodeId>,
 }
 
 /// A node without which some slot would lose its quorum.
@@ -59,22 +63,52 @@ fn needs(ring: &RingState, up: &BTreeSet<Handle>) -> Vec<Need> {
     needs
 }
 
-/// Whether a member counts toward quorums while a peer is stopped: it is connected, responsive and not in
-/// maintenance, and none of its replicas is old or missing.
+/// Whether a member counts toward quorums while a peer is stopped: it is connected, responsive, caught up,
+/// and neither stopping nor in maintenance.
 pub fn up<'a>(
     ring: &'a RingState,
     reports: &'a Reports,
     now_ms: u64,
 ) -> impl Fn(&NodeId) -> bool + use<'a> {
     move |node| {
-        let linked = current(ring, reports, node).is_some_and(|report| {
-            report.linked && report.untrusted.is_empty() && report.unheld == 0
-        });
+        let stays = current(ring, reports, node).is_some_and(|one| one.stopping_ms.is_none());
         let member = ring.members.get(node);
-        let up =
-            member.is_some_and(|member| reports.liveness_of(member, now_ms) == LivenessState::Up);
-        linked && up && !ring.maintenance.contains_key(node)
+        stays
+            && member.is_some_and(|member| reports.can_stand_in(ring, member, now_ms))
+            && !ring.maintenance.contains_key(node)
     }
+}
+
+/// [`batches`] by the leader's reports, without the members in maintenance that still own slots.
+///
+/// # Errors
+/// [`Rejection::NotMember`].
+pub fn assess(
+    ring: &RingState,
+    reports: &Reports,
+    requested: &BTreeSet<NodeId>,
+    now_ms: u64,
+) -> Result<Restart, Rejection> {
+    let is_running = |node: &NodeId| current(ring, reports, node).is_some_and(|one| one.linked);
+    let up = up(ring, reports, now_ms);
+    let mut answer = batches(ring, &up, is_running, requested)?;
+    for (node, member) in ring.members.iter().filter(|(node, _)| is_running(node)) {
+        if !reports.can_stand_in(ring, member, now_ms) {
+            answer.catching_up.push(node.clone());
+        }
+        if ring.maintenance.contains_key(node)
+            && (requested.is_empty() || requested.contains(node))
+            && let slots @ 1.. = to_hand_over(ring, node)
+        {
+            answer.handing_over.push((node.clone(), slots));
+            for batch in &mut answer.batches {
+                batch.retain(|other| other != node);
+            }
+            answer.together = false;
+        }
+    }
+    answer.batches.retain(|batch| !batch.is_empty());
+    Ok(answer)
 }
 
 fn handles(ring: &RingState, up: impl Fn(&NodeId) -> bool) -> BTreeSet<Handle> {
@@ -85,13 +119,13 @@ fn handles(ring: &RingState, up: impl Fn(&NodeId) -> bool) -> BTreeSet<Handle> {
         .collect()
 }
 
-/// Whether nothing is left that a member in maintenance could hand over. O(slots).
-pub(crate) fn may_stop(ring: &RingState, node: &NodeId) -> bool {
-    let owns_beside_others = |handle: Handle| {
-        let mut lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
-        lists.any(|list| list.len() > 1 && list[0] == handle)
-    };
-    !ring.handle(node).is_some_and(owns_beside_others)
+/// The slots that a member owns beside other replicas, or is about to own. O(slots).
+pub(crate) fn to_hand_over(ring: &RingState, node: &NodeId) -> usize {
+    let handle = ring.handle(node);
+    let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
+    let owned = lists.filter(|list| list.len() > 1 && Some(list[0]) == handle);
+    let gained = ring.batches.values().filter(|one| one.successor == *node);
+    owned.count() + gained.map(|batch| batch.slots.len()).sum::<usize>()
 }
 
 /// Why `node` cannot be stopped, given which members are `up`. `None` if it can, or if it is already
@@ -114,13 +148,15 @@ pub fn without(ring: &RingState, up: impl Fn(&NodeId) -> bool, node: &NodeId) ->
 }
 
 /// Groups the `requested` members (all if empty) into batches that can be stopped together. It uses first
-/// fit in zone order, so a whole zone forms one batch if quorums allow. O(slots x rf x batches).
+/// fit in zone order, so a whole zone forms one batch if quorums allow. A member that is not `up` but
+/// `is_running` can be stopped only if the others have their quorums. O(slots x rf x batches).
 ///
 /// # Errors
 /// [`Rejection::NotMember`].
 pub fn batches(
     ring: &RingState,
     up: impl Fn(&NodeId) -> bool,
+    is_running: impl Fn(&NodeId) -> bool,
     requested: &BTreeSet<NodeId>,
 ) -> Result<Restart, Rejection> {
     for node in requested {
@@ -130,7 +166,7 @@ pub fn batches(
     let needs = needs(ring, &up);
     let mut lists: BTreeMap<Handle, Vec<usize>> = BTreeMap::new();
     for (at, need) in needs.iter().enumerate() {
-        for handle in need.list.iter().filter(|handle| up.contains(handle)) {
+        for handle in &need.list {
             lists.entry(*handle).or_default().push(at);
         }
     }
@@ -147,16 +183,21 @@ pub fn batches(
     for member in members {
         let node = member.node_id.clone();
         let held = lists.get(&member.handle).map_or(&[][..], Vec::as_slice);
-        if let Some(short) = held.iter().find(|at| needs[**at].up <= needs[**at].need) {
+        let counted = usize::from(up.contains(&member.handle));
+        let is_short = |at: &&usize| needs[**at].up < needs[**at].need + counted;
+        if let Some(short) = held.iter().find(is_short)
+            && (counted == 1 || is_running(&node))
+        {
             let need = &needs[*short];
             answer.blocked.push(Blocked {
                 node,
                 slot: need.slot,
-                up: need.up - 1,
+                up: need.up - counted,
                 need: need.need,
             });
             continue;
         }
+        let held = if counted == 1 { held } else { &[] };
         let fits = |away: &Vec<usize>| {
             held.iter()
                 .all(|at| needs[*at].up > needs[*at].need + away[*at])

@@ -17,7 +17,7 @@ use super::support::World;
 /// Twice the default down time, plus 20 s.
 const BOUND_MS: u64 = 40_000;
 
-fn id(node: &str) -> NodeId {
+pub fn id(node: &str) -> NodeId {
     NodeId::new(node).unwrap()
 }
 
@@ -36,7 +36,7 @@ fn three() -> World {
 }
 
 /// Runs for `ms`, with `fault` applied to every report. Returns the leader's commands.
-fn run(world: &mut World, ms: u64, fault: impl Fn(&str, &mut Report)) -> Vec<RingCommand> {
+pub fn run(world: &mut World, ms: u64, fault: impl Fn(&str, &mut Report)) -> Vec<RingCommand> {
     let mut commands = Vec::new();
     for _ in 0..ms / 250 {
         for node in Vec::from_iter(world.nodes.keys().cloned()) {
@@ -53,11 +53,11 @@ fn run(world: &mut World, ms: u64, fault: impl Fn(&str, &mut Report)) -> Vec<Rin
     commands
 }
 
-fn stopped(world: &World) -> Vec<Outage> {
+pub fn stopped(world: &World) -> Vec<Outage> {
     outages(world.ring_state(), &world.reports, world.now_ms)
 }
 
-fn is_up(world: &World, node: &str) -> bool {
+pub fn is_up(world: &World, node: &str) -> bool {
     world.ring_state().members[&id(node)].availability == Availability::Up
 }
 

@@ -1,7 +1,7 @@
 //! The leader's reports when a conversion renumbers the slots.
 
 use super::support::World;
-use annulus_membership::RingCommand;
+use annulus_membership::{NodeReport, RingCommand};
 use annulus_ring::NodeId;
 
 /// An agent can reconnect and send a full report before the leader next reconciles. If the leader
@@ -32,5 +32,9 @@ fn the_leader_keeps_agent_reports_that_arrive_right_after_the_slot_count_doubles
     let response = world.reports.node(&a).unwrap().clone();
     assert!(response.retained.is_some(), "a whole report");
     world.leader_acts();
-    assert_eq!(world.reports.node(&a).unwrap(), &response);
+    let ready = true;
+    assert_eq!(
+        world.reports.node(&a).unwrap(),
+        &NodeReport { ready, ..response }
+    );
 }

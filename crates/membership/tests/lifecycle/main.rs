@@ -19,6 +19,7 @@ mod plans;
 mod problems;
 mod quorums;
 mod recovery;
+mod restarts;
 mod scenarios;
 mod shuffle;
 mod support;

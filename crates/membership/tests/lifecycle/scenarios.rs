@@ -199,8 +199,8 @@ impl Stage {
             "ok-to-restart" => {
                 let world = self.world.as_mut().unwrap();
                 let nodes = words[1..].iter().map(|id| NodeId::new(*id).unwrap());
-                let up = restart::up(world.ring_state(), &world.reports, world.now_ms);
-                let answer = restart::batches(world.ring_state(), up, &nodes.collect());
+                let (ring, nodes) = (world.ring_state(), nodes.collect());
+                let answer = restart::assess(ring, &world.reports, &nodes, world.now_ms);
                 answer.map(|answer| {
                     let together = if answer.together { "together" } else { "apart" };
                     writeln!(self.answers, "{together}: {:?}", answer.batches).unwrap();

@@ -105,6 +105,10 @@ pub struct Node {
     cuts: BTreeMap<Slot, Position>,
     /// The next copy drops a record.
     pub drops_a_record: bool,
+    /// The slots that this directory lacks because it replaced a lost one. `None` until its first view.
+    pub refills: Option<BTreeSet<Slot>>,
+    /// Whether the process has asked to hand over its slots.
+    pub stopping: bool,
     /// The last report. It is durable, and starts each new control stream.
     pub report: Report,
     /// The node's directory from before its disk was wiped.
@@ -138,6 +142,8 @@ impl Node {
             owned: Vec::new(),
             cuts: BTreeMap::new(),
             drops_a_record: false,
+            refills: Some(BTreeSet::new()),
+            stopping: false,
             report: Report::default(),
             aside: None,
         }
@@ -218,6 +224,9 @@ impl Node {
         for slots in self.kept.values_mut() {
             *slots = slots.iter().copied().flat_map(halves).collect();
         }
+        if let Some(refills) = &mut self.refills {
+            *refills = refills.iter().copied().flat_map(halves).collect();
+        }
         self.staging.clear();
         self.joint.clear();
         self.cuts.clear();
@@ -238,6 +247,7 @@ impl Node {
         self.view = NodeView::unknown(self.view.ring.clone(), self.view.node.clone());
         self.intake.iter_mut().for_each(Intake::restart);
         self.report.repartition = None;
+        (self.stopping, self.report.stopping_ms) = (false, None);
     }
 
     /// Stores a local or replicated write. Returns whether the node now has it and all earlier writes.
@@ -295,6 +305,9 @@ impl Node {
             self.obey(facts, me);
         }
         self.adopted = self.adopted.max(ring.epoch);
+        if let Some(me) = me {
+            self.refill(ring, me, heads);
+        }
         self.view = self.judges_by(ring, shown, me);
         self.stage(ring);
         self.owned.clear();
@@ -358,6 +371,25 @@ impl Node {
             self.live.insert(slot, Position::new(reign, 0));
         }
         self.retain(facts.given_up(me, &self.held()));
+    }
+
+    /// After a rebuild, fetches each missing replica from its owner.
+    fn refill(&mut self, ring: &RingState, me: Handle, heads: &[Option<Head>]) {
+        let refills = self.refills.get_or_insert_with(|| self.unheld.clone());
+        refills.retain(|slot| {
+            let sets = ring.sets(*slot);
+            let head = heads[slot.index()].filter(|head| head.answers && sets.owner() != Some(me));
+            if let Some(head) = head.filter(|_| sets.read_set().contains(&me)) {
+                self.live.insert(*slot, head.at);
+                self.unheld.remove(slot);
+            }
+            self.unheld.contains(slot)
+        });
+    }
+
+    /// Whether this directory replaced a lost one, and has yet to fetch the slot.
+    pub fn awaits_refill(&self, slot: Slot) -> bool {
+        (self.refills.as_ref()).is_none_or(|refills| refills.contains(&slot))
     }
 
     fn judges_by(&self, ring: &RingState, shown: &EpochView, own: Option<Handle>) -> NodeView {
@@ -588,6 +620,9 @@ impl Node {
     ) -> Report {
         let mut report = Report {
             adopted: self.adopted,
+            stopping_ms: self.stopping.then_some(20_000),
+            untrusted: self.refills.clone().unwrap_or_default(),
+            unheld: self.refills.as_ref().map_or(0, |slots| slots.len() as u32),
             sealed: self.sealed.clone(),
             confirmed: self.confirmed.clone(),
             fenced: self.fenced.clone(),

@@ -425,7 +425,11 @@ impl World {
                     self.nodes.get_mut(id).unwrap().reset_directory(birth);
                 }
                 HandshakeAction::Welcome { incarnation, .. } => {
+                    let rebuilt = ring.registered(id).is_some_and(|one| one.rebuilding);
                     let node = self.nodes.get_mut(id).unwrap();
+                    if rebuilt && node.incarnation.is_zero() {
+                        node.refills = None;
+                    }
                     node.incarnation = incarnation;
                     node.linked = true;
                     node.renewed_ms = self.now_ms;

@@ -713,14 +713,34 @@ pub enum Rejection {
     /// A member's ID was used with a new directory: its disk was wiped, or another node has the same ID.
     #[error(
         "node {node} is already a member at {endpoint}, but this directory is new and lacks its \
-         data; restore the old directory, or force the member's removal once it is down and join \
-         it again"
+         data; restore the old directory, or if it is lost, run `annulus node rebuild RING {node}`"
     )]
     EmptiedDirectory {
         /// The connecting node.
         node: NodeId,
         /// The existing member's address.
         endpoint: Endpoint,
+    },
+    /// The other replicas that are up may lack writes that only the member's lost directory held.
+    #[error(
+        "cannot rebuild {node}: {slots} of its slots have too few other replicas up to hold every \
+         acknowledged write; start those replicas or wait for their rebuild, or see `annulus node at-risk RING {node}` and \
+         replace the node under another name"
+    )]
+    CannotRebuild {
+        /// The member.
+        node: NodeId,
+        /// The number of slots at risk.
+        slots: usize,
+    },
+    /// The member has been drained, so it has no replicas to rebuild.
+    #[error(
+        "node {node} was drained and has nothing to rebuild; run `annulus node remove RING {node} \
+         --dead`"
+    )]
+    NothingToRebuild {
+        /// The member.
+        node: NodeId,
     },
     /// The node's directory belongs to an incarnation that was removed.
     #[error(

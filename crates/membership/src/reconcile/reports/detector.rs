@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_ring::{Availability, Member, NodeId};
+use annulus_ring::{Availability, Incarnation, Member, NodeId};
 
 use super::Reports;
 use crate::{RingState, serving::Fleet};
@@ -59,6 +59,16 @@ pub(super) struct DownRecord {
     hold_down_ms: u64,
     /// When the member was last marked up again.
     returned_ms: u64,
+    /// The member's incarnation at the last refresh.
+    incarnation: Incarnation,
+    /// Whether this absence is a planned restart or a rebuild. Those are no sign of flapping.
+    planned: bool,
+}
+
+impl DownRecord {
+    fn hold_down_ms(&self) -> u64 {
+        if self.planned { 0 } else { self.hold_down_ms }
+    }
 }
 
 impl Reports {
@@ -93,7 +103,9 @@ impl Reports {
         }
     }
 
-    pub(crate) fn is_damped(&self, node: &NodeId) -> bool {
+    /// Whether rebalancing gives a member no slots for now, although it is marked up.
+    #[must_use]
+    pub fn is_damped(&self, node: &NodeId) -> bool {
         self.damped.contains_key(node)
     }
 
@@ -108,7 +120,7 @@ impl Reports {
     #[must_use]
     pub fn recovering_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
         let watched = self.watched.get(node)?;
-        Some((watched.back_since_ms? + watched.hold_down_ms).saturating_sub(now_ms))
+        Some((watched.back_since_ms? + watched.hold_down_ms()).saturating_sub(now_ms))
     }
 
     /// The leader did not run for `stall_ms`, so that time does not count as missed heartbeats.
@@ -146,6 +158,8 @@ impl Reports {
         let excused_ms = self.excused.get(&member.node_id).copied().unwrap_or(0);
         let unresponsive_ms = unheard.min(now_ms.saturating_sub(excused_ms));
         let committed_down = member.availability == Availability::Down;
+        let planned = ring.maintenance.contains_key(&member.node_id)
+            || (self.node(&member.node_id)).is_some_and(|report| report.stopping_ms.is_some());
         let Some(watched) = self.watched.get_mut(&member.node_id) else {
             // A new leader inherits the committed availability, and marks others down only after a full
             // timeout.
@@ -156,14 +170,21 @@ impl Reports {
                     back_since_ms: (heard && unheard < self.liveness.suspect_ms).then_some(now_ms),
                     hold_down_ms: HOLD_DOWN_MS,
                     returned_ms: 0,
+                    incarnation: member.incarnation,
+                    planned,
                 };
                 self.watched.insert(member.node_id.clone(), watched);
             }
             return;
         };
+        let is_rebuilt =
+            std::mem::replace(&mut watched.incarnation, member.incarnation) != member.incarnation;
+        watched.planned = planned || (watched.down && (watched.planned || is_rebuilt));
         if !watched.down {
             if unresponsive_ms >= down_ms {
-                watched.hold_down_ms = (watched.hold_down_ms * 2).min(HOLD_DOWN_MAX_MS);
+                if !planned {
+                    watched.hold_down_ms = (watched.hold_down_ms * 2).min(HOLD_DOWN_MAX_MS);
+                }
                 watched.down = true;
                 watched.down_since_ms = now_ms;
                 watched.back_since_ms = None;
@@ -178,7 +199,7 @@ impl Reports {
                 .nodes
                 .get(&member.node_id)
                 .is_some_and(|report| report.adopted >= epoch && report.behind == 0);
-            if current && now_ms.saturating_sub(since) >= watched.hold_down_ms {
+            if current && now_ms.saturating_sub(since) >= watched.hold_down_ms() {
                 watched.down = false;
                 watched.back_since_ms = None;
                 watched.returned_ms = now_ms;
@@ -187,7 +208,7 @@ impl Reports {
     }
 
     /// The time since the last message from the member's current incarnation, in ms.
-    fn unresponsive_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
+    pub(super) fn unresponsive_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
         let leader_since_ms = *self.leader_since_ms.get_or_insert(now_ms);
         let heard_ms = self
             .nodes

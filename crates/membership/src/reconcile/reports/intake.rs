@@ -58,6 +58,7 @@ impl Reports {
         if report.stalled_ms.is_some() {
             self.last_stall_ms.insert(node.clone(), now_ms);
         }
+        known.stopping_ms = known.stopping_ms.or(report.stopping_ms);
         if report.adopted < self.converted {
             // The node reconnects and sends a full report once it has adopted the conversion.
             return;
@@ -115,6 +116,7 @@ impl Reports {
         known.copy_bytes_per_second = report.copy_bytes_per_second;
         known.unheld = report.unheld;
         known.behind = report.behind;
+        known.catching_up = report.catching_up;
         known.unreached = report.unreached;
         known.hits = report.hits;
         known.untrusted = report.untrusted;

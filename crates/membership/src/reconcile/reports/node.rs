@@ -69,6 +69,14 @@ pub struct NodeReport {
     pub stalled_since_ms: Option<u64>,
     /// Its progress in the running repartition.
     pub repartition: Option<Progress>,
+    /// Set once its process is about to stop: how long it expects to be away, in ms.
+    pub stopping_ms: Option<u64>,
+    /// The number of replicas that have not fetched their owner's tail since its process started.
+    pub catching_up: u32,
+    /// The leader's decision that the process may report itself ready. It lasts as long as the stream.
+    pub ready: bool,
+    /// The leader's decision that a stopping process has nothing left to wait for.
+    pub may_exit: bool,
 }
 
 /// The total size of a set of replicas.
@@ -155,6 +163,10 @@ pub struct Report {
     pub stalled_ms: Option<u64>,
     /// See [`NodeReport::repartition`].
     pub repartition: Option<Progress>,
+    /// See [`NodeReport::stopping_ms`].
+    pub stopping_ms: Option<u64>,
+    /// See [`NodeReport::catching_up`].
+    pub catching_up: u32,
 }
 
 /// An update for one replica. Each field that is set updates the leader's [`ReplicaProgress`].
@@ -187,6 +199,17 @@ impl NodeReport {
     /// many slots they lack, so none of their slots is trusted while any is missing.
     pub(crate) fn is_trusted(&self, slot: Slot) -> bool {
         self.unheld as usize <= self.untrusted.len() && !self.untrusted.contains(&slot)
+    }
+
+    /// Whether the node has reported on this stream, and under some view.
+    pub(crate) fn has_reported(&self) -> bool {
+        self.retained.is_some() && !self.adopted.is_zero()
+    }
+
+    /// A lower bound on the replicas that lack writes, or data, that their owners hold.
+    pub(crate) fn lagging(&self) -> usize {
+        let counted = self.behind.max(self.catching_up).max(self.unheld);
+        self.untrusted.len().max(counted as usize)
     }
 
     /// The sessions for which the node has reported slots. O(sessions x log slots).
@@ -237,6 +260,7 @@ impl NodeReport {
             copy_bytes_per_second: self.copy_bytes_per_second,
             can_repartition: self.can_repartition,
             stalled_since_ms: self.stalled_since_ms,
+            stopping_ms: self.stopping_ms,
             failing: std::mem::take(&mut self.failing),
             ..Self::default()
         };

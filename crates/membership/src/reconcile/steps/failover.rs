@@ -11,7 +11,7 @@ use crate::{
     OutageCause, Reports, RingCommand, RingState, State,
     batches::parties,
     decide::{needed, successors},
-    joint_blocker,
+    joint_blocker, leaving,
     serving::{Fleet, Replica},
 };
 
@@ -154,7 +154,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                     !fleet.reaches_quorum(slot, sets, to),
                     is_deferred(one),
                     one.report.is_some_and(|report| report.behind > 0),
-                    ring.maintenance.contains_key(&one.member.node_id),
+                    !leaving::takes_slots(ring, reports, one.member),
                     found.by_pair.get(&(from, to)).map_or(0, Vec::len),
                 )
             })

@@ -7,6 +7,7 @@ mod delete;
 pub(crate) mod failover;
 mod finish;
 mod proven;
+mod restart;
 mod start;
 mod tidy;
 
@@ -23,8 +24,8 @@ pub(crate) use self::{
 use crate::{
     Command, Founder, HandOver, MAX_BATCHES, MAX_TICK_MS, NodeReport, Rejection, Reports,
     RingCommand, RingState, State, TransitionState, chain, conversion,
-    decide::{collected, leaving_owners, required_handovers, soak_left_ms},
-    fold, joint_blocker, removal, repartition, single, strategy, window,
+    decide::{collected, leaving_owners, soak_left_ms},
+    fold, joint_blocker, leaving, removal, repartition, single, strategy, window,
 };
 
 /// How long a failover may wait for seals and tails before another successor is tried, in ms.
@@ -133,6 +134,8 @@ fn priority_work(
         .or_else(|| replan(ring, reports, now_ms))
         .or_else(|| failover::requeue(ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
+        .or_else(|| restart::finish_rebuild(ring, reports))
+        .or_else(|| restart::maintenance(ring, reports, now_ms))
     {
         return ControlFlow::Break(Some(command));
     }
@@ -141,10 +144,9 @@ fn priority_work(
         return ControlFlow::Break(delete::released(ring, reports));
     }
     if ring.paused.is_none()
-        && let Some(batch) =
-            start_batches(state, ring, tidy::maintenance_batch(ring, reports, now_ms))
+        && let Some(command) = restart::hand_over(state, ring, reports, now_ms)
     {
-        return ControlFlow::Break(Some(batch));
+        return ControlFlow::Break(Some(command));
     }
     if let Some(transition) = &ring.transition {
         let step = next_transition_step(state, ring, transition, reports, now_ms);
@@ -339,11 +341,12 @@ fn next_transition_step(
     reports: &Reports,
     now_ms: u64,
 ) -> Option<RingCommand> {
-    if transition.step == Step::Prepared && leaving_owners(ring, transition) > 0 {
+    if leaving_owners(ring, transition) > 0 {
         if !batch::should_start_round(ring, reports, now_ms) {
             return None;
         }
-        let round = batch::round(ring, reports, required_handovers(ring, transition), now_ms);
+        let handovers = leaving::from_outgoing_owners(ring, transition, reports);
+        let round = batch::round(ring, reports, handovers, now_ms);
         return start_batches(state, ring, round);
     }
     if !ring.batches.is_empty() || soak_left_ms(ring, transition, state.ring_time_ms) > 0 {

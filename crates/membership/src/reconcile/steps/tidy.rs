@@ -1,5 +1,4 @@
-//! Background work: filling incomplete replica sets, primary rebalancing, and handing over the slots of
-//! members in maintenance.
+//! Background work: filling incomplete replica sets, and primary rebalancing.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +8,7 @@ use super::{batch, start_batches};
 use crate::{
     HandOver, Reports, RingCommand, RingState, State,
     decide::{check_target, reordered},
-    fold,
+    fold, leaving,
     strategy::PreferredOwners,
 };
 
@@ -53,8 +52,18 @@ fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
     })
 }
 
+/// [`even_owners`] among the members that [take slots](leaving::takes_slots).
+pub(super) fn balanced_owners(ring: &RingState, reports: &mut Reports) -> Vec<(Slot, Handle)> {
+    let members = ring.members.values();
+    let takers = members.filter(|member| leaving::takes_slots(ring, reports, member));
+    let takers: BTreeSet<Handle> = takers.map(|member| member.handle).collect();
+    even_among(ring, &mut reports.preferred_owners, |handle| {
+        takers.contains(&handle)
+    })
+}
+
 /// The (slot, successor) handovers that balance the owners, or restore those that the layout prefers. A
-/// member in maintenance keeps only slots that no other replica can take.
+/// member that is down or in maintenance keeps only slots that no other replica can take.
 pub(crate) fn even_owners(
     ring: &RingState,
     preferred: &mut PreferredOwners,
@@ -63,8 +72,16 @@ pub(crate) fn even_owners(
         let member = ring.by_handle(handle);
         member.is_some_and(|member| ring.maintenance.contains_key(&member.node_id))
     };
-    // A member that is down gets no slots. Owners are rebalanced again when it is back up.
-    let available = |handle: Handle| ring.is_up(handle) && !away(handle);
+    even_among(ring, preferred, |handle| {
+        ring.is_up(handle) && !away(handle)
+    })
+}
+
+fn even_among(
+    ring: &RingState,
+    preferred: &mut PreferredOwners,
+    available: impl Fn(Handle) -> bool,
+) -> Vec<(Slot, Handle)> {
     if let Some(preferred) = preferred.of(ring) {
         let successor = |slot| {
             let list = ring.slots.list(slot);
@@ -91,39 +108,9 @@ pub(crate) fn even_owners(
     place::even_owners_with(&table, &candidates, &pinned)
 }
 
-/// The next batches that hand over slots from members in maintenance. They run even during a transition,
-/// but skip the slots that it moves.
-pub(super) fn maintenance_batch(
-    ring: &RingState,
-    reports: &mut Reports,
-    now_ms: u64,
-) -> Vec<HandOver> {
-    if ring.maintenance.is_empty()
-        || !ring.founded
-        || !batch::should_start_round(ring, reports, now_ms)
-    {
-        return Vec::new();
-    }
-    let leads = |slot: Slot| ring.slots.list(slot).first().copied();
-    let maintained = ring.maintenance.keys().filter_map(|node| ring.handle(node));
-    let maintained: BTreeSet<Handle> = maintained.collect();
-    let leaves = |slot: Slot| {
-        let owned = leads(slot).is_some_and(|owner| maintained.contains(&owner));
-        owned && ring.sets(slot).step.is_none()
-    };
-    // This check is cheap, and avoids computing a rebalance while all of those slots are moving.
-    if !ring.slots.slots().any(leaves) {
-        return Vec::new();
-    }
-    let hand_overs = even_owners(ring, &mut reports.preferred_owners)
-        .into_iter()
-        .filter(|(slot, _)| leaves(*slot));
-    batch::round(ring, reports, hand_overs, now_ms)
-}
-
 /// The next batches of primary rebalancing, which changes owners but not replicas.
 fn rebalance_owners(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
-    let mut handovers = even_owners(ring, &mut reports.preferred_owners);
+    let mut handovers = balanced_owners(ring, reports);
     if handovers.is_empty() && ring.batches.is_empty() {
         reports.note_tidy(ring);
     }

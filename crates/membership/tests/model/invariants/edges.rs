@@ -44,7 +44,11 @@ fn nodes(before: &RingState, after: &RingState, memory: &Memory) -> Result<(), S
             continue;
         };
         let same_life = (was.handle, was.incarnation) == (is.handle, is.incarnation);
-        ensure(same_life, || format!("{node} has another handle or life"))?;
+        let is_lost = before.registered(node).is_some_and(|one| one.lost);
+        let is_rebuilt = is_lost && was.handle == is.handle && was.incarnation < is.incarnation;
+        ensure(same_life || is_rebuilt, || {
+            format!("{node} has another handle or life")
+        })?;
         let legal = was.state == is.state
             || matches!(
                 (was.state, is.state),

@@ -20,6 +20,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     // A forced removal drops the dead node's retained replicas, which are unreachable anyway.
     let taken_out = match command {
         RingCommand::Change { change, .. } => change.forced_removal().map(|(dead, _)| dead),
+        // So does a rebuild.
+        RingCommand::Register(registration) => Some(&registration.node),
         _ => None,
     };
     let reached = |ring: &RingState, count: fn(&RetainedCopies) -> usize| -> usize {
@@ -164,7 +166,7 @@ fn enough(ring: &RingState, slot: Slot) -> Result<(), String> {
 }
 
 /// After a node deletes retained replicas, checks that every current replica really holds those slots.
-/// Nodes that are being removed by force since the permit are exempt.
+/// Nodes that are being removed by force or rebuilt since the permit are exempt.
 pub fn after_deletion(
     ring: &RingState,
     nodes: &BTreeMap<NodeId, Node>,
@@ -182,7 +184,14 @@ pub fn after_deletion(
         };
         let is_force_removed = |handle: &&annulus_ring::Handle| {
             let member = ring.by_handle(**handle);
-            member.is_some_and(|member| ring.is_force_removed(&member.node_id))
+            let is_rebuilt = |member: &annulus_ring::Member| {
+                let node = nodes.get(&member.node_id);
+                let node = node.and_then(|node| node.life(member.incarnation));
+                node.is_none_or(|node| node.awaits_refill(*slot))
+                    && (ring.registered(&member.node_id)).is_some_and(|one| one.rebuilding)
+            };
+            member
+                .is_some_and(|member| ring.is_force_removed(&member.node_id) || is_rebuilt(member))
         };
         let list = ring.slots.list(*slot);
         let held = list.iter().filter(holds).count();

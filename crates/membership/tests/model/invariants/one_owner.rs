@@ -164,7 +164,7 @@ fn batches(ring: &RingState) -> Result<(), String> {
     })
 }
 
-/// Checks that a batch has one owner and one successor from each replica set, and no moving slot.
+/// Checks that a batch has one owner and one successor from each replica set, which may own it.
 fn batch(ring: &RingState, batch: &HandoverBatch) -> Result<(), String> {
     let handle = |node| ring.members.get(node).map(|member| member.handle);
     let (Some(owner), Some(successor)) = (handle(&batch.owner), handle(&batch.successor)) else {
@@ -185,12 +185,9 @@ fn batch(ring: &RingState, batch: &HandoverBatch) -> Result<(), String> {
         ensure(led, || {
             format!("wave {}: slot {slot} is not theirs", batch.id)
         })?;
-        let still = match sets.step {
-            None => true,
-            // A failover may include a moving slot, if the successor is in both the old and the new set.
-            Some(_) if batch.intent.is_some() => sets.new.contains(&successor),
-            Some(step) => step == Step::Prepared && sets.new.first() == Some(&successor),
-        };
+        // An outgoing replica may own a slot only while the old replicas alone decide.
+        let still = sets.new.contains(&successor)
+            || (batch.intent.is_none() && sets.step < Some(Step::Joint));
         ensure(still, || format!("wave {}: slot {slot} moves", batch.id))?;
     }
     Ok(())

@@ -15,10 +15,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     };
     let succeeds = |slot| match commit_of(command, before, slot) {
         Some((HandOver::Succeed { .. }, _)) => true,
-        // A cache fails over by a plain handover.
-        Some(_) => {
-            before.config.is_cache() && seen.before.feature_level > annulus_ring::FeatureLevel(1)
-        }
+        // A cache fails over by a plain handover, and from level 3 any ring hands over moving slots.
+        Some(_) => seen.before.feature_level.0 > 2 - u32::from(before.config.is_cache()),
         None => false,
     };
     if let (Some(was), Some(is)) = (&before.transition, &after.transition) {

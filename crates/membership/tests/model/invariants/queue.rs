@@ -30,7 +30,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                     .map(|living| (living.birth, living.incarnation))
             };
             let replaced = life(before) != life(after) && before.members.contains_key(node);
-            ensure(!replaced, || {
+            let is_lost = before.registered(node).is_some_and(|one| one.lost);
+            ensure(!replaced || is_lost, || {
                 format!("{node} is a member and got another life")
             })
         }

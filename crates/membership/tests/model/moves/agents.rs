@@ -309,7 +309,7 @@ pub const VERBS: &[Verb] = &[
 ];
 
 /// The data-directory ID and incarnation that are registered for the node.
-fn living(world: &World, id: &NodeId) -> Option<(Birth, Incarnation)> {
+pub fn living(world: &World, id: &NodeId) -> Option<(Birth, Incarnation)> {
     let registered = world.ring_state()?.registered(id)?;
     Some((registered.birth, registered.incarnation))
 }
@@ -325,7 +325,7 @@ fn letter(world: &World, words: Words<'_>) -> Option<usize> {
 }
 
 /// Picks a node by its role in the transition, so that every role is killed often enough.
-fn victim(world: &World, rng: &mut Rng) -> Option<String> {
+pub fn victim(world: &World, rng: &mut Rng) -> Option<String> {
     let Some((ring, one)) = transition(world) else {
         return any_name(world, rng);
     };
@@ -345,7 +345,7 @@ fn victim(world: &World, rng: &mut Rng) -> Option<String> {
     Some(ring.by_handle(handle?)?.node_id.to_string())
 }
 
-fn dies(world: &mut World, words: Words<'_>) {
+pub fn dies(world: &mut World, words: Words<'_>) {
     let Some(id) = words.node(0) else { return };
     let Some(node) = world.nodes.get_mut(&id).filter(|node| node.runs) else {
         return;

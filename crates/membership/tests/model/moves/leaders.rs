@@ -339,6 +339,7 @@ fn at_rest(world: &World) -> bool {
             .members
             .values()
             .all(|member| member.availability == Availability::Up)
+        && !ring.members.keys().any(|id| reports.is_damped(id))
         // A rollback can end before the leader notices that the restored owner is dead.
         && !ring.members.keys().any(|id| world.nodes.get(id).is_some_and(|node| !node.runs))
         && next_step(

@@ -114,6 +114,8 @@ fn members(world: &mut World) {
                     zone: member.zone.clone(),
                     weight: member.weight,
                     service: None,
+                    lost: false,
+                    rebuilding: false,
                     former_zones: Vec::new(),
                     former_weights: Vec::new(),
                 }),

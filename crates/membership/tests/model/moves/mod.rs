@@ -11,6 +11,7 @@ mod limits;
 mod operators;
 mod recovery;
 mod repartition;
+mod restarts;
 mod setup;
 
 pub use changes::quotes;
@@ -36,6 +37,7 @@ pub const TABLES: &[&[Verb]] = &[
     limits::VERBS,
     recovery::VERBS,
     repartition::VERBS,
+    restarts::VERBS,
 ];
 
 /// The number of rounds without heartbeats after which dead nodes are marked down.

@@ -1,0 +1,96 @@
+//! Which members should own no slots although they run, and which replicas can take their slots.
+
+use annulus_ring::{Availability, Handle, Member, Slot};
+
+use crate::{
+    Reports, RingState, TransitionState,
+    decide::{may_succeed_while_moving, required_handovers},
+    steps::current,
+};
+
+/// Whether a member is about to be stopped: its process says so, or an operator's maintenance does.
+pub(crate) fn is_leaving(ring: &RingState, reports: &Reports, member: &Member) -> bool {
+    let maintenance = ring.maintenance.get(&member.node_id);
+    maintenance.is_some_and(|one| !one.by_node) || is_stopping(ring, reports, member)
+}
+
+/// Whether a member's process has reported that it is about to stop.
+pub(crate) fn is_stopping(ring: &RingState, reports: &Reports, member: &Member) -> bool {
+    current(ring, reports, &member.node_id).is_some_and(|report| report.stopping_ms.is_some())
+}
+
+/// Whether planned handovers may give the member slots.
+pub(crate) fn takes_slots(ring: &RingState, reports: &Reports, member: &Member) -> bool {
+    member.availability == Availability::Up
+        && !ring.maintenance.contains_key(&member.node_id)
+        && !is_stopping(ring, reports, member)
+}
+
+/// Whether the member is connected, and takes slots now or will once it has caught up after a restart.
+fn is_staying(ring: &RingState, reports: &Reports, handle: Handle) -> bool {
+    ring.by_handle(handle).is_some_and(|member| {
+        let is_linked = current(ring, reports, &member.node_id).is_some_and(|one| one.linked);
+        is_linked && member.availability == Availability::Up && !is_leaving(ring, reports, member)
+    })
+}
+
+/// How the owner of a slot can give it up.
+pub(crate) enum Exit {
+    /// By a handover to one of these replicas, of which there is at least one.
+    HandOver(Vec<Handle>),
+    /// Only to an outgoing replica, once the transition has been undone.
+    AfterRollback,
+    /// No other replica can take the slot.
+    None,
+}
+
+/// How the first replica in a slot's old set can give up the slot. O(rf x log members).
+pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
+    let sets = ring.sets(slot);
+    let others = sets.old.iter().skip(1).copied();
+    let staying = Vec::from_iter(others.filter(|one| is_staying(ring, reports, *one)));
+    if staying.is_empty() || (sets.step.is_some() && !reports.plans_restarts) {
+        return Exit::None;
+    }
+    // An outgoing replica is the last resort, because it must hand the slot back.
+    let (kept, outgoing): (Vec<_>, Vec<_>) =
+        staying.into_iter().partition(|one| sets.new.contains(one));
+    if !kept.is_empty() {
+        Exit::HandOver(kept)
+    } else if may_succeed_while_moving(sets, outgoing[0]) {
+        Exit::HandOver(outgoing)
+    } else if ring.config.is_cache() {
+        // The switch changes the owner by itself.
+        Exit::None
+    } else {
+        Exit::AfterRollback
+    }
+}
+
+/// The slots whose old replica set begins with this member. O(slots).
+pub(crate) fn owned(ring: &RingState, owner: Handle) -> impl Iterator<Item = Slot> {
+    let owns = move |slot: &Slot| ring.slots.list(*slot).first() == Some(&owner);
+    ring.slots.slots().filter(owns)
+}
+
+/// The handovers that give each slot of an outgoing owner to a replica that stays. A member that is about
+/// to be stopped gets none, because it would hand them straight back.
+pub(crate) fn from_outgoing_owners<'a>(
+    ring: &'a RingState,
+    transition: &'a TransitionState,
+    reports: &'a Reports,
+) -> impl Iterator<Item = (Slot, Handle)> + 'a {
+    required_handovers(ring, transition).filter_map(move |(slot, first)| {
+        if !reports.plans_restarts {
+            return Some((slot, first));
+        }
+        let sets = ring.sets(slot);
+        let mut kept = sets
+            .new
+            .iter()
+            .copied()
+            .filter(|one| sets.old.contains(one));
+        let successor = kept.find(|one| is_staying(ring, reports, *one))?;
+        Some((slot, successor))
+    })
+}

@@ -1,0 +1,105 @@
+//! Planned restarts and rebuilds: the maintenance that a stopping member takes, the handover of its slots,
+//! and its return.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{Handle, Slot, Step};
+
+use super::{batch, current, start_batches, tidy};
+use crate::{
+    Reports, RingCommand, RingState, State,
+    leaving::{self, Exit},
+};
+
+/// Starts the maintenance of a member that is stopping, or ends that of one that is back and has caught
+/// up.
+pub(super) fn maintenance(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+    ring.members.iter().find_map(|(node, member)| {
+        let report = current(ring, reports, node).filter(|report| report.linked)?;
+        let applies = match (report.stopping_ms, ring.maintenance.get(node)) {
+            (Some(_), None) => reports.takes_maintenance(ring, member),
+            (None, Some(known)) => known.by_node && reports.has_returned(ring, member, now_ms),
+            (Some(_), Some(_)) | (None, None) => false,
+        };
+        applies.then(|| RingCommand::Restart {
+            node: node.clone(),
+            for_ms: report.stopping_ms,
+        })
+    })
+}
+
+/// Ends the rebuild of a member that reports all its replicas verified.
+pub(super) fn finish_rebuild(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
+    ring.members.keys().find_map(|node| {
+        ring.registered(node).filter(|one| one.rebuilding)?;
+        let report = current(ring, reports, node).filter(|one| one.has_reported())?;
+        (report.unheld == 0 && report.untrusted.is_empty()).then(|| RingCommand::FinishRebuild {
+            node: node.clone(),
+            incarnation: report.incarnation,
+        })
+    })
+}
+
+/// The next batches that hand over the slots of members that are about to be stopped. If only an outgoing
+/// replica could take over from a stopping process, and the joint step has begun, undoes the transition,
+/// as the failover after the stop would.
+pub(super) fn hand_over(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Option<RingCommand> {
+    if !ring.founded || !batch::should_start_round(ring, reports, now_ms) {
+        return None;
+    }
+    let (mut choices, mut rolls_back) = (BTreeMap::new(), false);
+    for member in ring.members.values() {
+        let is_linked = current(ring, reports, &member.node_id).is_some_and(|one| one.linked);
+        if !is_linked || !leaving::is_leaving(ring, reports, member) {
+            continue;
+        }
+        for slot in leaving::owned(ring, member.handle) {
+            match leaving::exit(ring, reports, slot) {
+                Exit::HandOver(successors) => drop(choices.insert(slot, successors)),
+                Exit::AfterRollback => rolls_back |= leaving::is_stopping(ring, reports, member),
+                Exit::None => {}
+            }
+        }
+    }
+    let running = ring.transition.as_ref();
+    if let Some(running) = running.filter(|one| rolls_back && one.step != Step::FlippingBack) {
+        let transition = running.id;
+        return Some(RingCommand::Requeue { transition });
+    }
+    if choices.is_empty() {
+        return None;
+    }
+    let handovers = choose(ring, reports, choices);
+    start_batches(state, ring, batch::round(ring, reports, handovers, now_ms))
+}
+
+/// Picks each slot's successor. It is the one that rebalancing would pick, unless another can start sooner.
+fn choose(
+    ring: &RingState,
+    reports: &mut Reports,
+    choices: BTreeMap<Slot, Vec<Handle>>,
+) -> Vec<(Slot, Handle)> {
+    let balanced = BTreeMap::from_iter(tidy::balanced_owners(ring, reports));
+    let mut given: BTreeMap<Handle, usize> = BTreeMap::new();
+    let choose = |(slot, successors): (Slot, Vec<Handle>)| {
+        let owner = &ring.by_handle(ring.slots.list(slot)[0])?.node_id;
+        let successor = successors.into_iter().min_by_key(|handle| {
+            let must_wait = ring.by_handle(*handle).is_none_or(|member| {
+                let report = current(ring, reports, &member.node_id);
+                report.is_none_or(|one| !one.is_trusted(slot) || !one.failing.is_empty())
+                    || !leaving::takes_slots(ring, reports, member)
+                    || reports.batches.is_deferred(owner, &member.node_id)
+            });
+            let count = given.get(handle).copied();
+            (must_wait, balanced.get(&slot) != Some(handle), count)
+        })?;
+        *given.entry(successor).or_default() += 1;
+        Some((slot, successor))
+    };
+    choices.into_iter().filter_map(choose).collect()
+}

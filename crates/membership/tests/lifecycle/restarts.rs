@@ -1,0 +1,405 @@
+//! Planned restarts and rebuilds: the handover before a stop, and readiness after a start.
+
+use std::collections::BTreeSet;
+
+use annulus_membership::{
+    ChangePhase, HandOver, OutageCause, Rejection, Report, RingCommand, RingConfig, WarmUp,
+    directive, removal::AtRisk, restart,
+};
+use annulus_ring::{FeatureLevel, Step};
+
+use super::{
+    availability::{id, is_up, run, stopped},
+    support::World,
+};
+
+const SIX: [&str; 6] = ["a1", "b1", "c1", "a2", "b2", "c2"];
+const AWAY_MS: u64 = 120_000;
+
+/// A ring whose nodes are in the zones that their names begin with.
+fn ring_of(level: FeatureLevel, config: RingConfig, nodes: &[&str]) -> World {
+    let mut world = World::at_level(level, config);
+    nodes
+        .iter()
+        .for_each(|node| world.agent(node, &node[..1], 100));
+    world.found(nodes, true).unwrap();
+    world.run_to_rest();
+    world
+}
+
+fn ring(nodes: &[&str]) -> World {
+    ring_of(FeatureLevel::NEWEST, World::config(5, 3), nodes)
+}
+
+fn directive_of(world: &mut World, node: &str) -> annulus_membership::Directive {
+    let ring = &world.state.rings[&world.ring];
+    world.reports.see(&world.state, ring, world.now_ms);
+    directive(&world.state, ring, &mut world.reports, &id(node))
+}
+
+/// Has the nodes ask to stop, waits until each may, and stops them. Returns the leader's commands.
+fn stop(world: &mut World, nodes: &[&str]) -> Vec<RingCommand> {
+    let mut commands = Vec::new();
+    for _ in 0..40 {
+        commands.extend(run(world, 250, |node, report| {
+            report.stopping_ms = nodes.contains(&node).then_some(AWAY_MS);
+        }));
+        if nodes.iter().all(|node| directive_of(world, node).may_exit) {
+            nodes.iter().for_each(|node| world.falls_silent(&id(node)));
+            return commands;
+        }
+    }
+    panic!("{nodes:?} may never exit");
+}
+
+fn start(world: &mut World, node: &str) {
+    world.silent.remove(&id(node));
+    world.link(&id(node)).unwrap();
+}
+
+fn idle(world: &mut World, ms: u64) -> Vec<RingCommand> {
+    run(world, ms, |_, _| ())
+}
+
+fn in_maintenance(world: &World, node: &str) -> bool {
+    world.ring_state().maintenance.contains_key(&id(node))
+}
+
+fn has_failover(commands: &[RingCommand]) -> bool {
+    commands.iter().any(|command| match command {
+        RingCommand::HandOvers(steps) => matches!(steps[0], HandOver::Intend { .. }),
+        command => matches!(command, RingCommand::Availability { .. }),
+    })
+}
+
+fn maintain(world: &mut World, node: &str) {
+    let command = RingCommand::Maintain {
+        node: id(node),
+        for_ms: Some(3_600_000),
+        accept: false,
+    };
+    world.ring_command(command).unwrap();
+}
+
+fn assess(world: &World, node: &str) -> restart::Restart {
+    let nodes = BTreeSet::from([id(node)]);
+    restart::assess(world.ring_state(), &world.reports, &nodes, world.now_ms).unwrap()
+}
+
+#[test]
+fn a_rolling_restart_gated_on_readiness_causes_no_outage_or_failover() {
+    let mut world = ring(&SIX);
+    for node in SIX {
+        let mut commands = stop(&mut world, &[node]);
+        assert!(!world.owns(&id(node)) && in_maintenance(&world, node));
+        world.new_leader();
+        commands.extend(idle(&mut world, 15_000));
+        assert_eq!(stopped(&world), []);
+        start(&mut world, node);
+        assert!(
+            !directive_of(&mut world, node).ready,
+            "it has not reported yet"
+        );
+        let lags = |other: &str, report: &mut Report| report.catching_up = u32::from(other == node);
+        commands.extend(run(&mut world, 2_000, lags));
+        assert!(!directive_of(&mut world, node).ready && !world.owns(&id(node)));
+        commands.extend(idle(&mut world, 500));
+        assert!(directive_of(&mut world, node).ready && !in_maintenance(&world, node));
+        assert!(!has_failover(&commands));
+    }
+    world.run_to_rest();
+    assert!(SIX.iter().all(|node| world.owns(&id(node))));
+}
+
+#[test]
+fn a_node_hands_over_every_slot_at_every_step_of_a_join_of_three() {
+    let mut outgoing_owners = 0;
+    for step in &Step::ALL[..7] {
+        for node in SIX {
+            let config = RingConfig {
+                soak_ms: 20_000,
+                ..World::config(6, 3)
+            };
+            let mut world = ring_of(FeatureLevel::NEWEST, config, &SIX);
+            let joins = ["a3", "b3", "c3"].map(|node| {
+                world.agent(node, &node[..1], 100);
+                world.join(node).unwrap()
+            });
+            world.run_until("the step", |world| world.step() == Some(*step));
+            let mut commands = stop(&mut world, &[node]);
+            assert!(!world.owns(&id(node)), "{node} at {step}");
+            let ring = world.ring_state();
+            let mut sets = ring.slots.slots().map(|slot| ring.sets(slot));
+            let is_outgoing = sets.any(|sets| !sets.new.contains(&sets.old[0]));
+            outgoing_owners += u32::from(is_outgoing && world.step() > Some(Step::Prepared));
+            commands.extend(idle(&mut world, 15_000));
+            assert_eq!(stopped(&world), []);
+            assert!(!has_failover(&commands));
+            let is_requeue = |one: &RingCommand| matches!(one, RingCommand::Requeue { .. });
+            assert!(
+                *step >= Step::Joint || !commands.iter().any(is_requeue),
+                "the copies were discarded for {node} at {step}"
+            );
+            start(&mut world, node);
+            world.run_to_rest();
+            let changes = &world.ring_state().changes;
+            assert!(
+                joins
+                    .iter()
+                    .all(|id| changes[id].phase == ChangePhase::Done)
+            );
+        }
+    }
+    assert!(outgoing_owners > 0, "no slot needed an outgoing owner");
+}
+
+#[test]
+fn an_outgoing_replica_never_owns_a_slot_from_the_joint_step_on() {
+    let mut world = ring(&SIX);
+    world.drain("a1").unwrap();
+    world.run_until("step 5", |world| world.step() == Some(Step::Verified));
+    let begin = |world: &World| {
+        let ring = world.ring_state();
+        let mut moving = ring.transition.as_ref().unwrap().target.keys();
+        let outgoing = ring.members[&id("a1")].handle;
+        let slot = *moving
+            .find(|slot| ring.slots.list(**slot).contains(&outgoing))
+            .unwrap();
+        let owner = ring.by_handle(ring.slots.list(slot)[0]).unwrap();
+        RingCommand::HandOvers(vec![HandOver::Begin {
+            owner: owner.node_id.clone(),
+            successor: id("a1"),
+            slots: vec![slot],
+        }])
+    };
+    world.ring_command(begin(&world)).unwrap();
+    world.run_until("the handover", |world| world.owns(&id("a1")));
+    world.run_until("step 6", |world| world.step() == Some(Step::Joint));
+    assert!(!world.owns(&id("a1")));
+    let refused = world.ring_command(begin(&world));
+    assert!(matches!(refused, Err(Rejection::BadWave { .. })));
+}
+
+#[test]
+fn a_node_exits_at_once_where_a_handover_cannot_help() {
+    let mut single = ring_of(FeatureLevel::NEWEST, World::config(5, 1), &SIX);
+    assert_eq!(stop(&mut single, &["a1"]), []);
+    start(&mut single, "a1");
+    assert!(directive_of(&mut single, "a1").ready);
+
+    let mut paused = ring(&SIX);
+    let reason = Some("testing".to_owned());
+    paused.ring_command(RingCommand::Pause { reason }).unwrap();
+    stop(&mut paused, &["a1"]);
+    assert!(paused.owns(&id("a1")));
+    assert!(has_failover(&idle(&mut paused, 15_000)));
+    start(&mut paused, "a1");
+    idle(&mut paused, 1_000);
+    assert!(
+        directive_of(&mut paused, "a1").ready,
+        "there is no hold-down"
+    );
+}
+
+#[test]
+fn nodes_that_all_stopped_can_be_started_one_by_one_gated_on_readiness() {
+    let mut world = ring(&SIX);
+    stop(&mut world, &SIX);
+    idle(&mut world, 15_000);
+    for (at, node) in SIX.into_iter().enumerate() {
+        start(&mut world, node);
+        // A replica cannot catch up with an owner that is not running.
+        for _ in 0..20 {
+            let ring = world.ring_state().clone();
+            run(&mut world, 250, |node, report| {
+                let handle = ring.members[&id(node)].handle;
+                let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
+                let owners = lists.filter(|list| list.contains(&handle));
+                let owners = owners.map(|list| ring.by_handle(list[0]).unwrap().node_id.as_str());
+                report.catching_up = owners.filter(|one| !SIX[..=at].contains(one)).count() as u32;
+            });
+        }
+        assert!(directive_of(&mut world, node).ready, "{node}");
+    }
+    assert_eq!(stopped(&world), []);
+}
+
+#[test]
+fn a_node_that_does_not_return_is_marked_down_when_its_maintenance_ends() {
+    let mut world = ring(&SIX);
+    stop(&mut world, &["a1"]);
+    idle(&mut world, AWAY_MS - 10_000);
+    assert!(is_up(&world, "a1"));
+    idle(&mut world, 30_000);
+    assert!(!is_up(&world, "a1") && !in_maintenance(&world, "a1"));
+}
+
+#[test]
+fn a_node_that_is_away_for_maintenance_does_not_count_toward_write_quorums() {
+    let mut world = ring(&SIX[..3]);
+    stop(&mut world, &["a1"]);
+    world.falls_silent(&id("b1"));
+    idle(&mut world, 15_000);
+    let outages = stopped(&world);
+    assert_eq!(outages.iter().map(|one| one.slots.len()).sum::<usize>(), 32);
+    assert!(
+        outages
+            .iter()
+            .any(|one| one.cause == OutageCause::NoWriteQuorum)
+    );
+}
+
+#[test]
+fn a_restart_neither_shortens_nor_ends_an_operators_maintenance() {
+    let mut world = ring(&SIX);
+    maintain(&mut world, "a1");
+    let before = world.ring_state().maintenance.clone();
+    stop(&mut world, &["a1"]);
+    start(&mut world, "a1");
+    idle(&mut world, 1_000);
+    assert!(directive_of(&mut world, "a1").ready);
+    assert_eq!(world.ring_state().maintenance, before);
+}
+
+#[test]
+fn below_feature_level_3_a_node_hands_over_without_a_maintenance() {
+    let mut world = ring_of(FeatureLevel(2), World::config(5, 3), &SIX);
+    stop(&mut world, &["a1"]);
+    assert!(!world.owns(&id("a1")) && !in_maintenance(&world, "a1"));
+    idle(&mut world, 15_000);
+    start(&mut world, "a1");
+    idle(&mut world, 1_000);
+    assert!(
+        directive_of(&mut world, "a1").ready,
+        "there is no hold-down"
+    );
+}
+
+#[test]
+fn a_stopped_cache_node_is_marked_down_so_that_writers_skip_it() {
+    let config = World::cache(5, 2, WarmUp::default());
+    let mut world = ring_of(FeatureLevel::NEWEST, config, &SIX);
+    stop(&mut world, &["a1"]);
+    assert!(!world.owns(&id("a1")));
+    idle(&mut world, 15_000);
+    assert!(!is_up(&world, "a1"));
+}
+
+#[test]
+fn a_node_is_not_ready_while_a_peer_cannot_call_it() {
+    let mut world = ring(&SIX);
+    stop(&mut world, &["a1"]);
+    start(&mut world, "a1");
+    run(&mut world, 2_000, |node, report| {
+        report.failing.extend((node == "b1").then(|| id("a1")));
+    });
+    assert!(!directive_of(&mut world, "a1").ready);
+    idle(&mut world, 500);
+    assert!(directive_of(&mut world, "a1").ready);
+}
+
+#[test]
+fn ok_to_restart_waits_for_handovers_and_for_peers_that_are_catching_up() {
+    let mut world = ring(&SIX[..3]);
+    maintain(&mut world, "a1");
+    let answer = assess(&world, "a1");
+    assert!(!answer.together && answer.handing_over[0].1 >= 10);
+    idle(&mut world, 3_000);
+    assert!(assess(&world, "a1").together);
+    run(&mut world, 250, |node, report| {
+        report.catching_up = u32::from(node == "b1");
+    });
+    let answer = assess(&world, "a1");
+    assert_eq!(
+        (answer.blocked.len(), answer.catching_up),
+        (1, vec![id("b1")])
+    );
+}
+
+fn declare_lost(world: &mut World, node: &str) -> Result<(), Rejection> {
+    let (node, stopped) = (id(node), None);
+    world.ring_command(RingCommand::Rebuild { node, stopped })
+}
+
+#[test]
+fn an_empty_directory_replaces_a_member_only_after_an_operator_declares_the_loss() {
+    let mut world = ring(&SIX[..3]);
+    let refused = declare_lost(&mut world, "a1");
+    assert!(matches!(refused, Err(Rejection::NodeUp { .. })));
+    world.falls_silent(&id("a1"));
+    idle(&mut world, 15_000);
+    let (old, before) = (world.nodes[&id("a1")].clone(), world.ring_state().clone());
+    let refused = world.agent_at("a1", "a", 100, "a1");
+    assert!(matches!(refused, Err(Rejection::EmptiedDirectory { .. })));
+    let register = RingCommand::Register(world.nodes[&id("a1")].registration.clone());
+    let refused = world.ring_command(register);
+    assert!(matches!(refused, Err(Rejection::EmptiedDirectory { .. })));
+
+    declare_lost(&mut world, "a1").unwrap();
+    let refused = world.agent_at("a1", "elsewhere", 100, "a1");
+    assert!(matches!(refused, Err(Rejection::FactsDiffer { .. })));
+    world.agent_at("a1", "a", 100, "a1").unwrap();
+    let ring = world.ring_state();
+    assert!(ring.members[&id("a1")].incarnation > old.incarnation);
+    assert_eq!(ring.slots, before.slots);
+    assert!(ring.last_changes.iter().all(|epoch| *epoch == ring.epoch));
+
+    world.nodes.insert(id("a1"), old);
+    let refused = world.link(&id("a1"));
+    assert!(matches!(refused, Err(Rejection::RemovedIncarnation { .. })));
+}
+
+#[test]
+fn a_directory_that_turns_up_again_cancels_its_rebuild() {
+    let mut world = ring(&SIX[..3]);
+    world.falls_silent(&id("a1"));
+    idle(&mut world, 15_000);
+    declare_lost(&mut world, "a1").unwrap();
+    start(&mut world, "a1");
+    let refused = world.agent_at("a1", "a", 100, "a1");
+    assert!(matches!(refused, Err(Rejection::EmptiedDirectory { .. })));
+}
+
+#[test]
+fn a_rebuild_is_refused_while_the_lost_directory_may_hold_the_only_copy_of_a_write() {
+    let mut world = ring(&SIX[..3]);
+    world.falls_silent(&id("a1"));
+    idle(&mut world, 15_000);
+    declare_lost(&mut world, "a1").unwrap();
+    world.falls_silent(&id("b1"));
+    idle(&mut world, 15_000);
+    for refused in [
+        declare_lost(&mut world, "b1"),
+        world.agent_at("a1", "a", 100, "a1"),
+    ] {
+        assert!(matches!(
+            refused,
+            Err(Rejection::CannotRebuild { slots: 32, .. })
+        ));
+    }
+}
+
+#[test]
+fn a_member_that_is_being_rebuilt_does_not_make_the_loss_of_another_safe() {
+    let mut world = ring(&SIX[..3]);
+    world.falls_silent(&id("a1"));
+    idle(&mut world, 15_000);
+    declare_lost(&mut world, "a1").unwrap();
+    world.silent.clear();
+    world.agent_at("a1", "a", 100, "a1").unwrap();
+    world.falls_silent(&id("b1"));
+    let slots = BTreeSet::from_iter(world.ring_state().slots.slots());
+    run(&mut world, 15_000, |node, report| {
+        report
+            .untrusted
+            .extend(slots.iter().filter(|_| node == "a1"));
+    });
+    assert!(is_up(&world, "a1"));
+    let refused = declare_lost(&mut world, "b1");
+    assert!(matches!(refused, Err(Rejection::CannotRebuild { .. })));
+    let ring = world.ring_state();
+    assert_eq!(
+        AtRisk::about(ring, &ring.members[&id("b1")]).too_few.len(),
+        32
+    );
+}
