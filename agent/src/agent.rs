@@ -1,6 +1,6 @@
 //! The handle through which a host program starts, observes and stops the agent.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use annulus_ring::{NodeId, Slot};
 use annulus_security::Gate;
@@ -9,7 +9,14 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     context::Shared,
-    control::{adopt::Adopter, load, monitor, stream::ControlStream, tasks::Tasks, witness},
+    control::{
+        adopt::Adopter,
+        hand_over::{self, HandOver},
+        load, monitor,
+        stream::ControlStream,
+        tasks::Tasks,
+        witness,
+    },
     guard::{EpochGuard, NodeView},
     identity::{IdentityError, IdentityFile, marks::MarkFile},
     peer::{
@@ -85,6 +92,7 @@ impl Agent {
         tasks.spawn("control stream", stream.run());
         tasks.spawn("repair", transfer::maintain_replicas(shared.clone()));
         tasks.spawn("witness", witness::run(shared.clone()));
+        tasks.spawn("catch-up after a start", transfer::resume(shared.clone()));
         tasks.spawn("healing", transfer::heal(shared.clone()));
         tasks.spawn("cleanup", transfer::release(shared.clone()));
         tasks.spawn("tombstone collection", transfer::collect(shared.clone()));
@@ -159,17 +167,30 @@ impl Agent {
         self.tasks.failure()
     }
 
-    /// Whether the agent is running, has not been rejected, and has a view or a leader, and no disk
-    /// write has lasted for the ring's down time. A node is ready before it joins, and stays ready
-    /// through a control-plane outage.
+    /// Whether the agent is running and not handing over, has not been rejected, has a view or a leader,
+    /// and no disk write has lasted for the ring's down time. After a restart, a member must also have
+    /// caught up once, so that it can stand in for a peer. A node is ready before it joins, and stays
+    /// ready through a control-plane outage.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let status = self.status();
         let informed = status.linked_to.is_some() || self.shared.guard.view().lookup.is_some();
         let running = self.failure().is_none() && !self.shared.stop.is_cancelled();
-        let down = std::time::Duration::from_millis(self.shared.directive.borrow().down_ms);
+        let down = Duration::from_millis(self.shared.directive.borrow().down_ms);
         let stalled = !down.is_zero() && self.shared.stalled_for() >= Some(down);
-        running && informed && !stalled && status.refused.is_none()
+        let restart = *self.shared.restart.get();
+        let restarting = restart.is_returning || restart.away_ms.is_some();
+        running && informed && !stalled && !restarting && status.refused.is_none()
+    }
+
+    /// Prepares a planned stop: hands the slots that this node owns to their other replicas, and puts the
+    /// node in maintenance until it is back and has caught up, for at most `away` (up to an hour).
+    ///
+    /// Returns after `timeout` at the latest, and early if a handover cannot help. Keep serving
+    /// meanwhile, and then call [`Self::shutdown`]: the node is not ready again and gets no more slots.
+    /// The agent installs no signal handler, so call this from yours.
+    pub async fn hand_over(&self, away: Duration, timeout: Duration) -> HandOver {
+        hand_over::run(&self.shared, away, timeout).await
     }
 
     /// Registers [`Self::metrics`] and the load and timing metrics under the prefix `annulus_agent`.

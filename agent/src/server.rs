@@ -23,7 +23,7 @@ use tonic::{
     transport::server::{Connected, Server, TcpIncoming},
 };
 
-use crate::{Agent, AgentConfig, AgentError, RangeStore, types::sync::lock};
+use crate::{Agent, AgentConfig, AgentError, HandOver, RangeStore, types::sync::lock};
 
 /// Concurrent calls on one connection. Further calls wait.
 const MAX_STREAMS: u32 = 1_024;
@@ -170,7 +170,8 @@ impl NodeServer {
         let agent = Arc::downgrade(&self.agent);
         self.health.poll_ready(move || {
             let ready = agent.upgrade().filter(|agent| agent.is_ready()).map(drop);
-            let ready = ready.ok_or("the agent is not ready; see its log");
+            let ready =
+                ready.ok_or("the node is starting, catching up or refused; see `annulus status`");
             check().map(move |store| store.and(ready))
         });
     }
@@ -214,6 +215,12 @@ impl NodeServer {
     /// Waits until the node has failed, and returns the reason. The process should then exit.
     pub async fn ended(&self) -> String {
         self.health.failed().await
+    }
+
+    /// Turns the node unready, and runs [`Agent::hand_over`]. Call [`Self::shutdown`] next.
+    pub async fn hand_over(&self, away: Duration, timeout: Duration) -> HandOver {
+        self.health.begin_stop();
+        self.agent.hand_over(away, timeout).await
     }
 
     /// Closes the listeners, gives open calls 3 s, stops the agent and unlocks its directory.

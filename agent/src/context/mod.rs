@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, faults::Faults, intake::Intake, reachability::Detours,
+        board::Board, faults::Faults, intake::Intake, reachability::Detours, restart::Restart,
         suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
@@ -34,6 +34,7 @@ pub(crate) mod board;
 mod faults;
 pub(crate) mod intake;
 mod reachability;
+mod restart;
 mod suspect;
 pub(crate) mod telemetry;
 pub(crate) mod throttle;
@@ -70,6 +71,7 @@ pub(crate) struct Shared {
     pub identity: IdentityFile,
     pub marks: MarkFile,
     pub faults: Faults,
+    pub restart: Restart,
     pub view_log: ViewLog,
     pub store: StoreHandle,
     pub guard: EpochGuard,
@@ -134,6 +136,7 @@ impl Shared {
             identity,
             marks,
             faults: Faults::default(),
+            restart: Restart::new(known.held),
             view_log: ViewLog::new(&config.dir),
             store: StoreHandle::new(store),
             guard,

@@ -1,6 +1,7 @@
 //! The control stream to the leader, and adoption of the epochs that it delivers.
 
 pub(crate) mod adopt;
+pub(crate) mod hand_over;
 pub(crate) mod load;
 pub(crate) mod monitor;
 mod problem;

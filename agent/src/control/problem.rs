@@ -15,8 +15,9 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
     let (view, trust) = (shared.guard.view(), shared.guard.trust());
     if !trust.old.slots.is_empty() {
         let text = format!(
-            "its data directory was restored from an older copy; {} replica(s) wait to be verified",
-            trust.old.slots.len()
+            "its data directory was restored from an older copy or replaced; {} replica(s) wait to be \
+             verified",
+            shared.untrusted().len()
         );
         let owns_old =
             || shared_slots(&view).any(|slot| view.owns(slot) && trust.is_old(&view, slot));

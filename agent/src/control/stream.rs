@@ -34,6 +34,7 @@ use crate::{
         tls,
         views::Views,
         wire::{View, WireError},
+        witness,
     },
     guard::window::Moment,
     peer::probe::{self, STALL},
@@ -162,6 +163,8 @@ enum StreamError {
         "the server predates a restore or an upgrade of this node's cluster; stop it or check the endpoints"
     )]
     Outdated,
+    #[error("cannot record that this directory replaces a lost one: {0}")]
+    Rebuild(String),
     #[error("the agent is shutting down")]
     Stopping,
 }
@@ -529,6 +532,11 @@ impl ControlStream {
         let incarnation = Incarnation(welcome.incarnation);
         let registers = known.incarnation != incarnation || known.cluster_id.is_none();
         let format = known.format.max(welcome.feature_level);
+        if welcome.rebuild {
+            witness::record_as_empty(&self.shared)
+                .await
+                .map_err(StreamError::Rebuild)?;
+        }
         if registers || format > known.format {
             let shared = self.shared.clone();
             let synced = simulated::blocking(move || {
@@ -536,6 +544,8 @@ impl ControlStream {
                     known.incarnation = incarnation;
                     known.cluster_id = Some(found);
                     known.format = format;
+                    // Otherwise the member's slots would be bootstrapped as empty.
+                    known.held |= welcome.rebuild;
                 })
             });
             synced
@@ -667,7 +677,10 @@ impl ControlStream {
             self.stall_warned = Some(Instant::now());
             warn!(dir = %self.shared.config.dir.display(), ?age, "a disk write is stalled; check the disk");
         }
+        let restart = *self.shared.restart.get();
         let report = v1::Report {
+            stopping_ms: restart.away_ms,
+            catching_up: restart.catching_up,
             untrusted_slots: (self.shared.untrusted().iter())
                 .map(|slot| slot.0)
                 .collect(),

@@ -277,6 +277,7 @@ impl TryFrom<v1::Directive> for Directive {
             verify: message.verify.into_iter().map(Slot).collect(),
             permits,
             paused: message.paused,
+            restart: message.restart,
             tombstone_grace: message
                 .tombstone_grace_ms
                 .map(std::time::Duration::from_millis),

@@ -401,8 +401,19 @@ impl Shared {
         };
         match self.batched(source, Read::Tail(request.clone())).await? {
             Some((outcome, _)) => source.chunk(outcome),
+            None if self.rebuilds(slot, copy, from) => {
+                let turn = self.throttles.stream_permit_in(&source.node).await;
+                let chunks = source.chunks(self.asked(source)?.tail(request).await)?;
+                Ok(chunks.inspect(move |_| _ = &turn).boxed())
+            }
             None => source.chunks(self.asked(source)?.tail(request).await),
         }
+    }
+
+    /// Whether a tail from `from` refills a replica that was lost with its disk. That is as large as a
+    /// copy, so the copy limits apply.
+    fn rebuilds(&self, slot: Slot, copy: Copy, from: Option<Position>) -> bool {
+        copy == Copy::Live && from.is_none() && self.guard.trust().is_old(&self.guard.view(), slot)
     }
 
     /// Fetches the owner's collection floor for a slot that is moving to this node.
@@ -573,7 +584,9 @@ impl Shared {
                 .collect::<Result<Vec<_>, _>>()
                 .map_err(wrong)?;
             let bytes: usize = records.iter().map(Record::payload_bytes).sum();
-            if purpose == Purpose::Copy {
+            if purpose == Purpose::Copy
+                || matches!(purpose, Purpose::Repair(from) if self.rebuilds(slot, copy, from))
+            {
                 let zone = source.other_zone.as_ref();
                 self.throttles.take_in(zone, bytes).await;
             }

@@ -1,4 +1,4 @@
-//! Repairs the replicas of a restored directory, and trusts each again once it matches its owner's
+//! Repairs the replicas of a restored or rebuilt directory, and trusts each again once it matches its owner's
 //! digest.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use tracing::{debug, info};
 
 use super::catch_up::{AT_ONCE, compare_one};
-use crate::{context::Shared, guard::trust::shared_slots, types::slot_set::SlotSet};
+use crate::{context::Shared, guard::trust::shared_slots, store::Copy, types::slot_set::SlotSet};
 
 /// Repairs the replicas of a restored directory until the agent stops.
 pub(crate) async fn heal(shared: Arc<Shared>) {
@@ -42,6 +42,8 @@ async fn round(shared: &Arc<Shared>) {
     };
     let slots = Vec::from_iter(old.slots.into_iter().filter(comparable));
     let compare = |slot| async move {
+        // An empty replica lags, so the repair task is filling it. Do not fetch it twice.
+        shared.store.watermark(slot, Copy::Live).await.ok()?.held?;
         let matched = compare_one(shared, slot).await;
         let matched = matched.inspect_err(|error| debug!(%error, %slot, "cannot verify a replica"));
         matched.is_ok_and(|matched| matched).then_some(slot)

@@ -25,6 +25,7 @@ mod handover;
 mod heal;
 mod repair;
 pub(crate) mod repartition;
+mod resume;
 mod tombstones;
 mod usage;
 mod wake;
@@ -32,6 +33,7 @@ mod wake;
 pub(crate) use catch_up::maintain_replicas;
 pub(crate) use cleanup::release;
 pub(crate) use heal::heal;
+pub(crate) use resume::resume;
 pub(crate) use tombstones::{collect, serve_catch_ups};
 pub(crate) use usage::report_usage;
 

@@ -15,8 +15,7 @@ use std::{
 
 use annulus_proto::v1;
 use annulus_ring::{Availability, Handle, Position, Slot};
-use annulus_util::Backoff;
-use futures::{StreamExt, future::join, stream};
+use futures::{StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 use tracing::{debug, warn};
 
@@ -32,8 +31,6 @@ use crate::{
 const MIN_GRACE: Duration = Duration::from_secs(1);
 /// The shortest and the longest time between rounds. Otherwise it is a quarter of the grace period.
 const ROUNDS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
-/// The longest pause before an unreachable owner is asked again.
-const RETRY_AT_MOST: Duration = Duration::from_secs(30);
 /// How many replicas are asked at once.
 const REPLICAS_AT_ONCE: usize = 8;
 
@@ -55,38 +52,7 @@ pub(crate) async fn collect(shared: Arc<Shared>) {
             shared.numbering.until_renumbered(rounds(&shared)).await;
         }
     };
-    let had_data = shared.identity.get().held;
-    let check = async {
-        while had_data
-            && (shared
-                .numbering
-                .until_renumbered(learn_floors(&shared))
-                .await)
-                .is_none()
-        {}
-    };
-    shared.stop.run_until_cancelled(join(work, check)).await;
-}
-
-/// Fetches every owner's tail once. A directory from before a collection has no gap that would show
-/// its age, so it would serve deleted keys to stale reads until each slot's next write.
-async fn learn_floors(shared: &Arc<Shared>) {
-    let mut left: Option<Vec<Slot>> = None;
-    let mut pauses = Backoff::new(ROUNDS.0, RETRY_AT_MOST);
-    while left.as_ref().is_none_or(|left| !left.is_empty()) {
-        let pause = left.as_ref().map_or(ROUNDS.0, |_| pauses.next_delay());
-        tokio::time::sleep(pause).await;
-        let view = shared.guard.view();
-        let Some(own) = view.own.filter(|_| grace(shared).is_some()) else {
-            continue;
-        };
-        let mut slots = left.take().unwrap_or_else(|| shared.guard.slots());
-        slots.retain(|slot| !view.owns(*slot) && view.sets(*slot).read_set().contains(&own));
-        let failed = stream::iter(slots)
-            .map(|slot| async move { catch_up(shared, slot).await.err().map(|_| slot) })
-            .buffer_unordered(AT_ONCE);
-        left = Some(failed.filter_map(std::future::ready).collect().await);
-    }
+    shared.stop.run_until_cancelled(work).await;
 }
 
 async fn rounds(shared: &Arc<Shared>) {

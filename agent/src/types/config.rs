@@ -48,7 +48,8 @@ pub struct AgentConfig {
 }
 
 /// Limits on one node's data transfers, in payload bytes per second and concurrent streams. `None` is
-/// unlimited. Lower limits protect clients but slow transitions. Live replicas' repairs are exempt.
+/// unlimited. Lower limits protect clients but slow transitions. Repairs of live replicas are exempt,
+/// except in the rebuild of a lost directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyLimits {
     /// Bytes per second received, over all sources.

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_proto::v1;
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 
 /// A handover or failover batch that this node takes part in.
@@ -42,4 +43,6 @@ pub(crate) struct Directive {
     pub paused: bool,
     /// The age at which a tombstone may be collected; `None` if none may be.
     pub tombstone_grace: Option<Duration>,
+    /// The leader's judgment of this node's start and stop; `None` if it makes none.
+    pub restart: Option<v1::RestartStatus>,
 }

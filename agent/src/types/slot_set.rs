@@ -21,6 +21,14 @@ impl SlotSet {
         }
     }
 
+    /// Every slot, under any numbering.
+    pub(crate) fn all() -> Self {
+        Self {
+            converted: Epoch(u64::MAX),
+            slots: BTreeSet::from([Slot(0)]),
+        }
+    }
+
     /// After a renumbering, a nonempty set contains every slot, because any may hold keys of the former
     /// ones.
     pub(crate) fn contains(&self, view: &NodeView, slot: Slot) -> bool {

@@ -81,7 +81,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
             return format!("{review}to give up the data, retry with `--begin-empty {quoted}`");
         }
         "NotStopped" => "stop the process, then retry with `--stopped \"who checked, and how\"`",
-        "NodeDown" | "EmptiedDirectory" => {
+        "NodeDown" => {
             return format!("to force its removal, run `annulus node remove RING {node} --dead`");
         }
         "InMaintenance" => return format!("run `annulus node maintain RING {node} --end`"),

@@ -18,7 +18,7 @@ use crate::{
     input::{
         Global,
         slots::{self, Confirmed},
-        values::{millis, parse_duration},
+        values::parse_duration,
     },
     output::{
         load::{self, RingSkewView},
@@ -28,6 +28,8 @@ use crate::{
 };
 
 mod at_risk;
+mod maintain;
+mod rebuild;
 mod restart;
 
 /// `annulus node ..`.
@@ -42,6 +44,12 @@ pub enum NodeCommand {
     /// Replace a member with a registered node in the same zone
     #[command(after_help = "Example:\n  annulus node replace users n1 n5")]
     Replace(ReplaceArgs),
+    /// Rebuild a member that lost its disk, under its own name
+    ///
+    /// Start the node with an empty directory, before or after this command. It is filled from the
+    /// other replicas, and no slot moves. If its old directory connects first, nothing changes.
+    #[command(after_help = "Example:\n  annulus node rebuild users n3")]
+    Rebuild(rebuild::RebuildArgs),
     /// Force the removal of a dead node and rebuild its data from other replicas
     #[command(after_help = "Example:\n  annulus node remove users n3 --dead")]
     Remove(RemoveArgs),
@@ -67,7 +75,7 @@ pub enum NodeCommand {
     Zone(ZoneArgs),
     /// Start or end maintenance: hand over a node's slots and expect it to be offline
     #[command(group = clap::ArgGroup::new("when").required(true).args(["time", "end"]))]
-    #[command(after_help = "Example:\n  annulus node maintain users n2 --for 30m")]
+    #[command(after_help = "Example:\n  annulus node maintain users n2 --for 30m --wait")]
     Maintain(MaintainArgs),
     /// Check which nodes can stop together without losing a quorum (exit code 0: yes, 3: no)
     OkToRestart {
@@ -149,7 +157,7 @@ pub struct ReplaceArgs {
     pub ring: RingName,
     /// Member to replace
     pub node: NodeId,
-    /// Replacement node
+    /// Replacement node; with --dead, the member's own name means `node rebuild`
     pub by: NodeId,
     /// The replaced node is permanently lost; do not wait for it
     #[arg(long)]
@@ -230,6 +238,12 @@ pub struct MaintainArgs {
     /// Allow slots to fall below their quorums
     #[arg(long, conflicts_with = "end")]
     pub accept: bool,
+    /// Wait until the node has handed over its slots and can be stopped
+    #[arg(long, conflicts_with = "end")]
+    pub wait: bool,
+    /// With --wait, exit with code 5 after this long; the maintenance continues [default: until it ends]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "wait")]
+    pub max_wait: Option<Duration>,
 }
 
 /// `annulus node abort`.
@@ -273,7 +287,8 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
         NodeCommand::Remove(args) => remove(global, &admin, args).await,
         NodeCommand::Weight(args) => set_weight(global, &admin, args).await,
         NodeCommand::Zone(args) => set_zone(global, &admin, args).await,
-        NodeCommand::Maintain(args) => maintain(global, &admin, args).await,
+        NodeCommand::Maintain(args) => maintain::run(global, &admin, args).await,
+        NodeCommand::Rebuild(args) => rebuild::run(global, &admin, args).await,
         NodeCommand::Forget { ring, node } => forget(global, &admin, ring, node).await,
         NodeCommand::AtRisk { ring, node } => at_risk::run(global, &admin, &ring, &node).await,
         NodeCommand::OkToRestart { ring, nodes } => {
@@ -315,6 +330,9 @@ async fn drain(global: &Global, admin: &AdminClient, args: DrainArgs) -> Result 
 }
 
 async fn replace(global: &Global, admin: &AdminClient, args: ReplaceArgs) -> Result {
+    if args.dead && args.node == args.by {
+        return rebuild::run(global, admin, args.try_into()?).await;
+    }
     let burial = if args.dead {
         Some(args.removal.resolve(admin, &args.ring, &args.node).await?)
     } else {
@@ -378,23 +396,6 @@ async fn set_zone(global: &Global, admin: &AdminClient, args: ZoneArgs) -> Resul
     let accepted = admin.set_zone(request).await?;
     let asked = RequestedChange::new(args.ring, format!("zone {node} to {zone}")).needs(node);
     follow(global, admin, asked, accepted, args.change.detach).await
-}
-
-async fn maintain(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Result {
-    let MaintainArgs { ring, node, .. } = args;
-    let request = v1::MaintainRequest {
-        request_id: admin.request_id(),
-        ring: ring.to_string(),
-        node: node.to_string(),
-        for_ms: args.time.map(millis),
-        accept: args.accept,
-    };
-    let answer = admin.maintain_node(request).await?;
-    let what = match args.time.map(millis) {
-        Some(ms) => format!("{node} is in maintenance for {}", render::span(ms)),
-        None => format!("{node} is no longer in maintenance"),
-    };
-    render::print(global.output, &Done::new(&ring, what, &answer))
 }
 
 async fn forget(global: &Global, admin: &AdminClient, ring: RingName, node: NodeId) -> Result {

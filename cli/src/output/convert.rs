@@ -179,6 +179,7 @@ impl From<v1::NodeStatus> for NodeView {
             replica_ranges: node.replica_ranges,
             owned_ranges: node.owned_ranges,
             linked: node.linked,
+            ready: node.ready,
             heard_ms_ago: node.heard_ms_ago.map(Into::into),
             adopted_epoch: node.adopted_epoch.map(Into::into),
             tls: node.tls.map(Into::into),

@@ -56,6 +56,8 @@ pub(super) fn report(
             .filter(|peer| ring.members.contains_key(peer))
             .collect(),
         stalled_ms: message.stalled_ms,
+        stopping_ms: message.stopping_ms,
+        catching_up: message.catching_up,
         can_repartition: message.can_repartition,
         repartition: message.repartition.map(super::repartition::progress),
     })
@@ -191,6 +193,10 @@ pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive
         down_ms: ring.config.liveness.down_ms,
         waves_over: directive.batches_over.0,
         paused: directive.paused,
+        restart: Some(v1::RestartStatus {
+            ready: directive.ready,
+            may_exit: directive.may_exit,
+        }),
         tombstone_grace_ms: directive.tombstone_grace_ms,
         joint: directive
             .joint

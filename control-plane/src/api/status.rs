@@ -441,6 +441,8 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::NodeDown { .. }
         | Rejection::NodeUp { .. }
         | Rejection::InMaintenance { .. }
+        | Rejection::CannotRebuild { .. }
+        | Rejection::NothingToRebuild { .. }
         | Rejection::TakenForDead { .. }
         | Rejection::NoSurvivor { .. }
         | Rejection::NobodyToBegin { .. }

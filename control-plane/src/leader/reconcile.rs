@@ -534,6 +534,10 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::SetLiveness { .. }
         | RingCommand::Replan { .. }
         | RingCommand::Maintain { .. }
+        | RingCommand::Restart { .. }
+        | RingCommand::Rebuild { .. }
+        | RingCommand::CancelRebuild { .. }
+        | RingCommand::FinishRebuild { .. }
         | RingCommand::Pause { .. }
         | RingCommand::Hold { .. }
         | RingCommand::AutoRemove { .. }

@@ -15,7 +15,7 @@ use crate::{
 
 /// How long a handshake waits for each of its log entries to commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A handshake needs at most three rounds: register, update the address, accept.
+/// A handshake needs at most three rounds: register or cancel a rebuild, update the address, accept.
 const MAX_ROUNDS: usize = 3;
 
 /// The result of a successful handshake.
@@ -25,6 +25,8 @@ pub(crate) struct Welcome {
     pub(crate) incarnation: Incarnation,
     /// Whether the node must stop using its old data and register again with a new data-directory ID.
     pub(crate) discard: bool,
+    /// Whether the node's directory replaces a lost one, and has yet to record that.
+    pub(crate) rebuild: bool,
 }
 
 /// Why a handshake failed.
@@ -53,13 +55,18 @@ pub(crate) async fn admit(
                 incarnation,
                 discard,
             } => {
+                let node = &hello.registration.node;
                 if !discard {
-                    let node = &hello.registration.node;
                     publish_service(context, ring, node, incarnation, service).await?;
                 }
+                let rebuilt = context.read_state(|state| {
+                    let known = state.rings.get(ring).filter(|one| !one.config.is_cache())?;
+                    Some(known.registered(node)?.rebuilding)
+                });
                 return Ok(Welcome {
                     incarnation,
                     discard,
+                    rebuild: rebuilt == Some(true) && hello.incarnation.is_zero(),
                 });
             }
             HandshakeAction::Refuse(rejection) => return Err(HandshakeError::Refused(rejection)),

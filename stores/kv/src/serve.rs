@@ -1,9 +1,9 @@
 //! Runs a key-value node, with one port for clients, replication and slot transfers.
 
-use std::{future::ready, io, net::SocketAddr, sync::Arc};
+use std::{future::ready, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use annulus_agent::{
-    AgentConfig, AgentError, AgentStatus, BindError, EpochGuard, NodeServer, Services,
+    AgentConfig, AgentError, AgentStatus, BindError, EpochGuard, HandOver, NodeServer, Services,
     grpc::Addressed,
 };
 use annulus_ring::{Endpoint, NameError};
@@ -243,6 +243,18 @@ impl Server {
             fault = self.failed() => fault.to_string(),
             reason = self.server.ended() => reason,
         }
+    }
+
+    /// Whether `/readyz` would pass; see [`Agent::is_ready`](annulus_agent::Agent::is_ready).
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.server.agent().is_ready()
+    }
+
+    /// Prepares a planned stop; see [`Agent::hand_over`](annulus_agent::Agent::hand_over). Call
+    /// [`Self::shutdown`] next.
+    pub async fn hand_over(&self, away: Duration, timeout: Duration) -> HandOver {
+        self.server.hand_over(away, timeout).await
     }
 
     /// Stops accepting requests, ends those in flight, stops the agent and closes the store.

@@ -36,7 +36,7 @@ mod usage;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use annulus_agent::CopyLimits;
+pub use annulus_agent::{CopyLimits, HandOver};
 pub use client::{CacheClient, CacheError};
 pub use node::{RedisNode, RedisNodeConfig, RedisNodeOptions, StartError};
 pub use server::ServerError;

@@ -5,10 +5,11 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::Arc,
+    time::Duration,
 };
 
 use annulus_agent::{
-    AgentConfig, AgentError, AgentStatus, BindError, CopyLimits, NodeServer, Services,
+    AgentConfig, AgentError, AgentStatus, BindError, CopyLimits, HandOver, NodeServer, Services,
 };
 use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
 use annulus_security::{Limits, Tls};
@@ -229,6 +230,12 @@ impl RedisNode {
     /// Waits until a core task has failed, and returns the reason. The process should then exit.
     pub async fn ended(&self) -> String {
         self.server.ended().await
+    }
+
+    /// Prepares a planned stop; see [`Agent::hand_over`](annulus_agent::Agent::hand_over). Call
+    /// [`Self::shutdown`] next.
+    pub async fn hand_over(&self, away: Duration, timeout: Duration) -> HandOver {
+        self.server.hand_over(away, timeout).await
     }
 
     /// Stops the listener, then the agent. Redis keeps serving clients.

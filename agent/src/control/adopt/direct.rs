@@ -23,6 +23,9 @@ impl Adopter {
         if directive.epoch < view.converted {
             return Ok(());
         }
+        if directive.restart.is_none_or(|restart| restart.ready) {
+            self.shared.restart.get().is_returning = false;
+        }
         self.run_batches(&directive, &view, own).await?;
         self.drop_closed_staging(&directive).await?;
         self.shared

@@ -23,6 +23,8 @@ use crate::{
 mod ask;
 mod verdict;
 
+pub(crate) use verdict::record_as_empty;
+
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between rounds of calls while peers have yet to confirm that a replica is current.
 const PROOF_INTERVAL: Duration = Duration::from_millis(200);

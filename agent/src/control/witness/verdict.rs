@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::{
     context::Shared,
@@ -41,6 +41,15 @@ pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> b
              copied or restored from a backup. Its slots fail over, and its replicas are repaired");
     }
     saved.is_ok()
+}
+
+/// Durably records that this directory replaces a lost one, so that it lacks every acknowledged write.
+pub(crate) async fn record_as_empty(shared: &Arc<Shared>) -> Result<(), String> {
+    shared.restart.get().is_returning = true;
+    shared.change_old(|old| *old = SlotSet::all());
+    shared.save_marks().await?;
+    info!("this directory replaces a lost one; its replicas are rebuilt from their owners");
+    Ok(())
 }
 
 /// Acts on [`Repairer::step_back`](crate::Repairer::step_back).

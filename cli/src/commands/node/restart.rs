@@ -21,6 +21,16 @@ struct Answer {
     /// Groups of nodes that can be stopped one group at a time.
     batches: Vec<Vec<String>>,
     blocked: Vec<Blocked>,
+    /// Nodes in maintenance that still own slots.
+    handing_over: Vec<HandingOver>,
+    /// Running members that do not count toward quorums yet.
+    catching_up: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct HandingOver {
+    node: String,
+    slots: u32,
 }
 
 #[derive(Serialize)]
@@ -42,7 +52,13 @@ impl Answer {
             up: one.up,
             need: one.need,
         });
+        let handing_over = answer.handing_over.into_iter().map(|one| HandingOver {
+            node: one.node,
+            slots: one.slots,
+        });
         Self {
+            handing_over: handing_over.collect(),
+            catching_up: answer.catching_up,
             ring: ring.to_string(),
             together: answer.together,
             batches: batches.collect(),
@@ -63,6 +79,15 @@ impl Render for Answer {
                 one.node, one.slot, one.up, one.need
             )?;
         }
+        for HandingOver { node, slots } in &self.handing_over {
+            writeln!(
+                out,
+                "cannot stop {node}: it has {slots} slot(s) to hand over"
+            )?;
+        }
+        if !self.blocked.is_empty() && !self.catching_up.is_empty() {
+            writeln!(out, "still catching up: {}", self.catching_up.join(" "))?;
+        }
         Ok(())
     }
 }
@@ -80,7 +105,13 @@ pub async fn run(
     if !blocked.is_empty() {
         return Err(Failure::refused(
             format!("{} cannot be stopped now", blocked.join(", ")),
-            "wait for the other nodes to recover; `annulus status` shows which are down",
+            "wait for the other nodes to return and catch up; `annulus status` shows which are down",
+        ));
+    }
+    if let Some(HandingOver { node, .. }) = answer.handing_over.first() {
+        return Err(Failure::refused(
+            format!("{node} has not handed over its slots yet"),
+            format!("repeat this command; if it lasts, see `annulus status {ring}`"),
         ));
     }
     if !nodes.is_empty() && !answer.together {

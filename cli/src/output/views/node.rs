@@ -48,6 +48,8 @@ pub struct NodeView {
     pub owned_ranges: u32,
     /// Whether the node's control stream is connected. Leader only.
     pub linked: Option<bool>,
+    /// Whether the node is connected, has caught up since it started and is not stopping. Leader only.
+    pub ready: Option<bool>,
     /// Time since the node's last heartbeat. Leader only.
     pub heard_ms_ago: Option<Wide>,
     /// The epoch that the node has adopted. Leader only.

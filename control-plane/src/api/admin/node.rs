@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_membership::{Blocked, Change, Restart, RingCommand, restart};
+use annulus_membership::{Blocked, Change, ForcedRemoval, Restart, RingCommand, restart};
 use annulus_proto::{convert, v1};
 use annulus_ring::NodeId;
 
@@ -43,6 +43,13 @@ pub(super) fn replace(request: &v1::ReplaceNodeRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
     let by = convert::node_id("by", &request.by)?;
     let removal = request.burial.clone().map(changes::forced_removal);
+    if let Some(ForcedRemoval { stopped, .. }) = removal.clone().filter(|_| node == by) {
+        if request.expected_layout_epoch.is_some() {
+            let reason = "a rebuild does not depend on the layout; omit the expected epoch";
+            return Err(ApiError::field("expected_layout_epoch", reason));
+        }
+        return Ok(RingCommand::Rebuild { node, stopped });
+    }
     let change = Change::Replace { node, by, removal };
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
@@ -115,15 +122,14 @@ pub(super) async fn ok_to_restart(
     let answer = admin.context.read_state(|state| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         admin.context.streams.with_reports(&name, |reports| {
-            let up = restart::up(ring, reports, now_ms);
-            restart::batches(ring, up, &requested).map_err(ApiError::from)
+            restart::assess(ring, reports, &requested, now_ms).map_err(ApiError::from)
         })
     })?;
     Ok(restart_response(answer, admin.freshness_now(true)))
 }
 
 fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestartResponse {
-    use v1::ok_to_restart_response::{Batch, Blocked as BlockedMessage};
+    use v1::ok_to_restart_response::{Batch, Blocked as BlockedMessage, HandingOver};
 
     let batch = |nodes: Vec<NodeId>| Batch {
         nodes: nodes.iter().map(ToString::to_string).collect(),
@@ -134,7 +140,13 @@ fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestar
         up: count(blocked.up),
         need: count(blocked.need),
     };
+    let handing_over = |(node, slots): (NodeId, usize)| HandingOver {
+        node: node.to_string(),
+        slots: count(slots),
+    };
     v1::OkToRestartResponse {
+        handing_over: answer.handing_over.into_iter().map(handing_over).collect(),
+        catching_up: answer.catching_up.into_iter().map(Into::into).collect(),
         freshness: Some(freshness),
         together: answer.together,
         batches: answer.batches.into_iter().map(batch).collect(),

@@ -9,7 +9,7 @@ use annulus_proto::{
     convert::{self, Hello},
     v1::{self, from_agent, to_agent},
 };
-use annulus_ring::{Endpoint, Epoch, FeatureLevel, Generation, Incarnation, RingName};
+use annulus_ring::{Endpoint, Epoch, FeatureLevel, Generation, RingName};
 use annulus_security::Caller;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ use crate::{
         Context,
         streams::{ControlStream, OpenStreamError},
     },
-    leader::registration,
+    leader::registration::{self, Welcome},
 };
 
 /// How long an agent may take to send its `Hello`, and to read the stream's last message.
@@ -92,7 +92,7 @@ pub(super) async fn run_stream(
         Err(end) => return end,
     };
     match open(context, &hello, probes, service, problem).await {
-        Ok((stream, term, incarnation, discard)) => {
+        Ok((stream, term, admitted)) => {
             if context.node.shared().level() != level {
                 return End::Leader;
             }
@@ -104,8 +104,8 @@ pub(super) async fn run_stream(
             security::apply_revocations(context);
             let revocations_version = context.publisher.hub.revocations_version();
             let announced = with_revocations(context, &origin);
-            let welcome = welcome(announced, level, incarnation, discard);
-            if out.send(Ok(welcome)).await.is_err() || discard {
+            let welcome = welcome(announced, level, admitted);
+            if out.send(Ok(welcome)).await.is_err() || admitted.discard {
                 return End::Gone;
             }
             let Some(snapshots) = publish::subscribe(context, &hello.ring) else {
@@ -181,15 +181,15 @@ async fn screen(
     }
 }
 
-/// Opens the stream and checks the node's registration. Returns the stream, the Raft term, the node's
-/// incarnation and whether the node must discard its data.
+/// Opens the stream and checks the node's registration. Returns the stream, the Raft term and the
+/// response.
 async fn open(
     context: &Arc<Context>,
     hello: &Hello,
     probes: bool,
     service: Option<Endpoint>,
     problem: Option<Problem>,
-) -> Result<(ControlStream, u64, Incarnation, bool), End> {
+) -> Result<(ControlStream, u64, Welcome), End> {
     let (stream, term) = open_stream(context, hello).await?;
     let welcome = registration::admit(context, &hello.ring, &membership_hello(hello), service)
         .await
@@ -213,7 +213,7 @@ async fn open(
         endpoint = %hello.endpoint, empty = hello.empty, adopted = %hello.adopted_epoch,
         discard = welcome.discard, "agent connected"
     );
-    Ok((stream, term, welcome.incarnation, welcome.discard))
+    Ok((stream, term, welcome))
 }
 
 async fn open_stream(context: &Arc<Context>, hello: &Hello) -> Result<(ControlStream, u64), End> {
@@ -258,16 +258,12 @@ async fn open_stream(context: &Arc<Context>, hello: &Hello) -> Result<(ControlSt
     }
 }
 
-fn welcome(
-    origin: v1::Origin,
-    level: FeatureLevel,
-    incarnation: Incarnation,
-    discard: bool,
-) -> v1::ToAgent {
+fn welcome(origin: v1::Origin, level: FeatureLevel, admitted: Welcome) -> v1::ToAgent {
     let welcome = v1::Welcome {
         cluster_id: origin.cluster_id.clone().unwrap_or_default(),
-        incarnation: incarnation.0,
-        discard,
+        incarnation: admitted.incarnation.0,
+        discard: admitted.discard,
+        rebuild: admitted.rebuild,
         feature_level: level.0,
     };
     v1::ToAgent {

@@ -225,6 +225,9 @@ impl Session {
         let is_current = match message.message {
             Some(from_agent::Message::Renew(renew)) => {
                 self.ack_pending = Some(renew.seq);
+                // Readiness can change with time alone, which wakes no stream.
+                let restart = self.last_directive.as_ref().and_then(|last| last.restart);
+                self.directive_pending |= restart.is_some_and(|restart| !restart.ready);
                 self.await_round(renew.seq);
                 if let Some(tls) = renew.tls {
                     self.stream.set_tls(security::sanitized(tls));

@@ -1,0 +1,32 @@
+//! How far this process is in its start, and whether it is about to stop.
+
+use std::sync::{Mutex, MutexGuard};
+
+use crate::types::sync::lock;
+
+#[derive(Debug)]
+pub(crate) struct Restart(Mutex<State>);
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct State {
+    /// The node has had replicas before, and the leader has not yet found it caught up.
+    pub is_returning: bool,
+    /// The replicas that have not fetched their owner's tail since the start; 1 until they are counted.
+    pub catching_up: u32,
+    /// Set once the process is about to stop: how long it expects to be away, in ms.
+    pub away_ms: Option<u64>,
+}
+
+impl Restart {
+    pub(crate) fn new(had_data: bool) -> Self {
+        Self(Mutex::new(State {
+            is_returning: had_data,
+            catching_up: u32::from(had_data),
+            away_ms: None,
+        }))
+    }
+
+    pub(crate) fn get(&self) -> MutexGuard<'_, State> {
+        lock(&self.0)
+    }
+}

@@ -1,0 +1,90 @@
+//! Asks the leader to move ownership off this node before a planned stop, and waits for that.
+
+use std::{fmt, time::Duration};
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::context::Shared;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long after its last message a leader is given up on, with an open stream and without one. The
+/// latter covers a transfer of the leadership.
+const LEADER_SILENCE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_millis(1_500));
+/// How long the node keeps serving after a handover, so that clients learn the new owners, and requests
+/// that it forwarded end, before its connections close.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// How [`Agent::hand_over`](crate::Agent::hand_over) ended. Slots that the node still owns take no writes
+/// until it is back or they fail over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum HandOver {
+    /// The node owns no slot.
+    Complete,
+    /// No other replica can take the remaining slots now, as with one replica or on a paused ring.
+    Partial {
+        /// The number of slots that the node still owns.
+        owned: usize,
+    },
+    /// The time ran out.
+    TimedOut {
+        /// The number of slots that the node still owns.
+        owned: usize,
+    },
+    /// No leader is reachable, or it runs a version without planned stops.
+    NoControlPlane,
+}
+
+impl fmt::Display for HandOver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Complete => f.write_str("no slot is left to hand over"),
+            Self::Partial { owned } => write!(f, "no other replica can take {owned} slot(s) now"),
+            Self::TimedOut { owned } => {
+                write!(f, "the handover timed out with {owned} slot(s) left")
+            }
+            Self::NoControlPlane => f.write_str("no leader is available to hand over the slots"),
+        }
+    }
+}
+
+pub(crate) async fn run(shared: &Shared, away: Duration, timeout: Duration) -> HandOver {
+    let deadline = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
+    let before = owned(shared);
+    shared.restart.get().away_ms = Some(u64::try_from(away.as_millis()).unwrap_or(u64::MAX));
+    shared.board.touch();
+    let released = timeout_at(deadline, is_released(shared)).await;
+    if owned(shared) < before {
+        // The deadline only shortens this wait.
+        let _late = timeout_at(deadline, sleep(LINGER)).await;
+    }
+    match (released, owned(shared)) {
+        (Ok(false), _) => HandOver::NoControlPlane,
+        (_, 0) => HandOver::Complete,
+        (Ok(true), owned) => HandOver::Partial { owned },
+        (Err(_), owned) => HandOver::TimedOut { owned },
+    }
+}
+
+/// Waits until the leader lets this node exit. Returns false if no leader will.
+async fn is_released(shared: &Shared) -> bool {
+    loop {
+        let silence = match shared.status.borrow().linked_to {
+            Some(_) => LEADER_SILENCE.0.max(2 * shared.config.renew),
+            None => LEADER_SILENCE.1,
+        };
+        let contact = *shared.telemetry.leader_contact.borrow();
+        let directive = shared.directive.borrow().clone();
+        match directive.restart {
+            Some(restart) if restart.may_exit => return true,
+            None if !directive.epoch.is_zero() => return false,
+            _ if contact.is_none_or(|at| at.elapsed() > silence) => return false,
+            _ => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+fn owned(shared: &Shared) -> usize {
+    let (view, slots) = (shared.guard.view(), shared.guard.slots());
+    slots.into_iter().filter(|slot| view.owns(*slot)).count()
+}

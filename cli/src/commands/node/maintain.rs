@@ -1,0 +1,87 @@
+//! `annulus node maintain`: start or end a member's maintenance, and wait for its handover.
+
+use std::time::Duration;
+
+use annulus_client::AdminClient;
+use annulus_proto::v1;
+use annulus_ring::{NodeId, RingName};
+
+use super::MaintainArgs;
+use crate::{
+    admin::ring_view,
+    commands::follow::Done,
+    exit::{Failure, Result},
+    input::{Global, values::millis},
+    output::render,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub async fn run(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Result {
+    let MaintainArgs { ring, node, .. } = &args;
+    let request = v1::MaintainRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        node: node.to_string(),
+        for_ms: args.time.map(millis),
+        accept: args.accept,
+    };
+    let mut answer = admin.maintain_node(request).await?;
+    let mut what = match args.time.map(millis) {
+        Some(ms) => format!("{node} is in maintenance for {}", render::span(ms)),
+        None => format!("{node} is no longer in maintenance"),
+    };
+    if args.wait {
+        let waiting = until_stoppable(admin, ring, node, args.accept);
+        let waited = tokio::time::timeout(args.max_wait.unwrap_or(Duration::MAX), waiting).await;
+        answer.epoch = waited.map_err(|_| {
+            Failure::unknown(
+                format!("{node} is in maintenance, but could not be stopped within --max-wait"),
+                format!("see `annulus node ok-to-restart {ring} {node}`"),
+            )
+        })??;
+        what += " and can be stopped";
+    }
+    render::print(global.output, &Done::new(ring, what, &answer))
+}
+
+/// Waits until the node owns no slot that has another replica and, unless the operator `accepts` the loss
+/// of quorums, its peers can do without it. Returns the ring's epoch then.
+async fn until_stoppable(
+    admin: &AdminClient,
+    ring: &RingName,
+    node: &NodeId,
+    accepts: bool,
+) -> Result<u64> {
+    loop {
+        let view = ring_view(admin, ring).await?;
+        let Some(known) = view
+            .node(node)
+            .filter(|one| one.maintenance_left_ms.is_some())
+        else {
+            return Err(Failure::failed(
+                format!("the maintenance of {node} ended before the node could be stopped"),
+                format!("see `annulus status {ring}`, and start a longer one"),
+            ));
+        };
+        // A released server does not report handovers in its answer to `ok_to_restart`.
+        let owned = if view.rf > 1 { known.owned_ranges } else { 0 };
+        if let Some(reason) = view.paused.as_ref().filter(|_| owned > 0) {
+            return Err(Failure::refused(
+                format!(
+                    "{node} is in maintenance, but keeps its slots while the ring is paused ({reason})"
+                ),
+                format!("run `annulus ring resume {ring}`, and repeat this command"),
+            ));
+        }
+        if owned == 0 {
+            let answer = admin
+                .ok_to_restart(ring, std::slice::from_ref(node))
+                .await?;
+            if answer.handing_over.is_empty() && (accepts || answer.blocked.is_empty()) {
+                return Ok(view.epoch.0);
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

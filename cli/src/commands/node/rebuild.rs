@@ -1,0 +1,166 @@
+//! `annulus node rebuild`: refill a member that lost its disk, under its own name.
+
+use std::time::Duration;
+
+use annulus_client::AdminClient;
+use annulus_membership::condition::Code;
+use annulus_proto::v1;
+use annulus_ring::{NodeId, RingName};
+use clap::Args;
+
+use super::ReplaceArgs;
+use crate::{
+    admin::ring_view,
+    commands::follow::Done,
+    exit::{Failure, Kind, Result},
+    input::Global,
+    output::{
+        hints, progress, render,
+        views::{NodeView, RingView},
+    },
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// `annulus node rebuild`.
+#[derive(Debug, Args)]
+pub struct RebuildArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// Confirm that the old process is stopped; the text records who checked and how
+    #[arg(long, value_name = "REASON")]
+    pub stopped: Option<String>,
+    /// Return as soon as the rebuild is accepted
+    #[arg(long)]
+    pub detach: bool,
+}
+
+impl TryFrom<ReplaceArgs> for RebuildArgs {
+    type Error = Failure;
+
+    fn try_from(args: ReplaceArgs) -> Result<Self> {
+        let ReplaceArgs {
+            ring,
+            node,
+            removal,
+            change,
+            ..
+        } = args;
+        if removal.lost.is_some() || removal.begin_empty.is_some() || change.expect_layout.is_some()
+        {
+            return Err(Failure::usage(
+                "a rebuild under the same name takes no --lost, --begin-empty or --expect-layout",
+                format!("run `annulus node rebuild {ring} {node}`, or name another replacement"),
+            ));
+        }
+        Ok(Self {
+            ring,
+            node,
+            stopped: removal.stopped,
+            detach: change.detach,
+        })
+    }
+}
+
+pub async fn run(global: &Global, admin: &AdminClient, args: RebuildArgs) -> Result {
+    let RebuildArgs { ring, node, .. } = &args;
+    let view = until_judged(admin, ring, node).await?;
+    let mut answer = v1::MutationResponse {
+        epoch: view.epoch.0,
+        ..v1::MutationResponse::default()
+    };
+    let known = view.node(node).filter(|one| one.member);
+    let mut lost = known.map(|one| one.incarnation.0);
+    let what = if known.is_none_or(|one| one.linked != Some(true)) {
+        let request = v1::ReplaceNodeRequest {
+            request_id: admin.request_id(),
+            ring: ring.to_string(),
+            node: node.to_string(),
+            by: node.to_string(),
+            burial: Some(v1::Burial {
+                stopped: args.stopped.clone(),
+                ..v1::Burial::default()
+            }),
+            expected_layout_epoch: None,
+        };
+        answer = admin.replace_node(request).await?;
+        format!("the rebuild of {node} is accepted")
+    } else if is_filling(&view, node) {
+        lost = None;
+        format!("{node} is already being rebuilt")
+    } else {
+        return Err(Failure::refused(
+            format!("{node} is connected and has its data, so there is nothing to rebuild"),
+            "to rebuild it anyway, stop it and start it with an empty directory first",
+        ));
+    };
+    if args.detach {
+        return render::print(global.output, &Done::new(ring, what, &answer));
+    }
+    progress::print_accepted(global, &what, &hints::notes(&answer, ring));
+    answer.epoch = until_rebuilt(admin, ring, node, lost).await?;
+    answer.notes.clear();
+    let done = Done::new(ring, format!("{node} is rebuilt"), &answer);
+    render::print(global.output, &done)
+}
+
+/// The ring, once a node that has just stopped is marked down or has returned.
+async fn until_judged(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Result<RingView> {
+    let is_undecided = |one: &NodeView| {
+        let is_silent = one.linked == Some(false) || one.word.as_deref() == Some("suspect");
+        one.member && is_silent && !one.down && one.maintenance_left_ms.is_none()
+    };
+    let mut announced = false;
+    loop {
+        let view = ring_view(admin, ring).await?;
+        if !view.node(node).is_some_and(is_undecided) {
+            return Ok(view);
+        }
+        if !std::mem::replace(&mut announced, true) {
+            eprintln!("waiting until {node} is marked down");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the node is ready with all its replicas, in another incarnation than the `lost` one. Returns
+/// the ring's epoch then.
+async fn until_rebuilt(
+    admin: &AdminClient,
+    ring: &RingName,
+    node: &NodeId,
+    lost: Option<u64>,
+) -> Result<u64> {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let view = match ring_view(admin, ring).await.map_err(Failure::from) {
+            Err(failure) if failure.kind() == Kind::Unavailable => continue,
+            view => view?,
+        };
+        let next = format!("see `annulus status {ring}`");
+        let Some(known) = view.node(node).filter(|one| one.member) else {
+            return Err(Failure::failed(
+                format!("{node} was removed meanwhile"),
+                next,
+            ));
+        };
+        if known.ready != Some(true) {
+            continue;
+        }
+        if Some(known.incarnation.0) == lost {
+            let message = format!("{node} returned with its old directory, so it was not rebuilt");
+            return Err(Failure::failed(message, next));
+        }
+        if !is_filling(&view, node) {
+            return Ok(view.epoch.0);
+        }
+    }
+}
+
+fn is_filling(view: &RingView, node: &NodeId) -> bool {
+    view.conditions.iter().any(|one| {
+        one.code() == Some(Code::ReplicaUntrusted) && one.node.as_deref() == Some(node.as_str())
+    })
+}
