@@ -13,7 +13,7 @@ use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 use tokio::sync::Notify;
 
 use crate::{
-    context::reachability::Unreached,
+    context::{reachability::Unreached, space::Disk},
     store::{DigestAt, Held},
     types::sync::lock,
 };
@@ -70,7 +70,7 @@ pub(crate) struct Summary {
     pub released: BTreeMap<SessionId, BTreeSet<Slot>>,
     pub retained: BTreeMap<SessionId, BTreeSet<Slot>>,
     pub copied_bytes: u64,
-    pub free_bytes: u64,
+    pub disk: Option<Disk>,
     pub held: Option<Held>,
     pub copy_bytes_per_second: u64,
     pub unheld: u32,
@@ -239,19 +239,14 @@ impl Board {
         self.change(|state| state.summary.copied_bytes += bytes);
     }
 
-    pub(crate) fn free_bytes(&self, bytes: u64) {
-        // This triggers no report, and is sent with the next one.
-        lock(&self.state).summary.free_bytes = bytes;
-    }
-
     /// Sets this node's copy rate limit, once at startup. 0 means unlimited.
     pub(crate) fn limit(&self, copy_bytes_per_second: u64) {
         lock(&self.state).summary.copy_bytes_per_second = copy_bytes_per_second;
     }
 
-    /// Records the size of the live replicas and the free disk space. Only the size triggers a report.
-    pub(crate) fn set_usage(&self, held: Option<Held>, free_bytes: u64) {
-        self.free_bytes(free_bytes);
+    /// Records the size of the live replicas and the free disk space.
+    pub(crate) fn set_usage(&self, held: Option<Held>, disk: Option<Disk>) {
+        self.set(disk, |summary| &mut summary.disk);
         self.set(held, |summary| &mut summary.held);
     }
 

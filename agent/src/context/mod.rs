@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, faults::Faults, intake::Intake, reachability::Detours,
+        board::Board, faults::Faults, intake::Intake, reachability::Detours, space::DiskSpace,
         suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
@@ -34,6 +34,7 @@ pub(crate) mod board;
 mod faults;
 pub(crate) mod intake;
 mod reachability;
+pub(crate) mod space;
 mod suspect;
 pub(crate) mod telemetry;
 pub(crate) mod throttle;
@@ -72,6 +73,7 @@ pub(crate) struct Shared {
     pub faults: Faults,
     pub view_log: ViewLog,
     pub store: StoreHandle,
+    pub space: DiskSpace,
     pub guard: EpochGuard,
     pub board: Board,
     pub metrics: Arc<Metrics>,
@@ -136,6 +138,7 @@ impl Shared {
             faults: Faults::default(),
             view_log: ViewLog::new(&config.dir),
             store: StoreHandle::new(store),
+            space: DiskSpace::default(),
             guard,
             board,
             metrics,

@@ -58,6 +58,7 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
                 bytes: usage.bytes,
                 requests_per_second,
                 hot_ranges,
+                ..v1::Load::default()
             },
             requests: usage.requests,
             stale_requests: uses_guard.then_some(stale),

@@ -383,7 +383,9 @@ impl From<ReportData> for v1::Report {
             confirmed: confirmed.next(),
             more_confirmed: confirmed.collect(),
             released: slot_sets(summary.released),
-            free_bytes: summary.free_bytes,
+            free_bytes: summary.disk.map_or(0, |disk| disk.free_bytes),
+            reserve_bytes: summary.disk.map(|disk| disk.reserve_bytes),
+            full: summary.disk.is_some_and(|disk| disk.full),
             unheld_ranges: summary.unheld,
             behind_ranges: summary.behind,
             unreached: summary

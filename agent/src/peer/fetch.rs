@@ -17,7 +17,10 @@ use tonic::{Code, Response, Status, Streaming};
 use tracing::info;
 
 use crate::{
-    context::Shared,
+    context::{
+        Shared,
+        space::{Claim, Margin},
+    },
     guard::NodeView,
     peer::{CHUNK_BYTES, CHUNK_RECORDS, rebuild::Rebuild},
     store::{Copy, DigestAt, Finish, Record, StoreError, Stray},
@@ -70,7 +73,8 @@ impl FetchError {
             Self::NoOwner { .. }
             | Self::OwnOwner { .. }
             | Self::Dial(_)
-            | Self::Unreached { .. } => false,
+            | Self::Unreached { .. }
+            | Self::Store(StoreError::NoSpace { .. }) => false,
             Self::Answer { code, .. } => {
                 !matches!(code, Code::Unavailable | Code::FailedPrecondition)
             }
@@ -108,6 +112,8 @@ struct End {
     records: Vec<Record>,
     /// The source's collection floor.
     collected: Option<Position>,
+    /// The disk space for `records`.
+    claim: Option<Claim>,
 }
 
 impl End {
@@ -329,10 +335,10 @@ impl Shared {
         };
         *begun = true;
         let copy = Copy::Staging(session);
-        let end = self
+        let mut end = self
             .merge_stream(&source, stream, slot, copy, Purpose::Copy)
             .await?;
-        let cut = end.cut;
+        let (cut, _claim) = (end.cut, end.claim.take());
         let finish = end.finish(slot, copy, true);
         self.store.finish(finish, turn).await?;
         Ok(cut)
@@ -359,6 +365,7 @@ impl Shared {
         from: Option<Position>,
     ) -> Result<Position, FetchError> {
         let source = self.source(slot)?;
+        self.space.check(Margin::Floor)?;
         let mut start = from;
         if copy == Copy::Live
             && from.is_some_and(|held| held.seq == 0 && held.reign < source.term())
@@ -577,6 +584,12 @@ impl Shared {
                 let zone = source.other_zone.as_ref();
                 self.throttles.take_in(zone, bytes).await;
             }
+            let claim = match purpose {
+                Purpose::Copy => self.claim_space(bytes, Margin::Reserve).await?,
+                Purpose::Repair(_) => self.claim_space(bytes, Margin::Floor).await?,
+                // The slot serves nothing until this tail is stored.
+                Purpose::Fenced(_) => None,
+            };
             let collected = chunk.collected.map(Position::from);
             if let Purpose::Repair(from) | Purpose::Fenced(from) = purpose
                 && let Some(floor) = collected.filter(|_| collected > from && rebuild.is_none())
@@ -608,6 +621,7 @@ impl Shared {
                     collected,
                     fork,
                     records: last,
+                    claim,
                 });
             }
         }

@@ -416,6 +416,7 @@ fn broken(error: &StoreError) -> Status {
         | StoreError::Pending { .. } => Code::OutOfRange,
         StoreError::Missing { .. } => Code::FailedPrecondition,
         StoreError::Damaged { .. } => Code::DataLoss,
+        StoreError::NoSpace { .. } => Code::ResourceExhausted,
         StoreError::Backend { .. } => Code::Internal,
     };
     Status::new(code, error.to_string())

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{broken, fetch::record, refused};
 use crate::{
-    context::Shared,
+    context::{Shared, space::Margin},
     guard::SourceStamp,
     store::{DigestAt, Record},
 };
@@ -62,6 +62,9 @@ impl Shared {
             Status::failed_precondition(format!("repartition {session} is not open on this node"))
         })?;
         let handle = super::member(&self.guard.view(), &sender)?;
+        // Reject polls too, or the sender would read its slots again and again in vain.
+        let room = self.space.check(Margin::Reserve);
+        room.map_err(|error| broken(&error))?;
         let mut _turn = None;
         if request.copy_bytes > 0 {
             _turn = Some(self.throttles.stream_permit_in(&sender.node).await);
@@ -69,6 +72,9 @@ impl Shared {
             let counted = usize::try_from(request.copy_bytes).map_or(bytes, |one| one.min(bytes));
             self.throttles.take_in(zone.as_ref(), counted).await;
         }
+
+        let claim = self.claim_space(bytes, Margin::Reserve).await;
+        let claim = claim.map_err(|error| broken(&error))?;
 
         let writing = intake.writes.clone().read_owned().await;
         let view = self.guard.view();
@@ -90,7 +96,7 @@ impl Shared {
             let target = intake.clone();
             let stored = self.store.call(move |store| {
                 // Moved here, because the call outlives a request that is canceled.
-                let _writing = writing;
+                let _held = (writing, claim);
                 let place = |record: Record| (target.target.slot(&record.key), record);
                 store.stage(session, records.into_iter().map(place).collect())
             });

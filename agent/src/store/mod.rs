@@ -22,10 +22,12 @@ use bytes::Bytes;
 pub mod conformance;
 pub mod digest;
 mod health;
+mod space;
 pub(crate) mod tree;
 mod usage;
 
 pub use health::Health;
+pub use space::Space;
 pub use usage::Usage;
 
 /// One version of one key. A record without a value is a tombstone. It is stored, copied and digested
@@ -173,6 +175,15 @@ pub enum StoreError {
         slot: Slot,
         /// A description of the corrupt item.
         what: String,
+    },
+    /// The disk has too little free space. The call had no effect.
+    #[error(
+        "too little disk space on this node ({free_bytes} bytes free); retry shortly, or free up \
+         space"
+    )]
+    NoSpace {
+        /// The free bytes on the disk.
+        free_bytes: u64,
     },
     /// The storage engine failed. The caller must not assume that any part of the call took effect.
     #[error("storage: {doing}: {source}")]
@@ -445,7 +456,7 @@ pub trait RangeStore: Send + Sync + 'static {
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError>;
 
     /// The total size of the live replicas, or `None` if it is unknown. Plans use it to estimate the size
-    /// of a slot. Called every few seconds, so it must be cheap.
+    /// of a slot. Called about every second, so it must be cheap.
     fn held(&self) -> Option<Held> {
         None
     }
@@ -466,9 +477,17 @@ pub trait RangeStore: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Free bytes on the store's disk, for reports; 0 = unknown.
+    /// Free bytes on the store's disk, for the default of [`RangeStore::space`]; 0 = unknown.
     fn free_bytes(&self) -> u64 {
         0
+    }
+
+    /// The space on the store's disk, or `None` if it is unknown. The agent pauses incoming copies at a
+    /// [reserve](Space::reserve), and the leader refuses changes that will not fit. Called every second
+    /// and before each chunk of a transfer, so it must be cheap.
+    fn space(&self) -> Option<Space> {
+        let free_bytes = self.free_bytes();
+        (free_bytes > 0).then(|| Space::new(free_bytes, None, false))
     }
 
     /// The address at which applications reach this node's service. The agent reads it at each

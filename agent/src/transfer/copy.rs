@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
 use crate::{
-    context::{Shared, board::ReplicaProgress},
+    context::{Shared, board::ReplicaProgress, space::Margin},
     peer::fetch::FetchError,
     store::{Copy, Holding, StoreError},
     transfer::repair::RepairOutcome,
@@ -75,6 +75,8 @@ enum Next {
     Until(Instant),
     /// Wait until the ring is resumed.
     Paused,
+    /// Wait until the disk has room again.
+    NoSpace,
     /// Continue at once.
     Now,
 }
@@ -143,6 +145,8 @@ impl IncomingReplica {
                 Ok(Next::Wait)
             } else if paused && !self.complete {
                 Ok(Next::Paused)
+            } else if !self.complete && self.shared.space.check(Margin::Reserve).is_err() {
+                Ok(Next::NoSpace)
             } else if terms.is_cache() {
                 // A cache only warms up, during the copying step, and is never verified.
                 if self.complete || !terms.copies || step > Step::Copying {
@@ -160,6 +164,10 @@ impl IncomingReplica {
                     self.retry.reset();
                     next
                 }
+                // Not a failure: the disk is at its limit, or other chunks are about to take it there.
+                Err(FetchError::Store(StoreError::NoSpace { .. })) => {
+                    Next::Until(Instant::now() + self.retry.next_delay())
+                }
                 Err(error) => {
                     let pause = self.retry.next_delay();
                     let (slot, session, attempt) = (self.slot, self.session, self.attempt);
@@ -173,6 +181,10 @@ impl IncomingReplica {
                 Next::Paused => {
                     let mut directives = self.shared.directive.subscribe();
                     drop(directives.wait_for(|directive| !directive.paused).await);
+                    continue;
+                }
+                Next::NoSpace => {
+                    self.shared.space.until_low(false).await;
                     continue;
                 }
                 Next::Until(at) => Some(at),
@@ -192,6 +204,7 @@ impl IncomingReplica {
             self.start_next_attempt().await?;
         }
         let mut directives = self.shared.directive.subscribe();
+        let space = self.shared.space.clone();
         let copied = tokio::select! {
             biased;
             copied = self.copy_whole() => copied,
@@ -199,6 +212,7 @@ impl IncomingReplica {
                 debug!(slot = %self.slot, session = %self.session, "slot transfer is waiting: the ring is paused");
                 return Ok(Next::Paused);
             }
+            () = space.until_low(true) => return Ok(Next::NoSpace),
         };
         match copied {
             Ok(cut) => {

@@ -6,9 +6,9 @@ use annulus_proto::{convert::required, v1};
 use annulus_ring::{Position, SessionId, Slot};
 
 use crate::{
-    context::Shared,
+    context::{Shared, space::Margin},
     peer::{
-        CHUNK_RECORDS,
+        CHUNK_BYTES, CHUNK_RECORDS,
         fetch::{FetchError, Source, record, session_of},
         summary_message,
     },
@@ -195,6 +195,11 @@ impl Shared {
                 self.board.copied(bytes as u64);
                 self.metrics.copied_bytes.inc_by(bytes as u64);
             }
+            let margin = match copy {
+                Copy::Staging(_) => Margin::Reserve,
+                Copy::Live | Copy::Retained(_) => Margin::Floor,
+            };
+            let _claim = self.claim_space(bytes, margin).await?;
             self.store
                 .call(move |store| {
                     if !missing.is_empty() {
@@ -226,6 +231,7 @@ impl Shared {
             false => None,
         };
         let _turn = self.throttles.stream_permit_in(&source.node).await;
+        let space = self.space.clone();
         let begun = self
             .store
             .call(move |store| {
@@ -235,14 +241,20 @@ impl Shared {
                 let Some(records) = store.records(slot, Copy::Retained(kept))? else {
                     return Ok(false);
                 };
-                let mut some = Vec::new();
+                let merge = |records: Vec<Record>, bytes: usize| {
+                    let _claim = space.claim(store.space(), bytes, Margin::Reserve)?;
+                    store.merge(slot, copy, records, None)
+                };
+                let (mut some, mut bytes) = (Vec::new(), 0);
                 for record in records {
-                    some.push(record?);
-                    if some.len() == CHUNK_RECORDS {
-                        store.merge(slot, copy, std::mem::take(&mut some), None)?;
+                    let record = record?;
+                    bytes += record.payload_bytes();
+                    some.push(record);
+                    if some.len() == CHUNK_RECORDS || bytes >= CHUNK_BYTES {
+                        merge(std::mem::take(&mut some), std::mem::take(&mut bytes))?;
                     }
                 }
-                store.merge(slot, copy, some, None)?;
+                merge(some, bytes)?;
                 Ok(true)
             })
             .await?;

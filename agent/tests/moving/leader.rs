@@ -31,6 +31,7 @@ pub struct Reported {
     pub fenced: Option<u64>,
     pub succeeded: Option<v1::Succeeded>,
     pub behind: u32,
+    pub free_bytes: u64,
     pub problem: Option<v1::Problem>,
     pub unreached: Vec<v1::Unreached>,
     pub retained: BTreeMap<u64, Vec<u32>>,
@@ -401,6 +402,7 @@ impl Leader {
             known.fenced = report.fenced_wave;
             known.succeeded = report.succeeded;
             known.behind = report.behind_ranges;
+            known.free_bytes = report.free_bytes;
             known.problem = report.problem;
             known.unreached = report.unreached;
             known.retained = report

@@ -71,6 +71,7 @@ impl Area {
 #[derive(Default)]
 pub struct Hooks {
     pub health: Health,
+    pub space: Option<annulus_agent::Space>,
     /// Canceled when the store's own warm-up ends.
     pub warm: Option<CancellationToken>,
     pub failing: Option<&'static str>,
@@ -240,6 +241,10 @@ fn cut_of(area: &Area, from: Option<Position>) -> Cut {
 }
 
 impl RangeStore for MemoryStore {
+    fn space(&self) -> Option<annulus_agent::Space> {
+        self.hooks.lock().unwrap().space
+    }
+
     fn health(&self) -> Health {
         self.hooks.lock().unwrap().health.clone()
     }

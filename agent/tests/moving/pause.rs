@@ -1,8 +1,8 @@
-//! How an incoming replica responds to `annulus ring pause`.
+//! How an incoming replica responds to `annulus ring pause`, and to a lack of disk space.
 
 use std::sync::Arc;
 
-use annulus_agent::Copy;
+use annulus_agent::{Copy, Space};
 use annulus_proto::v1;
 use annulus_ring::{SessionId, Step};
 
@@ -112,4 +112,27 @@ async fn a_paused_copy_resumes_where_it_stopped() {
         fetched < all + all / 4,
         "{fetched} bytes came, of {all}: the copy restarted"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_waits_at_the_disk_reserve_and_resumes_when_space_returns() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
+    let set_free = |bytes| {
+        let space = Space::new(bytes, Some(100_000), false);
+        ring.node("g").store.hooks.lock().unwrap().space = Some(space);
+    };
+    set_free(5_000);
+    ring.leader
+        .publish(|script| script.members = vec!["a", "b", "g"]);
+    ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
+    let is_low = |one: &Reported| one.free_bytes == 5_000;
+    ring.leader.until("g", "the free space", is_low).await;
+    ring.advance_to(1, "g", Step::Writing).await;
+    let copying = ring.leader.step(1, Step::Copying, &["a", "g"]);
+    ring.leader.adopted(&["a", "b", "g"], copying).await;
+    ring.await_heartbeats("g").await;
+    let copied = |one: &Reported| one.slots.get(&(1, 0)).is_some_and(|at| at.copied.is_some());
+    assert!(!copied(&ring.leader.reported("g")));
+    set_free(50_000);
+    ring.leader.until("g", "copied", copied).await;
 }

@@ -6,7 +6,7 @@ use annulus_ring::{Epoch, Handle, SessionId, Slot, Step};
 use tracing::{error, info};
 
 use super::{Adopter, StepError};
-use crate::{control::wire::View, types::simulated};
+use crate::control::wire::View;
 
 impl Adopter {
     /// Makes the replica changes that must precede `view`. Returns the slots that cannot be served.
@@ -133,9 +133,6 @@ impl Adopter {
     async fn note_retained(&mut self) -> Result<(), StepError> {
         let held = self.held().await?;
         self.shared.board.retained(held.retained);
-        let store = self.shared.store.inner();
-        let free = simulated::blocking(move || store.free_bytes()).await?;
-        self.shared.board.free_bytes(free);
         Ok(())
     }
 }
