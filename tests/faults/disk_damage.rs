@@ -37,6 +37,7 @@ fn size(file: &Path) -> u64 {
 fn largest(dir: &Path) -> PathBuf {
     files(dir)
         .into_iter()
+        .filter(|file| !file.ends_with("ballast"))
         .max_by_key(|file| size(file))
         .expect("a file")
 }

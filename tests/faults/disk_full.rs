@@ -11,7 +11,7 @@ use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT},
     entries,
     loaded_cluster::{LoadedCluster, server_name},
-    wait::until,
+    wait::{until, until_true},
 };
 
 use crate::setup::{self, RING, owned};
@@ -20,7 +20,11 @@ const FILLER: &str = "filler";
 
 /// Fills the disk with one large file.
 fn fill(disk: &Path) {
-    let mut filler = File::create(disk.join(FILLER)).expect("room for a name");
+    let filler = File::options()
+        .create(true)
+        .append(true)
+        .open(disk.join(FILLER));
+    let mut filler = filler.expect("room for a name");
     let piece = vec![1; 4 << 10];
     loop {
         match filler.write_all(&piece) {
@@ -35,7 +39,7 @@ fn free(disk: &Path) {
     remove_file(disk.join(FILLER)).expect("it was filled");
 }
 
-/// The error that every process must log when its disk is full.
+/// The error that a server must log when its disk is full.
 const REASON: &str = "No space left on device";
 
 /// Fills the disk of server `at`. The server must log the cause and exit while the others continue, and
@@ -84,9 +88,6 @@ async fn smoke_a_full_disk_stops_only_the_affected_process() {
 
     let disk = fixture.cluster.network().disk("n1");
     fill(&disk);
-    let status = fixture.node("n1").ends(CHANGE_TIMEOUT).await;
-    assert!(!status.success(), "it ended as if all were well");
-    assert!(fixture.node("n1").log().contains(REASON));
     fixture
         .timeline
         .until(CHANGE_TIMEOUT, "other owners of everything", |snapshot| {
@@ -94,9 +95,26 @@ async fn smoke_a_full_disk_stops_only_the_affected_process() {
         })
         .await;
     fixture.wait_for_writes(100, "without the full node").await;
-    fixture.node("n1").start_if_ended();
+    assert!(fixture.node("n1").is_running(), "the full node exited");
+
+    // The node also starts on a disk without a free byte.
+    fixture.node("n1").kill().await;
+    fill(&disk);
+    let starts = |log: String| log.matches("data node started").count();
+    let before = starts(fixture.node("n1").log());
+    fixture.node("n1").start();
+    until_true(STARTUP_TIMEOUT, "n1 to start on the full disk", || {
+        starts(fixture.node("n1").log()) > before
+    })
+    .await;
     free(&disk);
     fixture.wait_for_node_recovery("n1").await;
+    fixture
+        .timeline
+        .until(CHANGE_TIMEOUT, "n1 to own slots again", |snapshot| {
+            owned(snapshot, "n1") > 0
+        })
+        .await;
     fixture.wait_until_healthy().await;
     setup::finish(fixture).await;
 }

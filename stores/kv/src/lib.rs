@@ -42,6 +42,7 @@ pub mod refused;
 pub mod store;
 
 mod backpressure;
+mod full_peers;
 mod lane;
 mod node;
 mod peers;

@@ -20,8 +20,8 @@ use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    backpressure, lane::Lanes, metrics::Metrics, peers::PeerQueues, read_lock, store::Store,
-    write_lock,
+    backpressure, full_peers::FullPeers, lane::Lanes, metrics::Metrics, peers::PeerQueues,
+    read_lock, store::Store, write_lock,
 };
 
 /// Settings of the data path.
@@ -70,6 +70,7 @@ pub(crate) struct Node {
     pub settings: Settings,
     pub channels: Channels,
     pub lanes: Lanes,
+    pub full_peers: FullPeers,
     pub metrics: Metrics,
     /// The number of unacknowledged writes.
     pub pending: AtomicUsize,
@@ -92,6 +93,7 @@ impl Node {
             channels: Channels::new(settings.dial.clone()),
             settings,
             lanes: Lanes::default(),
+            full_peers: FullPeers::default(),
             metrics: Metrics::default(),
             pending: AtomicUsize::new(0),
             batch_window: Semaphore::new(backpressure::WINDOW),

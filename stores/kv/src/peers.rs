@@ -24,6 +24,7 @@ use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
 };
+use tonic::metadata::MetadataValue;
 
 use crate::{
     lock,
@@ -31,6 +32,7 @@ use crate::{
     pb::{self, replica_client::ReplicaClient},
     refused::{Cause, Refused},
     replica::POSITION_TAKEN,
+    wire::{FULL_HEADER, NEEDED_HEADER},
     write::Write,
 };
 
@@ -47,6 +49,8 @@ const MESSAGE_CONFIRMATIONS: usize = 4_096;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a rejected write is sent again with the current epoch.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How often a peer whose disk is full is asked whether it has space again.
+const FULL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The initial and maximum backoff after a failed call.
 const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
@@ -124,6 +128,23 @@ impl Queue {
             };
             bytes += write.record.payload_bytes();
             batch.push(write);
+        }
+        self.bytes = self.bytes.saturating_sub(bytes);
+        batch
+    }
+
+    /// Removes the writes for one message among those that are `wanted`, and leaves the others queued.
+    fn take_only(&mut self, wanted: impl Fn(&Write) -> bool) -> Vec<Arc<Write>> {
+        let later = self.later.drain(..).map(|(_, write)| write);
+        let all: Vec<_> = later.chain(self.ready.drain(..)).collect();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for write in all {
+            if batch.len() < MESSAGE_ITEMS && bytes < MESSAGE_BYTES && wanted(&write) {
+                bytes += write.record.payload_bytes();
+                batch.push(write);
+            } else {
+                self.ready.push_back(write);
+            }
         }
         self.bytes = self.bytes.saturating_sub(bytes);
         batch
@@ -217,8 +238,16 @@ impl Node {
         let mut broken = false;
         let mut backoff = Backoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         loop {
-            let batch = queues.writes().take();
-            if batch.is_empty() {
+            let full = self.full_peers.contains(&queues.node);
+            let batch = if full {
+                tokio::time::sleep(FULL_POLL_INTERVAL).await;
+                let view = self.guard.view();
+                let needed = |write: &Write| write.needs_full_peer(&self.full_peers, &view);
+                queues.writes().take_only(needed)
+            } else {
+                queues.writes().take()
+            };
+            if batch.is_empty() && !full {
                 let next_retry = queues.writes().later.front().map(|(at, _)| *at);
                 match next_retry {
                     Some(at) => {
@@ -229,7 +258,7 @@ impl Node {
                 }
                 continue;
             }
-            let sent = self.send_batch(&queues, batch).await;
+            let sent = self.send_batch(&queues, batch, full).await;
             if let Some(replicated) = &self.settings.replicated {
                 replicated(&queues.node, sent.is_ok());
             }
@@ -255,15 +284,18 @@ impl Node {
         }
     }
 
-    /// Sends one batch. On failure, returns the writes that may not have arrived.
+    /// Sends one batch. On failure, returns the writes that may not have arrived. A peer that is `full`
+    /// is told to store the batch anyway, and gets even an empty one, to learn whether it still is.
     async fn send_batch(
         self: &Arc<Self>,
         queues: &Arc<PeerQueues>,
         batch: Vec<Arc<Write>>,
+        full: bool,
     ) -> Result<(), (Vec<Arc<Write>>, String)> {
         let view = self.guard.view();
         let Some(endpoint) = view.endpoint(&queues.node).cloned() else {
             // The peer is no longer a member, so no write set includes it.
+            self.full_peers.set(&queues.node, false);
             return Ok(());
         };
         let mut sent = Vec::with_capacity(batch.len());
@@ -285,7 +317,7 @@ impl Node {
                 sent.push((write, peer.handle));
             }
         }
-        if items.is_empty() {
+        if items.is_empty() && !full {
             return Ok(());
         }
         let count = items.len() as u64;
@@ -297,7 +329,11 @@ impl Node {
             sender_endpoint: self.own_endpoint(),
             items,
         };
-        let request = crate::wire::with_cluster(&view, request);
+        let mut request = crate::wire::with_cluster(&view, request);
+        if full {
+            let metadata = request.metadata_mut();
+            metadata.insert(NEEDED_HEADER, MetadataValue::from_static("1"));
+        }
         let back = |sent: Vec<(Arc<Write>, _)>| sent.into_iter().map(|(write, _)| write).collect();
         let addressee = Addressee::peer(&view, Some(&queues.node));
         let channel = match self.channels.addressed(&endpoint, addressee) {
@@ -308,7 +344,11 @@ impl Node {
             .max_decoding_message_size(crate::limits::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(crate::limits::MAX_MESSAGE_BYTES);
         let results = match tokio::time::timeout(CALL_TIMEOUT, client.replicate(request)).await {
-            Ok(Ok(response)) => response.into_inner().results,
+            Ok(Ok(response)) => {
+                let is_full = response.metadata().contains_key(FULL_HEADER);
+                self.full_peers.set(&queues.node, is_full);
+                response.into_inner().results
+            }
             Ok(Err(status)) => return Err((back(sent), explain::status(&status))),
             Err(_) => return Err((back(sent), format!("no response within {CALL_TIMEOUT:?}"))),
         };

@@ -9,13 +9,14 @@ use annulus_agent::{
 use annulus_ring::{Epoch, Generation, Position, SessionId, Slot};
 use annulus_security::Caller;
 use futures::future::join_all;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 use crate::{
     limits,
     node::Node,
     pb::{self, replica_server::Replica},
     refused::{Cause, Refused, WRONG_CLUSTER, WRONG_NODE, WRONG_RING},
+    wire::{FULL_HEADER, NEEDED_HEADER},
 };
 
 /// The error name for a record whose position is already taken by a different record.
@@ -53,6 +54,7 @@ impl Node {
         sender: &Sender<'_>,
         records: Vec<Record>,
         acknowledged: Option<Position>,
+        needed: bool,
     ) -> Result<(), Refused> {
         let GroupKey {
             slot,
@@ -76,6 +78,11 @@ impl Node {
         {
             return Ok(());
         }
+        let payload = records.iter().map(Record::payload_bytes).sum();
+        let _claim = match self.store.claim_space(records.len(), payload) {
+            Err(error) if !needed => return Err(refuse(error.into())),
+            claim => claim,
+        };
         self.store
             .merge_durably(slot, admission.copy, records, acknowledged)
             .await
@@ -208,6 +215,7 @@ impl Replica for ReplicaService {
     ) -> Result<Response<pb::ReplicateResponse>, Status> {
         let caller = Caller::of(&request);
         let cluster = crate::wire::sender_cluster(&request);
+        let needed = request.metadata().contains_key(NEEDED_HEADER);
         let request = request.into_inner();
         caller.require_node(&request.ring, &request.sender)?;
         let node = &self.0;
@@ -245,7 +253,7 @@ impl Replica for ReplicaService {
         };
         let outcomes = join_all(groups.into_iter().map(|(key, group)| async move {
             let (records, acknowledged) = (group.records, group.acknowledged);
-            let stored = node.store_group(generation, key, sender, records, acknowledged);
+            let stored = node.store_group(generation, key, sender, records, acknowledged, needed);
             (group.indexes, stored.await)
         }));
         for (indexes, stored) in outcomes.await {
@@ -255,7 +263,12 @@ impl Replica for ReplicaService {
                     .for_each(|index| set(index, refused.clone()));
             }
         }
-        Ok(Response::new(pb::ReplicateResponse { results }))
+        let mut response = Response::new(pb::ReplicateResponse { results });
+        if node.store.is_full() {
+            let metadata = response.metadata_mut();
+            metadata.insert(FULL_HEADER, MetadataValue::from_static("1"));
+        }
+        Ok(response)
     }
 
     async fn confirm_reign(

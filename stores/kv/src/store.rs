@@ -9,9 +9,11 @@
 //! area's role (live, staging or retained). Promoting or retaining a replica therefore moves no records,
 //! and a read of the live replica never sees staging data.
 
+mod backend;
 mod catalog;
 mod changes;
 mod compact;
+mod disk;
 mod in_place;
 mod merge;
 mod ranges;
@@ -27,7 +29,8 @@ mod tests;
 
 use std::{
     collections::HashMap,
-    path::{Path, PathBuf},
+    fs::File,
+    path::Path,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, Ordering},
@@ -35,7 +38,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_agent::store::{Copy, Record, StoreError};
+use annulus_agent::store::{Copy, Record, Space, StoreError};
 use annulus_ring::{Epoch, Position, Slot};
 use prometheus_client::metrics::{
     counter::Counter,
@@ -46,9 +49,11 @@ use tokio::sync::watch;
 
 pub(crate) use self::writer::Done;
 use self::{
+    backend::Backend,
     catalog::{AreaId, Catalog, Role},
     changes::Changes,
     compact::Compactor,
+    disk::{Claim, Disk},
     in_place::{InPlace, Pace},
     merge::{Merge, Outcome},
     scan::ReplicaReader,
@@ -188,6 +193,8 @@ struct Shared {
     /// The metadata of all replicas, as last committed. It is never ahead of the disk.
     catalog: RwLock<Catalog>,
     undo: Undo,
+    /// Unset on a simulated disk.
+    disk: OnceLock<Arc<Disk>>,
     broken: OnceLock<StoreFault>,
     fault: watch::Sender<Option<StoreFault>>,
     stats: StoreStats,
@@ -208,6 +215,11 @@ pub struct StoreStats {
 impl Shared {
     fn committing_since(&self) -> MutexGuard<'_, Option<tokio::time::Instant>> {
         lock(&self.committing_since)
+    }
+
+    /// Measures the disk; see [`Disk::measure`].
+    fn space(&self) -> Option<Space> {
+        self.disk.get()?.measure()
     }
 
     fn file(&self) -> Arc<OpenFile> {
@@ -271,8 +283,15 @@ struct Inner {
     _compactor: Option<Compactor>,
     writer: Writer,
     shared: Arc<Shared>,
-    /// The data directory, or `None` on a simulated disk.
-    dir: Option<PathBuf>,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        // The writer thread could not be joined while it waits for space.
+        if let Some(disk) = self.shared.disk.get() {
+            disk.set_waits(false);
+        }
+    }
 }
 
 /// A newly opened store's list of replicas, for the writer thread, and the state shared with readers.
@@ -298,8 +317,10 @@ impl Store {
             path: dir.display().to_string(),
             source,
         })?;
-        let path = dir.join(FILE);
-        Self::on(dir, open_verified(&path)?)
+        let disk = Disk::open(dir);
+        let store = Self::on(dir, open_verified(&dir.join(FILE), &disk)?)?;
+        store.shared().disk.get_or_init(|| disk).set_waits(true);
+        Ok(store)
     }
 
     /// Opens or creates the store on a simulated disk. `pace` returns the duration of each sync. Writes
@@ -325,7 +346,6 @@ impl Store {
                 _compactor: None,
                 writer,
                 shared,
-                dir: None,
             }),
         })
     }
@@ -349,7 +369,6 @@ impl Store {
                 _compactor: Some(Compactor::start(shared.clone(), dir.to_owned()).map_err(io)?),
                 writer: Writer::start(committer).map_err(io)?,
                 shared,
-                dir: Some(dir.to_owned()),
             }),
         })
     }
@@ -378,6 +397,7 @@ impl Store {
             committing_since: Mutex::default(),
             catalog: RwLock::new(catalog.clone()),
             undo: Undo::default(),
+            disk: OnceLock::new(),
             broken: OnceLock::new(),
             fault: watch::Sender::new(None),
             stats: StoreStats::default(),
@@ -399,6 +419,29 @@ impl Store {
     fn check(&self) -> Result<(), StoreError> {
         let fault = self.shared().broken.get();
         fault.map_or(Ok(()), |fault| Err(fault.clone().into()))
+    }
+
+    /// Whether the store rejects new writes for lack of disk space.
+    pub(crate) fn is_full(&self) -> bool {
+        self.shared().disk.get().is_some_and(|disk| disk.is_full())
+    }
+
+    /// Admits new records with `payload` bytes in total. Keep the claim until they are stored.
+    pub(crate) fn claim_space(
+        &self,
+        records: usize,
+        payload: usize,
+    ) -> Result<Option<Claim>, StoreError> {
+        let disk = self.shared().disk.get();
+        disk.map(|disk| disk.claim(records, payload)).transpose()
+    }
+
+    /// Makes the disk count as full, or as it is measured.
+    #[cfg(test)]
+    pub(crate) fn pretend_full(&self, full: bool) {
+        let disk = self.shared().disk.get().unwrap();
+        disk.pretend_full(full);
+        disk.measure();
     }
 
     fn reading(&self, slot: Slot, copy: Copy) -> Result<ReplicaReader, StoreError> {
@@ -564,11 +607,6 @@ async fn wait_for_job(
         .unwrap_or_else(|_| Err(StoreFault::closed().into()))
 }
 
-fn free_bytes(dir: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(dir).ok()?;
-    Some(disk.f_bavail * disk.f_frsize)
-}
-
 fn builder() -> redb::Builder {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES);
@@ -576,7 +614,7 @@ fn builder() -> redb::Builder {
 }
 
 /// Opens or creates the file and verifies every page, so that corrupt data is never served.
-fn open_verified(path: &Path) -> Result<Database, OpenError> {
+fn open_verified(path: &Path, disk: &Arc<Disk>) -> Result<Database, OpenError> {
     let shown = path.display().to_string();
     let open = || -> Result<Database, redb::Error> {
         let checked = Arc::new(AtomicBool::new(false));
@@ -584,7 +622,10 @@ fn open_verified(path: &Path) -> Result<Database, OpenError> {
         let repairs = Arc::clone(&checked);
         // After a crash, redb verifies the file itself and calls this, so no second check is needed.
         builder.set_repair_callback(move |_| repairs.store(true, Ordering::Relaxed));
-        let mut database = builder.create(path)?;
+        let mut options = File::options();
+        let options = options.read(true).write(true).create(true).truncate(false);
+        let backend = Backend::new(options.open(path)?, Arc::new(disk.clone().into()))?;
+        let mut database = builder.create_with_backend(backend)?;
         if !checked.load(Ordering::Relaxed) && !database.check_integrity()? {
             let reason = "a file that was closed in order needs repair";
             return Err(redb::Error::Corrupted(reason.to_owned()));

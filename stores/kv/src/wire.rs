@@ -15,6 +15,10 @@ use crate::{
 
 /// Carries the sender's cluster ID. A new message field would change the public structs in [`pb`].
 pub(crate) const CLUSTER_HEADER: &str = "annulus-cluster-bin";
+/// On a response to replicated writes: the replica's disk is full.
+pub(crate) const FULL_HEADER: &str = "annulus-disk-full";
+/// On replicated writes: they have no quorum without this replica, so it stores them even if it is full.
+pub(crate) const NEEDED_HEADER: &str = "annulus-needed";
 
 impl From<Position> for pb::Version {
     fn from(at: Position) -> Self {

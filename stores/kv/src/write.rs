@@ -14,7 +14,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, atomic::Ordering};
 
 use annulus_agent::{
-    guard::{Admission, Intent, Place, Stamp},
+    guard::{Admission, Intent, NodeView, Place, Stamp},
     store::{Copy, Record, StoreError},
 };
 use annulus_ring::{Epoch, Handle, Position};
@@ -22,6 +22,7 @@ use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
+    full_peers::FullPeers,
     lane::{Lane, NotAssigned},
     lock,
     node::Node,
@@ -88,6 +89,12 @@ impl Write {
         !matches!(self.state().phase, Phase::Pending)
     }
 
+    /// Whether the write is pending, and has no quorum without a replica whose disk is full.
+    pub fn needs_full_peer(&self, full: &FullPeers, view: &NodeView) -> bool {
+        let state = self.state();
+        (state.admission.as_ref()).is_some_and(|one| full.are_needed(view, one, &state.holders))
+    }
+
     /// Waits until the write is acknowledged, or fails with an unknown outcome.
     pub async fn outcome(&self) -> Result<(), Refused> {
         loop {
@@ -150,6 +157,16 @@ impl Node {
             return Err(refuse(Cause::Unavailable(
                 "the deadline passed before the write started".into(),
             )));
+        }
+        let size = |(key, value): &Item| key.len() + value.as_ref().map_or(0, Bytes::len);
+        let payload = items.iter().map(size).sum();
+        let claim = self.store.claim_space(items.len(), payload);
+        let _claim = claim.map_err(|error| refuse(error.into()))?;
+        if (self.full_peers).are_needed(&self.guard.view(), &admission, &[]) {
+            return Err(refuse(Cause::Unavailable(format!(
+                "too few replicas of slot {} have disk space for a write quorum; free up space on them",
+                admission.slot
+            ))));
         }
         let writes = self
             .assign(&lane, &admission, items)

@@ -20,6 +20,7 @@ fn disk_bytes(path: &Path) -> u64 {
     match std::fs::read_dir(path) {
         Ok(entries) => entries
             .flatten()
+            .filter(|entry| entry.file_name() != "ballast")
             .map(|entry| disk_bytes(&entry.path()))
             .sum(),
         Err(_) => path.metadata().map_or(0, |file| file.blocks() * 512),

@@ -21,12 +21,14 @@ use std::{
 
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
-    TableDefinition, WriteTransaction, backends::FileBackend,
+    TableDefinition, WriteTransaction,
 };
 use tracing::{info, warn};
 
 use super::{
-    FILE, OpenFile, Shared, StoreFault, builder,
+    FILE, OpenFile, Shared, StoreFault,
+    backend::{Backend, LiveOn},
+    builder,
     changes::{Changes, Keys},
     tables::{AREAS, META, RECORDS, VERSIONS},
 };
@@ -121,7 +123,7 @@ fn run(shared: &Shared, dir: &Path, stop: &Receiver<()>) {
         if used.saturating_sub(SLACK_BYTES) as f64 <= needed * MAX_GROWTH {
             continue;
         }
-        if super::free_bytes(dir).is_some_and(|free| (free as f64) < 2.0 * needed) {
+        if (shared.space()).is_some_and(|space| (space.free_bytes as f64) < 2.0 * needed) {
             warn!(
                 used,
                 needed = needed as u64,
@@ -171,7 +173,9 @@ pub(super) fn compact(
 ) -> Result<(Arc<OpenFile>, Duration), Error> {
     *shared.lock_writes() = Some(Changes::default());
     let partial = dir.join(PARTIAL_FILE);
-    let result = rewrite(shared, &partial, rest).and_then(|new| replace(shared, dir, new));
+    let disk = LiveOn::default();
+    let new = rewrite(shared, &partial, &disk, rest);
+    let result = new.and_then(|new| replace(shared, dir, new, &disk));
     *shared.lock_writes() = None;
     if result.is_err() {
         drop(fs::remove_file(partial));
@@ -191,6 +195,7 @@ fn take_changes(shared: &Shared) -> Result<(Changes, ReadTransaction), Error> {
 fn rewrite(
     shared: &Shared,
     path: &Path,
+    disk: &LiveOn,
     rest: &mut dyn FnMut(Duration) -> bool,
 ) -> Result<Database, Error> {
     let mut file = fs::File::options();
@@ -200,7 +205,7 @@ fn rewrite(
         .create(true)
         .truncate(true)
         .open(path)?;
-    let new = builder().create_with_backend(FileBackend::new(file)?)?;
+    let new = builder().create_with_backend(Backend::new(file, disk.clone())?)?;
     for (at, table) in TABLES.into_iter().enumerate() {
         let mut copied = None;
         loop {
@@ -288,7 +293,12 @@ fn copy_table<K: redb::Key + 'static, V: redb::Value + 'static>(
 }
 
 /// Stops writes, completes `new` and puts it in the old file's place.
-fn replace(shared: &Shared, dir: &Path, new: Database) -> Result<(Arc<OpenFile>, Duration), Error> {
+fn replace(
+    shared: &Shared,
+    dir: &Path,
+    new: Database,
+    new_disk: &LiveOn,
+) -> Result<(Arc<OpenFile>, Duration), Error> {
     let mut writes = shared.lock_writes();
     let started = Instant::now();
     if shared.broken.get().is_some() {
@@ -300,6 +310,9 @@ fn replace(shared: &Shared, dir: &Path, new: Database) -> Result<(Arc<OpenFile>,
     copy_table(&from, &to, META)?;
     to.commit()?;
     fs::rename(dir.join(PARTIAL_FILE), dir.join(FILE))?;
+    if let Some(disk) = shared.disk.get() {
+        new_disk.get_or_init(|| disk.clone());
+    }
     let old = shared.replace_file(new);
     // If the rename is not durable, a crash could lose later writes to the new file, so fail the store.
     if let Err(error) = annulus_util::sync_directory(dir) {

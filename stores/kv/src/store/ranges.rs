@@ -2,7 +2,7 @@
 
 use annulus_agent::store::{
     Copy, Cut, DigestAt, Finish, Finished, Held, Holding, RangeStore, Record, Records, SlotOf,
-    StoreError, Stray, Versions, Watermark,
+    Space, StoreError, Stray, Versions, Watermark,
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 
@@ -193,9 +193,11 @@ impl RangeStore for Store {
     }
 
     fn free_bytes(&self) -> u64 {
-        // The agent treats 0 as unknown.
-        let dir = self.inner.dir.as_deref();
-        dir.and_then(super::free_bytes).unwrap_or(0)
+        self.space().map_or(0, |space| space.free_bytes)
+    }
+
+    fn space(&self) -> Option<Space> {
+        self.shared().space()
     }
 
     fn stalled_for(&self) -> Option<std::time::Duration> {

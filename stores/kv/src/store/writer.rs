@@ -252,6 +252,8 @@ impl Committer {
                 Ok((answers, outcome, more)) => {
                     if synced {
                         self.sweeping = more;
+                        // Measure before the callbacks release the writes' claims on disk space.
+                        self.shared.space();
                     }
                     self.shared.publish(outcome, answers.len());
                     for (done, answer) in answers {

@@ -3,6 +3,7 @@
 mod addresses;
 pub(crate) mod cluster;
 mod fencing;
+mod full_disk;
 mod generations;
 mod overload;
 mod paths;

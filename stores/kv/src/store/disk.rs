@@ -1,0 +1,270 @@
+//! Keeps a node running on a full disk. Nothing here depends on the storage engine.
+//!
+//! The store rejects new writes below [`Space::floor`], and takes them again at twice that. Another
+//! program can still take the last byte at any moment, so a ballast file holds space back. It pays for
+//! the commit in progress, and for the metadata of handovers, failovers and restarts.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use annulus_agent::store::{Space, StoreError};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use tracing::{info, warn};
+
+use crate::lock;
+
+const BALLAST_FILE: &str = "ballast";
+const MAX_BALLAST_BYTES: u64 = 8 << 20;
+/// The ballast shrinks in steps this small, so that a program that keeps writing gets little of it.
+const RELEASE_BYTES: u64 = 64 << 10;
+/// How often a write is tried once the ballast is used up.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The assumed bytes on disk per record, besides twice its payload.
+const RECORD_BYTES: u64 = 4 << 10;
+
+/// The file system that holds a data directory.
+#[derive(Debug)]
+pub(super) struct Disk {
+    dir: PathBuf,
+    ballast: Mutex<Ballast>,
+    full: AtomicBool,
+    free_bytes: AtomicU64,
+    /// The estimated size of the writes that were admitted and are not stored yet.
+    claimed: Arc<AtomicU64>,
+    /// Whether a write that finds no space waits for some. Otherwise it fails.
+    waits: AtomicBool,
+    #[cfg(test)]
+    pretends_full: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Ballast {
+    path: PathBuf,
+    bytes: u64,
+    /// The limit on its size; lowered if the file system cannot preallocate.
+    max_bytes: u64,
+}
+
+impl Ballast {
+    fn resize(&mut self, bytes: u64) -> io::Result<()> {
+        let mut options = File::options();
+        let options = options.write(true).create(true).truncate(false);
+        let file = options.open(&self.path)?;
+        if bytes > self.bytes
+            && let Err(error) = fallocate(&file, FallocateFlags::empty(), 0, bytes)
+        {
+            file.set_len(self.bytes)?;
+            return Err(error.into());
+        }
+        file.set_len(bytes)?;
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
+/// Counts writes against the free space until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    claimed: Arc<AtomicU64>,
+    bytes: u64,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.claimed.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+impl Disk {
+    /// Measures the disk of `dir`, and creates the ballast if there is room.
+    pub fn open(dir: &Path) -> Arc<Self> {
+        let path = dir.join(BALLAST_FILE);
+        // A copy of the directory may have a sparse ballast, which holds nothing back.
+        let bytes = fs::metadata(&path).map_or(0, |file| file.len().min(file.blocks() * 512));
+        let disk = Self {
+            dir: dir.to_owned(),
+            ballast: Mutex::new(Ballast {
+                path,
+                bytes,
+                max_bytes: MAX_BALLAST_BYTES,
+            }),
+            full: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(u64::MAX),
+            claimed: Arc::default(),
+            waits: AtomicBool::new(false),
+            #[cfg(test)]
+            pretends_full: AtomicBool::new(false),
+        };
+        disk.measure();
+        Arc::new(disk)
+    }
+
+    /// Updates [`Self::is_full`] and the ballast. `None` if the file system does not tell its size.
+    pub fn measure(&self) -> Option<Space> {
+        let mut ballast = lock(&self.ballast);
+        let Some(disk) = statvfs(&self.dir).ok().filter(|disk| disk.f_blocks > 0) else {
+            // Nothing would show that space has returned.
+            self.set_full(false);
+            return None;
+        };
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Some(self.update(&mut ballast, bytes(disk.f_bavail), bytes(disk.f_blocks)))
+    }
+
+    fn update(&self, ballast: &mut Ballast, available: u64, total: u64) -> Space {
+        let floor = Space::floor(total);
+        let wanted = floor.min(ballast.max_bytes);
+        // Released ballast does not count as free, or releasing it would end the shortage.
+        let free_bytes = available.saturating_sub(wanted.saturating_sub(ballast.bytes));
+        let mut full = free_bytes < if self.is_full() { 2 * floor } else { floor };
+        if !full && ballast.bytes < wanted {
+            match ballast.resize(wanted) {
+                Ok(()) => {}
+                // A quota does not show in the free space.
+                Err(error) if is_no_space(&error) => full = true,
+                Err(error) => {
+                    warn!(%error, path = %ballast.path.display(), "cannot preallocate the ballast file");
+                    ballast.max_bytes = ballast.bytes;
+                }
+            }
+        }
+        if full && ballast.bytes > wanted / 2 {
+            // This half is for the agent's files. A failure is retried with the next measurement.
+            drop(ballast.resize(wanted / 2));
+        }
+        self.free_bytes.store(free_bytes, Relaxed);
+        self.set_full(full);
+        Space::new(free_bytes, Some(total), full)
+    }
+
+    fn set_full(&self, full: bool) {
+        let dir = self.dir.display();
+        match (self.full.swap(full, Relaxed), full) {
+            (false, true) => warn!(%dir, "the disk is full, rejecting writes until space is freed"),
+            (true, false) => info!(%dir, "disk space is back, accepting writes"),
+            _ => {}
+        }
+    }
+
+    pub fn is_full(&self) -> bool {
+        #[cfg(test)]
+        if self.pretends_full.load(Relaxed) {
+            return true;
+        }
+        self.full.load(Relaxed)
+    }
+
+    /// Admits `records` new records with `payload` bytes, unless the disk is full or the writes in
+    /// progress may fill it. Does not block.
+    pub fn claim(&self, records: usize, payload: usize) -> Result<Claim, StoreError> {
+        let bytes = 2 * payload as u64 + RECORD_BYTES * records as u64;
+        let earlier = self.claimed.fetch_add(bytes, Relaxed);
+        let claimed = self.claimed.clone();
+        let claim = Claim { claimed, bytes };
+        let free_bytes = self.free_bytes.load(Relaxed);
+        // A lone write is admitted whatever its size, or it could fail forever on a disk that is not full.
+        if self.is_full() || (earlier > 0 && earlier + bytes > free_bytes) {
+            return Err(StoreError::NoSpace { free_bytes });
+        }
+        Ok(claim)
+    }
+
+    /// Sets whether [`Self::write`] waits for space. It must not while the store opens or closes.
+    pub fn set_waits(&self, waits: bool) {
+        self.waits.store(waits, Relaxed);
+    }
+
+    /// Runs an idempotent `write`, and repeats it with some of the ballast if it finds no space. Once
+    /// the ballast is gone it waits, and the node reports a stalled disk.
+    pub fn write(&self, mut write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+        loop {
+            let error = match write() {
+                Err(error) if is_no_space(&error) => error,
+                result => return result,
+            };
+            let mut ballast = lock(&self.ballast);
+            self.set_full(true);
+            let smaller = ballast.bytes.saturating_sub(RELEASE_BYTES);
+            if ballast.bytes > 0 && ballast.resize(smaller).is_ok() {
+                continue;
+            }
+            drop(ballast);
+            if !self.waits.load(Relaxed) {
+                return Err(error);
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    /// Makes the disk count as full, whatever is measured.
+    #[cfg(test)]
+    pub fn pretend_full(&self, full: bool) {
+        self.pretends_full.store(full, Relaxed);
+    }
+}
+
+fn is_no_space(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn ballast_bytes(dir: &Path) -> u64 {
+        fs::metadata(dir.join(BALLAST_FILE)).unwrap().len()
+    }
+
+    #[test]
+    fn a_full_disk_rejects_writes_and_releases_ballast_until_enough_space_returns() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path());
+        // On 80 MiB, the floor and the ballast are 2 MiB.
+        for (available, full, ballast) in [(0, true, 1), (4, true, 1), (5, false, 2), (2, false, 2)]
+        {
+            let space = disk.update(&mut lock(&disk.ballast), available * MIB, 80 * MIB);
+            assert_eq!((space.full, disk.claim(1, 1).is_err()), (full, full));
+            assert_eq!(ballast_bytes(dir.path()), ballast * MIB);
+        }
+    }
+
+    #[test]
+    fn a_write_that_finds_no_space_succeeds_with_some_of_the_ballast() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path());
+        let before = ballast_bytes(dir.path());
+        let needs = |bytes: u64| match before - ballast_bytes(dir.path()) >= bytes {
+            true => Ok(()),
+            false => Err(io::Error::from(io::ErrorKind::StorageFull)),
+        };
+        disk.write(|| needs(2 * RELEASE_BYTES)).unwrap();
+        assert_eq!(ballast_bytes(dir.path()), before - 2 * RELEASE_BYTES);
+        assert!(disk.is_full());
+        assert!(disk.write(|| needs(u64::MAX)).is_err());
+    }
+
+    #[test]
+    fn writes_in_progress_count_against_the_free_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path());
+        disk.update(&mut lock(&disk.ballast), 3 * MIB, 80 * MIB);
+        let first = disk.claim(1, MIB as usize).unwrap();
+        assert!(disk.claim(1, MIB as usize).is_err());
+        drop(first);
+        assert!(disk.claim(1, MIB as usize).is_ok());
+    }
+}
