@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_membership::RingState;
+use annulus_membership::{Reports, RingState};
 use annulus_proto::v1;
 use annulus_ring::{MemberState, NodeId, RingName};
 
@@ -26,6 +26,8 @@ pub(super) fn sanitized(load: v1::Load) -> v1::Load {
     v1::Load {
         requests_per_second: load.requests_per_second.filter(is_rate),
         hot_ranges,
+        free_bytes: None,
+        room_bytes: None,
         ..load
     }
 }
@@ -45,6 +47,14 @@ impl RingLoad {
             .now_ms()
             .saturating_sub(ring.config.liveness.down_ms);
         let mut nodes = context.streams.loads(name, heard_since_ms);
+        context.streams.while_leading(name, |reports| {
+            for (node, report) in reports.into_iter().flat_map(Reports::nodes) {
+                if report.linked && report.heard_ms >= heard_since_ms && report.free().is_some() {
+                    let load = nodes.entry(node.clone()).or_default();
+                    (load.free_bytes, load.room_bytes) = (report.free(), report.room());
+                }
+            }
+        });
         nodes.retain(|node, _| ring.registered(node).is_some());
         for load in nodes.values_mut() {
             load.hot_ranges

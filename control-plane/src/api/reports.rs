@@ -40,6 +40,8 @@ pub(super) fn report(
         retained: decode_all(&message.retained, convert::slot_set)?,
         copied_bytes: message.copied_bytes,
         free_bytes: message.free_bytes,
+        reserve_bytes: message.reserve_bytes,
+        full: message.full,
         held: held(message.held_bytes, message.held_keys),
         copy_bytes_per_second: message.copy_bytes_per_second,
         unheld: message.unheld_ranges,

@@ -173,7 +173,7 @@ pub(crate) enum ApiError {
         .running.join(", ")
     )]
     ReplicasRunning { node: NodeId, running: Vec<String> },
-    /// A repartition would fill a node's disk.
+    /// A change or a repartition would not fit on a node's disk.
     #[error("{0}")]
     NotEnoughSpace(String),
     /// The ring is in recovery, because the servers' layout may be outdated.

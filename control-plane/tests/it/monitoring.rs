@@ -54,6 +54,7 @@ async fn load_and_skew_statistics_count_only_connected_members() {
             bytes: None,
             requests_per_second: Some(rate),
             hot_ranges: vec![range(15), range(16)],
+            ..v1::Load::default()
         });
     }
     let ring = ring_when(&cluster, |ring| {

@@ -49,6 +49,7 @@ fn plan(plan_id: u64) -> v1::PlanRequest {
         request_id: fresh_id(),
         ring: "r".to_owned(),
         plan_id,
+        ignore_space: false,
     }
 }
 
@@ -470,4 +471,41 @@ async fn invalid_plans_are_rejected_with_a_reason_and_change_nothing() {
     for (what, status, name, code) in calls {
         assert_eq!(cause(&status), (name.to_owned(), code), "{what}: {status}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_server_refuses_a_change_that_does_not_fit_unless_its_plan_ignores_space() {
+    let (cluster, _agents) = four().await;
+    let newcomer = v1::Hello {
+        zone: "zone-a".to_owned(),
+        ..hello(NODE_WITHOUT_SPACE)
+    };
+    let agent = Agent::start(&cluster, newcomer).await;
+    agent.welcomed().await;
+    let id = made(&cluster, 1, vec![join_of(NODE_WITHOUT_SPACE)]).await;
+    until("the plan to show the lack of space", || async {
+        let nodes = shown(&cluster, 1, id).await.outlook?.nodes;
+        nodes
+            .iter()
+            .any(|node| node.lacking_bytes > 0)
+            .then_some(())
+    })
+    .await;
+    for at in 1..=3 {
+        let mut admin = cluster.admin(at);
+        let joined = within("join", admin.join_node(join(NODE_WITHOUT_SPACE))).await;
+        let committed = within("commit", admin.commit_plan(plan(id))).await;
+        for refused in [joined, committed] {
+            assert_eq!(cause(&refused.unwrap_err()).0, "NotEnoughSpace");
+        }
+    }
+    let mut request = v1::PlanRequest {
+        ignore_space: true,
+        ..plan(id)
+    };
+    let mut admin = cluster.admin(cluster.follower().await);
+    let first = within("commit", admin.commit_plan(request.clone())).await;
+    request.ignore_space = false;
+    let again = within("retry", admin.commit_plan(request)).await;
+    assert_eq!(again.unwrap().into_inner(), first.unwrap().into_inner());
 }

@@ -16,6 +16,7 @@ mod ring;
 mod risk;
 mod servers;
 mod service;
+mod space;
 pub(super) mod upgrade;
 mod verify;
 
@@ -50,7 +51,7 @@ pub(crate) struct Admin {
 type Decoded = Result<RingCommand, ApiError>;
 
 impl Admin {
-    /// Validates the request ID and the ring name, and proposes `command`.
+    /// Validates the request ID and the ring name, and proposes `command` if it fits on the disks.
     async fn change(
         &self,
         call: &Call,
@@ -60,6 +61,7 @@ impl Admin {
     ) -> Result<v1::MutationResponse, ApiError> {
         let request_id = request_id_of(request_id)?;
         let ring = convert::ring_name("ring", ring)?;
+        space::check(self, call, request_id, &ring, &command).await?;
         self.propose(call, request_id, ring, command).await
     }
 

@@ -63,9 +63,19 @@ pub(super) async fn make(
     }
 }
 
-pub(super) fn commit(request: &v1::PlanRequest) -> Decoded {
+pub(super) async fn commit(
+    admin: &Admin,
+    call: &Call,
+    request: v1::PlanRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let request_id = request_id_of(&request.request_id)?;
+    let ring = convert::ring_name("ring", &request.ring)?;
     let plan = PlanId(request.plan_id);
-    Ok(RingCommand::CommitPlan { plan })
+    let command = RingCommand::CommitPlan { plan };
+    if !request.ignore_space {
+        super::space::check(admin, call, request_id, &ring, &command).await?;
+    }
+    admin.propose(call, request_id, ring, command).await
 }
 
 pub(super) fn discard(request: &v1::PlanRequest) -> Decoded {

@@ -48,6 +48,9 @@ ring_gauges! {
     member_up: "0 if the member is marked down, including while it recovers (leader only)",
     member_maintenance: "1 if the member is in maintenance (leader only)",
     member_epoch_lag: "Epochs that a connected member has yet to adopt (leader only)",
+    member_disk_free_bytes: "Free space on a connected member's disk (leader only)",
+    member_disk_reserve_bytes: "Free space below which the member pauses incoming copies (leader only)",
+    member_disk_full: "1 if the member's disk is too full to take writes (leader only)",
     member_keys: "Keys in the member's replicas (leader only)",
     member_stored_bytes: "Bytes in the member's replicas (leader only)",
     member_requests_per_second: "Recent client request rate of the member (leader only)",
@@ -130,6 +133,13 @@ impl RingGauges {
             {
                 let lag = ring.epoch.0.saturating_sub(report.adopted.0);
                 set(&self.member_epoch_lag, labels, lag as f64);
+                set(&self.member_disk_full, labels, report.full);
+                if let Some(free) = report.free() {
+                    set(&self.member_disk_free_bytes, labels, free as f64);
+                }
+                if let Some(reserve) = report.reserve_bytes {
+                    set(&self.member_disk_reserve_bytes, labels, reserve as f64);
+                }
             }
         }
         for (liveness, count) in counts {

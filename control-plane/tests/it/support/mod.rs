@@ -346,6 +346,9 @@ pub struct Heard {
     pub load: Option<v1::Load>,
 }
 
+/// A stub agent with this name reports that its disk has no free space.
+pub const NODE_WITHOUT_SPACE: &str = "no-space";
+
 /// A stub agent without data. It adopts every view and reports every directive as done at once, follows
 /// leader redirects, and sends heartbeats.
 pub struct Agent {

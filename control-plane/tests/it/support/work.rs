@@ -127,6 +127,9 @@ impl Work {
                 .collect(),
             ..v1::Report::default()
         };
+        if node == super::NODE_WITHOUT_SPACE {
+            report.reserve_bytes = Some(1_000);
+        }
         let Some(me) = handle(snapshot, node) else {
             return report;
         };

@@ -26,10 +26,13 @@ macro_rules! codes {
 codes! {
     OwnerDown = "owner_down", "Slots take no writes because their owner is down.";
     OwnerDiskStalled = "owner_disk_stalled", "Slots take no writes because their owner's disk is stalled.";
+    OwnerDiskFull = "owner_disk_full", "Slots take no writes because their owner's disk is full.";
     OwnerDataOld = "owner_data_old", "Slots take no writes because their owner's data is old or lost.";
     OwnerCutOff = "owner_cut_off", "Slots take no writes because their owner cannot reach their replicas.";
     NoWriteQuorum = "no_write_quorum", "Slots take no writes because too few replicas can store them.";
     DiskStalled = "disk_stalled", "A node's disk does not complete writes.";
+    DiskFull = "disk_full", "A node's disk is too full to take writes.";
+    DiskLow = "disk_low", "A node's free disk space is below its reserve, so it accepts no copies.";
     ReplicaLost = "replica_lost", "A node has no data for slots that are assigned to it.";
     ReplicaUntrusted = "replica_untrusted", "A node's replicas are old or rebuilt, and await repair.";
     ReplicationFailing = "replication_failing", "A node's calls to some of its peers keep failing.";
@@ -42,6 +45,7 @@ codes! {
     RingPaused = "ring_paused", "Data movement is paused.";
     DeletionHeld = "deletion_held", "Deletion is on hold.";
     AutoRemoveSuspended = "auto_remove_suspended", "Too many members are down for automatic removal.";
+    AutoRemoveNoSpace = "auto_remove_no_space", "Automatic removal waits for disk space on another node.";
     Converting = "converting", "A conversion is running.";
     Repartitioning = "repartitioning", "A repartition is running.";
     RepartitionBlocked = "repartition_blocked", "Something other than its own work delays a repartition.";
@@ -54,6 +58,7 @@ codes! {
     NodeProblem = "node_problem", "A problem of a node's store blocks the transition.";
     AwaitingProbe = "awaiting_probe", "No peer has reached a joining node yet.";
     AwaitingNode = "awaiting_node", "The transition waits for a node to connect, report or finish work.";
+    AwaitingSpace = "awaiting_space", "The transition waits for disk space on a node.";
     AwaitingHandover = "awaiting_handover", "An outgoing owner has not handed over its slots yet.";
     JointBlocked = "joint_blocked", "The new replica sets lack a write quorum without a node.";
     SwitchDelayed = "switch_delayed", "The switch of single replicas is postponed.";
@@ -77,6 +82,7 @@ impl Code {
             self,
             Self::OwnerDown
                 | Self::OwnerDiskStalled
+                | Self::OwnerDiskFull
                 | Self::OwnerDataOld
                 | Self::OwnerCutOff
                 | Self::NoWriteQuorum

@@ -3,7 +3,7 @@
 use annulus_ring::{NodeId, Slot};
 
 use super::Code;
-use crate::{BatchId, ChangeId, OutageCause, steps::Missing};
+use crate::{BatchId, ChangeId, OutageCause, plan::space::Shortage, steps::Missing};
 
 #[derive(Clone, Debug)]
 pub(super) enum Detail {
@@ -14,9 +14,18 @@ pub(super) enum Detail {
         stopped: Vec<NodeId>,
         /// The slots' replicas that run, but are old or rebuilt and so cannot fence.
         old: Vec<NodeId>,
+        /// The slots' replicas whose disks are full.
+        full: Vec<NodeId>,
     },
     DiskStalled {
         problem: Option<String>,
+    },
+    DiskFull {
+        free_bytes: u64,
+    },
+    DiskLow {
+        free_bytes: u64,
+        reserve_bytes: u64,
     },
     ReplicaLost,
     ReplicaUntrusted,
@@ -47,6 +56,9 @@ pub(super) enum Detail {
         reason: String,
     },
     AutoRemoveSuspended,
+    AutoRemoveNoSpace {
+        shortage: Shortage,
+    },
     Converting {
         serving: Vec<NodeId>,
     },
@@ -102,6 +114,9 @@ pub(super) enum Detail {
         lag: Option<(Slot, u64)>,
         stopped: bool,
     },
+    AwaitingSpace {
+        change: Option<ChangeId>,
+    },
     /// The condition's node is the owner or the successor, and is not connected.
     AwaitingConnection {
         owner: NodeId,
@@ -143,6 +158,8 @@ pub(super) enum Heartbeat {
 #[derive(Clone, Debug)]
 pub(super) enum HandoverDelay {
     MarkedDown(NodeId),
+    /// The successor's disk is full.
+    DiskFull,
     /// The successor lost this many slots.
     Restoring(u32),
     /// The successor is behind in this many slots.
@@ -155,11 +172,14 @@ impl Detail {
             Self::Outage { cause, .. } => match cause {
                 OutageCause::OwnerDown => Code::OwnerDown,
                 OutageCause::OwnerDiskStalled => Code::OwnerDiskStalled,
+                OutageCause::OwnerDiskFull => Code::OwnerDiskFull,
                 OutageCause::OwnerDataOld => Code::OwnerDataOld,
                 OutageCause::OwnerCutOff => Code::OwnerCutOff,
                 OutageCause::NoWriteQuorum => Code::NoWriteQuorum,
             },
             Self::DiskStalled { .. } => Code::DiskStalled,
+            Self::DiskFull { .. } => Code::DiskFull,
+            Self::DiskLow { .. } => Code::DiskLow,
             Self::ReplicaLost => Code::ReplicaLost,
             Self::ReplicaUntrusted => Code::ReplicaUntrusted,
             Self::ReplicationFailing { .. } => Code::ReplicationFailing,
@@ -172,6 +192,7 @@ impl Detail {
             Self::RingPaused { .. } => Code::RingPaused,
             Self::DeletionHeld { .. } => Code::DeletionHeld,
             Self::AutoRemoveSuspended => Code::AutoRemoveSuspended,
+            Self::AutoRemoveNoSpace { .. } => Code::AutoRemoveNoSpace,
             Self::Converting { .. } => Code::Converting,
             Self::Repartitioning { .. } => Code::Repartitioning,
             Self::RepartitionBlocked { .. } => Code::RepartitionBlocked,
@@ -186,6 +207,7 @@ impl Detail {
             Self::AwaitingReconnect { .. }
             | Self::AwaitingEvidence { .. }
             | Self::AwaitingConnection { .. } => Code::AwaitingNode,
+            Self::AwaitingSpace { .. } => Code::AwaitingSpace,
             Self::AwaitingHandover { .. } => Code::AwaitingHandover,
             Self::JointBlocked { .. } => Code::JointBlocked,
             Self::SwitchDelayed { .. } => Code::SwitchDelayed,

@@ -21,6 +21,20 @@ impl Observed<'_> {
             let problem = self.reports.problem(node).map(|one| one.message.clone());
             found.push(Condition::at(node, Detail::DiskStalled { problem }).with_since(since));
         }
+        let free_bytes = report.free_bytes;
+        if report.full {
+            let full = Condition::at(node, Detail::DiskFull { free_bytes });
+            found.push(full.with_since(self.full_since(node)));
+        } else if report.is_low_on_space() {
+            let reserve_bytes = report.reserve_bytes.unwrap_or(0);
+            found.push(Condition::at(
+                node,
+                Detail::DiskLow {
+                    free_bytes,
+                    reserve_bytes,
+                },
+            ));
+        }
         if !report.untrusted.is_empty() {
             let slots = report.untrusted.iter().copied();
             let untrusted = Condition::at(node, Detail::ReplicaUntrusted).with_slots(slots);
@@ -65,14 +79,18 @@ impl Observed<'_> {
                     report.linked && slots.any(|slot| report.untrusted.contains(slot))
                 })
             });
+            let mut full = replicas.clone();
+            full.retain(|node| self.full_since(node).is_some());
             let since = match outage.cause {
                 OutageCause::OwnerDown => self.unresponsive_since(&outage.node),
                 OutageCause::OwnerDiskStalled => self.stalled_since(&outage.node),
+                OutageCause::OwnerDiskFull => self.full_since(&outage.node),
                 OutageCause::OwnerDataOld => self.untrusted_since(&outage.node),
                 OutageCause::OwnerCutOff => self.cut_off_since(&outage.node),
                 // The latest failure is the one that took the quorum away.
                 OutageCause::NoWriteQuorum => (replicas.iter())
                     .filter_map(|node| self.unresponsive_since(node).or(self.stalled_since(node)))
+                    .chain(full.iter().filter_map(|node| self.full_since(node)))
                     .min(),
             };
             let detail = Detail::Outage {
@@ -80,6 +98,7 @@ impl Observed<'_> {
                 recoverable: outage.recoverable,
                 stopped,
                 old,
+                full,
             };
             let condition = Condition::at(&outage.node, detail);
             found.push(condition.with_slots(outage.slots).with_since(since));
@@ -110,6 +129,10 @@ impl Observed<'_> {
 
     fn cut_off_since(self, node: &NodeId) -> Option<Since> {
         Some(self.ago(*self.reports.node(node)?.failing.values().min()?))
+    }
+
+    fn full_since(self, node: &NodeId) -> Option<Since> {
+        Some(self.ago(current(self.ring, self.reports, node)?.full_since_ms?))
     }
 
     fn stalled_since(self, node: &NodeId) -> Option<Since> {

@@ -59,6 +59,12 @@ impl Observed<'_> {
         if ring.auto_remove_ms.is_some() && auto_remove::frozen(ring) {
             found.push(Condition::new(Detail::AutoRemoveSuspended));
         }
+        if let Some(dead) = auto_remove::overdue(ring, reports, self.now_ms)
+            && let Some(shortage) = auto_remove::shortage(ring, reports, dead)
+        {
+            let detail = Detail::AutoRemoveNoSpace { shortage };
+            found.push(Condition::at(&dead.node_id, detail));
+        }
     }
 
     pub(super) fn batches(self, found: &mut Vec<Condition>) {

@@ -5,7 +5,9 @@ use std::fmt::{self, Display, Formatter};
 use annulus_ring::NodeId;
 
 use super::{Condition, Detail, Heartbeat, detail::HandoverDelay};
-use crate::{CONVERSION_BUDGET_MS, ChangeId, OutageCause, evidence::Proof, steps::Missing};
+use crate::{
+    CONVERSION_BUDGET_MS, ChangeId, OutageCause, evidence::Proof, plan::space::Size, steps::Missing,
+};
 
 impl Display for Condition {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -13,14 +15,30 @@ impl Display for Condition {
         let slots = self.slot_count;
         let remove = format!("`annulus node remove RING {node} --dead`");
         match &self.detail {
-            Detail::Outage { cause, recoverable, stopped, old } => {
+            Detail::Outage { cause, recoverable, stopped, old, full } => {
                 write!(f, "{slots} slot(s) reject writes: their owner {node} ")?;
-                outage(f, *cause, *recoverable, stopped, old)
+                outage(f, *cause, *recoverable, stopped, old)?;
+                if !*recoverable && !full.is_empty() {
+                    write!(f, "; free up disk space on {}", join(full, ", "))?;
+                }
+                Ok(())
             }
             Detail::DiskStalled { problem } => {
                 write!(f, "{node} has a stalled disk")?;
                 problem.iter().try_for_each(|problem| write!(f, ": {problem}"))
             }
+            Detail::DiskFull { free_bytes } => write!(
+                f,
+                "{node} has a full disk ({} free): it serves reads, but stores no writes until you \
+                 free up space",
+                Size(*free_bytes)
+            ),
+            Detail::DiskLow { free_bytes, reserve_bytes } => write!(
+                f,
+                "{node} is low on disk space ({} free): it accepts no copies until {} are free",
+                Size(*free_bytes),
+                Size(*reserve_bytes)
+            ),
             Detail::ReplicaLost => write!(
                 f,
                 "{node} lost the data of {slots} assigned slot(s) and does not serve them; restore \
@@ -76,6 +94,11 @@ impl Display for Condition {
             Detail::AutoRemoveSuspended => f.write_str(
                 "automatic removal is suspended because too many members are down; check the network, \
                  then remove each dead node with `annulus node remove RING NODE --dead`",
+            ),
+            Detail::AutoRemoveNoSpace { shortage } => write!(
+                f,
+                "the automatic removal of {node} waits for disk space: {shortage}; free up space, or \
+                 start a new node and run `annulus node replace RING {node} NEW --dead`"
             ),
             Detail::Converting { serving } if serving.is_empty() => {
                 f.write_str("the ring is being converted")
@@ -150,6 +173,12 @@ impl Display for Condition {
                 }
                 Ok(())
             }
+            Detail::AwaitingSpace { change } => write!(
+                f,
+                "waiting for disk space on {node} to receive {slots} slot(s); it resumes by itself \
+                 when space is freed, or run {}",
+                abort(*change)
+            ),
             Detail::AwaitingConnection { owner, successor, heard, stopped, change } => write!(
                 f,
                 "waiting for {node} to connect ({heard}) so that {owner} can hand over {slots} \
@@ -164,6 +193,7 @@ impl Display for Condition {
                     Some(HandoverDelay::MarkedDown(down)) => {
                         write!(f, "; {down} stays marked down until its heartbeats are stable")
                     }
+                    Some(HandoverDelay::DiskFull) => write!(f, "; {successor} has a full disk"),
                     Some(HandoverDelay::Restoring(count)) => {
                         write!(f, "; {successor} is still restoring {count} lost slot(s)")
                     }
@@ -228,6 +258,7 @@ fn outage(
     f.write_str(match cause {
         OutageCause::OwnerDown => "is down",
         OutageCause::OwnerDiskStalled => "has a stalled disk",
+        OutageCause::OwnerDiskFull => "has a full disk",
         OutageCause::OwnerDataOld => "has old or incomplete data",
         OutageCause::OwnerCutOff => "cannot reach their replicas",
         OutageCause::NoWriteQuorum => "has too few working replicas for a write quorum",
@@ -235,7 +266,9 @@ fn outage(
     if recoverable {
         return f.write_str("; a failover or a rollback will restore them");
     }
-    if cause != OutageCause::NoWriteQuorum {
+    if cause == OutageCause::OwnerDiskFull {
+        f.write_str(", and no replica can take them over")?;
+    } else if cause != OutageCause::NoWriteQuorum {
         let state = if old.is_empty() { "up" } else { "up to date" };
         write!(f, ", and too few replicas are {state} for failover")?;
     }

@@ -84,6 +84,14 @@ impl Observed<'_> {
             let unfenced = ring.config.safety_window_ms.is_none();
             return unfenced.then(|| at(Detail::RemovalUnfenced));
         }
+        if let Missing::Ranges(count, proof) = gap.what
+            && let Some(report) = current(ring, self.reports, node).filter(|one| one.linked)
+            && report.is_low_on_space()
+            && (proof == Proof::Copied || (report.full && proof != Proof::Staged))
+        {
+            let change = transition.changes.first().copied();
+            return Some(at(Detail::AwaitingSpace { change }).with_count(count));
+        }
         let (count, lag) = match gap.what {
             Missing::Ranges(count, proof) => {
                 let report = current(ring, self.reports, node).filter(|_| proof == Proof::Digests);
@@ -152,6 +160,9 @@ impl Observed<'_> {
             return Some(HandoverDelay::MarkedDown(down.clone()));
         }
         let report = current(self.ring, self.reports, successor)?;
+        if report.full {
+            return Some(HandoverDelay::DiskFull);
+        }
         if report.unheld > 0 {
             return Some(HandoverDelay::Restoring(report.unheld));
         }

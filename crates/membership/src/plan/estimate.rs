@@ -18,8 +18,10 @@ pub(super) struct Fact {
     incarnation: Incarnation,
     pub linked: bool,
     pub held: Option<Held>,
-    /// Free disk space in bytes; 0 if unknown.
-    pub free_bytes: u64,
+    /// Free disk space in bytes. Unknown while the node is not connected.
+    pub free_bytes: Option<u64>,
+    /// The part of it that incoming copies may use.
+    pub room_bytes: Option<u64>,
     /// The node's copy rate limit; 0 if unlimited.
     pub copy_bytes_per_second: u64,
 }
@@ -32,7 +34,8 @@ impl Facts {
             incarnation: report.incarnation,
             linked: report.linked,
             held: report.held,
-            free_bytes: report.free_bytes,
+            free_bytes: report.free().filter(|_| report.linked),
+            room_bytes: report.room().filter(|_| report.linked),
             copy_bytes_per_second: report.copy_bytes_per_second,
         };
         let facts = reports

@@ -13,6 +13,7 @@ mod estimate;
 mod lists;
 pub mod repartition;
 mod report;
+pub mod space;
 mod undo;
 mod warn;
 

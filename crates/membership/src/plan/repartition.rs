@@ -2,7 +2,7 @@
 
 use annulus_ring::NodeId;
 
-use crate::{Reports, RingState, steps::current};
+use crate::{NodeReport, Reports, RingState, steps::current};
 
 /// One member's share, in bytes of keys and values. `None` means that a report is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +15,8 @@ pub struct NodeCost {
     pub incoming: Option<u64>,
     /// The free bytes on its disk.
     pub free: Option<u64>,
+    /// The part of them that incoming copies may use.
+    pub room: Option<u64>,
     /// How long receiving takes, in ms, if the node limits its copy rate.
     pub duration_ms: Option<u64>,
 }
@@ -39,9 +41,8 @@ pub fn costs(ring: &RingState, reports: &Reports) -> Vec<NodeCost> {
         NodeCost {
             held: held(&node),
             incoming: incoming.map(narrow),
-            free: report
-                .map(|report| report.free_bytes)
-                .filter(|free| *free > 0),
+            free: report.and_then(NodeReport::free),
+            room: report.and_then(NodeReport::room),
             duration_ms: duration_ms.map(narrow),
             node,
         }

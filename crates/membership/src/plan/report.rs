@@ -87,7 +87,7 @@ pub struct NodeOutlook {
     pub peak_bytes: Option<u64>,
     /// The free bytes on its disk now; `None` if unknown.
     pub free_bytes: Option<u64>,
-    /// The incoming bytes that do not fit on its disk.
+    /// The incoming bytes that do not fit on its disk above its reserve.
     pub lacking_bytes: u64,
     /// Its copy rate limit, in bytes per second; 0 if unlimited.
     pub copy_bytes_per_second: u64,
@@ -382,11 +382,11 @@ fn node(
     let retained = u32::try_from(retained).unwrap_or(u32::MAX);
     // Outgoing replicas stay on disk for the grace period, so they do not lower the peak.
     let peak = sum([held, size(retained), gained_estimate].into_iter());
-    let free_bytes = fact.map(|fact| fact.free_bytes).filter(|free| *free > 0);
-    let lacking_bytes = match (gained_estimate, free_bytes) {
-        (Some(gained), Some(free)) => gained.bytes.saturating_sub(free),
-        _ => 0,
-    };
+    let free_bytes = fact.and_then(|fact| fact.free_bytes);
+    // A node without room copies not even an empty slot.
+    let incoming = gained_estimate.unwrap_or_default().bytes.max(gained.into());
+    let room = fact.and_then(|fact| fact.room_bytes);
+    let lacking_bytes = room.map_or(0, |room| incoming.saturating_sub(room));
     let own_limit = fact.map_or(0, |fact| fact.copy_bytes_per_second);
     let copy_bytes_per_second = limit.unwrap_or(own_limit);
     let copy_ms = gained_estimate.and_then(|gained| {

@@ -2,7 +2,7 @@
 
 use annulus_ring::NodeId;
 
-use super::{Base, Facts, Outlook, Plan};
+use super::{Base, Facts, Outlook, Plan, space::Size};
 use crate::{RingState, chain, steps, strategy};
 
 /// The plan's warnings, one sentence each, with a remedy if there is one.
@@ -103,11 +103,11 @@ fn layout(outlook: &Outlook, base: &Base<'_>, rf: u8, warnings: &mut Vec<String>
 fn disks(outlook: &Outlook, warnings: &mut Vec<String>) {
     for node in outlook.nodes.iter().filter(|node| node.lacking_bytes > 0) {
         warnings.push(format!(
-            "{} has too little disk space: it will receive about {} bytes and has {} free; free up \
-             space first",
+            "{} has too little disk space: it will receive about {} and has {} free, including its \
+             reserve; free up space, or the commit is refused",
             node.node,
-            node.gained_estimate.unwrap_or_default().bytes,
-            node.free_bytes.unwrap_or(0)
+            Size(node.gained_estimate.unwrap_or_default().bytes),
+            Size(node.free_bytes.unwrap_or(0))
         ));
     }
     let unseen: Vec<&NodeId> = outlook

@@ -18,11 +18,13 @@ pub enum OutageCause {
     OwnerDown,
     /// A write to the owner's disk has lasted for the down time.
     OwnerDiskStalled,
+    /// The owner's disk is full. It still serves reads.
+    OwnerDiskFull,
     /// The owner's replica is old or missing.
     OwnerDataOld,
     /// Enough replicas run, but the owner cannot call them.
     OwnerCutOff,
-    /// The owner runs, but too few replicas do.
+    /// The owner runs, but too few replicas do, or have disk space.
     NoWriteQuorum,
 }
 
@@ -50,7 +52,12 @@ pub(crate) struct Replica<'a> {
 impl Replica<'_> {
     /// Whether the member can store writes.
     fn works(&self) -> bool {
-        self.liveness != LivenessState::Down && !self.stalled
+        self.liveness != LivenessState::Down && !self.stalled && !self.is_full()
+    }
+
+    /// Whether its disk is too full to take writes.
+    pub(crate) fn is_full(&self) -> bool {
+        self.report.is_some_and(|report| report.full)
     }
 
     /// Whether it rejects writes to `slot` for lack of a replica. Reports list missing and old
@@ -71,6 +78,7 @@ impl Replica<'_> {
 pub(crate) struct Fleet<'a> {
     ring: &'a RingState,
     quorums: Quorums,
+    now_ms: u64,
     replicas: BTreeMap<Handle, Replica<'a>>,
 }
 
@@ -88,6 +96,7 @@ impl<'a> Fleet<'a> {
         Self {
             ring,
             quorums: ring.quorums(),
+            now_ms,
             replicas: members.map(|one| (one.handle, replica(one))).collect(),
         }
     }
@@ -129,9 +138,19 @@ impl<'a> Fleet<'a> {
     /// Whether `owner` would reach a write quorum. One failed call is enough to exclude a peer.
     pub(crate) fn reaches_quorum(&self, slot: Slot, sets: RangeSets<'_>, owner: Handle) -> bool {
         let report = self.get(owner).and_then(|one| one.report);
-        self.has_quorum(slot, sets, |peer| {
-            report.is_none_or(|report| !report.failing.contains_key(&peer.member.node_id))
-        })
+        // An owner stores each write before it replicates it.
+        report.is_none_or(|report| !report.full)
+            && self.has_quorum(slot, sets, |peer| {
+                report.is_none_or(|report| !report.failing.contains_key(&peer.member.node_id))
+            })
+    }
+
+    /// Whether `owner` became full so recently that planned handovers may still move its slots. They do
+    /// not run on a paused ring, for example, so a failover follows after the suspect time.
+    pub(crate) fn is_newly_full(&self, owner: &Replica<'_>) -> bool {
+        let since_ms = owner.report.and_then(|report| report.full_since_ms);
+        let suspect_ms = self.ring.config.liveness.suspect_ms;
+        since_ms.is_some_and(|since_ms| self.now_ms.saturating_sub(since_ms) < suspect_ms)
     }
 
     /// The owner of `slot` and the reason, if the slot takes no writes.
@@ -147,6 +166,8 @@ impl<'a> Fleet<'a> {
             OutageCause::OwnerDataOld
         } else if owner.liveness == LivenessState::Down {
             OutageCause::OwnerDown
+        } else if owner.is_full() {
+            OutageCause::OwnerDiskFull
         } else if self.has_quorum(slot, sets, is_reached) {
             return None;
         } else if self.is_writable(slot) {
@@ -199,7 +220,8 @@ pub fn outages(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<Outage> 
     let takeovers = failover::takeovers(ring, reports, &fleet);
     let planned = takeovers.by_pair.values().flatten();
     let mut recovers = vec![false; ring.slots.slot_count()];
-    for slot in planned.chain(&takeovers.after_rollback) {
+    let later = (takeovers.after_rollback.iter()).chain(&takeovers.awaiting_handover);
+    for slot in planned.chain(later) {
         recovers[slot.index()] = true;
     }
     let mut groups: BTreeMap<_, Vec<Slot>> = BTreeMap::new();

@@ -54,6 +54,9 @@ impl Reports {
         for peer in report.failing {
             known.failing.entry(peer).or_insert(now_ms);
         }
+        (known.free_bytes, known.reserve_bytes) = (report.free_bytes, report.reserve_bytes);
+        known.full = report.full;
+        known.full_since_ms = (report.full).then(|| known.full_since_ms.unwrap_or(now_ms));
         known.stalled_since_ms = report.stalled_ms.map(|age| now_ms.saturating_sub(age));
         if report.stalled_ms.is_some() {
             self.last_stall_ms.insert(node.clone(), now_ms);
@@ -110,7 +113,6 @@ impl Reports {
             known.retained = Some(report.retained.into_iter().collect());
         }
         known.copied_bytes = report.copied_bytes;
-        known.free_bytes = report.free_bytes;
         known.held = report.held;
         known.copy_bytes_per_second = report.copy_bytes_per_second;
         known.unheld = report.unheld;

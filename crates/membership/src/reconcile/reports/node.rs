@@ -40,8 +40,14 @@ pub struct NodeReport {
     pub retained: Option<BTreeMap<SessionId, Vec<Slot>>>,
     /// Payload bytes copied in the running session.
     pub copied_bytes: u64,
-    /// Free bytes on its disk.
+    /// Free bytes on its disk; see [`Self::free`].
     pub free_bytes: u64,
+    /// It pauses incoming copies below this many free bytes. `None` if it does not report that.
+    pub reserve_bytes: Option<u64>,
+    /// Whether its disk is too full to take writes. It still serves reads.
+    pub full: bool,
+    /// Since when its disk has been full.
+    pub full_since_ms: Option<u64>,
     /// The total size of its live replicas; `None` while unknown.
     pub held: Option<Held>,
     /// Its limit for copying incoming slots, in bytes per second; 0 means unlimited.
@@ -133,6 +139,10 @@ pub struct Report {
     pub copied_bytes: u64,
     /// See [`NodeReport::free_bytes`].
     pub free_bytes: u64,
+    /// See [`NodeReport::reserve_bytes`].
+    pub reserve_bytes: Option<u64>,
+    /// See [`NodeReport::full`].
+    pub full: bool,
     /// See [`NodeReport::held`].
     pub held: Option<Held>,
     /// See [`NodeReport::copy_bytes_per_second`].
@@ -199,6 +209,27 @@ impl NodeReport {
         })
     }
 
+    /// The free bytes on its disk, if they are known. Older agents send no reserve, and 0 for unknown.
+    #[must_use]
+    pub fn free(&self) -> Option<u64> {
+        (self.reserve_bytes.is_some() || self.free_bytes > 0).then_some(self.free_bytes)
+    }
+
+    /// The free bytes that incoming copies may use, if they are known.
+    #[must_use]
+    pub fn room(&self) -> Option<u64> {
+        if self.full {
+            return Some(0);
+        }
+        Some(self.free()?.saturating_sub(self.reserve_bytes.unwrap_or(0)))
+    }
+
+    /// Whether it has paused incoming copies for lack of disk space.
+    #[must_use]
+    pub fn is_low_on_space(&self) -> bool {
+        self.full || Some(self.free_bytes) < self.reserve_bytes
+    }
+
     /// The digest of `slot` that this node computed as the owner for the receiving node `gainer`.
     #[must_use]
     pub fn source_digest(
@@ -233,6 +264,9 @@ impl NodeReport {
             connected_at_epoch: self.connected_at_epoch,
             copied_bytes: self.copied_bytes,
             free_bytes: self.free_bytes,
+            reserve_bytes: self.reserve_bytes,
+            full: self.full,
+            full_since_ms: self.full_since_ms,
             held: self.held,
             copy_bytes_per_second: self.copy_bytes_per_second,
             can_repartition: self.can_repartition,

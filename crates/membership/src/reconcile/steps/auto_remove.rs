@@ -1,11 +1,15 @@
 //! Automatic removal of members that stay down, one at a time. It is off by default. It is suspended when
-//! so many members are down that a partition or a zone outage is the likelier cause.
+//! so many members are down that a partition or a zone outage is the likelier cause. It waits while the
+//! other nodes lack the disk space for the member's slots.
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Availability, Zone};
+use annulus_ring::{Availability, Member, Zone};
 
-use crate::{Change, ChangeRecord, ForcedRemoval, Reports, RingCommand, RingState, decide};
+use crate::{
+    Change, ChangeRecord, ForcedRemoval, Reports, RingCommand, RingState, decide,
+    plan::space::{Disks, Shortage},
+};
 
 /// Automatic removal is suspended if any zone has more members down than this.
 const MAX_DOWN_PER_ZONE: usize = 1;
@@ -14,6 +18,33 @@ const MEMBERS_PER_DOWN_NODE: usize = 4;
 
 /// The removal of the member that has been down longest, if its delay has passed and the removal is safe.
 pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+    let member = overdue(ring, reports, now_ms)?;
+    let change = Change::Remove {
+        node: member.node_id.clone(),
+        // Confirm no risks, so a removal that could lose data is left to an operator.
+        removal: ForcedRemoval::default(),
+    };
+    let expected_layout_epoch = Some(ring.layout_epoch);
+    decide::change(ring, &change, expected_layout_epoch).ok()?;
+    let command = RingCommand::Change {
+        change,
+        expected_layout_epoch,
+    };
+    shortage(ring, reports, member).is_none().then_some(command)
+}
+
+/// The node that most lacks the disk space for the removal of `member`.
+pub(crate) fn shortage(ring: &RingState, reports: &Reports, member: &Member) -> Option<Shortage> {
+    let shortages = Disks::of(ring, reports).shortages_without(ring, member);
+    shortages.into_iter().next()
+}
+
+/// The member whose removal is due.
+pub(crate) fn overdue<'a>(
+    ring: &'a RingState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Option<&'a Member> {
     let after_ms = ring.auto_remove_ms?;
     // A chain waits for the dead node, so it must not prevent the removal.
     let waits = |record: &ChangeRecord| !record.phase.ended() && !record.is_chained();
@@ -29,17 +60,7 @@ pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Opt
         (down_ms >= after_ms).then_some((down_ms, member))
     });
     let (_, member) = overdue.max_by_key(|(down_ms, _)| *down_ms)?;
-    let change = Change::Remove {
-        node: member.node_id.clone(),
-        // Confirm no risks, so a removal that could lose data is left to an operator.
-        removal: ForcedRemoval::default(),
-    };
-    let expected_layout_epoch = Some(ring.layout_epoch);
-    decide::change(ring, &change, expected_layout_epoch).ok()?;
-    Some(RingCommand::Change {
-        change,
-        expected_layout_epoch,
-    })
+    Some(member)
 }
 
 /// Whether so many members are down that automatic removal is suspended.

@@ -22,6 +22,8 @@ pub(crate) struct Takeovers {
     pub by_pair: BTreeMap<(Handle, Handle), Vec<Slot>>,
     /// Only an outgoing replica can take these over, so the transition must be undone first.
     pub after_rollback: Vec<Slot>,
+    /// Slots of a full owner that will fail over unless a planned handover moves them first.
+    pub awaiting_handover: Vec<Slot>,
 }
 
 /// The batches for every pair of a failed owner and a successor that can take over.
@@ -129,7 +131,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         let cut_off = match cause.map(|(_, cause)| cause) {
             _ if is_down(owner) => false,
             Some(OutageCause::OwnerDataOld) => false,
-            Some(OutageCause::OwnerCutOff) => true,
+            Some(OutageCause::OwnerCutOff | OutageCause::OwnerDiskFull) => true,
             _ => continue,
         };
         // The state machine does not count on the seal of an owner that is marked down.
@@ -152,6 +154,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                 let to = one.member.handle;
                 (
                     !fleet.reaches_quorum(slot, sets, to),
+                    one.is_full(),
                     is_deferred(one),
                     one.report.is_some_and(|report| report.behind > 0),
                     ring.maintenance.contains_key(&one.member.node_id),
@@ -164,6 +167,10 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                     || (one.liveness == LivenessState::Up
                         && fleet.reaches_quorum(slot, sets, one.member.handle))
             });
+        if choice.is_some() && cut_off && fleet.is_newly_full(owner) {
+            found.awaiting_handover.push(slot);
+            continue;
+        }
         if let Some(successor) = choice {
             let pair = (from, successor.member.handle);
             found.by_pair.entry(pair).or_default().push(slot);

@@ -1,0 +1,132 @@
+//! Refuses a change that will not fit on a node's disk, before it is proposed.
+
+use std::time::Duration;
+
+use annulus_membership::{
+    Command, Request, RequestId, RingCommand,
+    plan::space::{Disk, Disks, Shortage},
+};
+use annulus_proto::v1;
+use annulus_ring::{NodeId, RingName};
+
+use super::Admin;
+use crate::{
+    api::{
+        forwarding::{Access, Call, admin_of, await_leader},
+        run_blocking,
+        status::ApiError,
+    },
+    raft::Leader,
+};
+
+/// The longest time that a follower waits for the leader's figures.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most nodes that a refusal names.
+const NAMED_NODES: usize = 3;
+
+/// Fails if `command` would give a node more data than it has room for. Unknown space refuses nothing.
+pub(super) async fn check(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+) -> Result<(), ApiError> {
+    if !matches!(
+        command,
+        RingCommand::Change { .. }
+            | RingCommand::ChangeBySteps { .. }
+            | RingCommand::CommitPlan { .. }
+    ) {
+        return Ok(());
+    }
+    let context = &admin.context;
+    let disks = disks(admin, call, name).await;
+    if disks.fit_anything() {
+        return Ok(());
+    }
+    // A follower may lack the node's registration, or the answer to an earlier try.
+    call.linearize(context).await?;
+    let ring = context.read_state(|state| {
+        let ring = state.rings.get(name);
+        ring.filter(|_| state.answer(request_id).is_none()).cloned()
+    });
+    let Some(ring) = ring else { return Ok(()) };
+    let planned = command.clone();
+    let shortages = run_blocking(move || disks.shortages(ring, &planned)).await?;
+    if shortages.is_empty() {
+        return Ok(());
+    }
+    let request = Request {
+        request_id: None,
+        command: Command::Ring {
+            ring: name.clone(),
+            command: command.clone(),
+        },
+    };
+    // The proposal gives the better response to a request that is invalid, or was answered meanwhile.
+    let is_new_and_valid = context
+        .read_state(|state| state.answer(request_id).is_none() && state.check(&request).is_ok());
+    if is_new_and_valid {
+        return Err(refusal(&shortages, command));
+    }
+    Ok(())
+}
+
+fn refusal(shortages: &[Shortage], command: &RingCommand) -> ApiError {
+    let mut lacks = Vec::from_iter(shortages.iter().take(NAMED_NODES).map(Shortage::to_string));
+    if let more @ 1.. = shortages.len().saturating_sub(NAMED_NODES) {
+        lacks.push(format!("{more} more node(s) lack room"));
+    }
+    let anyway = match command {
+        RingCommand::CommitPlan { plan } => {
+            format!("run `annulus plan commit RING {plan} --ignore-space`")
+        }
+        _ => "save the change as a plan (see `annulus plan make --help`) and commit that with \
+              --ignore-space"
+            .to_owned(),
+    };
+    ApiError::NotEnoughSpace(format!(
+        "{}; free up space or add nodes first. To go ahead anyway, {anyway}",
+        lacks.join("; ")
+    ))
+}
+
+/// The disks as the leader knows them. Empty if there is no leader or it does not respond.
+async fn disks(admin: &Admin, call: &Call, name: &RingName) -> Disks {
+    let context = &admin.context;
+    let standing = context.node.standing();
+    let Some(leader) = standing.leader.as_ref().filter(|_| !standing.is_leader()) else {
+        let own = context.read_state(|state| {
+            let ring = state.rings.get(name)?;
+            (context.streams).while_leading(name, |reports| Some(Disks::of(ring, reports?)))
+        });
+        return own.unwrap_or_default();
+    };
+    let timeout = ASK_TIMEOUT.min(call.work_timeout() / 4);
+    let asked = tokio::time::timeout(timeout, ring_status(admin, call, leader, name)).await;
+    let Ok(Ok(status)) = asked else {
+        tracing::debug!(ring = %name, "cannot ask the leader for free disk space, skipping the check");
+        return Disks::default();
+    };
+    let disks = status.node_load.into_iter().filter_map(|(node, load)| {
+        let (held, room) = (load.bytes, load.room_bytes);
+        Some((NodeId::new(node).ok()?, Disk { held, room }))
+    });
+    Disks(disks.collect())
+}
+
+async fn ring_status(
+    admin: &Admin,
+    call: &Call,
+    leader: &Leader,
+    name: &RingName,
+) -> Result<v1::RingStatus, ApiError> {
+    let request = v1::GetRingRequest {
+        mode: v1::ReadMode::Local.into(),
+        ring: name.to_string(),
+    };
+    // Ask as this server, because a caller that may make the change need not be allowed to read.
+    let mut client = admin_of(&admin.context, &leader.endpoint)?;
+    await_leader(call, leader, Access::Read, client.get_ring(request)).await
+}
