@@ -69,6 +69,29 @@ groups:
           summary: Node {{ $labels.node }} of ring {{ $labels.ring }} is down
           runbook: docs/operations/alerts.md#annulusnodedown
 
+      - alert: AnnulusNodeDiskLow
+        # The reserve is at most 1 GiB, which would be a late warning on a large disk.
+        expr: |
+          max by (job, ring, node) (
+            annulus_member_disk_free_bytes < annulus_member_disk_reserve_bytes
+            or
+            annulus_member_disk_free_bytes < annulus_member_stored_bytes / 5
+          )
+        for: 5m
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of ring {{ $labels.ring }} is low on disk space
+          runbook: docs/operations/alerts.md#annulusnodedisklow
+
+      - alert: AnnulusNodeDiskFull
+        expr: max by (job, ring, node) (annulus_member_disk_full) == 1
+        keep_firing_for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.node }} of ring {{ $labels.ring }} has a full disk
+          runbook: docs/operations/alerts.md#annulusnodediskfull
+
       - alert: AnnulusRangesUnavailable
         expr: max by (job, ring) (annulus_unavailable_ranges and on (job, instance) annulus_leads == 1) > 0
         for: 1m

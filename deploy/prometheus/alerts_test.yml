@@ -144,6 +144,47 @@ tests:
               runbook: docs/operations/alerts.md#annulusnodedown
       - {eval_time: 6m, alertname: AnnulusNodeDown, exp_alerts: []}
 
+  - name: AnnulusNodeDiskLow fires below the reserve or a fifth of the stored bytes
+    interval: 1m
+    input_series:
+      - {series: 'annulus_member_disk_free_bytes{job="annulus", instance="s1", ring="users", node="n1", zone="a"}', values: '50x9'}
+      - {series: 'annulus_member_disk_reserve_bytes{job="annulus", instance="s1", ring="users", node="n1", zone="a"}', values: '100x9'}
+      - {series: 'annulus_member_stored_bytes{job="annulus", instance="s1", ring="users", node="n1", zone="a"}', values: '0x9'}
+      - {series: 'annulus_member_disk_free_bytes{job="annulus", instance="s1", ring="users", node="n2", zone="a"}', values: '500x9'}
+      - {series: 'annulus_member_disk_reserve_bytes{job="annulus", instance="s1", ring="users", node="n2", zone="a"}', values: '100x9'}
+      - {series: 'annulus_member_stored_bytes{job="annulus", instance="s1", ring="users", node="n2", zone="a"}', values: '5000x9'}
+      - {series: 'annulus_member_disk_free_bytes{job="annulus", instance="s1", ring="users", node="n3", zone="a"}', values: '500x9'}
+      - {series: 'annulus_member_disk_reserve_bytes{job="annulus", instance="s1", ring="users", node="n3", zone="a"}', values: '100x9'}
+      - {series: 'annulus_member_stored_bytes{job="annulus", instance="s1", ring="users", node="n3", zone="a"}', values: '1000x9'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AnnulusNodeDiskLow, exp_alerts: []}
+      - eval_time: 5m
+        alertname: AnnulusNodeDiskLow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users, node: n1}
+            exp_annotations:
+              summary: Node n1 of ring users is low on disk space
+              runbook: docs/operations/alerts.md#annulusnodedisklow
+          - exp_labels: {severity: warning, job: annulus, ring: users, node: n2}
+            exp_annotations:
+              summary: Node n2 of ring users is low on disk space
+              runbook: docs/operations/alerts.md#annulusnodedisklow
+
+  - name: AnnulusNodeDiskFull fires at once and resolves
+    interval: 1m
+    input_series:
+      - {series: 'annulus_member_disk_full{job="annulus", instance="s1", ring="users", node="n1", zone="a"}', values: '0 1 0x5'}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: AnnulusNodeDiskFull, exp_alerts: []}
+      - eval_time: 1m
+        alertname: AnnulusNodeDiskFull
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus, ring: users, node: n1}
+            exp_annotations:
+              summary: Node n1 of ring users has a full disk
+              runbook: docs/operations/alerts.md#annulusnodediskfull
+      - {eval_time: 5m, alertname: AnnulusNodeDiskFull, exp_alerts: []}
+
   - name: AnnulusRangesUnavailable ignores a follower's outdated state
     interval: 1m
     input_series:

@@ -14,6 +14,7 @@ use crate::output::views::{ClusterView, RingView};
 pub const NAME: &str = "replication";
 /// The most nodes that a remedy names.
 const NAMED: usize = 5;
+const MAKE_ROOM: &str = "free up space on the node or grow its disk; it then resumes by itself";
 
 pub fn check(cluster: &ClusterView) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
@@ -82,6 +83,8 @@ fn restore_replicas(ring: &RingView) -> String {
         "start the nodes with old data on their newest directories, then accept that data as \
          `annulus status RING` describes"
             .to_owned()
+    } else if conditions(ring).any(|(code, _)| code == Code::DiskFull) {
+        "free up space on the nodes whose disks are full; they then resume by themselves".to_owned()
     } else {
         "the nodes are running; resolve the findings about their disks, data and network".to_owned()
     }
@@ -172,6 +175,14 @@ fn slots(check: &mut Check, ring: &RingView) {
                 (Warning, "replica_repairing", restore.as_str())
             }
             Code::ReplicaUntrusted => (Warning, "replica_repairing", "wait for the repair"),
+            Code::DiskFull => (Warning, "disk_full", MAKE_ROOM),
+            Code::DiskLow => (Warning, "disk_low", MAKE_ROOM),
+            Code::AwaitingSpace => (Warning, "awaiting_space", MAKE_ROOM),
+            Code::AutoRemoveNoSpace => (
+                Warning,
+                "auto_remove_no_space",
+                "free up space, or see `annulus node replace --help`",
+            ),
             Code::NoWriteQuorum if !condition.recoverable => {
                 (Critical, "no_write_quorum", restore.as_str())
             }
@@ -227,6 +238,17 @@ mod tests {
             let check = checked(nodes, blocked);
             assert!(format!("{check:?}").contains(advice), "{check:?}");
         }
+    }
+
+    #[test]
+    fn low_and_full_disks_are_findings_and_so_are_slots_that_cannot_leave_them() {
+        let codes = |code| checked(Vec::new(), Some((code, false))).codes();
+        assert!(codes(Code::DiskFull).contains(&"disk_full"));
+        assert!(codes(Code::DiskLow).contains(&"disk_low"));
+        assert_eq!(
+            codes(Code::OwnerDiskFull),
+            ["slots_unavailable", "failover_blocked"]
+        );
     }
 
     #[test]
