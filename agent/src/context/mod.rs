@@ -19,6 +19,7 @@ use tonic::transport::Channel;
 use crate::{
     context::{
         board::Board, faults::Faults, intake::Intake, reachability::Detours, restart::Restart,
+space::DiskSpace,
         suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
@@ -35,6 +36,7 @@ mod faults;
 pub(crate) mod intake;
 mod reachability;
 mod restart;
+pub(crate) mod space;
 mod suspect;
 pub(crate) mod telemetry;
 pub(crate) mod throttle;
@@ -74,6 +76,7 @@ pub(crate) struct Shared {
     pub restart: Restart,
     pub view_log: ViewLog,
     pub store: StoreHandle,
+    pub space: DiskSpace,
     pub guard: EpochGuard,
     pub board: Board,
     pub metrics: Arc<Metrics>,
@@ -139,6 +142,7 @@ impl Shared {
             restart: Restart::new(known.held),
             view_log: ViewLog::new(&config.dir),
             store: StoreHandle::new(store),
+            space: DiskSpace::default(),
             guard,
             board,
             metrics,
