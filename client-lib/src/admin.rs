@@ -12,6 +12,9 @@
 //!
 //! Every attempt of a mutation carries the same request ID. The servers deduplicate by that ID, so a
 //! retried mutation is applied once (the invariant EXACTLY-ONCE).
+//!
+//! Before a mutation, the client checks that its endpoints belong to one cluster. See
+//! [`AdminClient::check_endpoints`] and [`AdminClient::with_cluster_id`].
 
 use std::{
     collections::BTreeMap,
@@ -21,21 +24,15 @@ use std::{
 };
 
 use annulus_proto::{
-    MAX_MESSAGE_BYTES,
     snapshot::{DecodeError, Expect, verify_and_decode},
     v1,
 };
 use annulus_ring::{ClusterId, Endpoint, Epoch, FeatureLevel, NodeId, RingName, Snapshot};
 use bytes::Bytes;
-use tokio::time::Instant;
 use tonic::{Request, Response, transport::Channel};
 
 use crate::{
-    config::parse_endpoints,
-    dial::{Dial, DialError},
-    endpoints::Endpoints,
-    error::ConfigError,
-    random::Random,
+    config::parse_endpoints, dial::Dial, endpoints::Endpoints, error::ConfigError, random::Random,
 };
 
 mod access;
@@ -46,6 +43,7 @@ mod discovery;
 mod error;
 mod failover;
 mod housekeeping;
+mod identity;
 mod pauses;
 mod plans;
 mod recovery;
@@ -57,12 +55,9 @@ pub use details::{ErrorDetails, ErrorLog};
 pub use error::AdminError;
 
 use failover::{CallMode, Method};
+use identity::Connection;
 
 type Wire = v1::admin_client::AdminClient<Channel>;
-
-/// How long a connection takes new calls. An admin client is not bound to a cluster, so it cannot
-/// recognize a server of another one. It resolves names again after this time instead.
-const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Settings of an [`AdminClient`].
 #[derive(Clone, Debug)]
@@ -148,7 +143,11 @@ impl From<Read> for i32 {
 pub struct AdminClient {
     config: AdminConfig,
     endpoints: Endpoints,
-    channels: Arc<Mutex<BTreeMap<Endpoint, (Channel, Instant)>>>,
+    connections: Arc<Mutex<BTreeMap<Endpoint, Arc<Connection>>>>,
+    /// The only cluster that the client may use.
+    expected: Option<ClusterId>,
+    /// The cluster that listed the learned endpoints.
+    learned_from: Arc<Mutex<Option<ClusterId>>>,
     random: Arc<Random>,
     reason: Option<Arc<str>>,
     mutations: Arc<AtomicU64>,
@@ -176,7 +175,9 @@ impl AdminClient {
         Ok(Self {
             config,
             endpoints,
-            channels: Arc::default(),
+            connections: Arc::default(),
+            expected: None,
+            learned_from: Arc::default(),
             reason: None,
             mutations: Arc::default(),
             errors: ErrorLog::default(),
@@ -343,7 +344,7 @@ impl AdminClient {
             .snapshot
             .ok_or_else(|| broken("it has no snapshot".to_owned()))?;
         let expect = Expect {
-            cluster_id: None,
+            cluster_id: self.expected,
             ring,
             held: None,
         };
@@ -654,22 +655,10 @@ impl AdminClient {
         Ok(self.ask(CallMode::Mutation, request, call).await?.1)
     }
 
-    fn channels(&self) -> MutexGuard<'_, BTreeMap<Endpoint, (Channel, Instant)>> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn wire(&self, endpoint: &Endpoint) -> Result<Wire, DialError> {
-        let kept = self.channels().get(endpoint).cloned();
-        let channel = match kept {
-            Some((channel, dialed)) if dialed.elapsed() < CONNECTION_LIFETIME => channel,
-            Some(_) | None => {
-                let channel = self.config.dial.channel(endpoint)?;
-                let kept = (channel.clone(), Instant::now());
-                self.channels().insert(endpoint.clone(), kept);
-                channel
-            }
-        };
-        Ok(Wire::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<Endpoint, Arc<Connection>>> {
+        self.connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -58,6 +58,11 @@ impl Endpoints {
         self.list.len()
     }
 
+    /// The configured endpoints.
+    pub(crate) fn configured(&self) -> &[Endpoint] {
+        &self.list
+    }
+
     fn learned(&self) -> MutexGuard<'_, Learned> {
         self.learned.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -5,9 +5,10 @@ use std::{
     time::Duration,
 };
 
+use annulus_ring::ClusterId;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataMap};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::v1;
@@ -24,6 +25,10 @@ pub const ERROR_METADATA: &str = "annulus-error-";
 
 /// Request metadata with the reason for a change, in UTF-8. The audit trail records it.
 pub const REASON_METADATA: &str = "annulus-reason-bin";
+/// Request metadata with the ID of the cluster that an admin call is meant for, as 32 hexadecimal digits.
+pub const CLUSTER_ID_METADATA: &str = "annulus-cluster-id";
+/// The reason with which a server refuses a call that is meant for another cluster.
+pub const WRONG_CLUSTER: &str = "WrongCluster";
 /// The `domain` of every `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "annulus";
 
@@ -74,6 +79,23 @@ pub fn slots_metadata(message: &str, list: String) -> String {
 fn legacy_cause(status: &Status) -> Option<v1::Refused> {
     let cause = v1::Refused::decode(status.details()).ok()?;
     (!cause.name.is_empty()).then_some(cause)
+}
+
+/// Sets [`CLUSTER_ID_METADATA`], so that a server of another cluster refuses the call.
+pub fn require_cluster(metadata: &mut MetadataMap, cluster: ClusterId) {
+    let value = cluster
+        .to_string()
+        .parse()
+        .expect("digits are valid metadata");
+    metadata.insert(CLUSTER_ID_METADATA, value);
+}
+
+/// Parses a cluster ID from exactly 32 hexadecimal digits.
+#[must_use]
+pub fn parse_cluster_id(text: &str) -> Option<ClusterId> {
+    let mut bytes = [0; 16];
+    hex::decode_to_slice(text, &mut bytes).ok()?;
+    Some(ClusterId(u128::from_be_bytes(bytes)))
 }
 
 /// How much of a caller's timeout a server may use. The rest is for the response to arrive.

@@ -1,6 +1,7 @@
 //! Crashes and outages of the control plane.
 
 mod crash_durability;
+mod foreign_endpoint;
 mod full_restart;
 mod mass_reconnect;
 mod quorum_loss;

@@ -18,6 +18,10 @@ pub const REPORT_BUG: &str = "try another server with --endpoints, and report th
 pub const CHECK_TLS: &str = "check --tls-ca, --tls-cert and --tls-key, and that each server has a \
                              certificate for its address in --endpoints";
 
+/// The advice to print if the endpoints belong to different clusters.
+pub const CHOOSE_CLUSTER: &str = "remove the other cluster's servers from --endpoints (or \
+                                  ANNULUS_ENDPOINTS); --cluster-id makes commands skip them";
+
 /// The details of recent admin errors, which [`AdminError`] has no fields for. It is global, so that the
 /// conversion to [`Failure`] in `?` can look them up.
 pub(super) static ERRORS: LazyLock<ErrorLog> = LazyLock::new(ErrorLog::default);
@@ -133,6 +137,10 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         }
         "IdentityRevoked" => {
             "use a certificate with another name, or ask an admin to restore access"
+        }
+        "ClustersDiffer" => CHOOSE_CLUSTER,
+        "WrongCluster" => {
+            "correct --endpoints (or ANNULUS_ENDPOINTS) or --cluster-id (or ANNULUS_CLUSTER_ID)"
         }
         "ChangeEnded" => "`annulus change list RING` lists the changes",
         _ => "",

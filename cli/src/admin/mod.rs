@@ -51,10 +51,13 @@ impl Global {
             dial: self.dial()?,
             ..defaults
         };
-        let client = AdminClient::start(config)
+        let mut client = AdminClient::start(config)
             .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?
             .with_error_log(failure::ERRORS.clone())
             .with_mutation_counter(Arc::clone(&self.mutations));
+        if let Some(cluster_id) = self.cluster_id {
+            client = client.with_cluster_id(cluster_id);
+        }
         Ok(match &self.reason {
             Some(reason) => client.with_reason(reason),
             None => client,
@@ -63,10 +66,14 @@ impl Global {
 
     /// A client that watches `ring` in the background. Servers list it under `name`.
     pub(crate) fn watcher(&self, ring: impl std::fmt::Display, name: &str) -> Result<Client> {
-        Client::builder(ring)
+        let mut builder = Client::builder(ring)
             .endpoints(&self.endpoints)
             .dial(self.dial()?)
-            .name(name)
+            .name(name);
+        if let Some(cluster_id) = self.cluster_id {
+            builder = builder.cluster_id(cluster_id);
+        }
+        builder
             .connect_lazy()
             .map_err(|error| Failure::usage(error, "correct --endpoints"))
     }

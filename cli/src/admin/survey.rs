@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use annulus_client::{AdminError, admin::Read};
-use annulus_ring::Endpoint;
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_ring::{ClusterId, Endpoint};
 use futures::future::join_all;
 
 use crate::{
-    admin::failure::{CHECK_TLS, is_handshake},
+    admin::failure::{CHECK_TLS, CHOOSE_CLUSTER, is_handshake},
     exit::Failure,
     input::Global,
     output::views::{ClusterView, ServerView},
@@ -36,6 +36,22 @@ pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
             "check with `annulus status` whether the change was applied before you retry",
         ),
         _ => survey.failure(error),
+    }
+}
+
+/// Lists each cluster's endpoints, if they do not all belong to one. Other calls report an outage.
+pub async fn mixed_clusters(admin: &AdminClient) -> Option<String> {
+    let admin = admin.clone().with_deadline(PROBE_LIMIT);
+    match admin.check_endpoints().await {
+        Err(AdminError::Refused { name, message }) if name == "ClustersDiffer" => Some(message),
+        Ok(()) | Err(_) => None,
+    }
+}
+
+/// Prints a warning if the endpoints belong to different clusters.
+pub async fn warn_of_mixed_clusters(admin: &AdminClient) {
+    if let Some(message) = mixed_clusters(admin).await {
+        eprintln!("WARNING: {message}\n  next: {CHOOSE_CLUSTER}");
     }
 }
 
@@ -82,11 +98,20 @@ pub async fn survey(global: &Global) -> Survey {
 
 async fn probe(global: &Global, endpoints: &[Endpoint]) -> Vec<(Endpoint, Option<ClusterView>)> {
     join_all(endpoints.iter().map(|endpoint| async move {
-        let view = match global.at(vec![endpoint.to_string()], PROBE_LIMIT).admin() {
+        // A client with a cluster ID would hide uninitialized servers too.
+        let server = Global {
+            cluster_id: None,
+            ..global.at(vec![endpoint.to_string()], PROBE_LIMIT)
+        };
+        let view = match server.admin() {
             Ok(client) => client.cluster_status(Read::Local).await.ok(),
             Err(_) => None,
         };
-        (endpoint.clone(), view.map(ClusterView::from))
+        let view = view.map(ClusterView::from).filter(|view| {
+            let is_expected = |id: ClusterId| id.to_string() == view.cluster_id;
+            view.cluster_id.is_empty() || global.cluster_id.is_none_or(is_expected)
+        });
+        (endpoint.clone(), view)
     }))
     .await
 }

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_ring::ClusterId;
 use clap::{ArgMatches, Args, parser::ValueSource};
 
 use crate::{input::values::parse_timeout, logging::LogFormat, output::render::Output};
@@ -25,6 +26,10 @@ pub struct Global {
     #[arg(env = "ANNULUS_ENDPOINTS", default_value = DEFAULT_ENDPOINTS)]
     #[arg(value_delimiter = ',', value_name = "HOST:PORT,..")]
     pub endpoints: Vec<String>,
+    /// Use only servers of the cluster with this ID; `annulus status -o json` shows it
+    #[arg(long, global = true, help_heading = "Global options")]
+    #[arg(env = "ANNULUS_CLUSTER_ID", value_name = "ID", value_parser = values::parse_cluster_id)]
+    pub cluster_id: Option<ClusterId>,
     /// Whether the flag or the environment set `endpoints`, which then override a file.
     #[arg(skip)]
     pub endpoints_given: bool,

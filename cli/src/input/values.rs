@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, str::FromStr, time::Duration};
 
+use annulus_ring::ClusterId;
 use bytesize::ByteSize;
 
 use crate::exit::{Failure, Result};
@@ -20,6 +21,13 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
         return Err("the timeout must not be zero; try 10s or 500ms".to_owned());
     }
     Ok(timeout)
+}
+
+/// Parses a whole cluster ID. Tables show only its first digits.
+pub fn parse_cluster_id(text: &str) -> Result<ClusterId, String> {
+    annulus_proto::grpc::parse_cluster_id(text).ok_or_else(|| {
+        "expected 32 hexadecimal digits, the `cluster_id` in `annulus status -o json`".to_owned()
+    })
 }
 
 /// Parses an `IP:PORT` address to listen on. Host names are not allowed.

@@ -1,15 +1,32 @@
 //! Keeps a long-lived admin client connected while servers are replaced.
 
-use super::{AdminClient, AdminError, Read};
+use std::sync::PoisonError;
+
+use annulus_proto::convert;
+
+use super::{AdminClient, AdminError, CallMode, Read};
+use crate::deadline::Deadline;
 
 impl AdminClient {
     /// Learns the current servers. This client and its clones try them when the configured
-    /// endpoints fail. A long-running program should call this periodically.
+    /// endpoints fail, as long as they stay in this cluster. A long-running program should call this
+    /// periodically.
     ///
     /// # Errors
-    /// As [`Self::cluster_status`].
+    /// As [`Self::check_endpoints`].
     pub async fn sync_servers(&self) -> Result<(), AdminError> {
-        let status = self.cluster_status(Read::Linearizable).await?;
+        let deadline = Deadline::from(self.config.deadline);
+        let expected = self.target_cluster(CallMode::Read, deadline).await?;
+        let bound = Self {
+            expected,
+            ..self.clone().with_deadline(deadline.left())
+        };
+        let status = bound.cluster_status(Read::Linearizable).await?;
+        let cluster = convert::cluster_id("cluster_id", &status.cluster_id).ok();
+        *self
+            .learned_from
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = cluster;
         let servers = status.servers.iter().map(|server| server.endpoint.as_str());
         self.endpoints.learn(servers);
         Ok(())

@@ -58,7 +58,7 @@ impl AdminError {
     }
 }
 
-fn list(tried: &[(Endpoint, String)]) -> String {
+pub(super) fn list(tried: &[(Endpoint, String)]) -> String {
     if tried.is_empty() {
         return "the deadline passed before any server was called".to_owned();
     }
@@ -104,6 +104,8 @@ pub(super) enum Outcome {
     NotNow(String),
     /// This server did not run the request, because it knows of no initialized cluster.
     NotInitialised(String),
+    /// This server did not run the request, because it belongs to another cluster.
+    Foreign(String),
     /// This server may have applied the request.
     MayBeDone(String),
 }
@@ -134,6 +136,7 @@ pub(super) fn classify(status: &Status) -> Outcome {
         (Code::Unavailable, Some(cause)) if cause.name == NOT_INITIALISED => {
             Outcome::NotInitialised(cause.message)
         }
+        (_, Some(cause)) if cause.name == grpc::WRONG_CLUSTER => Outcome::Foreign(cause.message),
         // The ring stays in disaster recovery until an operator ends it, so retrying would not help.
         (Code::Unavailable, Some(v1::Refused { name, message })) if name == "Recovering" => {
             Outcome::Final(AdminError::Refused { name, message })

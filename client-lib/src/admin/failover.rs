@@ -7,8 +7,10 @@ use std::{
     time::Duration,
 };
 
-use annulus_proto::grpc::{REASON_METADATA, STANDARD_ERRORS, error_metadata};
-use annulus_ring::Endpoint;
+use annulus_proto::grpc::{
+    REASON_METADATA, STANDARD_ERRORS, WRONG_CLUSTER, error_metadata, require_cluster,
+};
+use annulus_ring::{ClusterId, Endpoint};
 use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
@@ -17,7 +19,7 @@ use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 use super::{
     AdminClient, AdminError, ErrorDetails, ErrorLog, Wire,
-    error::{NOT_INITIALISED, Outcome, classify},
+    error::{NOT_INITIALISED, Outcome, classify, list},
     pauses::Pauses,
 };
 use crate::deadline::{Deadline, until};
@@ -25,8 +27,8 @@ use crate::deadline::{Deadline, until};
 /// One RPC of the generated client.
 pub(super) type Method<Q, A> = fn(Wire, Request<Q>) -> Pending<Response<A>>;
 pub(super) type Pending<T> = BoxFuture<'static, Result<T, Status>>;
-type AnyResponse = Box<dyn Any + Send>;
-type Call<'a> = dyn Fn(Wire, Request<()>) -> Pending<AnyResponse> + Send + Sync + 'a;
+pub(super) type AnyResponse = Box<dyn Any + Send>;
+pub(super) type Call<'a> = dyn Fn(Wire, Request<()>) -> Pending<AnyResponse> + Send + Sync + 'a;
 
 /// How a call may be hedged and retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +70,8 @@ struct Tried {
     running: bool,
     /// Servers whose last response said that the cluster is not initialized.
     not_initialised: BTreeSet<Endpoint>,
+    /// Servers whose last response showed that they belong to another cluster.
+    foreign: BTreeSet<Endpoint>,
     /// Servers whose last attempt failed in the TLS handshake.
     no_handshake: BTreeSet<Endpoint>,
     /// The servers in `no_handshake` whose certificate lacks the server role.
@@ -77,6 +81,7 @@ struct Tried {
 impl Tried {
     fn note(&mut self, endpoint: Endpoint, outcome: Outcome) {
         self.not_initialised.remove(&endpoint);
+        self.foreign.remove(&endpoint);
         self.no_handshake.remove(&endpoint);
         self.wrong_role.remove(&endpoint);
         let why = match outcome {
@@ -93,6 +98,10 @@ impl Tried {
                 self.not_initialised.insert(endpoint.clone());
                 why
             }
+            Outcome::Foreign(why) => {
+                self.foreign.insert(endpoint.clone());
+                why
+            }
             Outcome::NoHandshake { why, wrong_role } => {
                 if wrong_role {
                     self.wrong_role.insert(endpoint.clone());
@@ -106,11 +115,17 @@ impl Tried {
         self.last.insert(endpoint, why);
     }
 
-    /// Returns the `NotInitialised` rejection if every server gave it.
-    fn not_initialised(&self, servers: usize) -> Option<AdminError> {
-        let all = self.not_initialised.len() == servers && !self.may_be_done;
-        let message = self.last.values().next().filter(|_| all)?.clone();
-        let name = NOT_INITIALISED.to_owned();
+    /// Returns the rejection that ends the call if every server belongs to another cluster or to none.
+    fn no_member(&self, servers: usize) -> Option<AdminError> {
+        if self.not_initialised.len() + self.foreign.len() != servers || self.may_be_done {
+            return None;
+        }
+        let (name, message) = if self.foreign.is_empty() {
+            (NOT_INITIALISED, self.last.values().next()?.clone())
+        } else {
+            (WRONG_CLUSTER, list(&Vec::from_iter(self.last.clone())))
+        };
+        let name = name.to_owned();
         Some(AdminError::Refused { name, message })
     }
 
@@ -145,7 +160,15 @@ impl AdminClient {
                 .map_ok(|response| Box::new(response.into_inner()) as AnyResponse)
                 .boxed()
         };
-        let (endpoint, response) = self.ask_any(mode, &call).await?;
+        let call: &Call<'_> = &call;
+        let deadline = Deadline::from(self.config.deadline);
+        let cluster = match mode {
+            CallMode::Read => self.expected,
+            CallMode::Mutation => self.target_cluster(mode, deadline).await?,
+            // The cluster that this call creates has no ID yet.
+            CallMode::Once => None,
+        };
+        let (endpoint, response) = self.ask_any(mode, Some(call), cluster, deadline).await?;
         if mode != CallMode::Read {
             self.mutations.fetch_add(1, Ordering::Relaxed);
         }
@@ -155,13 +178,23 @@ impl AdminClient {
         ))
     }
 
+    /// Sends `call` only to servers of `cluster`, if that is set. Without a call, asks all servers at once
+    /// for their [`ClusterId`] and returns the first.
+    ///
     /// Not generic, so that it is compiled once instead of once per RPC.
-    async fn ask_any(
+    pub(super) async fn ask_any(
         &self,
         mode: CallMode,
-        call: &Call<'_>,
+        call: Option<&Call<'_>>,
+        cluster: Option<ClusterId>,
+        deadline: Deadline,
     ) -> Result<(Endpoint, AnyResponse), AdminError> {
-        let deadline = Deadline::from(self.config.deadline);
+        let changes_nothing = mode == CallMode::Read || call.is_none();
+        let patience = if call.is_some() {
+            self.config.patience
+        } else {
+            Duration::ZERO
+        };
         let started = Instant::now();
         let mut pauses = Pauses::new(self.config.pause);
         let mut tried = Tried::default();
@@ -181,7 +214,7 @@ impl AdminClient {
                         // `Refused` means that nothing changed, so return it only if no other attempt can
                         // have succeeded.
                         Err(Outcome::Denied(error))
-                            if mode == CallMode::Read || (busy.is_empty() && !tried.may_be_done) =>
+                            if changes_nothing || (busy.is_empty() && !tried.may_be_done) =>
                         {
                             return Err(error);
                         }
@@ -189,7 +222,7 @@ impl AdminClient {
                     };
                     // If the deadline interrupted a read, keep the server's earlier, more informative
                     // error.
-                    let cut_short = mode == CallMode::Read && deadline.left().is_zero();
+                    let cut_short = changes_nothing && deadline.left().is_zero();
                     if !(cut_short && tried.last.contains_key(&endpoint)) {
                         tried.note(endpoint, outcome);
                     }
@@ -198,7 +231,7 @@ impl AdminClient {
                     }
                     // Cluster initialization returns only after every reachable server knows the cluster. So
                     // if all servers say "not initialized", a retry would get the same rejection.
-                    if let Some(error) = tried.not_initialised(self.endpoints.all().len()) {
+                    if let Some(error) = tried.no_member(self.endpoints.all().len()) {
                         return Err(error);
                     }
                     if !queue.is_empty() {
@@ -235,18 +268,23 @@ impl AdminClient {
                     }
                     if let Some(endpoint) = queue.pop_front() {
                         busy.push(endpoint.clone());
-                        in_flight.push(self.attempt(endpoint, call, deadline));
+                        in_flight.push(async move {
+                            let made = self.attempt(&endpoint, call, cluster, deadline).await;
+                            (endpoint, made)
+                        });
                     }
                     // A call without a request ID must never run on two servers at once.
                     let overlap = mode != CallMode::Once && !queue.is_empty();
-                    next_at = overlap.then(|| Instant::now() + self.config.patience);
+                    next_at = overlap.then(|| Instant::now() + patience);
                 }
                 () = sleep_until(deadline.at()) => {
                     for endpoint in busy {
                         let why = format!("no answer within {:?}", self.config.deadline);
                         self.give_up_on(&endpoint);
-                        if mode != CallMode::Read || !tried.last.contains_key(&endpoint) {
+                        if !changes_nothing {
                             tried.note(endpoint, Outcome::MayBeDone(why));
+                        } else if !tried.last.contains_key(&endpoint) {
+                            tried.note(endpoint, Outcome::NotDone(why));
                         }
                     }
                     return Err(tried.into_error(mode, &self.errors));
@@ -258,14 +296,26 @@ impl AdminClient {
     /// Makes one attempt on one server.
     async fn attempt(
         &self,
-        endpoint: Endpoint,
-        call: &Call<'_>,
+        endpoint: &Endpoint,
+        call: Option<&Call<'_>>,
+        cluster: Option<ClusterId>,
         deadline: Deadline,
-    ) -> (Endpoint, Result<AnyResponse, Outcome>) {
-        let wire = match self.wire(&endpoint) {
-            Ok(wire) => wire,
-            Err(error) => return (endpoint, Err(Outcome::NotDone(error.to_string()))),
+    ) -> Result<AnyResponse, Outcome> {
+        let connection = match self.connection(endpoint) {
+            Ok(connection) => connection,
+            Err(error) => return Err(Outcome::NotDone(error.to_string())),
         };
+        let cluster = cluster.or(self.learned_cluster(endpoint));
+        let Some(call) = call else {
+            let found = self
+                .verify(endpoint, &connection, cluster, deadline)
+                .await?;
+            return Ok(Box::new(found) as AnyResponse);
+        };
+        if cluster.is_some() && self.may_read_status() {
+            self.verify(endpoint, &connection, cluster, deadline)
+                .await?;
+        }
         let until = deadline.within(self.config.try_timeout);
         // The request carries a timeout so that the server can respond in time. A later response would
         // leave the outcome unknown.
@@ -277,39 +327,47 @@ impl AdminClient {
             let value = MetadataValue::from_bytes(reason.as_bytes());
             request.metadata_mut().insert_bin(REASON_METADATA, value);
         }
+        if let Some(cluster) = cluster {
+            require_cluster(request.metadata_mut(), cluster);
+        }
         request.set_timeout(until.saturating_duration_since(Instant::now()) + GRPC_TIMEOUT_MARGIN);
-        let made = match timeout_at(until, call(wire, request)).await {
+        let outcome = match timeout_at(until, call(connection.wire.clone(), request)).await {
             Ok(Ok(answer)) => {
-                self.endpoints.record_success(&endpoint);
-                Ok(answer)
+                self.endpoints.record_success(endpoint);
+                return Ok(answer);
             }
-            Ok(Err(status)) => {
-                let outcome = classify(&status);
-                match &outcome {
-                    Outcome::Final(error) | Outcome::Denied(error) => {
-                        self.endpoints.record_success(&endpoint);
-                        let details = ErrorDetails {
-                            metadata: error_metadata(&status),
-                            ..ErrorDetails::default()
-                        };
-                        self.errors.record(error, details);
-                    }
-                    _ => self.give_up_on(&endpoint),
-                }
-                Err(outcome)
-            }
-            Err(_) => {
-                self.give_up_on(&endpoint);
-                let limit = self.config.try_timeout.min(self.config.deadline);
-                Err(Outcome::MayBeDone(format!("no answer within {limit:?}")))
-            }
+            Ok(Err(status)) => self.classify_and_log(&status),
+            Err(_) => self.timed_out(),
         };
-        (endpoint, made)
+        match outcome {
+            Outcome::Final(_) | Outcome::Denied(_) => self.endpoints.record_success(endpoint),
+            _ => self.give_up_on(endpoint),
+        }
+        Err(outcome)
+    }
+
+    /// Classifies `status`, and logs the details if it is a rejection.
+    pub(super) fn classify_and_log(&self, status: &Status) -> Outcome {
+        let outcome = classify(status);
+        if let Outcome::Final(error) | Outcome::Denied(error) = &outcome {
+            let details = ErrorDetails {
+                metadata: error_metadata(status),
+                ..ErrorDetails::default()
+            };
+            self.errors.record(error, details);
+        }
+        outcome
+    }
+
+    /// The outcome of an attempt that got no response in time.
+    pub(super) fn timed_out(&self) -> Outcome {
+        let limit = self.config.try_timeout.min(self.config.deadline);
+        Outcome::MayBeDone(format!("no answer within {limit:?}"))
     }
 
     /// Moves `endpoint` to the end of the order and drops its connection, which may be half open.
-    fn give_up_on(&self, endpoint: &Endpoint) {
+    pub(super) fn give_up_on(&self, endpoint: &Endpoint) {
         self.endpoints.record_failure(endpoint);
-        self.channels().remove(endpoint);
+        self.connections().remove(endpoint);
     }
 }

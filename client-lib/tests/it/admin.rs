@@ -10,7 +10,7 @@ use std::{
 
 use annulus_client::{AdminClient, AdminConfig, AdminError, Dial, DialSettings, admin::Read};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, RingName};
+use annulus_ring::{ClusterId, Epoch, RingName};
 use prost::Message as _;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -25,6 +25,11 @@ use crate::{
     stub::{CLOSED_ENDPOINT, black_hole, closed_port, until},
 };
 
+mod clusters;
+
+/// The cluster of a new stub server.
+const OURS: ClusterId = ClusterId(7);
+
 type Join = dyn Fn(usize) -> Result<v1::MutationResponse, Status> + Send + Sync;
 
 /// A stub admin server that responds through a closure, which receives the call's number.
@@ -34,6 +39,10 @@ struct Admin {
     ids: Arc<Mutex<Vec<bytes::Bytes>>>,
     join: Arc<Join>,
     snapshot: v1::SnapshotBytes,
+    /// `None` makes a status read fail as it does on an uninitialized server.
+    cluster: Arc<Mutex<Option<ClusterId>>>,
+    /// The endpoints in a linearizable status. Without any, that read fails.
+    servers: Arc<Mutex<Vec<String>>>,
 }
 
 impl Admin {
@@ -52,6 +61,8 @@ impl Admin {
             ids,
             join,
             snapshot,
+            cluster: Arc::new(Mutex::new(Some(OURS))),
+            servers: Arc::default(),
         };
         let serving = tonic::transport::Server::builder()
             .add_service(v1::admin_server::AdminServer::new(admin.clone()))
@@ -92,13 +103,32 @@ impl v1::admin_server::Admin for Admin {
         &self,
         request: Request<v1::ClusterStatusRequest>,
     ) -> Answer<v1::ClusterStatus> {
-        match request.into_inner().mode() {
-            v1::ReadMode::Local => Ok(Response::new(v1::ClusterStatus {
-                leader_id: 1,
-                ..v1::ClusterStatus::default()
-            })),
-            _ => Err(Status::unavailable("no leader: 1 of 3 servers reachable")),
+        let cluster = *self.cluster.lock().unwrap();
+        let servers = self.servers.lock().unwrap().clone();
+        if request.into_inner().mode() != v1::ReadMode::Local && servers.is_empty() {
+            return Err(match cluster {
+                Some(_) => Status::unavailable("no leader: 1 of 3 servers reachable"),
+                None => annulus_proto::grpc::error(
+                    Code::Unavailable,
+                    "NotInitialised",
+                    "no cluster",
+                    [].into(),
+                ),
+            });
         }
+        let servers = servers
+            .into_iter()
+            .map(|endpoint| v1::cluster_status::Server {
+                endpoint,
+                ..Default::default()
+            });
+        let cluster_id = cluster.map(|id| annulus_proto::convert::id128_bytes(id.0));
+        Ok(Response::new(v1::ClusterStatus {
+            leader_id: 1,
+            cluster_id: cluster_id.unwrap_or_default(),
+            servers: servers.collect(),
+            ..v1::ClusterStatus::default()
+        }))
     }
     async fn get_upgrade_status(
         &self,

@@ -10,6 +10,7 @@ use annulus_proto::{
     MAX_MESSAGE_BYTES, convert, grpc,
     v1::{self, admin_client::AdminClient},
 };
+use annulus_ring::ClusterId;
 use annulus_security::Caller;
 use annulus_security::handshake_failure;
 use bytes::Bytes;
@@ -41,6 +42,8 @@ pub(crate) struct Call {
     pub(crate) action: Option<Action>,
     deadline: Instant,
     forwarded: bool,
+    /// This server's cluster. The leader's address may have passed to a server of another one.
+    cluster_id: Option<ClusterId>,
     /// How long another server may take to respond to a probe.
     probe: Duration,
     /// The longest wait for an election.
@@ -77,6 +80,7 @@ impl Call {
             reason: metadata.get_bin(grpc::REASON_METADATA).cloned(),
             deadline: Instant::now() + time,
             forwarded: metadata.contains_key(FORWARDED),
+            cluster_id: context.node.cluster_id(),
             probe: probe_timeout(context),
             election: context.node.timing().leader_wait(),
         }
@@ -152,6 +156,9 @@ impl Call {
         request.set_timeout(self.time_left());
         let metadata = request.metadata_mut();
         self.caller.forward(metadata);
+        if let Some(cluster_id) = self.cluster_id {
+            grpc::require_cluster(metadata, cluster_id);
+        }
         if let Some(reason) = &self.reason {
             metadata.insert_bin(grpc::REASON_METADATA, reason.clone());
         }
@@ -212,6 +219,12 @@ pub(crate) async fn await_leader<T>(
 }
 
 fn forwarding_error(leader: &Leader, access: Access, status: Status) -> ApiError {
+    if let Some(cause) = grpc::cause(&status).filter(|cause| cause.name == grpc::WRONG_CLUSTER) {
+        return ApiError::LeaderSilent {
+            leader: leader.endpoint.clone(),
+            reason: cause.message,
+        };
+    }
     // UNAUTHENTICATED concerns the hop between the servers, not the caller's own connection.
     if grpc::cause(&status).is_some() && status.code() != Code::Unauthenticated {
         return ApiError::Passed(Box::new(status));

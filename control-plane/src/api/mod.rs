@@ -7,6 +7,7 @@ pub(crate) mod admin;
 pub(crate) mod agent;
 mod availability;
 mod changes;
+pub(crate) mod cluster_id;
 mod conditions;
 pub(crate) mod forwarding;
 mod layout;

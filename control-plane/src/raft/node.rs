@@ -217,6 +217,12 @@ impl Node {
         self.inner.server_id
     }
 
+    /// The ID of this server's cluster. A member knows it even before it has applied any entry.
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        let applied = self.inner.shared.read(|state, _| state.cluster_id);
+        applied.or_else(|| self.log().cluster().get())
+    }
+
     /// This server's Raft timers.
     #[must_use]
     pub fn timing(&self) -> Timing {

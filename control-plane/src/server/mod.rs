@@ -23,13 +23,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{
-    service::Routes,
+    Request,
+    service::{Routes, interceptor::InterceptedService},
     transport::server::{Connected, Router},
 };
 
 use self::metrics::Metrics;
 use crate::{
-    api::{admin::Admin, agent::Link, publish, security},
+    api::{admin::Admin, agent::Link, cluster_id, publish, security},
     config::{Config, ConfigError},
     context::{
         Context, clock::Clock, confirmer::Confirmer, counters::Counters, manifests::Manifests,
@@ -407,10 +408,15 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport, endi
                 .max_encoding_message_size(MAX_MESSAGE_BYTES)
         };
     }
+    let admin = bounded!(AdminServer::new(Admin {
+        context: Arc::clone(&context)
+    }));
+    let check_cluster = {
+        let context = Arc::clone(&context);
+        move |request: Request<()>| cluster_id::check(&context, request)
+    };
     let routes = Routes::new(health.service())
-        .add_service(bounded!(AdminServer::new(Admin {
-            context: Arc::clone(&context)
-        })))
+        .add_service(InterceptedService::new(admin, check_cluster))
         .add_service(annulus_publish::service(Arc::clone(&context)))
         .add_service(bounded!(LinkServer::new(Link {
             context: Arc::clone(&context)
