@@ -352,6 +352,16 @@ impl Node {
         propose::linearize(self, deadline).boxed()
     }
 
+    /// The leader's commit index, which this server may not have applied yet. `None` if no leader confirmed
+    /// it within `timeout`.
+    pub(crate) fn read_index(&self, timeout: Duration) -> BoxFuture<'_, Option<u64>> {
+        let read = async move {
+            let read = propose::read_index(self, Instant::now() + timeout).await;
+            read.ok().flatten().map(|read| read.index)
+        };
+        read.boxed()
+    }
+
     /// The replicated state and the snapshot store.
     #[must_use]
     pub fn shared(&self) -> &Arc<Shared> {

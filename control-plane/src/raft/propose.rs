@@ -312,15 +312,7 @@ pub(super) async fn linearize(node: &Node, deadline: Duration) -> Result<u64, Re
         if let Some(divergence) = node.shared().divergence() {
             return Err(ReadError::Diverged(divergence));
         }
-        let read = match route(&node.standing()) {
-            Err(()) => return Err(ReadError::NotInitialised),
-            Ok(Route::NoLeader) => None,
-            Ok(Route::Local) => within(until, local_read_index(node)).await,
-            Ok(Route::Remote(leader)) => {
-                within(until, remote_read_index(node, &leader, until)).await
-            }
-        };
-        if let Some(read) = read {
+        if let Some(read) = read_index(node, until).await? {
             let mut applied = node.applied();
             let reached = applied.wait_for(|applied| applied.index >= read.index);
             return match tokio::time::timeout(left(until), reached).await {
@@ -333,6 +325,16 @@ pub(super) async fn linearize(node: &Node, deadline: Duration) -> Result<u64, Re
         }
         pause(node, until).await;
     }
+}
+
+/// Makes one attempt to get the last committed entry from the leader. `None` if no leader confirmed it.
+pub(super) async fn read_index(node: &Node, until: Instant) -> Result<Option<LogId>, ReadError> {
+    Ok(match route(&node.standing()) {
+        Err(()) => return Err(ReadError::NotInitialised),
+        Ok(Route::NoLeader) => None,
+        Ok(Route::Local) => within(until, local_read_index(node)).await,
+        Ok(Route::Remote(leader)) => within(until, remote_read_index(node, &leader, until)).await,
+    })
 }
 
 async fn within(
