@@ -4,7 +4,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use annulus_tests::{cluster::RingPlan, history::SnapshotStore, wait::scale_for_nightly};
@@ -62,7 +62,7 @@ async fn smoke_wall_clock_jumps_cause_no_failover_or_early_deletion() {
     let kept = fixture.cluster.show(RING).await["retained_copies"].clone();
     assert!(kept.as_u64() > Some(0), "{kept}");
 
-    let mut stamps = vec![calm.created_at_ms];
+    let mut stamps = Vec::new();
     for seconds in scale_for_nightly(STEPS.0, STEPS.1) {
         step(&file, *seconds);
         // Wait for longer than the down time and than one tick of ring time.
@@ -90,18 +90,19 @@ async fn smoke_wall_clock_jumps_cause_no_failover_or_early_deletion() {
             fixture.wait_for_catch_up(0).await;
         }
         let made = store.all().await;
-        stamps.extend(made.iter().map(|snapshot| snapshot.created_at_ms));
+        let stamp = made.last().expect("a snapshot").created_at_ms;
+        stamps.push(stamp);
+        // The timestamp follows the clock, also after the clock is set back.
+        let true_secs = UNIX_EPOCH.elapsed().expect("a clock").as_secs();
+        let expected = true_secs.saturating_add_signed(*seconds);
+        assert!(
+            (stamp / 1_000).abs_diff(expected) < 600,
+            "{stamps:?} at {seconds:+} s"
+        );
         fixture.note(&format!(
             "stepped by {seconds:+} s: nothing moved, stamps {stamps:?}"
         ));
     }
-    // Snapshot timestamps never decrease, even after the clock is set back.
-    assert!(stamps.is_sorted(), "{stamps:?}");
-    let stepped = stamps.last().expect("a stamp") - calm.created_at_ms;
-    assert!(
-        stepped > 80_000_000,
-        "the clock was never stepped: {stamps:?}"
-    );
     setup::finish(fixture).await;
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -127,8 +127,6 @@ struct Inner {
     shared: Arc<Shared>,
     peers: Peers,
     wall_clock: WallClock,
-    /// The latest timestamp that this server gave an entry as leader.
-    last_stamp: AtomicU64,
     /// When this server last received a message from a leader.
     heard: Mutex<Option<Instant>>,
     /// The last cluster that called this server as a member although its directory is empty, and when.
@@ -191,7 +189,6 @@ impl Node {
                 shared,
                 peers,
                 wall_clock: config.wall_clock,
-                last_stamp: AtomicU64::new(0),
                 heard: Mutex::new(None),
                 lost: Mutex::new(None),
                 reconfiguring: tokio::sync::Mutex::new(()),
@@ -476,10 +473,6 @@ impl Node {
 
     pub(crate) fn wall_ms(&self) -> u64 {
         self.inner.wall_clock.now_ms()
-    }
-
-    pub(super) fn last_stamp(&self) -> &AtomicU64 {
-        &self.inner.last_stamp
     }
 }
 

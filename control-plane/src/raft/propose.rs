@@ -1,7 +1,6 @@
 //! Proposals and linearizable reads, on the leader or forwarded to it.
 
 use std::future::Future;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_membership::{Command, Entry, Outcome, Request, RingCommand};
@@ -206,15 +205,15 @@ fn affects_all_slots(command: &Command) -> bool {
 
 /// Validates a request and builds its log entry. `Err` holds the result if nothing is to be appended.
 fn prepare(node: &Node, request: Request) -> Result<LogEntry, Attempt> {
-    let (answer, checked, last_wall_ms) = node.shared().read(|state, _| {
+    let (answer, checked) = node.shared().read(|state, _| {
         let answer = request.request_id.and_then(|id| state.answer(id).cloned());
-        (answer, state.check(&request), state.wall_ms)
+        (answer, state.check(&request))
     });
     if let Some(outcome) = answer {
         return Err(Attempt::Done(outcome));
     }
     let entry = LogEntry::new(Entry {
-        wall_ms: stamp(node, last_wall_ms),
+        wall_ms: node.wall_ms(),
         request_id: request.request_id,
         command: request.command,
     });
@@ -238,13 +237,6 @@ fn too_large(bytes: u64) -> Attempt {
 fn fatal(node: &Node, error: &impl ToString) -> Attempt {
     let reason = node.fatal_reason().unwrap_or_else(|| error.to_string());
     Attempt::Refused(ProposeError::Fatal { reason })
-}
-
-/// The timestamp for a new entry. It is never below this leader's earlier timestamps or the last applied
-/// one.
-fn stamp(node: &Node, last_wall_ms: u64) -> u64 {
-    let now = node.wall_ms().max(last_wall_ms);
-    node.last_stamp().fetch_max(now, Ordering::Relaxed).max(now)
 }
 
 /// Makes one attempt to propose by forwarding the request to the leader.

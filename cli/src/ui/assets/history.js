@@ -29,6 +29,30 @@ function auditEntry({ time_ms: at, epoch, generation, actor, action, details, ou
   };
 }
 
+/**
+ * Merges epochs and audit records, newest first. Times do not order them, because a leader's clock may have been wrong.
+ * @type {(epochs: Epoch[], records: AuditRecord[], ring: Ring) => Entry[]}
+ */
+function timeline(epochs, records, ring) {
+  const published = new Map(epochs.map((one) => [one.epoch, one.created_at_ms]));
+  const placed = epochs.map((one) => ({
+    generation: Number(ring.generation),
+    epoch: Number(one.epoch),
+    rank: 0,
+    entry: epochEntry(one),
+  }));
+  // A record without an epoch stays next to the record before it.
+  let place = { generation: 0, epoch: 0 };
+  for (const [index, record] of records.entries()) {
+    if (record.epoch) place = { generation: Number(record.generation), epoch: Number(record.epoch) };
+    // The action that published an epoch shares its log entry, and so its time.
+    const isCause = published.get(record.epoch ?? '') === record.time_ms;
+    placed.push({ ...place, rank: isCause ? index - records.length : index + 1, entry: auditEntry(record, ring) });
+  }
+  placed.sort((a, b) => b.generation - a.generation || b.epoch - a.epoch || b.rank - a.rank);
+  return placed.map(({ entry }) => entry);
+}
+
 /** @type {(view: URLSearchParams, ring: Ring) => Element[]} */
 export function historyPage(view, ring) {
   /** @type {Resource<Epoch[]>} */
@@ -36,10 +60,11 @@ export function historyPage(view, ring) {
   /** @type {Resource<AuditRecord[]>} */
   const audit = read(ringPath(ring, 'audit'));
   const only = view.get('timeline.only') ?? '';
-  const entries = [
-    ...(only === 'audit' ? [] : (epochs.data ?? []).map(epochEntry)),
-    ...(only === 'epochs' ? [] : (audit.data ?? []).map((record) => auditEntry(record, ring)).reverse()),
-  ].sort((a, b) => b.at - a.at);
+  const entries = timeline(
+    only === 'audit' ? [] : (epochs.data ?? []),
+    only === 'epochs' ? [] : (audit.data ?? []),
+    ring,
+  );
   return [
     card(
       'Recent history',

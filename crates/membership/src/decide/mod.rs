@@ -70,7 +70,7 @@ impl State {
     /// If `published` names a ring, the caller must encode its new snapshot and pass the checksum to
     /// [`State::note_checksum`] before it applies the next entry.
     pub fn apply(&mut self, entry: &Entry) -> Effect {
-        self.wall_ms = self.wall_ms.max(entry.wall_ms);
+        self.wall_ms = self.time_of(entry);
         if let Some(known) = entry.request_id.and_then(|id| self.answer(id)) {
             return Effect {
                 outcome: known.clone(),

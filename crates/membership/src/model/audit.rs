@@ -85,7 +85,7 @@ impl Verdict {
 pub struct Record {
     /// The record's number. Numbers are consecutive, from 1.
     pub id: u64,
-    /// Unix time in ms.
+    /// Unix time in ms, by the leader's clock. Only `id` orders the records.
     pub wall_ms: u64,
     /// The request.
     pub action: Action,

@@ -29,8 +29,8 @@ use crate::{
 /// One committed log entry: a request with the leader's timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The leader's wall clock, as Unix time in ms, for display only. `State` keeps the maximum so far,
-    /// so its time never decreases.
+    /// The leader's wall clock, as Unix time in ms, for display only. It falls when a clock is corrected,
+    /// so it must not be used for ordering.
     pub wall_ms: u64,
     /// The idempotency key; `None` for the leader's own proposals.
     pub request_id: Option<RequestId>,

@@ -24,7 +24,7 @@ use crate::{
 pub struct State {
     /// The cluster's ID, set by `Init`.
     pub cluster_id: Option<ClusterId>,
-    /// The largest `wall_ms` of any entry, for display.
+    /// The last entry's `wall_ms`, for display. Below feature level 3, the largest of any entry.
     pub wall_ms: u64,
     /// Ring time, which only ticks advance. Soak, grace and the expiry of request IDs use it.
     pub ring_time_ms: u64,

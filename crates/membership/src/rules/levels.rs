@@ -10,7 +10,9 @@
 
 use annulus_ring::{ASSIGNER_VERSION, FeatureLevel};
 
-use crate::{Change, Command, Event, HandOver, Rejection, RingCommand, State, decide::Decision};
+use crate::{
+    Change, Command, Entry, Event, HandOver, Rejection, RingCommand, State, decide::Decision,
+};
 
 /// The behavior of the state machine at one level.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +28,8 @@ pub(crate) struct Rules {
     pub(crate) concurrent_batches: bool,
     /// Whether durable rings with rf 1 move slots. Copied to each ring, where preflight checks read it.
     pub(crate) moves_single_replicas: bool,
+    /// Whether an entry is recorded at its own time, even if an earlier entry had a later one.
+    pub(crate) time_may_fall: bool,
     /// Whether directives let owners collect tombstones.
     pub(crate) collects_tombstones: bool,
     /// Whether [`RingCommand::HandOvers`] may start the failover of an owner that is not marked down,
@@ -40,6 +44,7 @@ const LEVEL_1: Rules = Rules {
     skips_stopped_cache_owners: false,
     concurrent_batches: false,
     moves_single_replicas: false,
+    time_may_fall: false,
     collects_tombstones: false,
     fails_over_by_slot: false,
 };
@@ -52,6 +57,7 @@ const LEVEL_2: Rules = Rules {
     ..LEVEL_1
 };
 const LEVEL_3: Rules = Rules {
+    time_may_fall: true,
     fails_over_by_slot: true,
     ..LEVEL_2
 };
@@ -66,6 +72,22 @@ impl State {
     /// The rules of the committed level.
     pub(crate) fn rules(&self) -> Rules {
         RULES[self.feature_level.0 as usize - 1]
+    }
+
+    /// The wall-clock time to record for `entry`. An entry that raises the level follows the new rule, so
+    /// that its own audit record is right.
+    pub(crate) fn time_of(&self, entry: &Entry) -> u64 {
+        let rules = match entry.command.inner() {
+            Command::RaiseLevel { level } if *level > self.feature_level => {
+                RULES.get(level.0 as usize - 1).copied()
+            }
+            _ => None,
+        };
+        if rules.unwrap_or(self.rules()).time_may_fall {
+            entry.wall_ms
+        } else {
+            self.wall_ms.max(entry.wall_ms)
+        }
     }
 
     /// Refuses a command that the committed level does not allow.
@@ -184,7 +206,7 @@ impl Change {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Entry, Outcome};
+    use crate::Outcome;
 
     fn apply(state: &mut State, command: Command) -> Outcome {
         state

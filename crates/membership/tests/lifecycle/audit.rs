@@ -169,3 +169,28 @@ fn a_restore_keeps_records_and_revocations_and_is_recorded() {
     assert_eq!(records[0], state.audit.records()[0]);
     assert_eq!(records[1].action.name, "restore_backup");
 }
+
+#[test]
+fn from_feature_level_3_a_clock_that_was_ahead_does_not_affect_later_times() {
+    const AHEAD: u64 = 1_000_000;
+    let mut state = cluster(2);
+    state.apply(&Entry {
+        wall_ms: AHEAD,
+        request_id: None,
+        command: Command::Checkpoint,
+    });
+    let level = FeatureLevel(3);
+    for command in [
+        record(None, Verdict::DONE),
+        Command::RaiseLevel { level }.audited(action(None)),
+        create(),
+        revoke("node/a", "admin/ann"),
+    ] {
+        assert_eq!(apply(&mut state, None, command), "ok");
+    }
+    let records = state.audit.records();
+    let times: Vec<_> = records.iter().map(|record| record.wall_ms).collect();
+    assert_eq!(times, [AHEAD, 7, 7]);
+    assert_eq!(state.revocations.identities["node/a"].wall_ms, 7);
+    assert_eq!(state.rings[&RingName::new("r").unwrap()].published_at_ms, 7);
+}
