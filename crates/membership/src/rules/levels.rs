@@ -74,16 +74,9 @@ impl State {
         RULES[self.feature_level.0 as usize - 1]
     }
 
-    /// The wall-clock time to record for `entry`. An entry that raises the level follows the new rule, so
-    /// that its own audit record is right.
+    /// The wall-clock time to record for `entry`.
     pub(crate) fn time_of(&self, entry: &Entry) -> u64 {
-        let rules = match entry.command.inner() {
-            Command::RaiseLevel { level } if *level > self.feature_level => {
-                RULES.get(level.0 as usize - 1).copied()
-            }
-            _ => None,
-        };
-        if rules.unwrap_or(self.rules()).time_may_fall {
+        if self.rules().time_may_fall {
             entry.wall_ms
         } else {
             self.wall_ms.max(entry.wall_ms)

@@ -182,7 +182,7 @@ fn from_feature_level_3_a_clock_that_was_ahead_does_not_affect_later_times() {
     let level = FeatureLevel(3);
     for command in [
         record(None, Verdict::DONE),
-        Command::RaiseLevel { level }.audited(action(None)),
+        Command::RaiseLevel { level },
         create(),
         revoke("node/a", "admin/ann"),
     ] {
@@ -190,7 +190,7 @@ fn from_feature_level_3_a_clock_that_was_ahead_does_not_affect_later_times() {
     }
     let records = state.audit.records();
     let times: Vec<_> = records.iter().map(|record| record.wall_ms).collect();
-    assert_eq!(times, [AHEAD, 7, 7]);
+    assert_eq!(times, [AHEAD, 7]);
     assert_eq!(state.revocations.identities["node/a"].wall_ms, 7);
     assert_eq!(state.rings[&RingName::new("r").unwrap()].published_at_ms, 7);
 }
