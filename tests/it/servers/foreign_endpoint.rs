@@ -32,9 +32,9 @@ async fn a_foreign_endpoint_is_reported_and_never_changed() {
             "--cluster-id",
             id,
         ];
-        ours.annulus_at(&mixed, &args).await.done();
+        let _ = ours.annulus_at(&mixed, &args).await.done();
         let args = ["ring", "show", ring, "--cluster-id", id];
-        ours.annulus_at(&mixed, &args).await.done();
+        let _ = ours.annulus_at(&mixed, &args).await.done();
     }
     let ran = theirs.annulus(&["status", "--cluster-id", id]).await;
     ran.refused(&["WrongCluster", id]);
