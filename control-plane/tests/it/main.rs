@@ -13,6 +13,7 @@ mod conventions;
 mod damage;
 mod deltas;
 mod divergence;
+mod earlier;
 mod health;
 mod largest_ring;
 mod lineage;

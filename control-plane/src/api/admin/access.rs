@@ -4,7 +4,7 @@ use annulus_membership::{Command, Outcome};
 use annulus_proto::v1;
 use annulus_security::{Identity, Role};
 
-use super::{Admin, audit, cluster::tls_by_server, request_id_of};
+use super::{Admin, audit, cluster::tls_by_server, earlier, request_id_of};
 use crate::{
     api::{
         forwarding::{Call, Place, forward, probe_others},
@@ -32,7 +32,11 @@ pub(super) async fn revoke(admin: &Admin, call: &Call, request: v1::IdentityRequ
         actor: action.actor,
         reason: action.reason,
     };
+    let previous = revocation(context, call, &request, &identity.to_string()).await?;
     let mut response = submit(context, call, "revoke", &request, command).await?;
+    response
+        .notes
+        .extend(previous.map(|previous| format!("keeps {previous}")));
     if call.caller.identity().is_none() {
         let note = "this server accepts plaintext calls, which a revocation does not restrict";
         response.notes.push(note.to_owned());
@@ -42,8 +46,29 @@ pub(super) async fn revoke(admin: &Admin, call: &Call, request: v1::IdentityRequ
 
 pub(super) async fn restore(admin: &Admin, call: &Call, request: v1::IdentityRequest) -> Reply {
     let identity = identity(&request.identity)?.to_string();
+    let previous = revocation(&admin.context, call, &request, &identity).await?;
     let command = Command::RestoreIdentity { identity };
-    submit(&admin.context, call, "restore", &request, command).await
+    let mut response = submit(&admin.context, call, "restore", &request, command).await?;
+    response
+        .notes
+        .extend(previous.map(|previous| format!("lifts {previous}")));
+    Ok(response)
+}
+
+/// Describes the revocation of `identity` that is in force before this request.
+async fn revocation(
+    context: &Context,
+    call: &Call,
+    request: &v1::IdentityRequest,
+    identity: &str,
+) -> Result<Option<String>, ApiError> {
+    let request_id = request_id_of(&request.request_id)?;
+    let found = earlier::read(context, call, |history| {
+        history
+            .revocation(identity)
+            .filter(|_| !history.has_answered(request_id))
+    });
+    Ok(found.await)
 }
 
 pub(super) async fn list(
