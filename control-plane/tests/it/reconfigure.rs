@@ -218,6 +218,19 @@ async fn a_lost_server_is_replaced_at_its_address_without_risking_quorum() {
 }
 
 #[tokio::test]
+async fn a_server_that_was_replaced_cannot_be_replaced_by_another_one() {
+    let mut servers = Servers::cluster(2).await;
+    servers.start(3).await;
+    servers.start(4).await;
+    assert_eq!(servers.run(Replace(2, 3)).await.unwrap(), [1, 3]);
+    let status = servers.send(1, Replace(2, 4)).await.unwrap_err();
+    assert_eq!(cause(&status).0, "ServerNotReady");
+    let told = "server 3 has already replaced it";
+    assert!(status.message().contains(told), "{status}");
+    assert_eq!(servers.run(Replace(2, 3)).await.unwrap(), [1, 3]);
+}
+
+#[tokio::test]
 async fn a_dead_learner_does_not_count_towards_quorum() {
     let mut servers = Servers::cluster(3).await;
     servers.add_slow_learner(4).await;

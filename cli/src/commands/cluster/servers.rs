@@ -129,11 +129,13 @@ pub async fn run(global: &Global, command: &ServerCommand) -> Result {
             eprintln!("{shown}");
         }
     };
+    render::print_notes(&response.notes);
     let changed = Changed {
         summary: command.summary(),
         voters: response.voters.into_iter().map(Wide).collect(),
         learners: response.learners.into_iter().map(Wide).collect(),
         leader_id: (response.leader_id != 0).then_some(Wide(response.leader_id)),
+        notes: response.notes,
     };
     render::print(global.output, &changed)
 }
@@ -145,6 +147,7 @@ struct Changed {
     voters: Vec<Wide>,
     learners: Vec<Wide>,
     leader_id: Option<Wide>,
+    notes: Vec<String>,
 }
 
 impl Render for Changed {

@@ -3,13 +3,14 @@
 use annulus_membership::{Command, audit::Verdict};
 use annulus_proto::{convert, v1};
 
-use super::{Admin, audit};
+use super::{Admin, audit, earlier};
 use crate::{
     api::{
         forwarding::{Call, Place, forward},
         status::ApiError,
     },
-    raft::{ServerChange, Unfinished},
+    hints,
+    raft::{ServerChange, ServerChangeError, Unfinished},
 };
 
 type Reply = Result<v1::ServerChangeResponse, ApiError>;
@@ -86,6 +87,25 @@ async fn advance(admin: &Admin, call: &Call, change: ServerChange) -> Reply {
         node.shared()
             .read(|state, _| state.check_level(&Command::RetireServer { id }))?;
     }
+    if let ServerChange::Add {
+        id,
+        endpoint,
+        replaces: Some(old),
+    } = &change
+        && let Some(problem) = other_replacement(admin, call, *old, *id).await
+    {
+        let (id, endpoint) = (*id, endpoint.clone());
+        return Err(ServerChangeError::NotReady {
+            id,
+            endpoint,
+            problem,
+        }
+        .into());
+    }
+    let previous = earlier::read(&admin.context, call, |history| {
+        history.recent_server_change()
+    })
+    .await;
     tracing::info!(?change, "received server change");
     audit::start(&admin.context, call).await?;
     let changed = tokio::time::timeout(call.work_timeout(), node.change_servers(change)).await;
@@ -115,7 +135,34 @@ async fn advance(admin: &Admin, call: &Call, change: ServerChange) -> Reply {
         voters,
         learners,
         leader_id: standing.leader.map_or(0, |leader| leader.id),
+        notes: Vec::from_iter(previous.map(|previous| format!("follows {previous}"))),
     })
+}
+
+/// Says why `new` cannot replace `old`, if another server has replaced it or is catching up to do so. A
+/// second replacement would only add a voter.
+async fn other_replacement(admin: &Admin, call: &Call, old: u64, new: u64) -> Option<String> {
+    let servers = admin.context.node.standing().servers;
+    if servers.get(&new).is_some_and(|server| server.voter) {
+        return None;
+    }
+    let is_gone = !servers.contains_key(&old);
+    earlier::read(&admin.context, call, |history| {
+        let (other, request) = servers
+            .iter()
+            .filter(|(id, server)| **id != new && server.voter == is_gone)
+            .find_map(|(id, _)| Some((id, history.server_replacement(old, *id)?)))?;
+        let state = if is_gone {
+            "has already replaced it".to_owned()
+        } else {
+            format!("is replacing it; if that server is lost, run `annulus cluster remove {other}` first")
+        };
+        Some(format!(
+            "cannot replace server {old}: server {other} {state}{}{request}",
+            hints::EARLIER
+        ))
+    })
+    .await
 }
 
 pub(super) fn server_id(field: &'static str, id: u64) -> Result<u64, ApiError> {
