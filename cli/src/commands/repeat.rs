@@ -7,6 +7,7 @@ mod compare;
 use std::io::{self, Write};
 
 use annulus_client::admin::Read;
+use annulus_control_plane::hints::EARLIER;
 use annulus_proto::v1::MutationResponse;
 use annulus_ring::RingName;
 use clap::{Arg, ArgAction, ArgMatches, FromArgMatches};
@@ -81,6 +82,9 @@ pub(super) fn add_flag(group: clap::Command) -> clap::Command {
 /// Handles a command that was rejected because it had already been run: says so, or succeeds under
 /// `--if-needed`. Returns any other failure unchanged.
 pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) -> Result {
+    if failure.conflicts {
+        return Err(failure);
+    }
     let mut leaf = matches;
     while let Some((_, inner)) = leaf.subcommand() {
         leaf = inner;
@@ -101,17 +105,25 @@ pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) ->
         Err(error) if if_needed && error.is_retryable() => return Err(error.into()),
         Err(_) => return Err(failure),
     };
+    let earlier = failure.earlier();
+    let reworded = |what: &str, next: &str| {
+        let earlier = earlier.map(|earlier| format!("{EARLIER}{earlier}"));
+        let message = format!("{what} ({reason}){}", earlier.unwrap_or_default());
+        let mut reworded = Failure::refused(message, next);
+        reworded.reason = Some(reason.to_owned());
+        reworded
+    };
     let (what, change) = match compare::compare(&command, reason, &view) {
         None => return Err(failure),
         // Keep the server's message, because it names the change that the plan created.
         Some(_) if reason == "PlanCommitted" && !if_needed => return Err(failure),
         Some(Repeat::Differs(what)) => {
             let next = "`annulus ring show RING` shows the current state";
-            return Err(Failure::rejected(reason, &what, next));
+            return Err(reworded(&what, next));
         }
         Some(Repeat::Same(what, _)) if !if_needed => {
             let next = "pass --if-needed to treat this as success";
-            return Err(Failure::rejected(reason, &what, next));
+            return Err(reworded(&what, next));
         }
         Some(Repeat::Same(what, change)) => (what, change),
     };
@@ -132,6 +144,7 @@ pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) ->
     let mut response = MutationResponse {
         epoch: view.epoch.0,
         change_id: changes.first().copied().unwrap_or(0),
+        notes: Vec::from_iter(earlier.map(|earlier| format!("earlier: {earlier}"))),
         ..Default::default()
     };
     if view.founded && flag("detach") == Some(false) && !changes.is_empty() {

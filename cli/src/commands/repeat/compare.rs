@@ -149,60 +149,17 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
                 change,
             )
         }
-        (
-            NodeCommand::Drain(DrainArgs { node, .. })
-            | NodeCommand::Remove(RemoveArgs { node, .. }),
-            "AlreadyDraining",
-        ) => {
-            let found = view.node(node);
-            let change =
-                changes(view).find(|change| found.is_some_and(|found| removes(change, found)));
-            let state = if change.is_some_and(ChangeView::is_open) {
-                "draining"
-            } else {
-                "drained"
-            };
-            same(format!("node {node} is already {state}"), change)
+        (NodeCommand::Drain(DrainArgs { node, .. }), "AlreadyDraining" | "NotMember") => {
+            departure(view, node, reason, Departure::Drain)
         }
         (
-            NodeCommand::Drain(DrainArgs { node, .. })
-            | NodeCommand::Remove(RemoveArgs { node, .. }),
-            "NotMember",
-        ) => {
-            let change = latest(view, LEAVES, node.as_str())?;
-            let state = if change.kind == "drain" {
-                "drained"
-            } else {
-                "removed"
-            };
-            same(
-                format!("node {node} is already {state} and is not a member"),
-                Some(change),
-            )
-        }
-        // A running removal changes the slots at risk, so repeating it with the same digest is rejected
-        // as stale.
-        (NodeCommand::Remove(RemoveArgs { node, .. }), "StaleDigest") => {
-            let change =
-                latest(view, &["remove"], node.as_str()).filter(|change| change.is_open())?;
-            same(
-                format!("node {node} is already being removed"),
-                Some(change),
-            )
-        }
+            NodeCommand::Remove(RemoveArgs { node, .. }),
+            "AlreadyDraining" | "NotMember" | "StaleDigest",
+        ) => departure(view, node, reason, Departure::Remove),
         (
             NodeCommand::Replace(ReplaceArgs { node, by, .. }),
             "AlreadyDraining" | "NotMember" | "StaleDigest",
-        ) => {
-            let change = latest(view, &["replace"], node.as_str())
-                .filter(|change| reason != "StaleDigest" || change.is_open())?;
-            let other = (!replaces_with(change, by)).then(|| format!("not by {by}"));
-            unless(
-                other.as_slice(),
-                format!("node {node} is already replaced {}", change.about),
-                Some(change),
-            )
-        }
+        ) => departure(view, node, reason, Departure::Replace(by.as_str())),
         (NodeCommand::Weight(args), "SameWeight") => same(
             format!("{} already has weight {}", args.node, args.weight),
             latest(view, &["weight"], args.node.as_str()),
@@ -231,6 +188,79 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             }
         }
         _ => None,
+    }
+}
+
+/// How a node leaves the ring.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Departure<'a> {
+    Drain,
+    Remove,
+    /// With the name of the new node.
+    Replace(&'a str),
+}
+
+impl<'a> Departure<'a> {
+    fn of(change: &'a ChangeView) -> Self {
+        match (change.replacement.as_deref(), change.kind.as_str()) {
+            (Some(by), _) => Self::Replace(by),
+            (None, "remove") => Self::Remove,
+            (None, _) => Self::Drain,
+        }
+    }
+
+    fn participle(self) -> String {
+        match self {
+            Self::Drain => "drained".to_owned(),
+            Self::Remove => "removed".to_owned(),
+            Self::Replace(by) => format!("replaced by {by}"),
+        }
+    }
+}
+
+/// Compares a request that `node` leave with the change through which it is leaving, or has left.
+fn departure(view: &RingView, node: &NodeId, reason: &str, asked: Departure<'_>) -> Option<Repeat> {
+    let change = match view.node(node).filter(|found| found.member) {
+        Some(found) => changes(view).find(|change| removes(change, found)),
+        None => latest(view, LEAVES, node.as_str()),
+    };
+    // A running removal changes the slots at risk, so repeating it with the same digest is rejected as
+    // stale.
+    if reason == "StaleDigest" {
+        change.filter(|change| change.is_open() && Departure::of(change) != Departure::Drain)?;
+    }
+    let found = match change {
+        Some(change) => Departure::of(change),
+        // The change has left the ring's bounded history, and the node is still `draining`.
+        None if reason == "AlreadyDraining" => Departure::Drain,
+        None => return None,
+    };
+    Some(compare_departures(node, found, asked, change))
+}
+
+fn compare_departures(
+    node: &NodeId,
+    found: Departure<'_>,
+    asked: Departure<'_>,
+    change: Option<&ChangeView>,
+) -> Repeat {
+    let open = change.filter(|change| change.is_open());
+    let state = match (open, found) {
+        (Some(_), Departure::Drain) => "draining".to_owned(),
+        (Some(_), _) => format!("being {}", found.participle()),
+        (None, _) => found.participle(),
+    };
+    let mut what = format!("node {node} is already {state}");
+    if found != asked {
+        what += &format!(", not {}", asked.participle());
+    }
+    if let Some(change) = open {
+        what += &format!(", through change {}", change.id);
+    }
+    if found == asked {
+        Repeat::Same(what, change.map(|change| change.id.0))
+    } else {
+        Repeat::Differs(what)
     }
 }
 
@@ -342,4 +372,29 @@ fn removes(change: &ChangeView, node: &NodeView) -> bool {
 
 fn replaces_with(change: &ChangeView, node: &NodeId) -> bool {
     change.replacement.as_deref() == Some(node.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_left_in_another_way_does_not_count_as_already_done() {
+        let node = NodeId::new("n1").unwrap();
+        let ways = [
+            Departure::Drain,
+            Departure::Remove,
+            Departure::Replace("a"),
+            Departure::Replace("b"),
+        ];
+        for found in ways {
+            for asked in ways {
+                let repeat = compare_departures(&node, found, asked, None);
+                assert_eq!(matches!(repeat, Repeat::Same(..)), found == asked);
+            }
+        }
+        let repeat = compare_departures(&node, ways[2], ways[3], None);
+        let expected = "node n1 is already replaced by a, not replaced by b";
+        assert!(matches!(repeat, Repeat::Differs(what) if what == expected));
+    }
 }
