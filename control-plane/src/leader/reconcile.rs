@@ -471,6 +471,19 @@ fn audit_automatic(context: &Context, command: Command) -> Command {
             };
             command.audited(action)
         }
+        Command::Ring {
+            ring,
+            command: RingCommand::Forget { node },
+        } => {
+            let action = Action {
+                actor: SYSTEM.to_owned(),
+                name: "auto_forget".to_owned(),
+                ring: Some(ring.clone()),
+                details: format!("node={node}"),
+                ..Action::default()
+            };
+            command.audited(action)
+        }
         _ => command,
     }
 }

@@ -133,6 +133,11 @@ impl Probes {
         self.targets.insert(node.clone(), target);
     }
 
+    /// Drops the results of the nodes for which `keep` returns false.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
+        self.targets.retain(|node, _| keep(node));
+    }
+
     /// Takes the probes queued for an agent.
     pub fn take(&mut self, witness: &NodeId) -> Vec<Probe> {
         self.queued.remove(witness).unwrap_or_default()

@@ -49,6 +49,8 @@ pub struct Reports {
     /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
     /// from then.
     excused: BTreeMap<NodeId, u64>,
+    /// When this leader first saw each registered non-member disconnected.
+    pub(crate) departed: BTreeMap<NodeId, u64>,
     /// The lowest epoch that any member had adopted at the last refresh.
     pub(crate) everyone_adopted: Epoch,
     pub(crate) assignments: Assignments,
@@ -95,6 +97,7 @@ impl Reports {
             .retain(|node, _| ring.members.contains_key(node));
         self.problems
             .retain(|node, _| ring.roster.contains_key(node));
+        self.note_departures(ring, now_ms);
         let removals = ring.changes.iter();
         let removals = removals.filter(|(_, record)| record.removal().is_some());
         let since = |id: &ChangeId| self.declared_dead_since.get(id).copied().unwrap_or(now_ms);
@@ -117,6 +120,24 @@ impl Reports {
         self.everyone_adopted = everyone_adopted;
         self.end_needed_hold_downs(ring, now_ms);
         self.assignments.see(state, ring);
+    }
+
+    /// Tracks the registered non-members that are disconnected, and drops all data about forgotten nodes.
+    fn note_departures(&mut self, ring: &RingState, now_ms: u64) {
+        self.nodes
+            .retain(|node, report| report.linked || ring.roster.contains_key(node));
+        self.probes.retain(|node| ring.roster.contains_key(node));
+        let has_departed = |node: &NodeId| {
+            !ring.members.contains_key(node)
+                && ring.registered(node).is_some()
+                && !self.nodes.get(node).is_some_and(|report| report.linked)
+        };
+        self.departed.retain(|node, _| has_departed(node));
+        for node in ring.roster.keys() {
+            if !self.departed.contains_key(node) && has_departed(node) {
+                self.departed.insert(node.clone(), now_ms);
+            }
+        }
     }
 
     fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {

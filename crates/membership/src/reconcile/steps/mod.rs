@@ -4,6 +4,7 @@
 pub(crate) mod auto_remove;
 mod batch;
 mod delete;
+mod expire;
 pub(crate) mod failover;
 mod finish;
 mod proven;
@@ -14,12 +15,12 @@ use std::{collections::BTreeSet, ops::ControlFlow};
 
 use annulus_ring::{Availability, NodeId, RingName, Step, Strategy, strategy::Node};
 
-pub use self::start::starting;
 pub(crate) use self::{
     delete::{differs, grace_over},
     proven::{Gap, Missing, gather},
     tidy::even_owners,
 };
+pub use self::{expire::FORGET_AFTER_MS, start::starting};
 use crate::{
     Command, Founder, HandOver, MAX_BATCHES, MAX_TICK_MS, NodeReport, Rejection, Reports,
     RingCommand, RingState, State, TransitionState, chain, conversion,
@@ -101,6 +102,7 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
             Some(_) => None,
             None => tidy::tidy(state, ring, reports, now_ms),
         })
+        .or_else(|| expire::next_step(state, ring, reports, now_ms))
         .map(Next::Propose)
 }
 
