@@ -15,6 +15,9 @@ use crate::output::{
     tls,
 };
 
+/// With more disconnected non-members than this, the status counts them instead of listing them.
+const MAX_DEPARTED_LISTED: usize = 3;
+
 /// A ring's settings, nodes, changes and health. Fields marked "leader only" are empty in a follower's
 /// response.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -169,6 +172,16 @@ impl RingView {
             .map_or_else(String::new, |left| format!(" ({left} transition(s) left)"))
     }
 
+    /// The nodes to list by name. Leaves out the disconnected non-members if there are many.
+    fn listed_nodes(&self) -> Vec<NodeView> {
+        let has_departed = |node: &NodeView| !node.member && node.linked == Some(false);
+        let mut nodes = self.nodes.clone();
+        if nodes.iter().filter(|node| has_departed(node)).count() > MAX_DEPARTED_LISTED {
+            nodes.retain(|node| !has_departed(node));
+        }
+        nodes
+    }
+
     fn title(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(
             out,
@@ -208,11 +221,11 @@ impl RingView {
             None => writeln!(out, "  layout      {}", self.strategy)?,
         }
         writeln!(out, "  nodes       {}", nodes_by_state(&self.nodes))?;
-        for node in self
-            .nodes
+        let listed = self.listed_nodes();
+        for node in listed
             .iter()
             .filter(|node| node.word.as_deref().is_some_and(|word| word != "up"))
-            .chain(self.nodes.iter().filter(|node| {
+            .chain(listed.iter().filter(|node| {
                 // Liveness is absent in a follower's response and for non-members.
                 node.word.is_none() && (node.down || node.linked == Some(false))
             }))
@@ -226,6 +239,12 @@ impl RingView {
                 node.word.as_deref().unwrap_or("offline"),
                 node.node,
                 node.endpoint
+            )?;
+        }
+        if let departed @ 1.. = self.nodes.len() - listed.len() {
+            writeln!(
+                out,
+                "  offline     {departed} nodes that are not members; `annulus node list {ring}` lists them"
             )?;
         }
         for change in self.changes.iter().filter(|change| change.is_open()) {
@@ -326,7 +345,7 @@ impl Render for RingView {
             write_changes(out, &self.changes)?;
         }
         writeln!(out)?;
-        write_nodes(out, &self.nodes)
+        write_nodes(out, &self.listed_nodes())
     }
 }
 
@@ -360,6 +379,30 @@ mod tests {
         let text = String::from_utf8(out).expect("text");
         assert!(text.contains("transition  3 at step 3 copying: 40 slot(s) change, copied 12/40"));
         assert!(text.contains("waits for   n7 to copy 28 ranges"));
+    }
+
+    #[test]
+    fn many_disconnected_non_members_take_one_line() {
+        let text = |departed: usize| {
+            let node = |number: usize| NodeView {
+                node: format!("n{number}"),
+                member: number == 0,
+                linked: Some(false),
+                ..NodeView::default()
+            };
+            let ring = RingView {
+                nodes: (0..=departed).map(node).collect(),
+                ..RingView::default()
+            };
+            let mut out = Vec::new();
+            ring.table(&mut out).expect("memory");
+            String::from_utf8(out).expect("text")
+        };
+        assert!(text(3).contains("offline     n3 at"));
+        let many = text(150);
+        assert!(many.contains("offline     150 nodes that are not members"));
+        assert!(many.contains("offline     n0 at"), "{many}");
+        assert_eq!(many.lines().count(), text(0).lines().count() + 1);
     }
 
     #[test]
