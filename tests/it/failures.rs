@@ -8,3 +8,4 @@ mod killed_at_each_step;
 mod lost_slots;
 mod old_directories;
 mod safety_window;
+mod stopping;

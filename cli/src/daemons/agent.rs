@@ -32,7 +32,9 @@ use crate::{
     mut_arg("ring", |arg| arg.help("Name of a ring created with `--kind cache`")),
     mut_arg("listen", |arg| arg.help("Address to listen on for other agents [default: a free port on the service's host]")),
     mut_arg("advertise", |arg| arg.help("Address that other agents connect to [default: the listen address]")),
-    mut_arg("data_dir", |arg| arg.help("Directory for the node's identity [default: annulus-agent/RING/NODE]"))
+    mut_arg("data_dir", |arg| arg.help("Directory for the node's identity [default: annulus-agent/RING/NODE]")),
+    mut_arg("join", |arg| arg.help("Join the ring once the service is healthy, unless the node is already a member")),
+    mut_arg("operator_cert", |arg| arg.help("Operator certificate for --join and --drain-on-exit under TLS (PEM)"))
 )]
 pub struct AgentArgs {
     #[command(flatten)]
@@ -237,7 +239,7 @@ async fn serve(
     };
     let why = tokio::select! {
         why = closing.wait(args.daemon.until_stdin_closes) => why,
-        Err(failure) = join, if args.membership.join => return Err(failure),
+        Err(failure) = join, if args.membership.joining.join => return Err(failure),
     };
     if !args.membership.drain_on_exit {
         eprintln!("{why}: stopping");
@@ -281,7 +283,7 @@ mod tests {
         assert_eq!(found.service.as_str(), "flag:1");
         assert_eq!(found.health, Check::Http("/up".to_owned()));
         assert_eq!(found.hook_timeout, Duration::from_secs(30));
-        assert!(found.membership.join && found.membership.drain_on_exit);
+        assert!(found.membership.joining.join && found.membership.drain_on_exit);
     }
 
     #[tokio::test]

@@ -13,14 +13,21 @@ const COPYING: &str =
     "copy_bytes_per_second serve_bytes_per_second zone_bytes_per_second copy_streams serve_streams";
 const KV_ONLY: &str = "ease_copies shadow_reads replicate_delay_ms";
 const REDIS_ONLY: &str = "server server_ca server_cert server_key service";
-const AGENT_ONLY: &str = "service health hooks hook_timeout";
-const MEMBERSHIP: &str = "join drain_on_exit operator_cert operator_key";
+const AGENT_ONLY: &str = "service health hooks hook_timeout drain_on_exit";
+const JOIN: &str = "join operator_cert operator_key";
+const STOP: &str = "stop_timeout restart_window";
 const RELAY_ONLY: &str = "upstream rings cache_dir watch_streams watch_streams_per_address";
 
 pub const SERVE: Keys = Keys("serve", SERVER);
-pub const KV: Keys = Keys("kv serve", &[NODE, DAEMON, GLOBAL, COPYING, KV_ONLY]);
-pub const REDIS: Keys = Keys("redis serve", &[NODE, DAEMON, GLOBAL, COPYING, REDIS_ONLY]);
-pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, MEMBERSHIP]);
+pub const KV: Keys = Keys(
+    "kv serve",
+    &[NODE, DAEMON, GLOBAL, COPYING, JOIN, STOP, KV_ONLY],
+);
+pub const REDIS: Keys = Keys(
+    "redis serve",
+    &[NODE, DAEMON, GLOBAL, COPYING, JOIN, STOP, REDIS_ONLY],
+);
+pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN]);
 pub const RELAY: Keys = Keys("relay", &[DAEMON, GLOBAL, RELAY_ONLY]);
 pub const HAPROXY: Keys = Keys("haproxy sync", &["ring dir socket probes", GLOBAL]);
 pub const UI: Keys = Keys("ui", &["listen stuck_after lag_after no_probe", GLOBAL]);

@@ -3,6 +3,7 @@
 use std::num::NonZeroU32;
 
 use annulus_kv::{KvConfig, Server};
+use annulus_ring::RingKind;
 use clap::Args;
 use serde::Deserialize;
 
@@ -10,7 +11,9 @@ use super::{
     config::required,
     copying::CopyingArgs,
     flags::{Daemon, DaemonArgs, NodeArgs},
+    join::{JoinArgs, Joiner},
     keys,
+    stopping::{StopArgs, Stopping},
 };
 use crate::{
     exit::{Failure, Result},
@@ -26,6 +29,10 @@ pub struct KvServeArgs {
     daemon: DaemonArgs,
     #[command(flatten)]
     copying: CopyingArgs,
+    #[command(flatten)]
+    joining: JoinArgs,
+    #[command(flatten)]
+    stop: StopArgs,
     /// Do not slow down transfers when they delay client requests
     #[arg(long)]
     pub no_ease: bool,
@@ -49,14 +56,22 @@ struct File {
 pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
     let daemon = Daemon::load(global, &args.daemon, keys::KV)?;
     let config = settings(&daemon, args)?;
+    let joining = args.joining.merge(&daemon.file)?;
+    let (ring, id) = (&config.ring, &config.node_id);
+    let joiner = Joiner::new(&joining, &daemon.global, ring, id, RingKind::Durable);
+    let stopping = Stopping::listen(&daemon, &args.stop).await?;
     // A startup error may suggest a command with the placeholders `RING NODE`. Fill in the real names.
     let names = format!("{} {}", config.ring, config.node_id);
     let started = Server::start(config).await;
     let server = started
         .map_err(|error| super::cannot_start(error.to_string().replace("RING NODE", &names)))?;
     let next = "restart the process; it recovers from its data directory";
-    let failure = async { Failure::failed(server.ended().await, next) };
-    daemon.wait(server.local_addr(), failure).await?;
+    eprintln!("listening on {}", server.local_addr());
+    let join = joiner.run(|| server.status());
+    tokio::select! {
+        () = stopping.wait(join, |away, timeout| server.hand_over(away, timeout)) => {}
+        reason = server.ended() => return Err(Failure::failed(reason, next)),
+    }
     server.shutdown().await;
     Ok(())
 }

@@ -15,11 +15,13 @@ pub mod copying;
 mod flags;
 pub mod haproxy;
 pub mod host;
+mod join;
 pub mod keys;
 pub mod kv_node;
 pub mod redis;
 pub mod relay;
 pub mod serve;
+mod stopping;
 #[cfg(test)]
 pub(crate) mod tests;
 

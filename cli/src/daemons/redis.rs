@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use annulus_redis_cache::{RedisNode, RedisNodeConfig, RedisNodeOptions};
+use annulus_ring::RingKind;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 
@@ -11,7 +12,9 @@ use super::{
     config::{self, required},
     copying::CopyingArgs,
     flags::{Daemon, DaemonArgs, NodeArgs},
+    join::{JoinArgs, Joiner},
     keys,
+    stopping::{StopArgs, Stopping},
 };
 use crate::{
     exit::{Failure, Result},
@@ -45,6 +48,10 @@ pub struct RedisServeArgs {
     redis: ServerArgs,
     #[command(flatten)]
     copying: CopyingArgs,
+    #[command(flatten)]
+    joining: JoinArgs,
+    #[command(flatten)]
+    stop: StopArgs,
 }
 
 #[derive(Clone, Debug, Args, Deserialize)]
@@ -72,7 +79,11 @@ struct ServerArgs {
 /// Runs `annulus redis serve` until a signal arrives.
 pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Result {
     let daemon = Daemon::load(global, &args.daemon, keys::REDIS)?;
+    let joining = args.joining.merge(&daemon.file)?;
+    let stopping = Stopping::listen(&daemon, &args.stop).await?;
     let (config, options) = settings(&daemon, *args)?;
+    let (ring, id) = (&config.ring, &config.node_id);
+    let joiner = Joiner::new(&joining, &daemon.global, ring, id, RingKind::Cache);
     let metrics = match daemon.metrics {
         Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
         None => None,
@@ -82,8 +93,12 @@ pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Re
     if let Some(listener) = metrics {
         node.serve_metrics(listener);
     }
-    let failure = async { Failure::failed(node.ended().await, "restart the process") };
-    daemon.wait(node.local_addr(), failure).await?;
+    eprintln!("listening on {}", node.local_addr());
+    let join = joiner.run(|| node.status());
+    tokio::select! {
+        () = stopping.wait(join, |away, timeout| node.hand_over(away, timeout)) => {}
+        reason = node.ended() => return Err(Failure::failed(reason, "restart the process")),
+    }
     node.shutdown().await;
     Ok(())
 }

@@ -59,8 +59,13 @@ pub fn write(line: Vec<u8>) {
 
 /// Waits up to a second for queued lines to be written.
 pub fn flush() {
+    flush_within(FLUSH_TIMEOUT);
+}
+
+/// Waits up to `timeout` for queued lines to be written.
+pub fn flush_within(timeout: Duration) {
     let start = Instant::now();
-    while PENDING.load(Ordering::Acquire) > 0 && start.elapsed() < FLUSH_TIMEOUT {
+    while PENDING.load(Ordering::Acquire) > 0 && start.elapsed() < timeout {
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -1,21 +1,23 @@
 //! `--join` and `--drain-on-exit`.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1::{self, ChangeState, MemberState};
 use annulus_ring::{NodeId, RingName};
-use annulus_security::policy;
 use annulus_sidecar::Sidecar;
 use annulus_util::Backoff;
 use clap::Args;
 use serde::Deserialize;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::Settings;
 use crate::{
     admin::survey,
-    daemons::config::{self, File},
+    daemons::{
+        config::File,
+        join::{self, JoinArgs},
+    },
     exit::{Failure, Kind, Result},
     input::Global,
 };
@@ -23,29 +25,21 @@ use crate::{
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(default)]
 pub(super) struct MembershipArgs {
-    /// Join the ring once the service is healthy, unless the node is already a member
-    #[arg(long)]
-    pub join: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub joining: JoinArgs,
     /// On SIGTERM or Ctrl-C, drain the node and delete its identity before exiting
     #[arg(long)]
     pub drain_on_exit: bool,
-    /// Operator certificate for --join and --drain-on-exit under TLS (PEM)
-    #[arg(long, value_name = "FILE")]
-    operator_cert: Option<PathBuf>,
-    /// The operator certificate's private key (PEM)
-    #[arg(long, value_name = "FILE")]
-    operator_key: Option<PathBuf>,
 }
 
 impl MembershipArgs {
     pub fn merge(&self, file: &File) -> Result<Self> {
-        let (mut args, file) = (self.clone(), file.parse::<Self>()?);
-        fill!(args, file; operator_cert, operator_key);
-        args.join |= file.join;
-        args.drain_on_exit |= file.drain_on_exit;
-        let (cert, key) = (args.operator_cert.as_ref(), args.operator_key.as_ref());
-        config::pair("operator", cert, key)?;
-        Ok(args)
+        let stored = file.parse::<Self>()?;
+        Ok(Self {
+            joining: self.joining.merge(file)?,
+            drain_on_exit: self.drain_on_exit || stored.drain_on_exit,
+        })
     }
 }
 
@@ -59,24 +53,10 @@ pub(super) struct Membership<'a> {
 
 impl<'a> Membership<'a> {
     pub fn new(args: &'a Settings) -> Result<Self> {
-        let (flags, mut global) = (&args.membership, args.daemon.global.clone());
-        let (ring, node) = (&args.node.ring, &args.node.id);
-        if flags.operator_cert.is_some() {
-            global.tls.tls_cert.clone_from(&flags.operator_cert);
-            global.tls.tls_key.clone_from(&flags.operator_key);
-        }
-        if (flags.join || flags.drain_on_exit)
-            && let Some(tls) = global.tls.load(None)?
-            && let Some(policy) = policy::lookup("/annulus.v1.Admin/JoinNode")
-            && !(policy.allows(tls.identity().role()) && tls.identity().covers(ring.as_str()))
-        {
-            return Err(Failure::usage(
-                format!(
-                    "{} may not join or drain nodes of ring {ring}",
-                    tls.identity()
-                ),
-                "pass --operator-cert and --operator-key with an operator's certificate for this ring",
-            ));
+        let (flags, ring, node) = (&args.membership, &args.node.ring, &args.node.id);
+        let global = flags.joining.as_operator(&args.daemon.global);
+        if flags.joining.join || flags.drain_on_exit {
+            join::check_role(&global, ring)?;
         }
         Ok(Self {
             admin: global.admin()?,
@@ -101,27 +81,9 @@ impl<'a> Membership<'a> {
     }
 
     async fn request_join(&self) -> Result {
-        if self.admin.ring(self.ring, Read::Linearizable).await?.kind != "cache" {
-            return Err(Failure::refused(
-                format!(
-                    "ring {} is durable, but a sidecar needs a cache ring",
-                    self.ring
-                ),
-                "use a ring created with --kind cache",
-            ));
-        }
-        let request = v1::JoinNodeRequest {
-            ring: self.ring.to_string(),
-            node: self.node.to_string(),
-            ..Default::default()
-        };
-        match self.admin.join_node(request).await {
-            Ok(accepted) => {
-                info!(change = accepted.change_id, notes = ?accepted.notes, "requested the join")
-            }
-            Err(AdminError::Refused { name, .. }) if name == "AlreadyMember" => {}
-            Err(error) => return Err(error.into()),
-        }
+        let status = self.admin.ring(self.ring, Read::Linearizable).await?;
+        join::check_cache(&status, "a sidecar")?;
+        join::request(&self.admin, self.ring, self.node).await?;
         Ok(())
     }
 

@@ -1,0 +1,310 @@
+//! `--join`: a node requests its own join, with an operator's credentials.
+
+use std::{path::PathBuf, time::Duration};
+
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_kv::AgentStatus;
+use annulus_proto::v1::{self, ChangeState};
+use annulus_ring::{NodeId, RingKind, RingName};
+use annulus_security::policy;
+use annulus_util::Backoff;
+use clap::Args;
+use serde::Deserialize;
+use tracing::{info, warn};
+
+use super::config::{self, File};
+use crate::{
+    exit::{Failure, Kind, Result},
+    input::Global,
+    output::hints,
+};
+
+/// How often a data node checks whether the leader has accepted it. This makes no call.
+const STATUS_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest delay between two reads of the ring, while the join is queued or the servers are unavailable.
+const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
+/// The longest delay after a refusal, which usually lasts until an operator acts.
+const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(5 * 60);
+
+/// Flags with which a node joins its ring.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
+pub struct JoinArgs {
+    /// Join the ring, unless the node is already a member
+    #[arg(long)]
+    pub join: bool,
+    /// Operator certificate for --join under TLS (PEM)
+    #[arg(long, value_name = "FILE")]
+    operator_cert: Option<PathBuf>,
+    /// The operator certificate's private key (PEM)
+    #[arg(long, value_name = "FILE")]
+    operator_key: Option<PathBuf>,
+}
+
+impl JoinArgs {
+    pub fn merge(&self, file: &File) -> Result<Self> {
+        let (mut args, file) = (self.clone(), file.parse::<Self>()?);
+        fill!(args, file; operator_cert, operator_key);
+        args.join |= file.join;
+        let (cert, key) = (args.operator_cert.as_ref(), args.operator_key.as_ref());
+        config::pair("operator", cert, key)?;
+        Ok(args)
+    }
+
+    /// `global`, with the operator's certificate in place of the node's if there is one.
+    pub fn as_operator(&self, global: &Global) -> Global {
+        let mut global = global.clone();
+        if self.operator_cert.is_some() {
+            global.tls.tls_cert.clone_from(&self.operator_cert);
+            global.tls.tls_key.clone_from(&self.operator_key);
+        }
+        global
+    }
+}
+
+/// Fails if the certificate in `global` may not change the members of `ring`.
+pub fn check_role(global: &Global, ring: &RingName) -> Result {
+    if let Some(tls) = global.tls.load(None)?
+        && let Some(policy) = policy::lookup("/annulus.v1.Admin/JoinNode")
+        && !(policy.allows(tls.identity().role()) && tls.identity().covers(ring.as_str()))
+    {
+        return Err(Failure::usage(
+            format!(
+                "{} may not join or drain nodes of ring {ring}",
+                tls.identity()
+            ),
+            "pass --operator-cert and --operator-key with an operator's certificate for this ring",
+        ));
+    }
+    Ok(())
+}
+
+/// Fails unless `ring` is a cache ring. `what` names the kind of node.
+pub fn check_cache(ring: &v1::RingStatus, what: &str) -> Result {
+    if ring.kind == "cache" {
+        return Ok(());
+    }
+    Err(Failure::refused(
+        format!(
+            "ring {} is durable, but {what} needs a cache ring",
+            ring.ring
+        ),
+        "use a ring created with --kind cache",
+    ))
+}
+
+/// Requests the join and returns its change ID, or `None` if the node is a member or about to become one.
+pub async fn request(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Result<Option<u64>> {
+    let request = v1::JoinNodeRequest {
+        ring: ring.to_string(),
+        node: node.to_string(),
+        ..Default::default()
+    };
+    match admin.join_node(request).await {
+        Ok(accepted) => {
+            info!(change = accepted.change_id, notes = ?accepted.notes, "requested the join");
+            Ok(Some(accepted.change_id))
+        }
+        Err(AdminError::Refused { name, .. }) if name == "AlreadyMember" => Ok(None),
+        // The usual advice is to retry with --accept, which a daemon does not have.
+        Err(AdminError::Refused { name, message }) if name == "CarriesAll" => {
+            let next = format!("to proceed anyway, run `annulus node join {ring} {node} --accept`");
+            Err(Failure::rejected(&name, &message, &next))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The `--join` of a key-value or Redis node. Unlike the sidecar's, it logs every failure and tries again:
+/// the flag stays on across restarts, and must never stop a node that holds data.
+pub struct Joiner {
+    enabled: bool,
+    global: Global,
+    ring: RingName,
+    node: NodeId,
+    /// Created on first use, so that a member starts even if the operator's certificate has expired.
+    admin: Option<AdminClient>,
+    /// The open change that makes this node a member, as last seen.
+    change: Option<u64>,
+    /// What the node's store offers. A cache store suits only a cache ring.
+    store: RingKind,
+}
+
+/// What a data node does about its join, given the ring's status.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Request,
+    /// Wait for this change, which makes the node a member.
+    Follow(u64),
+    /// Wait, because the ring does not list this process's incarnation.
+    Wait,
+    /// Stop, for this reason.
+    End(&'static str),
+}
+
+impl Joiner {
+    /// `args` must already be merged with the configuration file.
+    pub fn new(
+        args: &JoinArgs,
+        global: &Global,
+        ring: &RingName,
+        node: &NodeId,
+        store: RingKind,
+    ) -> Self {
+        Self {
+            enabled: args.join,
+            global: args.as_operator(global),
+            ring: ring.clone(),
+            node: node.clone(),
+            admin: None,
+            change: None,
+            store,
+        }
+    }
+
+    /// Runs until the node has become a member, or an operator has aborted its join. It joins at most once,
+    /// so it does not undo a later drain.
+    pub async fn run(mut self, status: impl Fn() -> AgentStatus) {
+        if !self.enabled {
+            return;
+        }
+        let mut polls = Backoff::new(Duration::from_secs(1), MAX_POLL_DELAY);
+        let mut refusals = Backoff::new(Duration::from_secs(2), MAX_REFUSAL_DELAY);
+        let mut delay = STATUS_INTERVAL;
+        let started_as = status().incarnation;
+        loop {
+            tokio::time::sleep(delay).await;
+            let status = status();
+            // The agent logs why it is not connected: an outage, a ring that does not exist yet, or a
+            // directory that the leader refuses. A join must not go ahead in the name of a refused process.
+            if status.linked_to.is_none() {
+                delay = STATUS_INTERVAL;
+                continue;
+            }
+            // A member makes no admin call. After a new registration, the view may be the old directory's.
+            if status.member && status.incarnation == started_as {
+                return;
+            }
+            delay = match self.advance(status.incarnation.0).await {
+                Ok(true) => return,
+                Ok(false) => polls.next_delay(),
+                Err(failure) => {
+                    let reason = hints::fill(&failure.to_string(), self.ring.as_str());
+                    warn!(%reason, "cannot join yet, retrying");
+                    match failure.kind() {
+                        Kind::Unavailable | Kind::Unknown => polls.next_delay(),
+                        _ => refusals.next_delay(),
+                    }
+                }
+            };
+        }
+    }
+
+    /// Takes the next step. Returns whether it was the last.
+    async fn advance(&mut self, incarnation: u64) -> Result<bool> {
+        let admin = match self.admin.clone() {
+            Some(admin) => admin,
+            None => {
+                check_role(&self.global, &self.ring)?;
+                self.admin.insert(self.global.admin()?).clone()
+            }
+        };
+        let ring = admin.ring(&self.ring, Read::Linearizable).await?;
+        match next_step(&ring, self.node.as_str(), incarnation, self.change) {
+            Step::Request => {
+                if self.store == RingKind::Cache {
+                    check_cache(&ring, "a Redis node")?;
+                }
+                self.change = request(&admin, &self.ring, &self.node).await?;
+            }
+            Step::Follow(change) => self.change = Some(change),
+            Step::Wait => {}
+            Step::End(reason) => {
+                info!(reason, "no join to request");
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn next_step(ring: &v1::RingStatus, node: &str, incarnation: u64, followed: Option<u64>) -> Step {
+    let followed = ring.changes.iter().find(|one| Some(one.id) == followed);
+    match followed.map(v1::ChangeStatus::state) {
+        Some(ChangeState::Done) => return Step::End("the join is done"),
+        Some(ChangeState::Aborted) => return Step::End("the join was aborted"),
+        _ => {}
+    }
+    let is_own = |one: &&v1::NodeStatus| one.node_id == node && one.incarnation == incarnation;
+    let Some(own) = ring.nodes.iter().find(is_own) else {
+        return Step::Wait;
+    };
+    if own.member {
+        return Step::End("the node is a member");
+    }
+    let open = ring.changes.iter().find(|one| {
+        let joins =
+            (one.kind == "join" && one.node == node) || one.replacement.as_deref() == Some(node);
+        joins && matches!(one.state(), ChangeState::Queued | ChangeState::Running)
+    });
+    open.map_or(Step::Request, |one| Step::Follow(one.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A ring that lists `n1` with incarnation 2, and has at most one change, whose ID is 7.
+    fn ring(member: bool, join: Option<ChangeState>) -> v1::RingStatus {
+        let change = |state: ChangeState| v1::ChangeStatus {
+            id: 7,
+            kind: "join".to_owned(),
+            node: "n1".to_owned(),
+            state: state.into(),
+            ..Default::default()
+        };
+        v1::RingStatus {
+            nodes: vec![v1::NodeStatus {
+                node_id: "n1".to_owned(),
+                incarnation: 2,
+                member,
+                ..Default::default()
+            }],
+            changes: Vec::from_iter(join.map(change)),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn only_a_registered_node_without_an_open_join_requests_one() {
+        let step = |ring: &v1::RingStatus| next_step(ring, "n1", 2, None);
+        assert_eq!(step(&ring(false, None)), Step::Request);
+        assert!(matches!(step(&ring(true, None)), Step::End(_)));
+        let mut queued = ring(false, Some(ChangeState::Queued));
+        assert_eq!(step(&queued), Step::Follow(7));
+        let change = &mut queued.changes[0];
+        (change.kind, change.node) = ("replace".to_owned(), "n0".to_owned());
+        assert_eq!(step(&queued), Step::Request);
+        queued.changes[0].replacement = Some("n1".to_owned());
+        assert_eq!(step(&queued), Step::Follow(7));
+    }
+
+    #[test]
+    fn a_process_does_not_join_for_another_directory_with_its_name() {
+        for member in [false, true] {
+            assert_eq!(next_step(&ring(member, None), "n1", 3, None), Step::Wait);
+        }
+    }
+
+    #[test]
+    fn a_refused_join_is_requested_again_but_an_aborted_one_only_after_a_restart() {
+        let refused = ring(false, Some(ChangeState::Refused));
+        assert_eq!(next_step(&refused, "n1", 2, Some(7)), Step::Request);
+        let aborted = ring(false, Some(ChangeState::Aborted));
+        assert!(matches!(
+            next_step(&aborted, "n1", 2, Some(7)),
+            Step::End(_)
+        ));
+        assert_eq!(next_step(&aborted, "n1", 2, None), Step::Request);
+    }
+}
