@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use annulus_membership::{
     Change, ChangePhase, ChangeRecord, NodeReport, PinKind, Reports, RingState, Spans, State,
-    TransitionState, condition,
+    TransitionState, condition, fold,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, Member, NodeId, RingName, Slot, Step};
@@ -125,6 +125,8 @@ pub(super) fn ring(
             safety_window_ms: ring.config.safety_window_ms,
             suspect_ms: Some(ring.config.liveness.suspect_ms),
             down_ms: Some(ring.config.liveness.down_ms),
+            auto_remove_ms: Some(ring.auto_remove_ms.unwrap_or(0)),
+            projected: Some(projected(ring)),
             batches: count(ring.batches.len()),
             // Use the starting epoch, which stays the same while a client waits for its conversion to
             // end.
@@ -165,6 +167,29 @@ pub(super) fn ring(
             .and_then(|id| context.streams.tls(name, &id));
     }
     status
+}
+
+/// The ring after its queued and running changes.
+fn projected(ring: &RingState) -> v1::ProjectedRing {
+    let expected = fold::after_queue(ring);
+    let buckets: BTreeMap<&NodeId, usize> = expected.buckets.iter().zip(0..).collect();
+    let mut members: Vec<_> = expected.members.iter().collect();
+    members.sort_by_key(|(node, _)| buckets.get(*node).copied());
+    let members = members
+        .into_iter()
+        .map(|(node, (zone, weight))| v1::ProjectedMember {
+            node: node.to_string(),
+            zone: zone.to_string(),
+            weight: weight.get(),
+        });
+    v1::ProjectedRing {
+        members: members.collect(),
+        rf: expected.replication.rf.into(),
+        w: expected.replication.w.into(),
+        r: expected.replication.r.into(),
+        layout: expected.strategy.name().to_owned(),
+        tokens: layout::tokens(expected.strategy),
+    }
 }
 
 /// How many of the most lagging watchers to show.
