@@ -67,7 +67,11 @@ impl RequestedChange {
 
 /// Returns a note for each of `nodes` that is not connected to the leader, since the change waits for
 /// them. Returns no notes if the status call fails.
-async fn disconnected_notes(admin: &AdminClient, ring: &RingName, nodes: &[NodeId]) -> Vec<String> {
+pub async fn disconnected_notes(
+    admin: &AdminClient,
+    ring: &RingName,
+    nodes: &[NodeId],
+) -> Vec<String> {
     let Ok(status) = ring_view(admin, ring).await else {
         return Vec::new();
     };

@@ -1,6 +1,7 @@
 //! The top-level commands. Each module owns its arguments, its API call and its view.
 
 pub mod access;
+pub mod apply;
 pub mod audit;
 pub mod backup;
 pub mod cert;
@@ -82,6 +83,9 @@ pub enum Command {
     /// Create, bootstrap, configure and inspect rings
     #[command(subcommand)]
     Ring(ring::RingCommand),
+    /// Make a ring match a file of settings, members and weights
+    #[command(after_help = apply::AFTER_HELP)]
+    Apply(apply::ApplyArgs),
     /// Join, drain, replace and inspect data nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -162,7 +166,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Manage a cluster",
         &[
-            "cluster", "ring", "node", "zone", "change", "plan", "backup",
+            "cluster", "ring", "apply", "node", "zone", "change", "plan", "backup",
         ],
     ),
     (
@@ -206,6 +210,7 @@ pub async fn run(global: &Global, command: Command) -> Result {
         Command::Cluster(command) => cluster::run(global, command).await,
         Command::Backup(command) => backup::run(global, &command).await,
         Command::Ring(command) => ring::run(global, command).await,
+        Command::Apply(args) => apply::run(global, &args).await,
         Command::Node(command) => node::run(global, command).await,
         Command::Zone(command) => zone::run(global, command).await,
         Command::Change(command) => change::run(global, command).await,

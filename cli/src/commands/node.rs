@@ -29,14 +29,15 @@ use crate::{
 
 mod at_risk;
 mod restart;
+mod several;
 
 /// `annulus node ..`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Add a registered node to the ring and move its share of slots to it
+    /// Add registered nodes to the ring and move their share of slots to them
     #[command(after_help = "Example:\n  annulus node join users n4")]
     Join(JoinArgs),
-    /// Move all slots off a node, then remove it from the ring
+    /// Move all slots off nodes, then remove them from the ring
     #[command(after_help = "Example:\n  annulus node drain users n1")]
     Drain(DrainArgs),
     /// Replace a member with a registered node in the same zone
@@ -113,6 +114,12 @@ pub struct JoinArgs {
     pub ring: RingName,
     /// Node name
     pub node: NodeId,
+    /// More nodes to join in the same transition
+    #[arg(value_name = "NODES")]
+    pub more: Vec<NodeId>,
+    /// Whether to skip the nodes that are done.
+    #[command(flatten)]
+    pub if_needed: several::IfNeeded,
     /// Fail unless the node registered with this zone
     #[arg(long)]
     pub zone: Option<Zone>,
@@ -134,6 +141,12 @@ pub struct DrainArgs {
     pub ring: RingName,
     /// Node name
     pub node: NodeId,
+    /// More nodes to drain in the same transition
+    #[arg(value_name = "NODES")]
+    pub more: Vec<NodeId>,
+    /// Whether to skip the nodes that are done.
+    #[command(flatten)]
+    pub if_needed: several::IfNeeded,
     /// Spread the change over N transitions
     #[arg(long = "in", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
     pub steps: Option<u32>,
@@ -267,6 +280,12 @@ pub struct ForcedRemovalArgs {
 pub async fn run(global: &Global, command: NodeCommand) -> Result {
     let admin = global.admin()?;
     match command {
+        NodeCommand::Join(args) if !args.more.is_empty() => {
+            several::join(global, &admin, &args).await
+        }
+        NodeCommand::Drain(args) if !args.more.is_empty() => {
+            several::drain(global, &admin, &args).await
+        }
         NodeCommand::Join(args) => join(global, &admin, args).await,
         NodeCommand::Drain(args) => drain(global, &admin, args).await,
         NodeCommand::Replace(args) => replace(global, &admin, args).await,

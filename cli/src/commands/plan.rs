@@ -28,7 +28,9 @@ use crate::{
 };
 
 mod diff;
-mod syntax;
+pub(super) mod projection;
+pub(super) mod submit;
+pub(super) mod syntax;
 mod table;
 pub(crate) mod view;
 
@@ -349,11 +351,7 @@ async fn commit(
     }
     let leavers: Vec<String> = planned.changes.iter().filter_map(syntax::leaver).collect();
     if !leavers.is_empty() {
-        accepted.notes.push(format!(
-            "keep {} running while `annulus status` lists them; their logs say when they can be \
-             stopped",
-            leavers.join(", ")
-        ));
+        accepted.notes.push(submit::keep_running(&leavers));
     }
     if let Ok(view) = ring_view(admin, ring).await {
         accepted.epoch = view.epoch.0;

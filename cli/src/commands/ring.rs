@@ -1,5 +1,6 @@
 //! `annulus ring`: the subcommands, the ring list and the output that the subcommands share.
 
+mod config;
 mod convert;
 pub mod create;
 mod dump;
@@ -63,6 +64,12 @@ pub enum RingCommand {
         /// Read the contacted server's local state, which may be stale
         #[arg(long)]
         local: bool,
+    },
+    /// Print a ring's settings and members as a file for `apply`
+    #[command(after_help = "Example:\n  annulus ring config users")]
+    Config {
+        /// Ring name
+        ring: RingName,
     },
     /// Print a snapshot with every member and slot
     Dump {
@@ -190,6 +197,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             let ring = admin.ring(&ring, read_mode(local)).await?;
             render::print(global.output, &RingView::from(ring))
         }
+        RingCommand::Config { ring } => config::print(global, &admin, &ring).await,
         RingCommand::Dump { ring, epoch, local } => {
             snapshots::print_dump(global, &admin, ring, epoch, local).await
         }

@@ -34,7 +34,7 @@ pub async fn wait(global: &Global, admin: &AdminClient, ring: &RingName, change:
 }
 
 /// Awaits `waiting`. On Ctrl-C, fails with the message that `what` continues and the advice `next`.
-async fn until_ctrl_c<T>(
+pub async fn until_ctrl_c<T>(
     waiting: impl Future<Output = Result<T>>,
     what: &str,
     next: &str,

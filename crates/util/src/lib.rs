@@ -8,4 +8,4 @@ mod text;
 pub use backoff::Backoff;
 pub use file::{sync_directory, write_atomically};
 pub use suggest::nearest_key;
-pub use text::{decode_text, read_toml_text};
+pub use text::{decode_text, read_toml_text, toml_text};

@@ -105,7 +105,11 @@ pub fn read_toml_text(path: &Path) -> io::Result<String> {
     toml_text(BufReader::new(File::open(path)?))
 }
 
-fn toml_text(input: impl BufRead) -> io::Result<String> {
+/// Like [`read_toml_text`], for a stream such as standard input.
+///
+/// # Errors
+/// See [`read_toml_text`].
+pub fn toml_text(input: impl BufRead) -> io::Result<String> {
     let mut bytes = Vec::new();
     decode_text(input)?
         .take(MAX_TOML_BYTES + 1)

@@ -1,0 +1,396 @@
+//! `annulus apply`: makes a ring match a file.
+//!
+//! The command keeps no state. Each step starts from a new comparison with the ring as it will be after
+//! its open changes, so a repeated run continues an interrupted one.
+
+mod compare;
+pub mod file;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::{path::PathBuf, time::Duration};
+
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_proto::v1;
+use annulus_ring::{NodeId, RingName};
+use clap::Args;
+use tokio::time::Instant;
+
+use self::{
+    compare::{Difference, Times, compare, creation},
+    file::{RingFile, similar},
+    report::{Report, State},
+};
+use super::{
+    plan::{
+        projection::Projection,
+        submit::{Submitted, keep_running, submit, wait_for_all},
+    },
+    ring::create::bootstrap_request,
+};
+use crate::{
+    exit::{Failure, Result},
+    input::{Global, values::trimmed},
+    output::{
+        hints, progress,
+        render::{self, Output, Wide},
+    },
+};
+
+/// The end of `annulus apply --help`.
+pub const AFTER_HELP: &str = "\
+A ring file; `ring config` prints one with every key:
+  ring = \"users\"
+  rf = 3
+  members = [
+    { node = \"n1\", zone = \"z1\", weight = 100 },
+    { node = \"n2\", zone = \"z2\", weight = 100 },
+    { node = \"n3\", zone = \"z3\", weight = 100 },
+  ]
+
+Examples:
+  annulus apply -f ring.toml --dry-run
+  annulus apply -f ring.toml --allow-drain n7,n8,n9";
+
+/// How often the initial members' registrations are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The least time that the initial members get to connect. An agent that started before its ring existed
+/// pauses for up to 10 s between attempts.
+const CONNECT_TIME: Duration = Duration::from_secs(20);
+
+/// `annulus apply`.
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    /// Ring file in TOML, or - for standard input
+    #[arg(short, long)]
+    pub file: PathBuf,
+    /// Show the difference and change nothing
+    #[arg(long, conflicts_with = "detach")]
+    pub dry_run: bool,
+    /// Allow these members to lose their slots, if the file omits them or gives them weight 0
+    #[arg(long, value_name = "NODE,..", value_delimiter = ',', value_parser = trimmed::<NodeId>)]
+    pub allow_drain: Vec<NodeId>,
+    /// Allow a lower rf, unsafe quorums, too few initial nodes or zones, or a node that holds every slot
+    #[arg(long)]
+    pub accept: bool,
+    /// Create a missing ring even if another ring has a similar name or a node of the same name
+    #[arg(long)]
+    pub create: bool,
+    /// Return as soon as the changes are accepted
+    #[arg(long)]
+    pub detach: bool,
+}
+
+/// Runs `annulus apply`.
+pub async fn run(global: &Global, args: &ApplyArgs) -> Result {
+    if global.output == Output::Csv {
+        return Err(render::no_csv());
+    }
+    let file = RingFile::load(&args.file)?;
+    let admin = global.admin()?;
+    let what = format!("any accepted change of ring {}", file.ring);
+    let applying = reconcile(global, &admin, args, &file);
+    match progress::until_ctrl_c(applying, &what, "run the command again to finish").await {
+        Ok(report) => render::print(global.output, &report),
+        Err(failure) => Err(failure.for_ring(file.ring.as_str())),
+    }
+}
+
+async fn reconcile(
+    global: &Global,
+    admin: &AdminClient,
+    args: &ApplyArgs,
+    file: &RingFile,
+) -> Result<Report> {
+    let name = &file.ring;
+    let cluster = admin.cluster_status(Read::Linearizable).await?;
+    check_cluster(file, &hex::encode(&cluster.cluster_id))?;
+    let check = |difference: &Difference| {
+        check_level(&difference.times, cluster.feature_level)?;
+        check_confirmed(args, difference)
+    };
+    let (mut lines, mut notes) = (Vec::new(), Vec::new());
+
+    if !cluster.rings.iter().any(|ring| ring.ring == name.as_str()) {
+        if !args.create {
+            check_not_lost(name, &cluster.unknown_rings)?;
+            check_not_misspelled(file, &cluster.rings)?;
+        }
+        let (request, mut difference) = creation(file, args.accept)?;
+        if args.dry_run {
+            check_level(&difference.times, cluster.feature_level)?;
+            return Ok(preview(args, name, difference, &[]));
+        }
+        check(&difference)?;
+        match admin.create_ring(request).await {
+            // Another run was faster.
+            Err(AdminError::Refused { name, .. }) if name == "RingExists" => {}
+            created => notes.extend(hints::notes(&created?, name)),
+        }
+        eprintln!("ring {name} is created");
+        difference.lines.retain(|line| line.action == "create");
+        lines = difference.lines;
+    }
+
+    let mut ring = Projection::read(admin, name).await?;
+    if args.dry_run {
+        let difference = compare(file, &ring, args.accept)?;
+        check_level(&difference.times, cluster.feature_level)?;
+        return Ok(preview(args, name, difference, &running(&ring)));
+    }
+    if !ring.view.founded {
+        ring = wait_for_nodes(global, admin, file, ring).await?;
+        let mut difference = compare(file, &ring, args.accept)?;
+        check(&difference)?;
+        if !difference.bootstrap.is_empty() {
+            let request = bootstrap_request(name, &difference.bootstrap, args.accept);
+            match admin.found_ring(request).await {
+                Err(AdminError::Refused { name, .. }) if name == "AlreadyFounded" => {}
+                founded => notes.extend(hints::notes(&founded?, name)),
+            }
+            difference.lines.retain(|line| line.action == "bootstrap");
+            lines.extend(difference.lines);
+        }
+    }
+
+    // The plan goes before the times, because only a server can tell whether it is valid.
+    let mut difference = Difference::default();
+    let Submitted { ring, accepted } = submit(global, admin, name, args.detach, |ring| {
+        difference = compare(file, ring, args.accept)?;
+        check(&difference)?;
+        Ok(difference.changes.clone())
+    })
+    .await?;
+    set_times(admin, name, &difference.times).await?;
+    lines.extend(difference.lines);
+    notes.extend(hints::notes(&accepted, name));
+
+    let mut open = running(&ring);
+    open.extend(&accepted.change_ids);
+    let mut state = State::Matches;
+    if let Some(last) = open.last() {
+        if args.detach {
+            state = State::Changing;
+            eprintln!("{}", progress::follow_up_hint(global, name, *last));
+        } else {
+            let sentence = format!("waiting for change {}", render::commas(&open));
+            progress::print_accepted(global, &sentence, &[]);
+            wait_for_all(global, admin, name, &open).await?;
+        }
+    }
+    let is_drained = |node: &str| {
+        let mut drains = lines.iter().filter(|line| line.action == "drain");
+        ring.member(node).is_none() || drains.any(|line| line.name == node)
+    };
+    let leaving: Vec<String> = (ring.view.nodes.iter())
+        .filter(|node| node.member && !node.down && is_drained(&node.node))
+        .map(|node| node.node.clone())
+        .collect();
+    if !leaving.is_empty() {
+        notes.push(keep_running(&leaving));
+    }
+    Ok(Report {
+        ring: name.clone(),
+        state,
+        differences: lines,
+        needs: Vec::new(),
+        change_ids: open.into_iter().map(Wide).collect(),
+        notes,
+    })
+}
+
+/// The IDs of the open changes. Joins that are recorded for the bootstrap do not end by themselves.
+fn running(ring: &Projection) -> Vec<u64> {
+    let open = ring.open_changes().filter(|_| ring.view.founded);
+    open.map(|change| change.id.0).collect()
+}
+
+fn preview(args: &ApplyArgs, name: &RingName, difference: Difference, open: &[u64]) -> Report {
+    Report {
+        ring: name.clone(),
+        state: match (difference.lines.is_empty(), open.is_empty()) {
+            (false, _) => State::Differs,
+            (true, false) => State::Changing,
+            (true, true) => State::Matches,
+        },
+        needs: missing_flags(args, &difference),
+        differences: difference.lines,
+        change_ids: open.iter().copied().map(Wide).collect(),
+        notes: difference.risks,
+    }
+}
+
+fn check_cluster(file: &RingFile, found: &str) -> Result {
+    match &file.cluster_id {
+        Some(expected) if !expected.eq_ignore_ascii_case(found) => Err(Failure::rejected(
+            "WrongCluster",
+            &format!("the file is for cluster {expected}, but the servers belong to {found}"),
+            "check --endpoints, or correct cluster_id in the file",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a missing ring whose nodes still hold its data, as after a restore from an old backup.
+fn check_not_lost(name: &RingName, unknown_rings: &[String]) -> Result {
+    if !unknown_rings.iter().any(|ring| ring == name.as_str()) {
+        return Ok(());
+    }
+    Err(Failure::rejected(
+        "UnknownRing",
+        &format!("the servers do not know ring {name}, but nodes hold its data"),
+        "run `annulus ring recover RING`",
+    ))
+}
+
+/// Rejects a missing ring that looks like an existing one. Its nodes cannot settle the question, because
+/// they register only once the ring exists.
+fn check_not_misspelled(file: &RingFile, rings: &[v1::RingStatus]) -> Result {
+    let names: Vec<&str> = rings.iter().map(|ring| ring.ring.as_str()).collect();
+    let is_listed = |node: &v1::NodeStatus| {
+        let mut listed = file.listed().iter();
+        listed.any(|member| member.node.as_str() == node.node_id)
+    };
+    let shares_node = rings.iter().find(|ring| ring.nodes.iter().any(is_listed));
+    let shares_node = shares_node.map(|ring| ring.ring.as_str());
+    match similar(file.ring.as_str(), &names).or(shares_node) {
+        None => Ok(()),
+        Some(other) => Err(Failure::rejected(
+            "UnknownRing",
+            &format!("ring {} does not exist; did you mean {other}?", file.ring),
+            &format!(
+                "correct the file, or create a new ring with `{}`",
+                command_with(&["--create".to_owned()])
+            ),
+        )),
+    }
+}
+
+fn check_level(times: &Times, level: u32) -> Result {
+    let needing = [
+        times.soak,
+        times.grace,
+        times.suspect_after,
+        times.down_after,
+    ];
+    if level >= 2 || needing.iter().all(Option::is_none) {
+        return Ok(());
+    }
+    Err(Failure::rejected(
+        "FeatureLevelTooLow",
+        "changing soak, grace, suspect_after or down_after needs feature level 2",
+        "raise the level with `annulus cluster upgrade finalize`",
+    ))
+}
+
+/// The members that would lose their slots although the command line does not name them.
+fn unconfirmed<'a>(args: &ApplyArgs, difference: &'a Difference) -> Vec<&'a str> {
+    let vacated = difference.vacated.iter().map(String::as_str);
+    vacated
+        .filter(|node| args.allow_drain.iter().all(|one| one.as_str() != *node))
+        .collect()
+}
+
+/// The confirmations that the command line lacks, as arguments.
+fn missing_flags(args: &ApplyArgs, difference: &Difference) -> Vec<String> {
+    let mut flags = Vec::new();
+    let nodes = unconfirmed(args, difference);
+    if !nodes.is_empty() {
+        flags.extend(["--allow-drain".to_owned(), nodes.join(",")]);
+    }
+    if !args.accept && !difference.risks.is_empty() {
+        flags.push("--accept".to_owned());
+    }
+    flags
+}
+
+fn check_confirmed(args: &ApplyArgs, difference: &Difference) -> Result {
+    let flags = missing_flags(args, difference);
+    if flags.is_empty() {
+        return Ok(());
+    }
+    let mut reasons = Vec::new();
+    let nodes = unconfirmed(args, difference);
+    if !nodes.is_empty() {
+        let nodes = nodes.join(", ");
+        reasons.push(format!("the file would move all slots off {nodes}"));
+    }
+    if !args.accept {
+        reasons.extend(difference.risks.iter().cloned());
+    }
+    Err(Failure::refused(
+        reasons.join("; "),
+        format!("correct the file, or run `{}`", command_with(&flags)),
+    ))
+}
+
+/// This process's command line with more arguments, quoted for a shell.
+fn command_with(more: &[String]) -> String {
+    let given = std::env::args_os().skip(1);
+    let given = given.map(|word| word.to_string_lossy().into_owned());
+    let quote = |word: String| {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/=".contains(c);
+        if !word.is_empty() && word.chars().all(is_plain) {
+            word
+        } else {
+            format!("'{}'", word.replace('\'', r"'\''"))
+        }
+    };
+    let words: Vec<String> = given.chain(more.iter().cloned()).map(quote).collect();
+    format!("annulus {}", words.join(" "))
+}
+
+/// Gives the initial members time to connect. The comparison and the bootstrap name those that do not.
+async fn wait_for_nodes(
+    global: &Global,
+    admin: &AdminClient,
+    file: &RingFile,
+    mut ring: Projection,
+) -> Result<Projection> {
+    let all_connected = |ring: &Projection| {
+        file.listed().iter().all(|member| {
+            let node = ring.node(member.node.as_str());
+            node.is_some_and(|node| node.linked == Some(true))
+        })
+    };
+    if !all_connected(&ring) {
+        progress::print_accepted(global, "waiting for the initial members to connect", &[]);
+    }
+    let start = Instant::now();
+    while !all_connected(&ring) && start.elapsed() < global.timeout.max(CONNECT_TIME) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        ring = Projection::read(admin, &file.ring).await?;
+    }
+    Ok(ring)
+}
+
+async fn set_times(admin: &AdminClient, name: &RingName, times: &Times) -> Result {
+    if times.soak.or(times.grace).is_some() {
+        let request = v1::SetRetentionRequest {
+            request_id: admin.request_id(),
+            ring: name.to_string(),
+            soak_ms: times.soak.map(|time| time.0),
+            grace_ms: times.grace.map(|time| time.0),
+        };
+        admin.set_retention(request).await?;
+    }
+    if times.suspect_after.or(times.down_after).is_some() {
+        let request = v1::SetLivenessRequest {
+            request_id: admin.request_id(),
+            ring: name.to_string(),
+            suspect_ms: times.suspect_after.map(|time| time.0),
+            down_ms: times.down_after.map(|time| time.0),
+        };
+        admin.set_liveness(request).await?;
+    }
+    if let Some(limit) = times.auto_remove {
+        let request = v1::AutoRemoveRequest {
+            request_id: admin.request_id(),
+            ring: name.to_string(),
+            after_ms: limit.0,
+        };
+        admin.set_auto_remove(request).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,450 @@
+//! Compares a ring file with a ring. Nothing here does I/O.
+
+use std::fmt::Display;
+
+use annulus_membership::{LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS};
+use annulus_proto::v1::{self, ProjectedMember, planned_change::Change};
+use annulus_ring::{NodeId, Replication, ReplicationError, strategy::DEFAULT_TOKENS};
+use serde::Serialize;
+
+use super::file::{Limit, Member, RingFile, Time, similar};
+use crate::{
+    commands::plan::projection::{Projection, as_member},
+    exit::{Failure, Result},
+    output::render::{commas, or_dash},
+};
+
+/// The longest soak or grace period that the servers accept: 100 years.
+const MAX_RETENTION_MS: u64 = 100 * 365 * 86_400_000;
+const CORRECT_FILE: &str = "correct the file";
+
+/// What must happen for a ring to match its file.
+#[derive(Debug, Default)]
+pub struct Difference {
+    /// Everything that differs, for display.
+    pub lines: Vec<Line>,
+    /// The initial members, if the ring must be bootstrapped.
+    pub bootstrap: Vec<NodeId>,
+    /// The changes that move data, in an order in which each is valid after the earlier ones.
+    pub changes: Vec<Change>,
+    /// The times that differ.
+    pub times: Times,
+    /// The members that lose all their slots. Each needs `--allow-drain`.
+    pub vacated: Vec<String>,
+    /// The consequences that need `--accept`.
+    pub risks: Vec<String>,
+}
+
+/// The settings that change at once, without a transition.
+#[derive(Debug, Default, PartialEq)]
+pub struct Times {
+    pub soak: Option<Time>,
+    pub grace: Option<Time>,
+    pub suspect_after: Option<Time>,
+    pub down_after: Option<Time>,
+    pub auto_remove: Option<Limit>,
+}
+
+/// One difference.
+#[derive(Clone, Debug, Serialize)]
+pub struct Line {
+    /// "create", "bootstrap", "set", "join", "zone", "weight" or "drain".
+    pub action: &'static str,
+    /// The ring, setting or node.
+    pub name: String,
+    pub from: Option<String>,
+    pub to: Option<String>,
+}
+
+impl Difference {
+    fn add(&mut self, action: &'static str, name: impl Display) {
+        self.lines.push(Line {
+            action,
+            name: name.to_string(),
+            from: None,
+            to: None,
+        });
+    }
+
+    /// Records and returns `to` if it is given and differs from `from`.
+    fn changed<T: PartialEq + Display>(
+        &mut self,
+        action: &'static str,
+        name: impl Display,
+        from: Option<T>,
+        to: Option<T>,
+    ) -> Option<T> {
+        let to = to.filter(|to| Some(to) != from.as_ref())?;
+        self.lines.push(Line {
+            action,
+            name: name.to_string(),
+            from: from.map(|from| from.to_string()),
+            to: Some(to.to_string()),
+        });
+        Some(to)
+    }
+
+    fn bootstrap_with(&mut self, members: &[Member], rf: u8) {
+        for member in members {
+            self.add("bootstrap", &member.node);
+            self.bootstrap.push(member.node.clone());
+        }
+        let count = members.len();
+        if (1..usize::from(rf)).contains(&count) {
+            let risk = format!("the ring would start with {count} node(s) for rf {rf}");
+            self.risks.push(risk);
+        }
+    }
+
+    fn check_quorums(&mut self, to: Replication, window: Option<Limit>) -> Result {
+        let has_window = window.is_some_and(|window| window.0.is_some());
+        match to.check() {
+            Err(error @ ReplicationError::OutOfRange { .. }) => {
+                return Err(Failure::usage(error, CORRECT_FILE));
+            }
+            Err(ReplicationError::NoMajority { .. }) if has_window => {}
+            Err(error) => self.risks.push(error.to_string()),
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
+    fn compare_times(&mut self, file: &RingFile, found: &RingFile) -> Result {
+        let mut set = |key: &str, from: Option<Time>, to| self.changed("set", key, from, to);
+        let soak = set("soak", found.soak, file.soak);
+        let grace = set("grace", found.grace, file.grace);
+        let defaults = Liveness::default();
+        let now = Liveness {
+            suspect_ms: (found.suspect_after).map_or(defaults.suspect_ms, |time| time.0),
+            down_ms: found.down_after.map_or(defaults.down_ms, |time| time.0),
+        };
+        let ms = |time: Option<Time>| time.map(|time| time.0);
+        let then = now.with(ms(file.suspect_after), ms(file.down_after));
+        let (suspect, down) = (Time(then.suspect_ms), Time(then.down_ms));
+        let suspect_after = set("suspect_after", Some(Time(now.suspect_ms)), Some(suspect));
+        let down_after = set("down_after", Some(Time(now.down_ms)), Some(down));
+        let auto_remove = self.changed("set", "auto_remove", found.auto_remove, file.auto_remove);
+        self.times = Times {
+            soak,
+            grace,
+            suspect_after,
+            down_after,
+            auto_remove,
+        };
+        let (least, most) = (Time(*LIVENESS_MS.start()), Time(*LIVENESS_MS.end()));
+        let problem = if ![least.0, suspect.0, down.0, most.0].is_sorted() {
+            format!(
+                "suspect_after is {suspect} and down_after is {down}, expected \
+                 {least} <= suspect_after <= down_after <= {most}"
+            )
+        } else if let Some(Limit(Some(ms))) = auto_remove
+            && ms < MIN_AUTO_REMOVE_MS
+        {
+            let (found, least) = (Time(ms), Time(MIN_AUTO_REMOVE_MS));
+            format!("auto_remove is {found}, expected at least {least} or \"off\"")
+        } else if ms(soak).max(ms(grace)) > Some(MAX_RETENTION_MS) {
+            format!("soak and grace must be at most {}", Time(MAX_RETENTION_MS))
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(problem, CORRECT_FILE))
+    }
+}
+
+/// The quorums for `rf`. Those that the file omits are the defaults of `ring create`.
+fn quorums(file: &RingFile, rf: u8) -> Replication {
+    let w = file.w.unwrap_or(rf / 2 + 1);
+    let r = file.r.unwrap_or(rf.saturating_sub(w).saturating_add(1));
+    Replication { rf, w, r }
+}
+
+/// The token count for `layout`.
+fn token_count(file: &RingFile, layout: &str, found: Option<u32>) -> Result<Option<u32>> {
+    match (layout, file.tokens) {
+        ("tokens", count) => Ok(Some(count.or(found).unwrap_or(DEFAULT_TOKENS))),
+        (_, None) => Ok(None),
+        (_, Some(_)) => Err(Failure::usage(
+            format!("the file sets tokens, but the {layout} layout has none"),
+            "remove the key, or set layout = \"tokens\"",
+        )),
+    }
+}
+
+/// The request that creates the file's ring, and what else a missing ring needs.
+pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest, Difference)> {
+    let mut difference = Difference::default();
+    difference.add("create", &file.ring);
+    let layout = file.layout.as_deref().unwrap_or("slots");
+    let default_rf = if layout == "jump" { 1 } else { 3 };
+    let replication = quorums(file, file.rf.unwrap_or(default_rf));
+    difference.check_quorums(replication, file.safety_window)?;
+    if file.kind.as_deref() == Some("cache") {
+        // A new cache may have weak quorums.
+        difference.risks.clear();
+    }
+    difference.bootstrap_with(file.listed(), replication.rf);
+    let created = RingFile {
+        suspect_after: None,
+        down_after: None,
+        auto_remove: Some(Limit(None)),
+        ..file.clone()
+    };
+    difference.compare_times(file, &created)?;
+    let hit_ratio_permille = file.hit_ratio.unwrap_or(0);
+    let warm_up = file.warm_up.and_then(|limit| limit.0);
+    if hit_ratio_permille > 0 && warm_up.is_none() {
+        return Err(Failure::usage("hit_ratio needs warm_up", CORRECT_FILE));
+    }
+    let request = v1::CreateRingRequest {
+        request_id: Default::default(),
+        ring: file.ring.to_string(),
+        slot_bits: file.slot_bits.unwrap_or(0),
+        rf: replication.rf.into(),
+        w: replication.w.into(),
+        r: replication.r.into(),
+        hash: file.hash.clone().unwrap_or_default(),
+        seed: file.seed.unwrap_or_default().0,
+        hash_tags: file.hash_tags.unwrap_or(false),
+        soak_ms: file.soak.map(|time| time.0),
+        grace_ms: file.grace.map(|time| time.0),
+        accept,
+        kind: file.kind.clone().unwrap_or_default(),
+        warm_up: warm_up.map(|limit_ms| v1::WarmUp {
+            limit_ms,
+            hit_ratio_permille,
+        }),
+        serve_when_isolated: file.stop_when_isolated.map(|stops| !stops),
+        safety_window_ms: file.safety_window.and_then(|limit| limit.0),
+        layout: layout.to_owned(),
+        tokens: token_count(file, layout, None)?,
+    };
+    Ok((request, difference))
+}
+
+/// Compares `file` with an existing ring. `accept` is copied into the changes that take it.
+///
+/// # Errors
+/// The file is invalid for this ring, or asks for something that `apply` does not do.
+pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Difference> {
+    let found = RingFile::of(&file.ring, ring);
+    check_fixed(file, &found)?;
+    let mut difference = Difference::default();
+    difference.compare_times(file, &found)?;
+
+    let name = file.layout.as_ref().unwrap_or(&ring.next.layout);
+    let tokens = token_count(file, name, found.tokens)?;
+    let renamed = difference.changed("set", "layout", found.layout.as_ref(), Some(name));
+    let recounted = difference.changed("set", "tokens", found.tokens, tokens);
+    let mut layout = (renamed.is_some() || recounted.is_some()).then(|| {
+        let layout = name.clone();
+        Change::Layout(v1::PlannedLayout { layout, tokens })
+    });
+
+    let from = Replication {
+        rf: found.rf.unwrap_or(0),
+        w: found.w.unwrap_or(0),
+        r: found.r.unwrap_or(0),
+    };
+    let to = match file.rf.filter(|rf| *rf != from.rf) {
+        Some(rf) => quorums(file, rf),
+        None => Replication {
+            rf: from.rf,
+            w: file.w.unwrap_or(from.w),
+            r: file.r.unwrap_or(from.r),
+        },
+    };
+    difference.changed("set", "rf", Some(from.rf), Some(to.rf));
+    difference.changed("set", "w", Some(from.w), Some(to.w));
+    difference.changed("set", "r", Some(from.r), Some(to.r));
+    if to != from {
+        difference.check_quorums(to, found.safety_window)?;
+    }
+    if to.rf < from.rf {
+        let risk = format!("rf would fall from {} to {}", from.rf, to.rf);
+        difference.risks.push(risk);
+    }
+    let replication = (to != from).then(|| {
+        let [rf, w, r] = [to.rf, to.w, to.r].map(u32::from);
+        Change::Replication(v1::PlannedReplication { rf, w, r, accept })
+    });
+
+    let mut moves = Moves::default();
+    if let Some(members) = &file.members {
+        if !ring.view.founded {
+            difference.bootstrap_with(members, from.rf);
+        }
+        moves = compare_members(members, ring, to.rf, accept, &mut difference)?;
+    }
+    if !ring.view.founded && difference.bootstrap.is_empty() && (layout.is_some() || to != from) {
+        return Err(Failure::rejected(
+            "NotFounded",
+            "the layout and the replication can change only once the ring is bootstrapped",
+            "list the members in the file",
+        ));
+    }
+    // Jump allows neither weights nor replicas, so a ring leaves it first and enters it last.
+    let changes = &mut difference.changes;
+    changes.extend(layout.take_if(|_| name != "jump"));
+    changes.extend(moves.adding);
+    changes.extend(replication);
+    changes.extend(moves.removing);
+    changes.extend(moves.after_joins);
+    changes.extend(layout);
+    Ok(difference)
+}
+
+/// Rejects a difference in a setting that is fixed, or whose change stops the ring.
+fn check_fixed(file: &RingFile, found: &RingFile) -> Result {
+    fn same<T: PartialEq + Display>(key: &str, file: &Option<T>, found: &Option<T>) -> Result {
+        let Some(to) = file.as_ref().filter(|_| file != found) else {
+            return Ok(());
+        };
+        let next = match key {
+            "hash" => format!("correct the file, or run `annulus ring convert RING --hash {to}`"),
+            "seed" => format!("correct the file, or run `annulus ring convert RING --seed {to}`"),
+            "slot_bits" => "correct the file; `annulus ring convert RING --double` adds one bit, \
+                            and no command removes one"
+                .to_owned(),
+            _ => "correct the file; this setting is fixed when a ring is created".to_owned(),
+        };
+        let found = or_dash(found.as_ref());
+        let message = format!("apply does not change {key}: the ring has {found}, the file {to}");
+        Err(Failure::refused(message, next))
+    }
+    same("kind", &file.kind, &found.kind)?;
+    same("slot_bits", &file.slot_bits, &found.slot_bits)?;
+    same("hash", &file.hash, &found.hash)?;
+    same("seed", &file.seed, &found.seed)?;
+    same("hash_tags", &file.hash_tags, &found.hash_tags)?;
+    same("safety_window", &file.safety_window, &found.safety_window)?;
+    same("warm_up", &file.warm_up, &found.warm_up)?;
+    same("hit_ratio", &file.hit_ratio, &found.hit_ratio)?;
+    let stops = &file.stop_when_isolated;
+    same("stop_when_isolated", stops, &found.stop_when_isolated)
+}
+
+/// The changes of members, grouped by their place in the order.
+#[derive(Default)]
+struct Moves {
+    /// Joins, zones and nonzero weights, which a higher rf may depend on.
+    adding: Vec<Change>,
+    /// Drains and zero weights, which may depend on a lower rf.
+    removing: Vec<Change>,
+    /// Weights of joining nodes, which cannot share a transition with the join.
+    after_joins: Vec<Change>,
+}
+
+fn compare_members(
+    members: &[Member],
+    ring: &Projection,
+    rf: u8,
+    accept: bool,
+    difference: &mut Difference,
+) -> Result<Moves> {
+    let founded = ring.view.founded;
+    let (mut moves, mut updates, mut after) = (Moves::default(), Vec::new(), Vec::new());
+    for member in members {
+        let node = member.node.to_string();
+        let existing = ring.member(&node).filter(|_| founded);
+        let mut known = match existing {
+            Some(known) => known.clone(),
+            None => newcomer(member, members, ring)?,
+        };
+        let joins = existing.is_none() && founded;
+        if joins {
+            difference.add("join", &node);
+            moves.adding.push(Change::Join(v1::PlannedJoin {
+                node: node.clone(),
+                ..v1::PlannedJoin::default()
+            }));
+        }
+        let zone = member.zone.as_ref().map(ToString::to_string);
+        if let Some(zone) = difference.changed("zone", &node, Some(known.zone.clone()), zone) {
+            known.zone.clone_from(&zone);
+            let node = node.clone();
+            updates.push(Change::Zone(v1::PlannedZone { node, zone, accept }));
+        }
+        if let Some(weight) = difference.changed("weight", &node, Some(known.weight), member.weight)
+        {
+            known.weight = weight;
+            if weight == 0 {
+                difference.vacated.push(node.clone());
+            }
+            let group = match weight {
+                _ if joins => &mut moves.after_joins,
+                0 => &mut moves.removing,
+                _ => &mut updates,
+            };
+            group.push(Change::Weight(v1::PlannedWeight { node, weight }));
+        }
+        after.push(known);
+    }
+    moves.adding.extend(updates);
+    let is_listed = |node: &str| members.iter().any(|member| member.node.as_str() == node);
+    let missing: Vec<&String> = (ring.next.members.iter())
+        .map(|member| &member.node)
+        .filter(|node| !is_listed(node))
+        .collect();
+    if !founded && !missing.is_empty() {
+        return Err(Failure::refused(
+            format!(
+                "the file does not list {}, whose join is recorded for the bootstrap",
+                commas(missing)
+            ),
+            "correct the file, or abort the join; `annulus change list RING` shows its ID",
+        ));
+    }
+    for node in &missing {
+        difference.add("drain", node);
+        difference.vacated.push((*node).clone());
+    }
+    // A jump ring can drain only its last bucket.
+    let drains = missing.into_iter().rev().cloned();
+    (moves.removing).extend(drains.map(|node| Change::Drain(v1::PlannedDrain { node })));
+    if founded {
+        difference.risks.extend(ring.overloaded(&after, rf.into()));
+    }
+    Ok(moves)
+}
+
+/// The registration of a listed node that is not a member, if the node can join.
+fn newcomer(member: &Member, members: &[Member], ring: &Projection) -> Result<ProjectedMember> {
+    let node = member.node.as_str();
+    let Some(known) = ring.node(node) else {
+        let unlisted: Vec<&str> = (ring.view.nodes.iter())
+            .map(|known| known.node.as_str())
+            .filter(|known| members.iter().all(|member| member.node.as_str() != *known))
+            .collect();
+        let guess = similar(node, &unlisted).map(|name| format!("; did you mean {name}?"));
+        return Err(Failure::rejected(
+            "NotRegistered",
+            &format!(
+                "node {node} is not registered with ring {}{}",
+                ring.view.ring,
+                guess.unwrap_or_default()
+            ),
+            "start the node or correct the file; `annulus node list RING` lists the registered nodes",
+        ));
+    };
+    if known.member {
+        return Err(Failure::rejected(
+            "AlreadyDraining",
+            &format!("the file lists {node}, which is leaving the ring"),
+            "remove it from the file; it can join again with an empty directory once \
+             `annulus node list RING` no longer lists it",
+        ));
+    }
+    if let Some(zone) = &member.zone
+        && zone.as_str() != known.zone
+    {
+        return Err(Failure::rejected(
+            "ZoneDiffers",
+            &format!(
+                "node {node} registered in zone {}, but the file says {zone}",
+                known.zone
+            ),
+            "correct the file, or start the node in that zone with an empty directory",
+        ));
+    }
+    Ok(as_member(known))
+}

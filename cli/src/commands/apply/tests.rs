@@ -1,0 +1,227 @@
+//! What `apply` would do to a ring, without a cluster.
+
+use clap::Parser;
+
+use super::*;
+use crate::{
+    commands::{Cli, Command, plan::syntax},
+    exit::Kind,
+    output::render::Render,
+};
+
+/// A durable ring with members n1 to n6 and registered nodes n7 to n9, in three zones.
+fn status() -> v1::RingStatus {
+    let node = |number: u32| v1::NodeStatus {
+        node_id: format!("n{number}"),
+        zone: format!("z{}", (number - 1) % 3 + 1),
+        weight: 100,
+        member: number <= 6,
+        state: if number <= 6 {
+            v1::MemberState::Active.into()
+        } else {
+            0
+        },
+        ..Default::default()
+    };
+    v1::RingStatus {
+        ring: "users".to_owned(),
+        kind: "durable".to_owned(),
+        hash: "xxh3-64".to_owned(),
+        slot_bits: 14,
+        rf: 3,
+        w: 2,
+        r: 2,
+        founded: true,
+        serve_when_isolated: true,
+        soak_ms: 600_000,
+        grace_ms: 86_400_000,
+        suspect_ms: Some(5_000),
+        down_ms: Some(10_000),
+        auto_remove_ms: Some(0),
+        nodes: (1..=9).map(node).collect(),
+        ..Default::default()
+    }
+}
+
+/// A file with these settings, and members written as `n1` or `n1,weight=0`.
+fn file(settings: &str, members: &str) -> RingFile {
+    let entry = |member: &str| match member.split_once(',') {
+        Some((node, keys)) => format!("{{ node = '{node}', {keys} }}"),
+        None => format!("{{ node = '{member}' }}"),
+    };
+    let mut text = format!("ring = 'users'\n{settings}\n");
+    if !members.is_empty() {
+        text += &format!(
+            "members = [{}]",
+            render::commas(members.split(' ').map(entry))
+        );
+    }
+    RingFile::parse(&text).expect("a valid file")
+}
+
+fn difference(settings: &str, members: &str, status: v1::RingStatus) -> Result<Difference> {
+    compare(&file(settings, members), &status.into(), false)
+}
+
+fn changes(settings: &str, members: &str, status: v1::RingStatus) -> String {
+    let found = difference(settings, members, status).expect("comparable");
+    render::commas(found.changes.into_iter().map(|change| {
+        let change = Some(change);
+        syntax::show(&v1::PlannedChange { change })
+    }))
+}
+
+fn needs(flags: &str, difference: &Difference) -> String {
+    let line = format!("annulus apply -f ring.toml {flags}");
+    let Command::Apply(args) = Cli::parse_from(line.split_whitespace()).command else {
+        panic!("{line}")
+    };
+    missing_flags(&args, difference).join(" ")
+}
+
+#[test]
+fn a_printed_ring_file_matches_its_ring() {
+    let variants: [fn(&mut v1::RingStatus); 7] = [
+        |_| {},
+        |ring| ring.founded = false,
+        |ring| (ring.layout, ring.tokens) = ("tokens".to_owned(), Some(64)),
+        |ring| (ring.layout, ring.seed) = ("rendezvous".to_owned(), u64::MAX),
+        |ring| {
+            (ring.kind, ring.layout) = ("cache".to_owned(), "jump".to_owned());
+            (ring.rf, ring.w, ring.r, ring.soak_ms) = (1, 1, 1, 0);
+            ring.serve_when_isolated = false;
+            ring.warm_up = Some(v1::WarmUp {
+                limit_ms: 1_500,
+                hit_ratio_permille: 900,
+            });
+        },
+        |ring| {
+            (ring.w, ring.r, ring.nodes[0].weight) = (1, 1, 0);
+            (ring.safety_window_ms, ring.auto_remove_ms) = (Some(5_000), Some(3_600_000));
+        },
+        |ring| (ring.suspect_ms, ring.down_ms, ring.auto_remove_ms) = (None, None, None),
+    ];
+    for vary in variants {
+        let mut status = status();
+        vary(&mut status);
+        let ring = Projection::from(status);
+        let printed = RingFile::of(&"users".parse().expect("a name"), &ring);
+        let mut text = Vec::new();
+        printed.table(&mut text).expect("memory");
+        let read = RingFile::parse(&String::from_utf8(text).expect("text")).expect("valid");
+        assert_eq!(read, printed);
+        let found = compare(&read, &ring, false).expect("comparable");
+        assert!(
+            found.lines.is_empty() && found.changes.is_empty(),
+            "{found:?}"
+        );
+        assert_eq!(needs("", &found), "");
+    }
+}
+
+#[test]
+fn omitted_settings_and_members_are_left_alone() {
+    let found = difference("grace = '7d'", "", status()).expect("comparable");
+    let expected = Times {
+        grace: Some(file::Time(7 * 86_400_000)),
+        ..Times::default()
+    };
+    assert_eq!(found.times, expected);
+    assert_eq!((found.lines.len(), found.changes.len()), (1, 0));
+}
+
+#[test]
+fn changes_are_ordered_so_that_each_is_valid_after_the_earlier_ones() {
+    let members = "n1,weight=0 n2,weight=50 n3,zone='z1' n4 n7,weight=200 n8 n9";
+    assert_eq!(
+        changes("rf = 5\nlayout = 'tokens'", members, status()),
+        "layout tokens=256, join n7, join n8, join n9, weight n2=50, zone n3=z1, \
+         replication 5/3/3, weight n1=0, drain n6, drain n5, weight n7=200"
+    );
+    assert_eq!(
+        changes("rf = 1\nlayout = 'jump'", "", status()),
+        "replication 1/1/1, layout jump"
+    );
+}
+
+#[test]
+fn a_member_loses_its_slots_only_if_the_command_line_names_it() {
+    let found = difference("", "n1 n2 n3 n4,weight=0", status()).expect("comparable");
+    assert_eq!(needs("--accept", &found), "--allow-drain n4,n5,n6");
+    assert_eq!(needs("--allow-drain n5,n1", &found), "--allow-drain n4,n6");
+    assert_eq!(needs("--allow-drain n4,n5 --allow-drain n6", &found), "");
+}
+
+#[test]
+fn a_lower_rf_unsafe_quorums_and_a_lone_node_in_a_new_zone_need_accept() {
+    for settings in ["rf = 2", "w = 1", "r = 1"] {
+        let found = difference(settings, "", status()).expect(settings);
+        assert_eq!(needs("", &found), "--accept", "{settings}");
+        assert_eq!(needs("--accept", &found), "");
+    }
+    let mut two_zones = status();
+    two_zones.nodes.retain(|node| node.zone != "z3");
+    for node in two_zones.nodes.iter_mut().filter(|node| !node.member) {
+        node.zone = "z3".to_owned();
+    }
+    for (members, flags) in [("n1 n2 n4 n5 n7", "--accept"), ("n1 n2 n4 n5 n7 n8", "")] {
+        let found = difference("", members, two_zones.clone()).expect(members);
+        assert_eq!(needs("", &found), flags, "{members}");
+    }
+    let (_, created) = creation(&file("", "n1 n2"), false).expect("valid");
+    assert_eq!(needs("", &created), "--accept");
+}
+
+#[test]
+fn open_changes_and_drained_members_are_not_requested_again() {
+    let open = |kind: &str, node: &str| v1::ChangeStatus {
+        kind: kind.to_owned(),
+        node: node.to_owned(),
+        state: v1::ChangeState::Queued.into(),
+        ..Default::default()
+    };
+    let mut busy = status();
+    busy.changes = vec![open("join", "n7"), open("drain", "n1")];
+    busy.nodes[1].state = v1::MemberState::Draining.into();
+    assert_eq!(changes("", "n3 n4 n5 n6 n7 n8", busy.clone()), "join n8");
+    let relisted = difference("", "n2 n3 n4 n5 n6 n7", busy.clone()).expect_err("n2 is leaving");
+    assert_eq!(relisted.reason.as_deref(), Some("AlreadyDraining"));
+
+    let mut next = Projection::from(busy.clone()).next;
+    (next.rf, next.w, next.r, next.members[0].weight) = (5, 3, 3, 200);
+    busy.projected = Some(next);
+    assert_eq!(changes("rf = 5", "n3,weight=200 n4 n5 n6 n7", busy), "");
+}
+
+#[test]
+fn a_file_that_cannot_be_applied_is_rejected_with_a_next_step() {
+    for (settings, members, kind, expected) in [
+        ("kind = 'cache'", "", Kind::Refused, "fixed when"),
+        ("seed = 7", "", Kind::Refused, "convert RING --seed 7"),
+        ("slot_bits = 15", "", Kind::Refused, "--double"),
+        ("tokens = 8", "", Kind::Usage, "slots layout has none"),
+        ("rf = 8", "", Kind::Usage, "rf must be 1 to 7"),
+        ("suspect_after = '1m'", "", Kind::Usage, "down_after is 10s"),
+        ("auto_remove = '1m'", "", Kind::Usage, "at least 10m"),
+        ("", "n1 n2 n3 n4 n5 nn6", Kind::Refused, "did you mean n6?"),
+        ("", "n7,zone='z2'", Kind::Refused, "registered in zone z1"),
+    ] {
+        let failure = difference(settings, members, status()).expect_err(expected);
+        assert_eq!(failure.kind(), kind, "{failure}");
+        assert!(failure.to_string().contains(expected), "{failure}");
+    }
+}
+
+#[test]
+fn a_missing_ring_that_resembles_another_is_not_created() {
+    let check = |name: &str, members: &str| {
+        let mut file = file("", members);
+        file.ring = name.parse().expect("a name");
+        check_not_misspelled(&file, &[status()])
+    };
+    for (name, members) in [("usres", "a"), ("accounts", "n1")] {
+        let failure = check(name, members).expect_err(name).to_string();
+        assert!(failure.contains("did you mean users?"), "{failure}");
+    }
+    assert!(check("accounts", "a").is_ok());
+}

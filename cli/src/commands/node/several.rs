@@ -1,0 +1,305 @@
+//! `annulus node join` and `annulus node drain` with several names.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+};
+
+use annulus_client::AdminClient;
+use annulus_proto::v1::{self, MutationResponse, planned_change::Change};
+use annulus_ring::{NodeId, RingName};
+use clap::{ArgMatches, Args, FromArgMatches};
+use serde::Serialize;
+
+use super::{DrainArgs, JoinArgs, NodeCommand};
+use crate::{
+    commands::{
+        follow::{ChangeArgs, Done, disconnected_notes},
+        plan::{
+            projection::{Projection, as_member},
+            submit::{Submitted, join_request, keep_running, submit, wait_for_all},
+        },
+    },
+    exit::{Failure, Result},
+    input::Global,
+    output::{
+        hints, progress,
+        render::{self, Render, Wide, commas},
+    },
+};
+
+const SKIP_DONE: &str = "pass --if-needed to skip the nodes that are done";
+
+/// The value of `--if-needed`, a flag that the `repeat` module defines.
+#[derive(Clone, Copy, Debug)]
+pub struct IfNeeded(bool);
+
+impl FromArgMatches for IfNeeded {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let flag = matches.try_get_one::<bool>("if-needed");
+        Ok(Self(matches!(flag, Ok(Some(true)))))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for IfNeeded {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
+}
+
+impl NodeCommand {
+    /// Whether this joins or drains several nodes. Such a command recognizes a repetition by itself.
+    pub fn names_several(&self) -> bool {
+        match self {
+            Self::Join(JoinArgs { more, .. }) | Self::Drain(DrainArgs { more, .. }) => {
+                !more.is_empty()
+            }
+            _ => false,
+        }
+    }
+}
+
+/// The parts that both commands share.
+struct Request<'a> {
+    verb: &'static str,
+    ring: &'a RingName,
+    nodes: Vec<NodeId>,
+    change: &'a ChangeArgs,
+}
+
+pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) -> Result {
+    let request = Request {
+        verb: "join",
+        ring: &args.ring,
+        nodes: distinct(&args.node, &args.more)?,
+        change: &args.change,
+    };
+    let ring = Projection::read(admin, &args.ring).await?;
+    if ring.view.founded {
+        let derive = |ring: &Projection| {
+            let joins = joins(args, &request.nodes, ring)?;
+            Ok(joins.into_iter().map(Change::Join).collect())
+        };
+        return request.run(global, admin, derive).await;
+    }
+    request.check_layout(&ring)?;
+    let joins = joins(args, &request.nodes, &ring)?;
+    let already = joins.is_empty();
+    let mut recorded = MutationResponse {
+        epoch: ring.view.epoch.0,
+        ..MutationResponse::default()
+    };
+    for join in joins {
+        recorded = admin.join_node(join_request(&args.ring, join)).await?;
+    }
+    let what = format!("{} is recorded for the bootstrap", request.describe());
+    request.print(global, what, &recorded, already)
+}
+
+pub(super) async fn drain(global: &Global, admin: &AdminClient, args: &DrainArgs) -> Result {
+    if args.steps.is_some() {
+        return Err(Failure::usage(
+            "--in applies to one node, but several are named",
+            "omit --in, or run one command per node",
+        ));
+    }
+    let request = Request {
+        verb: "drain",
+        ring: &args.ring,
+        nodes: distinct(&args.node, &args.more)?,
+        change: &args.change,
+    };
+    let derive = |ring: &Projection| drains(&request.nodes, args.if_needed, ring);
+    request.run(global, admin, derive).await
+}
+
+fn distinct(first: &NodeId, more: &[NodeId]) -> Result<Vec<NodeId>> {
+    let nodes: Vec<NodeId> = std::iter::once(first).chain(more).cloned().collect();
+    let mut seen = BTreeSet::new();
+    if let Some(node) = nodes.iter().find(|node| !seen.insert(*node)) {
+        let message = format!("node {node} is named twice");
+        return Err(Failure::usage(message, "name each node once"));
+    }
+    Ok(nodes)
+}
+
+/// The joins that are still needed.
+fn joins(args: &JoinArgs, nodes: &[NodeId], ring: &Projection) -> Result<Vec<v1::PlannedJoin>> {
+    let show = "`annulus node list RING` lists the members and the registered nodes";
+    let (mut joins, mut after) = (Vec::new(), ring.next.members.clone());
+    for node in nodes {
+        let reject = |reason: &str, what: String, next: &str| {
+            Failure::rejected(reason, &format!("node {node} {what}"), next)
+        };
+        let member = ring.member(node.as_str());
+        let known = match (member, ring.node(node.as_str())) {
+            (Some(member), _) => member.clone(),
+            (None, Some(known)) if !known.member => as_member(known),
+            (None, Some(_)) => {
+                return Err(reject("AlreadyMember", "is leaving the ring".into(), show));
+            }
+            (None, None) => return Err(reject("NotRegistered", "is not registered".into(), show)),
+        };
+        if let Some(zone) = (args.zone.as_ref()).filter(|zone| zone.as_str() != known.zone) {
+            let what = format!("is in zone {}, not {zone}", known.zone);
+            return Err(reject("ZoneDiffers", what, show));
+        }
+        if let Some(weight) = args.weight.filter(|weight| *weight != known.weight) {
+            let what = format!("has weight {}, not {weight}", known.weight);
+            return Err(reject("WeightDiffers", what, show));
+        }
+        if member.is_none() {
+            joins.push(v1::PlannedJoin {
+                node: node.to_string(),
+                zone: (args.zone.as_ref()).map_or_else(String::new, ToString::to_string),
+                weight: args.weight,
+            });
+            after.push(known);
+        } else if !args.if_needed.0 {
+            let what = "is already a member".to_owned();
+            return Err(reject("AlreadyMember", what, SKIP_DONE));
+        }
+    }
+    let overloaded = ring.overloaded(&after, ring.next.rf);
+    if ring.view.founded && !args.accept && !overloaded.is_empty() {
+        let next = "to proceed anyway, retry with --accept";
+        return Err(Failure::rejected(
+            "CarriesAll",
+            &overloaded.join("; "),
+            next,
+        ));
+    }
+    Ok(joins)
+}
+
+/// The drains that are still needed.
+fn drains(nodes: &[NodeId], if_needed: IfNeeded, ring: &Projection) -> Result<Vec<Change>> {
+    let mut drains = Vec::new();
+    for node in nodes.iter().map(NodeId::as_str) {
+        if ring.member(node).is_some() {
+            let node = node.to_owned();
+            drains.push(Change::Drain(v1::PlannedDrain { node }));
+            continue;
+        }
+        let has_left = ring.view.changes.iter().any(|change| {
+            let leaves = ["drain", "remove", "replace"].contains(&change.kind.as_str());
+            leaves && change.node == node && (change.is_open() || change.state == "done")
+        });
+        let (reason, state) = if ring.node(node).is_some_and(|known| known.member) {
+            ("AlreadyDraining", "draining or drained")
+        } else if has_left {
+            ("NotMember", "out of the ring")
+        } else {
+            let message = format!("node {node} is not a member");
+            let next = "`annulus node list RING` lists the members";
+            return Err(Failure::rejected("NotMember", &message, next));
+        };
+        if !if_needed.0 {
+            let message = format!("node {node} is already {state}");
+            return Err(Failure::rejected(reason, &message, SKIP_DONE));
+        }
+    }
+    Ok(drains)
+}
+
+impl Request<'_> {
+    fn describe(&self) -> String {
+        format!("{} {}", self.verb, commas(&self.nodes))
+    }
+
+    fn check_layout(&self, ring: &Projection) -> Result {
+        let found = ring.view.layout_epoch.0;
+        match self.change.expect_layout {
+            Some(expected) if expected != found => Err(Failure::rejected(
+                "StaleLayout",
+                &format!("the layout epoch is {found}, not {expected}"),
+                "retry with the current layout epoch in --expect-layout",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    async fn run(
+        &self,
+        global: &Global,
+        admin: &AdminClient,
+        derive: impl Fn(&Projection) -> Result<Vec<Change>>,
+    ) -> Result {
+        let (name, detach, what) = (self.ring, self.change.detach, self.describe());
+        let submitting = submit(global, admin, name, detach, |ring| {
+            self.check_layout(ring)?;
+            derive(ring)
+        });
+        let open = format!("any accepted change of ring {name}");
+        let next = "run the command again with --if-needed to finish";
+        let Submitted { ring, mut accepted } =
+            progress::until_ctrl_c(submitting, &open, next).await?;
+        let already = accepted.change_ids.is_empty();
+        // An earlier run's changes may still be open.
+        let is_named = |node: &str| self.nodes.iter().any(|named| named.as_str() == node);
+        let earlier = ring.open_changes().filter(|change| {
+            is_named(&change.node) || change.replacement.as_deref().is_some_and(is_named)
+        });
+        (accepted.change_ids).extend(earlier.map(|change| change.id.0));
+        let (Some(&first), Some(&last)) = (accepted.change_ids.first(), accepted.change_ids.last())
+        else {
+            return self.print(global, format!("{what} is already done"), &accepted, true);
+        };
+        accepted.change_id = first;
+        let disconnected = disconnected_notes(admin, name, &self.nodes).await;
+        accepted.notes.extend(disconnected);
+        let what = format!("change {}, {what},", commas(&accepted.change_ids));
+        let sentence = format!("{what} is accepted");
+        if detach {
+            self.print(global, sentence, &accepted, already)?;
+            eprintln!("{}", progress::follow_up_hint(global, name, last));
+            return Ok(());
+        }
+        progress::print_accepted(global, &sentence, &hints::notes(&accepted, name));
+        let epoch = wait_for_all(global, admin, name, &accepted.change_ids).await?;
+        accepted.epoch = epoch.unwrap_or(accepted.epoch);
+        if self.verb == "drain" {
+            let nodes: Vec<String> = self.nodes.iter().map(ToString::to_string).collect();
+            accepted.notes.push(keep_running(&nodes));
+        }
+        self.print(global, format!("{what} is done"), &accepted, already)
+    }
+
+    fn print(
+        &self,
+        global: &Global,
+        what: String,
+        accepted: &MutationResponse,
+        already: bool,
+    ) -> Result {
+        let outcome = Outcome {
+            done: Done::new(self.ring, what, accepted),
+            change_ids: accepted.change_ids.iter().copied().map(Wide).collect(),
+            already,
+        };
+        render::print(global.output, &outcome)
+    }
+}
+
+#[derive(Serialize)]
+struct Outcome {
+    #[serde(flatten)]
+    done: Done,
+    change_ids: Vec<Wide>,
+    already: bool,
+}
+
+impl Render for Outcome {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.done.table(out)
+    }
+}

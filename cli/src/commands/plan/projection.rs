@@ -1,0 +1,123 @@
+//! A ring as it will be once its queued and running changes have ended.
+
+use std::collections::BTreeSet;
+
+use annulus_client::{AdminClient, admin::Read};
+use annulus_proto::v1::{self, ProjectedMember};
+use annulus_ring::RingName;
+
+use crate::{
+    exit::{Failure, Result},
+    output::views::{ChangeView, NodeView, RingView},
+};
+
+/// A ring's status, and where its open changes lead.
+pub struct Projection {
+    /// The ring now.
+    pub view: RingView,
+    /// The members and settings after the open changes. Before the bootstrap, the members are the
+    /// recorded joins.
+    pub next: v1::ProjectedRing,
+    /// The time until a dead member is removed; 0 is never. `None` if the server does not report it.
+    pub auto_remove_ms: Option<u64>,
+}
+
+impl Projection {
+    /// Reads a ring through the leader. Fails during a recovery, when the status may be outdated.
+    pub async fn read(admin: &AdminClient, name: &RingName) -> Result<Self> {
+        let ring = Self::from(admin.ring(name, Read::Linearizable).await?);
+        match &ring.view.recovery {
+            None => Ok(ring),
+            Some(reason) => Err(Failure::rejected(
+                "Recovering",
+                &format!("ring {name} is in recovery: {reason}"),
+                "run `annulus ring recover RING`",
+            )),
+        }
+    }
+
+    /// The member of this name, unless it is leaving.
+    pub fn member(&self, node: &str) -> Option<&ProjectedMember> {
+        self.next.members.iter().find(|member| member.node == node)
+    }
+
+    /// The member or registered node of this name.
+    pub fn node(&self, node: &str) -> Option<&NodeView> {
+        self.view.nodes.iter().find(|known| known.node == node)
+    }
+
+    /// The queued and running changes, oldest first.
+    pub fn open_changes(&self) -> impl Iterator<Item = &ChangeView> {
+        self.view.changes.iter().filter(|change| change.is_open())
+    }
+
+    /// Names the nodes that would get a replica of every slot as the only node of a zone that is new to
+    /// them, if the members became `after`. A plan does not ask for this confirmation of a join.
+    pub fn overloaded(&self, after: &[ProjectedMember], rf: u32) -> Vec<String> {
+        let weighted = || after.iter().filter(|member| member.weight > 0);
+        let zones: BTreeSet<&str> = weighted().map(|member| member.zone.as_str()).collect();
+        // With at most rf nodes, every node holds every slot anyway.
+        if weighted().count() <= rf as usize || zones.len() > rf as usize {
+            return Vec::new();
+        }
+        let is_alone = |zone: &str| weighted().filter(|other| other.zone == zone).count() == 1;
+        let is_new = |member: &ProjectedMember| match self.member(&member.node) {
+            Some(before) => before.zone != member.zone,
+            None => !(self.next.members.iter())
+                .any(|other| other.zone == member.zone && other.weight > 0),
+        };
+        weighted()
+            .filter(|member| is_new(member) && is_alone(&member.zone))
+            .map(|ProjectedMember { node, zone, .. }| {
+                format!(
+                    "{node} would hold a replica of every slot, as the only node in zone {zone}"
+                )
+            })
+            .collect()
+    }
+}
+
+impl From<v1::RingStatus> for Projection {
+    fn from(mut status: v1::RingStatus) -> Self {
+        let (next, auto_remove_ms) = (status.projected.take(), status.auto_remove_ms);
+        let view = RingView::from(status);
+        Self {
+            next: next.unwrap_or_else(|| estimate(&view)),
+            view,
+            auto_remove_ms,
+        }
+    }
+}
+
+/// The projection for a server that sends none. It follows only the changes that add or remove a node,
+/// because the arguments of the others are text. It is exact when no change is open.
+fn estimate(view: &RingView) -> v1::ProjectedRing {
+    let stays = |node: &&NodeView| {
+        let mut stays = node.member && node.state != "draining";
+        for change in view.changes.iter().filter(|change| change.is_open()) {
+            match change.kind.as_str() {
+                "join" if change.node == node.node => stays = true,
+                "drain" | "remove" | "replace" if change.node == node.node => stays = false,
+                _ => stays |= change.replacement.as_ref() == Some(&node.node),
+            }
+        }
+        stays
+    };
+    v1::ProjectedRing {
+        members: view.nodes.iter().filter(stays).map(as_member).collect(),
+        rf: view.rf,
+        w: view.w,
+        r: view.r,
+        layout: view.strategy.clone(),
+        tokens: view.tokens,
+    }
+}
+
+/// The member that a node is, or would be if it joined.
+pub fn as_member(node: &NodeView) -> ProjectedMember {
+    ProjectedMember {
+        node: node.node.clone(),
+        zone: node.zone.clone(),
+        weight: node.weight,
+    }
+}

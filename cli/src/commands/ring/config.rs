@@ -1,0 +1,25 @@
+//! `annulus ring config`: prints a ring as a file for `annulus apply`.
+
+use annulus_client::{AdminClient, admin::Read};
+use annulus_ring::RingName;
+
+use crate::{
+    commands::{apply::file::RingFile, plan::projection::Projection},
+    exit::Result,
+    input::Global,
+    output::render,
+};
+
+pub(super) async fn print(global: &Global, admin: &AdminClient, name: &RingName) -> Result {
+    let ring = Projection::read(admin, name).await?;
+    let cluster = admin.cluster_status(Read::Linearizable).await?;
+    let mut file = RingFile::of(name, &ring);
+    file.cluster_id = Some(hex::encode(&cluster.cluster_id));
+    // Omit the settings of the other kind of ring.
+    if ring.view.kind == "cache" {
+        file.safety_window = None;
+    } else {
+        (file.warm_up, file.hit_ratio, file.stop_when_isolated) = (None, None, None);
+    }
+    render::print(global.output, &file)
+}
