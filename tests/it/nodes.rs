@@ -1,6 +1,7 @@
 //! Joins, drains and other membership changes.
 
 mod abort;
+mod apply;
 mod changed_settings;
 mod concurrent_changes;
 mod duplicate_id;
