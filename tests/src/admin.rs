@@ -33,6 +33,8 @@ pub enum AdminRequest {
     Replication(u32),
     /// Force the removal of a dead member, without accepting any data loss.
     Remove(String),
+    /// Declare a dead member's directory lost, so that an empty one may replace it.
+    Rebuild(String),
     /// Set how long a member may miss heartbeats before it is marked down.
     DownAfter(Duration),
     /// Abort the change with this ID.
@@ -55,6 +57,7 @@ impl std::fmt::Display for AdminRequest {
             Self::Double => write!(f, "double"),
             Self::Replication(rf) => write!(f, "replication {rf}"),
             Self::Remove(node) => write!(f, "remove {node}"),
+            Self::Rebuild(node) => write!(f, "rebuild {node}"),
             Self::DownAfter(time) => write!(f, "down after {time:?}"),
             Self::Abort(change) => write!(f, "abort {change}"),
             Self::Settle => write!(f, "settle"),
@@ -239,6 +242,17 @@ impl Admin {
                     ..v1::RemoveNodeRequest::default()
                 };
                 self.client.remove_node(request).await
+            }
+            AdminRequest::Rebuild(node) => {
+                let request = v1::ReplaceNodeRequest {
+                    request_id,
+                    ring,
+                    by: node.clone(),
+                    node,
+                    burial: Some(v1::Burial::default()),
+                    ..v1::ReplaceNodeRequest::default()
+                };
+                self.client.replace_node(request).await
             }
             AdminRequest::DownAfter(time) => {
                 let request = v1::SetLivenessRequest {

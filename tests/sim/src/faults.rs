@@ -21,6 +21,8 @@ pub enum Fault {
     Lossy(String, String),
     /// The process is killed, and the OS closes its connections.
     Killed(String),
+    /// A node is told to stop. It hands over its slots and exits, or is killed when the fault ends.
+    Terminated(String),
     /// The machine loses power. Peers are not notified, and unsynced writes may be lost.
     PowerCut(String),
     /// The host's disk syncs are slow.
@@ -48,7 +50,7 @@ pub enum Fault {
 
 impl Fault {
     /// Every result of [`Self::kind`].
-    pub const KINDS: [&str; 18] = [
+    pub const KINDS: [&str; 19] = [
         "partition",
         "one-way partition",
         "isolated",
@@ -56,6 +58,7 @@ impl Fault {
         "high latency",
         "lossy",
         "killed",
+        "terminated",
         "power cut",
         "slow disk",
         "long outage",
@@ -80,6 +83,7 @@ impl Fault {
             Self::HighLatency(..) => "high latency",
             Self::Lossy(..) => "lossy",
             Self::Killed(_) => "killed",
+            Self::Terminated(_) => "terminated",
             Self::PowerCut(_) => "power cut",
             Self::SlowDisk(..) => "slow disk",
             Self::LongOutage(_) => "long outage",
@@ -107,6 +111,7 @@ impl Fault {
             Self::Isolated(host)
             | Self::HighLatency(host, _)
             | Self::Killed(host)
+            | Self::Terminated(host)
             | Self::PowerCut(host)
             | Self::LongOutage(host)
             | Self::SlowDisk(host, _)
@@ -139,6 +144,7 @@ impl fmt::Display for Fault {
             | Self::Held(..)
             | Self::Lossy(..)
             | Self::Killed(_)
+            | Self::Terminated(_)
             | Self::LongOutage(_)
             | Self::FullDisk(_)
             | Self::VotedOut(_)
@@ -329,7 +335,7 @@ impl Schedule {
                 _ => Fault::Vanished(free(world.readers.clone()).first()?.clone()),
             });
         }
-        Some(match random.u8(..20) {
+        Some(match random.u8(..22) {
             0..=1 => Fault::Partition(pair.0, pair.1),
             2..=4 => Fault::OneWayPartition(pair.0, pair.1),
             5..=6 => Fault::Isolated(host),
@@ -339,6 +345,7 @@ impl Schedule {
             11..=12 => Fault::Killed(host),
             13..=15 => Fault::PowerCut(host),
             16..=17 => Fault::SlowDisk(host, ms(random.u64(20..300))),
+            18..=19 => Fault::Terminated(node?),
             _ => Fault::TornCommit(host, random.u32(1..40)),
         })
     }

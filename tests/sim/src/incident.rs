@@ -33,10 +33,14 @@ pub enum Incident {
     NoOutbound,
     /// An owner's commits hang.
     StalledDisk,
+    /// A slot's replicas are told to stop in turn, each once the previous one is ready again.
+    RollingRestart,
+    /// An owner dies, and is rebuilt on an empty disk.
+    LostDisk,
 }
 
-/// Seeds cycle through these nine failures and through eight kinds of ring, so every combination occurs.
-const ROTATION: [Incident; 9] = [
+/// Seeds cycle through these eleven failures and through eight kinds of ring, so every combination occurs.
+const ROTATION: [Incident; 11] = [
     Incident::QuorumLoss,
     Incident::OldDirectory,
     Incident::Restarts,
@@ -46,6 +50,8 @@ const ROTATION: [Incident; 9] = [
     Incident::ForcedRemoval,
     Incident::OldDirectory,
     Incident::ReplicationWhileDead,
+    Incident::RollingRestart,
+    Incident::LostDisk,
 ];
 const RESTARTED_TWICE: &str = "second restart on an old directory";
 const OLD_REPLICA: &str = "old directory on a non-owner replica";
@@ -56,6 +62,8 @@ const PAST_THE_BOUND: &str = "fault that outlasts the allowed outage";
 const MIN_BACKUP_AGE: Duration = Duration::from_secs(4);
 /// Long enough for two rounds of test writes to every slot.
 const TWO_ROUNDS: Duration = Duration::from_secs(4);
+/// Long enough for the hold-down of a node that an earlier fault took down.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(90);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Incident {
@@ -82,6 +90,8 @@ impl Incident {
             Self::OldDirectory => "old directory",
             Self::NoOutbound => "owner without outbound calls",
             Self::StalledDisk => "owner with a stalled disk",
+            Self::RollingRestart => "rolling restart",
+            Self::LostDisk => "lost disk",
         }
     }
 
@@ -160,7 +170,7 @@ struct Runner<'a, 'w> {
     monitor: Monitor,
     down: Duration,
     running: Vec<Fault>,
-    /// The node that runs on an old directory.
+    /// The node that runs on an old or empty directory.
     restored: Option<String>,
     /// The snapshot that the latest round of test writes used.
     snapshot: Option<Arc<Snapshot>>,
@@ -192,6 +202,8 @@ impl Runner<'_, '_> {
                 }
                 self.restore(&replicas)?;
             }
+            Incident::RollingRestart => replicas.iter().try_for_each(|node| self.restart(node))?,
+            Incident::LostDisk => self.rebuild(&owner)?,
             Incident::NoOutbound => self.begin(Fault::NoOutbound(owner)),
             Incident::StalledDisk => {
                 self.begin(Fault::StalledDisk(owner, self.monitor.bound() + TWO_ROUNDS));
@@ -233,6 +245,72 @@ impl Runner<'_, '_> {
         }
         self.heal();
         self.kill(&replicas[0]);
+        Ok(())
+    }
+
+    /// Stops a node as planned, keeps it away past the down time, and waits until it is ready again.
+    fn restart(&mut self, node: &str) -> Result<(), String> {
+        self.begin(Fault::Terminated(node.to_owned()));
+        self.wait("exit", node, |runner| {
+            !runner.world.sim.is_host_running(node)
+        })?;
+        self.hold(self.down + DETECTION)?;
+        self.heal();
+        self.wait_until_ready(node)
+    }
+
+    fn rebuild(&mut self, node: &str) -> Result<(), String> {
+        self.kill(node);
+        self.hold(self.down + DETECTION)?;
+        self.order(AdminRequest::Rebuild(node.to_owned()))?;
+        // The operator keeps the disk if the request is refused, as it is while another replica is down.
+        if !self
+            .world
+            .shared
+            .with(|state| state.drawn.contains("rebuild"))
+        {
+            return Ok(());
+        }
+        let seen = &self.world.seen;
+        self.world
+            .shared
+            .with(|state| state.end_replica_counts(seen));
+        self.restored = Some(node.to_owned());
+        self.world.wipe_and_restart(node, self.random);
+        self.heal();
+        self.pause(1_000)?;
+        if self.random.bool() {
+            self.kill(node);
+            self.heal();
+        }
+        self.wait_until_ready(node)
+    }
+
+    fn wait_until_ready(&mut self, node: &str) -> Result<(), String> {
+        self.wait("get ready", node, |runner| {
+            let mut members = runner
+                .snapshot
+                .iter()
+                .flat_map(|snapshot| &snapshot.members);
+            !members.any(|one| one.node_id.as_str() == node) || runner.world.is_ready(node)
+        })
+    }
+
+    fn wait(
+        &mut self,
+        what: &str,
+        node: &str,
+        done: impl Fn(&mut Self) -> bool,
+    ) -> Result<(), String> {
+        let end = self.world.sim.elapsed() + RESTART_TIMEOUT;
+        while !done(self) {
+            if self.world.sim.elapsed() > end {
+                return Err(format!(
+                    "RESTARTS: {node} did not {what} in {RESTART_TIMEOUT:?}"
+                ));
+            }
+            self.step()?;
+        }
         Ok(())
     }
 

@@ -37,6 +37,7 @@ pub mod record;
 pub mod run;
 #[path = "../../src/slots.rs"]
 pub mod slots;
+pub mod supervisor;
 pub mod voters;
 pub mod watcher;
 pub mod world;

@@ -99,7 +99,7 @@ impl DriverState {
 }
 
 /// The kinds of admin request, as named in the coverage statistics.
-pub const OPERATIONS: [&str; 13] = [
+pub const OPERATIONS: [&str; 14] = [
     "join",
     "drain",
     "replace",
@@ -110,6 +110,7 @@ pub const OPERATIONS: [&str; 13] = [
     "double",
     "replication",
     "forced removal",
+    "rebuild",
     "liveness",
     "abort",
     "settle",
@@ -130,6 +131,7 @@ fn operation(request: &AdminRequest) -> &'static str {
         AdminRequest::Double => "double",
         AdminRequest::Replication(_) => "replication",
         AdminRequest::Remove(_) => "forced removal",
+        AdminRequest::Rebuild(_) => "rebuild",
         AdminRequest::DownAfter(_) => "liveness",
         AdminRequest::Abort(_) => "abort",
         AdminRequest::Settle => "settle",

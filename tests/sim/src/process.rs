@@ -13,7 +13,8 @@ use annulus_kv::{CopyLimits, KvConfig, store::Store};
 use annulus_ring::{Endpoint, NodeId, RingName, Zone};
 
 use crate::{
-    clock::Clock, copies::Copies, disk::Disk, net, peek::Peek, record::Record, voters::Voters,
+    clock::Clock, copies::Copies, disk::Disk, net, peek::Peek, record::Record,
+    supervisor::Supervisor, voters::Voters,
 };
 
 /// The configuration of one control-plane server, reused across restarts.
@@ -111,12 +112,14 @@ pub struct NodePlan {
     pub dir: PathBuf,
     /// Tracks the replicas that the node holds.
     pub copies: Copies,
+    /// Carries stop signals to the process, and its readiness back.
+    pub supervisor: Supervisor,
     /// The run's event log.
     pub record: Record,
 }
 
 impl NodePlan {
-    /// Runs the node until its store fails.
+    /// Runs the node until its store fails or it is told to stop.
     ///
     /// # Errors
     /// The node cannot start.
@@ -155,16 +158,24 @@ impl NodePlan {
             net::local_address(),
         )?;
         self.record.say(&host, "started");
-        let fault = tokio::select! {
+        let ended = tokio::select! {
             biased;
-            fault = server.failed() => fault,
+            fault = server.failed() => Err(fault),
+            handed = self.supervisor.run(&server) => Ok(handed),
             () = async {
                 self.copies.watch(&server).await;
                 std::future::pending().await
             } => return Ok(()),
         };
-        self.record
-            .say(&host, &format!("its store failed: {fault}"));
+        match ended {
+            Err(fault) => self
+                .record
+                .say(&host, &format!("its store failed: {fault}")),
+            Ok(handed) => {
+                server.shutdown().await;
+                self.record.say(&host, &format!("stopped: {handed}"));
+            }
+        }
         Ok(())
     }
 }

@@ -30,6 +30,7 @@ use crate::{
     prober::Prober,
     process::{NodePlan, ServerPlan},
     record::Record,
+    supervisor::Supervisor,
     voters::Voters,
     watcher::watch,
 };
@@ -180,6 +181,7 @@ impl World<'_> {
             ring: self.ring.clone(),
             control: self.control(),
             disk: Disk::default(),
+            supervisor: Supervisor::default(),
             record: self.record.clone(),
         };
         plan.disk.set_sync(SYNC);
@@ -396,6 +398,11 @@ impl World<'_> {
             }
             Fault::Lossy(a, b) => self.sim.set_link_fail_rate(a.as_str(), b.as_str(), 0.2),
             Fault::Killed(host) => self.stop(host, random),
+            Fault::Terminated(host) => {
+                if let Some(node) = self.node(host) {
+                    node.supervisor.terminate();
+                }
+            }
             Fault::PowerCut(host) | Fault::LongOutage(host) | Fault::Vanished(host) => {
                 self.isolate(host);
                 self.stop(host, random);
@@ -442,7 +449,9 @@ impl World<'_> {
                 }
             }
             Fault::Lossy(a, b) => self.sim.set_link_fail_rate(a.as_str(), b.as_str(), 0.0),
-            Fault::Killed(host) | Fault::OldDirectory(host) => self.start(host, random),
+            Fault::Killed(host) | Fault::Terminated(host) | Fault::OldDirectory(host) => {
+                self.start(host, random)
+            }
             Fault::NoOutbound(host) => net::block_outbound(self.sim.lookup(host.as_str()), false),
             Fault::StalledDisk(host, _) => {
                 let until = self
@@ -467,6 +476,14 @@ impl World<'_> {
 
     fn node(&self, host: &str) -> Option<&NodePlan> {
         self.nodes.iter().find(|node| node.name.to_string() == host)
+    }
+
+    /// Whether a data node's process runs and reports itself ready.
+    pub fn is_ready(&mut self, host: &str) -> bool {
+        self.sim.is_host_running(host)
+            && self
+                .node(host)
+                .is_some_and(|node| node.supervisor.is_ready())
     }
 
     fn server(&self, host: &str) -> Option<&ServerPlan> {
@@ -538,6 +555,7 @@ impl World<'_> {
     fn start(&mut self, host: &str, random: &mut fastrand::Rng) {
         if let Some(node) = self.node(host) {
             node.disk.cut(random);
+            node.supervisor.reset();
         }
         if let Some(server) = self.server(host) {
             server.log.set_failing(false);
