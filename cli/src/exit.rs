@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use annulus_client::AdminError;
+use annulus_control_plane::hints::EARLIER;
 
 use crate::output::{hints, redact::redact};
 
@@ -52,6 +53,8 @@ pub struct Failure {
     next: String,
     /// The control plane's name for the rejection, such as `NotMember`.
     pub(crate) reason: Option<String>,
+    /// Whether the control plane says that the opposite of the request has happened.
+    pub(crate) conflicts: bool,
     /// The error of an admin call that no server answered, kept for diagnosis.
     pub(crate) unanswered: Option<Arc<AdminError>>,
 }
@@ -64,6 +67,7 @@ impl Failure {
             message: redact(&message.to_string()),
             next: redact(&next.to_string()),
             reason: None,
+            conflicts: false,
             unanswered: None,
         }
     }
@@ -126,6 +130,18 @@ impl Failure {
             format!("the control plane accepted a request, but a later step failed: {cause}"),
             format!("check `annulus audit` before you retry; {}", self.next),
         )
+    }
+
+    /// The earlier requests that the control plane named in a rejection, for display.
+    pub(crate) fn earlier(&self) -> Option<&str> {
+        let (_, earlier) = self.message.split_once(EARLIER)?;
+        earlier.strip_suffix(format!(" ({})", self.reason.as_deref()?).as_str())
+    }
+
+    /// Fills in the placeholder `RING`, for a command whose arguments do not name the ring.
+    pub(crate) fn for_ring(mut self, ring: &str) -> Self {
+        hints::fill_all([&mut self.message, &mut self.next], ring);
+        self
     }
 
     /// What kind of failure it is.

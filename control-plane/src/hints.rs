@@ -2,6 +2,9 @@
 //!
 //! Lower layers write the placeholder `RING` when they do not know the ring's name.
 
+/// Separates a rejection from the earlier requests that explain it, which end the message.
+pub const EARLIER: &str = "; earlier: ";
+
 /// Replaces the argument `RING` of each backticked `annulus` command in `text`.
 #[must_use]
 pub fn fill(text: &str, ring: &str) -> String {

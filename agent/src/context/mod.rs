@@ -19,8 +19,7 @@ use tonic::transport::Channel;
 use crate::{
     context::{
         board::Board, faults::Faults, intake::Intake, reachability::Detours, restart::Restart,
-space::DiskSpace,
-        suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
+        space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},

@@ -476,6 +476,7 @@ impl link_server::Link for Service {
             return Ok(Response::new(Box::pin(stream)));
         }
         let welcome = to_agent::Message::Welcome(v1::Welcome {
+            rebuild: false,
             feature_level: annulus_ring::FeatureLevel::NEWEST.0,
             cluster_id: Bytes::copy_from_slice(&CLUSTER.to_be_bytes()),
             incarnation,

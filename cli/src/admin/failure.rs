@@ -45,7 +45,10 @@ impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let kind = match &error {
             AdminError::Refused { name, message } => {
-                return Self::rejected(name, message, &next_step(name, &metadata(&error)));
+                let metadata = metadata(&error);
+                let mut failure = Self::rejected(name, message, &next_step(name, &metadata));
+                failure.conflicts = metadata.contains_key("conflict");
+                return failure;
             }
             AdminError::Invalid { message } => {
                 return Self::usage(message, "correct the command; --help shows its usage");

@@ -31,6 +31,8 @@ use crate::{
 };
 
 const STUCK_AFTER: Duration = Duration::from_secs(300);
+/// How far an epoch's timestamp may be ahead of this host's clock and still count as new.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 const LAG_AFTER: Duration = Duration::from_secs(30);
 
 /// `annulus check`.
@@ -86,6 +88,9 @@ pub async fn examine(
     options: &Options,
 ) -> Result<Report> {
     let own = global.tls.load(None)?;
+    let mixed = survey::mixed_clusters(admin).await;
+    // The cluster that answers is then a matter of chance.
+    let ambiguous = mixed.is_some() && global.cluster_id.is_none();
     let (mut cluster, outage) = match admin.cluster_status(Read::Linearizable).await {
         Ok(status) => (ClusterView::from(status), None),
         Err(error) if quorum::is_outage(&error) => {
@@ -98,7 +103,11 @@ pub async fn examine(
     if let Some(ring) = only {
         cluster.rings.retain(|view| view.ring == ring.as_str());
         cluster.unknown_rings.retain(|name| name == ring.as_str());
-        if outage.is_none() && cluster.rings.is_empty() && cluster.unknown_rings.is_empty() {
+        if outage.is_none()
+            && !ambiguous
+            && cluster.rings.is_empty()
+            && cluster.unknown_rings.is_empty()
+        {
             // The server explains whether the ring is unknown or the caller may not see it.
             cluster.rings.push(ring_view(admin, ring).await?);
         }
@@ -108,7 +117,7 @@ pub async fn examine(
     let skipped = |name| Check::skipped(name, "needs a leader");
     if let Some(outage) = outage {
         return Ok(Report::new([
-            outage,
+            quorum::with_mixed_clusters(outage, mixed, ambiguous),
             skipped(versions::NAME),
             certificates,
             reachability.await,
@@ -125,7 +134,7 @@ pub async fn examine(
         watchers::check(global, admin, &cluster, lag_after),
     );
     Ok(Report::new([
-        quorum::check(&cluster),
+        quorum::with_mixed_clusters(quorum::check(&cluster), mixed, ambiguous),
         versions::check(upgrade, only),
         certificates,
         reachability,
@@ -179,7 +188,16 @@ async fn epoch_age(
         .snapshot(&name, Some(Epoch(epoch)), Read::Linearizable)
         .await?;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    Ok(now.saturating_sub(Duration::from_millis(snapshot.created_at_ms)))
+    let published = Duration::from_millis(snapshot.created_at_ms);
+    // An age of zero would hide lag and stuck changes until that time arrives.
+    if published > now + CLOCK_TOLERANCE {
+        let message = format!(
+            "epoch {epoch} is dated in the future, so its age is unknown; check the clocks of \
+             this host and the servers"
+        );
+        return Err(AdminError::Invalid { message });
+    }
+    Ok(now.saturating_sub(published))
 }
 
 #[cfg(test)]

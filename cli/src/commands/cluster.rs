@@ -76,7 +76,9 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result {
         ClusterCommand::Upgrade(command) => upgrade::run(global, command).await,
         ClusterCommand::Verify => verify::run(global).await,
         ClusterCommand::Status { local } => {
-            let cluster = global.admin()?.cluster_status(read_mode(local)).await?;
+            let admin = global.admin()?;
+            survey::warn_of_mixed_clusters(&admin).await;
+            let cluster = admin.cluster_status(read_mode(local)).await?;
             render::print(global.output, &Servers(cluster.into()))
         }
     }

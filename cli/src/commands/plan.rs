@@ -107,6 +107,9 @@ pub enum PlanCommand {
         /// Return as soon as the changes are accepted
         #[arg(long)]
         detach: bool,
+        /// Commit even if a node seems to lack the disk space; its copies pause at its reserve
+        #[arg(long)]
+        ignore_space: bool,
     },
     /// Delete a saved plan
     Drop {
@@ -195,9 +198,12 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
             estimate,
         } => export(&admin, ring, plan, estimate).await,
         PlanCommand::Diff(args) => compare(global, &admin, args).await,
-        PlanCommand::Commit { ring, plan, detach } => {
-            commit(global, &admin, &ring, plan, detach).await
-        }
+        PlanCommand::Commit {
+            ring,
+            plan,
+            detach,
+            ignore_space,
+        } => commit(global, &admin, &ring, plan, detach, ignore_space).await,
         PlanCommand::Drop { ring, plan } => drop_plan(global, &admin, ring, plan).await,
     }
 }
@@ -256,6 +262,7 @@ async fn drop_plan(global: &Global, admin: &AdminClient, ring: RingName, plan: u
         request_id: admin.request_id(),
         ring: ring.to_string(),
         plan_id: plan,
+        ignore_space: false,
     };
     let dropped = admin.drop_plan(request).await?;
     let done = Done::new(&ring, plan, "is dropped".to_owned(), &dropped);
@@ -326,6 +333,7 @@ async fn commit(
     ring: &RingName,
     plan: u64,
     detach: bool,
+    ignore_space: bool,
 ) -> Result {
     // Fetch the plan first. The final note names the leaving nodes, and the plan may be deleted by then.
     let planned = fetch(admin, ring, plan, None, false, Read::Linearizable).await?;
@@ -333,6 +341,7 @@ async fn commit(
         request_id: admin.request_id(),
         ring: ring.to_string(),
         plan_id: plan,
+        ignore_space,
     };
     let mut accepted = admin.commit_plan(request).await?;
     let changes = format!("change {}", render::commas(&accepted.change_ids));

@@ -85,6 +85,14 @@ pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) ->
     if failure.conflicts {
         return Err(failure);
     }
+    if let Ok(Cli {
+        command: Command::Node(command),
+        ..
+    }) = Cli::from_arg_matches(matches)
+        && command.names_several()
+    {
+        return Err(failure);
+    }
     let mut leaf = matches;
     while let Some((_, inner)) = leaf.subcommand() {
         leaf = inner;

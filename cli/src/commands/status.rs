@@ -31,6 +31,7 @@ pub async fn run(global: &Global, args: &StatusArgs) -> Result {
     {
         eprintln!("WARNING: {warning}");
     }
+    survey::warn_of_mixed_clusters(&admin).await;
     let read = read_mode(args.local);
     let print = |mut cluster: ClusterView| {
         if let Some(ring) = &args.ring {

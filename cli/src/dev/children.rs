@@ -59,6 +59,7 @@ impl Process {
         for variable in crate::input::tls::VARIABLES {
             command.env_remove(variable);
         }
+        command.env_remove("ANNULUS_CLUSTER_ID");
         let mut child = command
             .args(&self.args)
             .arg("--until-stdin-closes")

@@ -76,6 +76,7 @@ impl Cluster {
             .collect();
         let options = Global {
             tls: certs.args(certs::ADMIN),
+            cluster_id: None,
             ..global.at(endpoints.clone(), CALL_TIMEOUT)
         };
         let admin = options.admin()?;

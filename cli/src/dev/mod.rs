@@ -140,6 +140,7 @@ async fn run_demo(
     cluster.bootstrap(plan.layout).await?;
     let app = Global {
         tls: cluster.certs.args(certs::APP),
+        cluster_id: None,
         ..global.at(cluster.endpoints.clone(), REQUEST_TIMEOUT)
     };
     let client = kv::connect(&app, plan::RING, "annulus dev").await?;

@@ -179,7 +179,7 @@ pub(crate) enum ApiError {
     /// The ring is in recovery, because the servers' layout may be outdated.
     #[error("ring {ring} is in recovery ({reason}); run `annulus ring recover {ring}`")]
     Recovering { ring: RingName, reason: String },
-    /// The caller is a node of another cluster.
+    /// The caller is a node of another cluster, or an admin call names another cluster.
     #[error(
         "the node belongs to cluster {node}, but this server belongs to cluster {server}; keep the \
          node's directory and check its endpoints. If the servers lost their data, restore them: \

@@ -19,10 +19,19 @@ async fn a_server_refuses_a_call_that_names_another_cluster() {
     };
     let refusal = |name: &str, code: Code| Some((name.to_owned(), code));
     let other = "0".repeat(32);
-    assert_eq!(call(&other).await, refusal("NotInitialised", Code::Unavailable));
+    assert_eq!(
+        call(&other).await,
+        refusal("NotInitialised", Code::Unavailable)
+    );
     let own = cluster.init().await;
     let own = annulus_proto::convert::cluster_id("cluster_id", &own).unwrap();
-    assert_eq!(call(&other).await, refusal("WrongCluster", Code::FailedPrecondition));
-    assert_eq!(call("abc").await, refusal("BadField", Code::InvalidArgument));
+    assert_eq!(
+        call(&other).await,
+        refusal("WrongCluster", Code::FailedPrecondition)
+    );
+    assert_eq!(
+        call("abc").await,
+        refusal("BadField", Code::InvalidArgument)
+    );
     assert_eq!(call(&own.to_string()).await, None);
 }

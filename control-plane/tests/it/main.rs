@@ -9,6 +9,7 @@ mod api;
 mod audit;
 mod changes;
 mod cluster;
+mod cluster_id;
 mod conventions;
 mod damage;
 mod deltas;

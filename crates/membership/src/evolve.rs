@@ -567,7 +567,7 @@ impl RingState {
         }
     }
 
-    fn settle(&mut self, now_ms: u64) {
+    pub(crate) fn settle(&mut self, now_ms: u64) {
         let Some(transition) = self.transition.take() else {
             return;
         };

@@ -65,6 +65,7 @@ pub mod pb {
 
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+pub use annulus_agent::AgentStatus;
 pub use annulus_agent::{CopyLimits, HandOver};
 pub use client::{BatchItem, Error, Found, KvClient, KvClientConfig, WriteOptions, Written};
 pub use config::KvConfig;

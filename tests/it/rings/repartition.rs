@@ -150,7 +150,7 @@ async fn an_aborted_repartition_changes_nothing() {
         .await;
     run(&cluster, "node weight users n1 50")
         .await
-        .refused(&["--abort"]);
+        .refused(&["wait for the cutover", "earlier: the repartition"]);
     let _ = run(&cluster, "ring convert users --abort").await.done();
     let after = admin.look().await.expect("a status");
     assert_eq!(after.repartition, None);

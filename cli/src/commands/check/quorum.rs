@@ -7,7 +7,7 @@ use super::{
     report::{Check, Status::Critical},
 };
 use crate::{
-    admin::survey::Survey,
+    admin::{failure::CHOOSE_CLUSTER, survey::Survey},
     output::views::{ClusterView, ServerView},
 };
 
@@ -36,6 +36,18 @@ pub fn outage(survey: &Survey, error: &AdminError) -> Check {
     let message = survey.sentence(error);
     let remedy = survey.remedy(error);
     check.add(Critical, code, None, message, remedy);
+    check
+}
+
+/// Adds the finding that the endpoints belong to different clusters, if `mixed` lists them. It is critical
+/// if no cluster ID chooses between them.
+pub fn with_mixed_clusters(mut check: Check, mixed: Option<String>, ambiguous: bool) -> Check {
+    let code = "clusters_differ";
+    match mixed {
+        Some(message) if ambiguous => check.add(Critical, code, None, message, CHOOSE_CLUSTER),
+        Some(message) => check.warn(code, None, message, CHOOSE_CLUSTER),
+        None => {}
+    }
     check
 }
 

@@ -219,6 +219,7 @@ fn plan_request(admin: &AdminClient, name: &RingName, plan_id: u64) -> v1::PlanR
         request_id: admin.request_id(),
         ring: name.to_string(),
         plan_id,
+        ignore_space: false,
     }
 }
 

@@ -7,6 +7,7 @@ mod audit;
 mod backup;
 mod change;
 mod cluster;
+mod earlier;
 mod explain;
 mod node;
 mod plan;
@@ -81,6 +82,7 @@ impl Admin {
             }
         );
         tracing::info!(%ring, %request_id, kind, "received admin command");
+        let earlier = earlier::Notes::before(&self.context, call, request_id, &command).await;
         // At feature level 1 only this server knows that a ring is in recovery, so check here. At higher
         // levels the state machine rejects the command.
         if self.context.node.shared().level().is_first() {
@@ -95,6 +97,7 @@ impl Admin {
             Ok(response) => response,
             Err(error) => return Err(risk::unless_held(self, call, &ring, error).await),
         };
+        earlier.add_to(&mut response, &ring);
         if joins {
             let shared = self.context.node.shared();
             response

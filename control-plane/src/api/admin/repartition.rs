@@ -98,11 +98,11 @@ impl Preview {
     fn check_space(&self) -> Result<(), ApiError> {
         for cost in &self.costs {
             let node = &cost.node;
-            if let (Some(incoming), Some(free)) = (cost.incoming, cost.free)
-                && incoming > free
+            if let (Some(incoming), Some(room)) = (cost.incoming, cost.room)
+                && incoming.max(1) > room
             {
                 return Err(ApiError::NotEnoughSpace(format!(
-                    "{node} would receive about {incoming} bytes but has {free} free; make room on \
+                    "{node} would receive about {incoming} bytes but has {room} above its reserve; make room on \
                      its disk, or add nodes first"
                 )));
             }
@@ -130,7 +130,10 @@ pub(super) async fn start(
         return forward!(admin, call, leader.convert_ring(request), Write);
     }
     let preview = Preview::of(admin, call, &name, hash, request.seed).await?;
-    if preview.verdict.is_ok() {
+    let is_new = admin
+        .context
+        .read_state(|state| state.answer(request_id).is_none());
+    if is_new && preview.verdict.is_ok() {
         preview.check_space()?;
     }
     admin.propose(call, request_id, name, preview.command).await

@@ -52,7 +52,7 @@ macro_rules! service {
                 let call = &audit::call(&self.context, stringify!($change_rpc), &request)?;
                 match $change(self, call, request.into_inner()).await {
                     Ok(response) => Ok(Response::new(response)),
-                    Err(error) => Err(audit::failed(&self.context, call, error).await),
+                    Err(error) => Err(super::earlier::failed(&self.context, call, error).await),
                 }
             })*
 
@@ -65,7 +65,7 @@ macro_rules! service {
                 let command = $decode(&request)?;
                 match self.change(call, &request.request_id, &request.ring, command).await {
                     Ok(response) => Ok(Response::new(response)),
-                    Err(error) => Err(audit::failed(&self.context, call, error).await),
+                    Err(error) => Err(super::earlier::failed(&self.context, call, error).await),
                 }
             })*
         }
@@ -115,6 +115,7 @@ service! {
         adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
         make_plan(MakePlanRequest) -> MutationResponse = plan::make;
+        commit_plan(PlanRequest) -> MutationResponse = plan::commit;
         revoke_identity(IdentityRequest) -> MutationResponse = access::revoke;
         restore_identity(IdentityRequest) -> MutationResponse = access::restore;
     }
@@ -141,7 +142,6 @@ service! {
         drain_zone(DrainZoneRequest) = node::drain_zone;
         maintain_node(MaintainRequest) = node::maintain;
         settle_transition(SettleRequest) = node::settle;
-        commit_plan(PlanRequest) = plan::commit;
         drop_plan(PlanRequest) = plan::discard;
         abort_repartition(AbortRepartitionRequest) = repartition::abort;
     }

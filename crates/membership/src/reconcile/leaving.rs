@@ -19,11 +19,17 @@ pub(crate) fn is_stopping(ring: &RingState, reports: &Reports, member: &Member) 
     current(ring, reports, &member.node_id).is_some_and(|report| report.stopping_ms.is_some())
 }
 
-/// Whether planned handovers may give the member slots.
+/// Whether a member has reported that its disk is too full to take writes.
+pub(crate) fn is_full(ring: &RingState, reports: &Reports, member: &Member) -> bool {
+    current(ring, reports, &member.node_id).is_some_and(|report| report.full)
+}
+
+/// Whether rebalancing may give the member slots.
 pub(crate) fn takes_slots(ring: &RingState, reports: &Reports, member: &Member) -> bool {
     member.availability == Availability::Up
         && !ring.maintenance.contains_key(&member.node_id)
         && !is_stopping(ring, reports, member)
+        && !is_full(ring, reports, member)
 }
 
 /// Whether the member is connected, and takes slots now or will once it has caught up after a restart.
@@ -85,12 +91,17 @@ pub(crate) fn from_outgoing_owners<'a>(
             return Some((slot, first));
         }
         let sets = ring.sets(slot);
-        let mut kept = sets
+        let kept = sets
             .new
             .iter()
             .copied()
             .filter(|one| sets.old.contains(one));
-        let successor = kept.find(|one| is_staying(ring, reports, *one))?;
+        let staying = kept.filter(|one| is_staying(ring, reports, *one));
+        let is_full = |one: &Handle| {
+            ring.by_handle(*one)
+                .is_some_and(|one| is_full(ring, reports, one))
+        };
+        let successor = staying.min_by_key(is_full)?;
         Some((slot, successor))
     })
 }

@@ -23,6 +23,7 @@ mod recovery;
 mod restarts;
 mod scenarios;
 mod shuffle;
+mod space;
 mod support;
 mod window;
 mod write_safety;

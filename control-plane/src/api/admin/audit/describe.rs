@@ -214,7 +214,7 @@ requests! {
     AbortChangeRequest in ring { change_id, accept }
     SettleRequest in ring {}
     MakePlanRequest in ring { changes }
-    PlanRequest in ring { plan_id }
+    PlanRequest in ring { plan_id, ignore_space }
 }
 
 impl Describe for v1::IdentityRequest {

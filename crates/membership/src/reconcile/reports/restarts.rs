@@ -95,6 +95,7 @@ impl Reports {
             && member.availability == Availability::Up
             && self.liveness_of(member, now_ms) == LivenessState::Up
             && !is_unreached
+            && !leaving::is_full(ring, self, member)
     }
 
     /// Whether a member has done all that it can after a start. It need not catch up in slots that have
@@ -103,7 +104,9 @@ impl Reports {
         if self.can_stand_in(ring, member, now_ms) || !shares_slots(ring, member) {
             return true;
         }
-        let Some(lagging @ 1..) = self.lagging(ring, member) else {
+        // A full node stands in for no peer, but its reads are wanted once writes have stopped anyway.
+        let full = usize::from(leaving::is_full(ring, self, member));
+        let Some(lagging @ 1..) = self.lagging(ring, member).map(|count| count.max(full)) else {
             return false;
         };
         let outages = outages(ring, self, now_ms);

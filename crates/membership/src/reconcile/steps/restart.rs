@@ -40,7 +40,7 @@ pub(super) fn finish_rebuild(ring: &RingState, reports: &Reports) -> Option<Ring
     })
 }
 
-/// The next batches that hand over the slots of members that are about to be stopped. If only an outgoing
+/// The next batches that hand over the slots of members that are full or about to be stopped. If only an outgoing
 /// replica could take over from a stopping process, and the joint step has begun, undoes the transition,
 /// as the failover after the stop would.
 pub(super) fn hand_over(
@@ -55,12 +55,22 @@ pub(super) fn hand_over(
     let (mut choices, mut rolls_back) = (BTreeMap::new(), false);
     for member in ring.members.values() {
         let is_linked = current(ring, reports, &member.node_id).is_some_and(|one| one.linked);
-        if !is_linked || !leaving::is_leaving(ring, reports, member) {
+        let is_leaving = leaving::is_leaving(ring, reports, member);
+        if !is_linked || !(is_leaving || leaving::is_full(ring, reports, member)) {
             continue;
         }
         for slot in leaving::owned(ring, member.handle) {
             match leaving::exit(ring, reports, slot) {
-                Exit::HandOver(successors) => drop(choices.insert(slot, successors)),
+                Exit::HandOver(mut successors) => {
+                    // A full owner keeps serving reads, so it gives up a slot only to a lasting successor.
+                    successors.retain(|handle| {
+                        let member = ring.by_handle(*handle);
+                        let has_room =
+                            member.is_some_and(|one| !leaving::is_full(ring, reports, one));
+                        is_leaving || (has_room && ring.sets(slot).new.contains(handle))
+                    });
+                    choices.extend((!successors.is_empty()).then_some((slot, successors)));
+                }
                 Exit::AfterRollback => rolls_back |= leaving::is_stopping(ring, reports, member),
                 Exit::None => {}
             }
