@@ -1,6 +1,6 @@
 apiVersion: v2
 name: annulus
-description: The Annulus control plane, which decides which node owns each key of a sharded cache or store
+description: The Annulus control plane, which decides which node owns each key of a sharded cache or store, and optional key-value nodes
 type: application
 version: 0.1.1
 appVersion: "0.1.1"

@@ -10,6 +10,41 @@ imagePullSecrets: []
 # Changing it does not change Raft membership; see docs/operations/deploy.md.
 serverIds: [1, 2, 3]
 
+# OnDelete: an upgrade restarts no server until you run deploy/helm/roll.
+# RollingUpdate: Kubernetes restarts the servers, and may stop one while another is down.
+updateStrategy: OnDelete
+
+# Key-value nodes, by ring name. Only `zones` is required; the example shows the defaults.
+# They share image, imagePullSecrets, tls.mode, insecure, log, podSecurityContext, clusterDomain,
+# listenAddress and podMonitor with the servers.
+rings: {}
+#  users:
+#    # Pods per zone. Drain a node before you lower a count; see docs/operations/deploy.md.
+#    zones: {us-east-1a: 2, us-east-1b: 2, us-east-1c: 2}
+#    # The label of Kubernetes nodes whose values are the zones above.
+#    zoneLabel: topology.kubernetes.io/zone
+#    # A Secret with ca.crt, and POD.crt and POD.key for each pod. Required with tls.secretName.
+#    tlsSecretName: ""
+#    # Each pod asks to join the ring. Under TLS this needs operatorSecretName.
+#    join: false
+#    # A Secret with tls.crt and tls.key for the `operator` role, limited to this ring.
+#    operatorSecretName: ""
+#    # The time a stopping node has to hand its slots over. Kubernetes kills it 10 s later.
+#    stopTimeoutSeconds: 20
+#    # The time a restart may take. Allow for one second per gigabyte of data.
+#    restartWindow: 2m
+#    # More flags of `annulus kv serve`, such as --throttle=50MB.
+#    extraArgs: []
+#    # Kubernetes does not allow changing these after installation.
+#    persistence: {size: 8Gi, storageClass: ""}
+#    resources: {requests: {cpu: 250m, memory: 512Mi}}
+#    # required: one pod of the ring per Kubernetes node.
+#    antiAffinity: preferred
+#    nodeSelector: {}
+#    tolerations: []
+#    priorityClassName: ""
+#    podAnnotations: {}
+
 tls:
   # A Secret with ca.crt, tls.crt and tls.key for the `server` role. Required unless `insecure` is true.
   secretName: ""

@@ -7,16 +7,35 @@
 {{- $name -}}
 {{- end }}
 
-{{- define "annulus.selector" -}}
+{{- define "annulus.image" -}}
+{{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{/* Selects servers and data nodes. */}}
+{{- define "annulus.release" -}}
 app.kubernetes.io/name: annulus
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Selects the servers. */}}
+{{- define "annulus.selector" -}}
+{{ include "annulus.release" . }}
 app.kubernetes.io/component: server
+{{- end }}
+
+{{- define "annulus.chart" -}}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end }}
 
 {{- define "annulus.labels" -}}
 {{ include "annulus.selector" . }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+{{ include "annulus.chart" . }}
+{{- end }}
+
+{{/* Appends a ring or zone name to an object name. Takes a list of the two. */}}
+{{- define "annulus.append" -}}
+{{ join "-" . | lower | replace "_" "-" | replace "." "-" }}
 {{- end }}
 
 {{/* Each pod's DNS name is POD.DOMAIN. */}}
@@ -28,4 +47,13 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- range $ordinal, $_ := .Values.serverIds -}}
 {{ if $ordinal }},{{ end }}{{ include "annulus.name" $ }}-{{ $ordinal }}.{{ include "annulus.domain" $ }}:7001
 {{- end -}}
+{{- end }}
+
+{{/* Fails if two settings need one object. Takes a list of the owners so far, the object and the setting. */}}
+{{- define "annulus.claimName" -}}
+{{- $owners := index . 0 }}{{ $object := index . 1 }}{{ $setting := index . 2 -}}
+{{- with get $owners $object -}}
+{{- fail (printf "%s and %s both need %s; rename one ring" . $setting $object) -}}
+{{- end -}}
+{{- $_ := set $owners $object $setting -}}
 {{- end }}

@@ -10,7 +10,7 @@ metadata:
     {{- end }}
 spec:
   selector:
-    matchLabels: {{- include "annulus.selector" . | nindent 6 }}
+    matchLabels: {{- include "annulus.release" . | nindent 6 }}
   podMetricsEndpoints:
     - port: metrics
       relabelings:

@@ -12,7 +12,20 @@ spec:
   replicas: {{ len .Values.serverIds }}
   # An ordered start would wait forever: the first server cannot become ready alone.
   podManagementPolicy: Parallel
-  # Gives a restarted server time to catch up before the next one stops.
+  {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "annulus.name" .) }}
+  updateStrategy:
+    {{- if eq (.Values.updateStrategy | default "OnDelete") "RollingUpdate" }}
+    type: RollingUpdate
+    {{- else if eq (dig "spec" "updateStrategy" "type" "" $live) "RollingUpdate" }}
+    # Server-side apply cannot remove the defaulted `rollingUpdate`, which OnDelete forbids.
+    # This partition holds every pod back until deploy/helm/roll switches to OnDelete.
+    type: RollingUpdate
+    rollingUpdate: {partition: 1000}
+    {{- else }}
+    # A rolling update of parallel pods stops a healthy server while another is down.
+    type: OnDelete
+    rollingUpdate: null
+    {{- end }}
   minReadySeconds: 10
   selector:
     matchLabels: {{- include "annulus.selector" . | nindent 6 }}
@@ -51,7 +64,7 @@ spec:
             {{- end }}
       containers:
         - name: server
-          image: "{{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "annulus.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - serve
