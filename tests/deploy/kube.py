@@ -5,6 +5,8 @@ import json
 import os
 import re
 import secrets
+import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -92,7 +94,7 @@ class Pod(Sandbox):
         self._mount_volumes()
         self.start(*map(self._expand, self.container["args"]))
         until(f"{self.name} to start", lambda: self.probe("startup"))
-        self._report(ready=False)
+        self.report(ready=False)
 
     def probe(self, kind: str) -> bool:
         request = self.container[f"{kind}Probe"]["httpGet"]
@@ -101,14 +103,20 @@ class Pod(Sandbox):
 
     def wait_ready(self) -> None:
         until(f"{self.name} to be ready", lambda: self.probe("readiness"))
-        self._report(ready=True)
+        self.report(ready=True)
 
     def evict(self) -> str:
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction"}
         return self._post("eviction", {**eviction, "metadata": {"name": self.name}})
 
     def delete(self) -> None:
-        self.stop()
+        self.process.terminate()
+        self.remove()
+
+    def remove(self) -> None:
+        """Completes a deletion after SIGTERM."""
+        grace_period = self.spec["terminationGracePeriodSeconds"]
+        self.test.assertEqual(self.process.wait(grace_period), 0)
         run("ip", "link", "delete", self.namespace)
         kubectl(f"delete pod {self.name} --force --wait=false")
 
@@ -119,7 +127,8 @@ class Pod(Sandbox):
         path = f"/api/v1/namespaces/annulus/pods/{self.name}/{subresource}"
         return kubectl(f"create --raw {path} -f -", stdin=json.dumps(body))
 
-    def _report(self, ready: bool) -> None:
+    def report(self, ready: bool) -> None:
+        self.ready = ready
         conditions = [{"type": "Ready", "status": str(ready)}]
         status = {"phase": "Running", "podIP": self.ip, "conditions": conditions}
         patch = json.dumps({"status": status})
@@ -143,6 +152,64 @@ class Pod(Sandbox):
                 path.write_text(text)
                 path.chmod(source["defaultMode"])
                 os.chown(path, 0, self.spec["securityContext"]["fsGroup"])
+
+
+class Kubelet:
+    """Starts, probes and stops pods as the API server asks, whenever `sync` is called."""
+
+    def __init__(self, network: Network) -> None:
+        self.network = network
+        self.running: dict[str, Pod] = {}
+        # The pods that were stopped, in order.
+        self.stops: list[str] = []
+        # The most pods that were ever stopped or unready at once.
+        self.most_unready = 0
+        # The seconds from a pod's exit to its next start, by prefix of its name.
+        self.away: dict[str, float] = {}
+        self.on_exit: Callable[[str], None] = lambda _: None
+        self._terminating: dict[str, tuple[Pod, float]] = {}
+        self._exited: dict[str, tuple[Pod, float]] = {}
+
+    def sync(self) -> bool:
+        """Returns whether every pod is ready."""
+        pods = {p["metadata"]["name"]: p["metadata"] for p in get("pods")["items"]}
+        for name, metadata in pods.items():
+            if name in self._terminating:
+                self._reap(name)
+            elif name not in self.running:
+                self._start(name)
+            elif "deletionTimestamp" in metadata:
+                pod = self.running.pop(name)
+                pod.process.terminate()
+                grace_period = metadata["deletionGracePeriodSeconds"]
+                self._terminating[name] = pod, time.monotonic() + grace_period
+                self.stops.append(name)
+        self.network.publish(dns_records())
+        for pod in self.running.values():
+            if (ready := pod.probe("readiness")) != pod.ready:
+                pod.report(ready)
+        unready = len(pods) - sum(pod.ready for pod in self.running.values())
+        self.most_unready = max(self.most_unready, unready)
+        return not unready
+
+    def _reap(self, name: str) -> None:
+        pod, deadline = self._terminating[name]
+        if pod.process.poll() is None:
+            pod.test.assertLess(time.monotonic(), deadline, f"{name} did not exit")
+            return
+        del self._terminating[name]
+        away = sum(s for prefix, s in self.away.items() if name.startswith(prefix))
+        self._exited[name] = pod, time.monotonic() + away
+        self.on_exit(name)
+        pod.remove()
+
+    def _start(self, name: str) -> None:
+        if name not in self._exited:
+            self.running[name] = Pod(self.network, name)
+        elif time.monotonic() >= self._exited[name][1]:
+            self.running[name] = pod = self._exited.pop(name)[0]
+            pod.renew_address()
+            pod.launch()
 
 
 def dns_records() -> dict[str, str]:

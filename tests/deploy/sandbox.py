@@ -44,9 +44,9 @@ def run(*command: str | Path, stdin: str = "") -> str:
     return done.stdout
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
+def until(what: str, condition: Callable[[], object], seconds: float = 90) -> None:
     """Polls until the condition is true. Failed commands and connections count as false."""
-    deadline = time.monotonic() + 90
+    deadline = time.monotonic() + seconds
     cause = None
     while time.monotonic() < deadline:
         try:
@@ -58,9 +58,11 @@ def until(what: str, condition: Callable[[], object]) -> None:
     raise AssertionError(f"timed out waiting for {what}") from cause
 
 
-def spawn(test: unittest.TestCase, *command: str | Path) -> subprocess.Popen[bytes]:
+def spawn(
+    test: unittest.TestCase, *command: str | Path, stdout: int | None = None
+) -> subprocess.Popen[bytes]:
     """Starts a process that ends with the test."""
-    process = test.enterContext(subprocess.Popen(command))
+    process = test.enterContext(subprocess.Popen(command, stdout=stdout))
     test.addCleanup(process.kill)
     return process
 
@@ -77,7 +79,11 @@ class Network:
         self.hosts.touch()
 
     def publish(self, addresses: dict[str, str]) -> None:
-        self.hosts.write_text("".join(f"{ip} {n}\n" for n, ip in addresses.items()))
+        # Sorted lines of one length, overwritten in place: a reader never sees an empty file.
+        lines = (f"{ip:15} {name:111}\n" for name, ip in sorted(addresses.items()))
+        with self.hosts.open("r+") as hosts:
+            hosts.write("".join(lines))
+            hosts.truncate()
 
 
 class Sandbox:
@@ -124,8 +130,8 @@ class Sandbox:
     def annulus(self, *args: str) -> str:
         return run(*self._command(*args))
 
-    def start(self, *args: str) -> None:
-        self.process = spawn(self.test, *self._command(*args))
+    def start(self, *args: str, stdout: int | None = None) -> None:
+        self.process = spawn(self.test, *self._command(*args), stdout=stdout)
 
     def stop(self) -> None:
         self.process.terminate()

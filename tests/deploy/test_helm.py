@@ -1,18 +1,15 @@
-import json
 import re
 import unittest
 
-from kube import Pod, dns_records, get, kubectl, start_control_plane
-from sandbox import BINARY, REPOSITORY, CommandFailed, Network, Sandbox, run, until
-
-CHART = REPOSITORY / "deploy/helm/annulus"
-IMAGE = "--set=image.repository=registry.example/annulus"
-DOMAIN = "annulus.annulus.svc.cluster.local"
+from kube import Kubelet, Pod, dns_records, get, kubectl
+from release import CHART, DOMAIN, IMAGE, ROLL, ReleaseTest
+from sandbox import CommandFailed, run, until
 
 
 class Values(unittest.TestCase):
     def test_the_chart_passes_lint_with_its_pod_monitor(self) -> None:
         values = "--set=insecure=true,podMonitor.enabled=true,podMonitor.labels.a=b"
+        values += ",rings.User_data.zones.1=2"
         run("helm", "lint", "--strict", CHART, IMAGE, values)
         self.assertIn("kind: PodMonitor", run("helm", "template", CHART, IMAGE, values))
 
@@ -24,48 +21,31 @@ class Values(unittest.TestCase):
             "serverIds={0}": "serverIds",
             "replicas=5": "replicas",
             "config.raft.heartbeat_ms=1s": "heartbeat_ms",
+            "updateStrategy=Recreate": "updateStrategy",
+            "rings.r.join=true": "zones",
+            "rings.r.zones.a=-1": "zones/a",
+            "rings.r.zones.a=1,rings.r.replicas=3": "replicas",
+            "rings.r.zones.a=1,tls.secretName=s": "rings.r.tlsSecretName",
+            "rings.r.zones.a=1,rings.r.tlsSecretName=s": "tls.secretName",
+            "rings.r.zones.a=1,rings.r.tlsSecretName=s,tls.secretName=s,rings.r.join=true": "operatorSecretName",
+            "rings.r.zones.a=1,rings.r.zoneLabel=rack,rings.r.nodeSelector.rack=b": "nodeSelector",
+            "rings.r.zones.a-b=1,rings.r-a.zones.b=1": "both need StatefulSet",
+            "rings.r_a.zones.a=1,rings.r-a.zones.b=1": "both need Service",
+            f"rings.r.zones.{'a' * 40}=1": "52 characters",
         }.items():
             with self.subTest(value), self.assertRaisesRegex(CommandFailed, message):
                 run("helm", "template", CHART, IMAGE, f"--set=insecure=true,{value}")
 
 
-class Installed(unittest.TestCase):
-    def setUp(self) -> None:
-        self.network = Network(self)
-        start_control_plane(self.network)
-
-    def install(self, **values: object) -> str:
-        command = "helm upgrade --install --reuse-values --values=- annulus"
-        return run(*command.split(), CHART, IMAGE, stdin=json.dumps(values))
-
+class Installed(ReleaseTest):
     def publish(self, pods: list[Pod]) -> None:
         addresses = {pod.ip for pod in pods}
         until("DNS records", lambda: set(dns_records().values()) == addresses)
         self.network.publish(dns_records())
 
-    def create_secret_and_admin(self) -> Sandbox:
-        admin = Sandbox(self.network)
-        certs = admin.path("/certs")
-        run(BINARY, "cert", "init", "--dir", certs)
-        issue = (BINARY, "cert", "issue", "--dir", certs)
-        run(*issue, "--role=server", "--name=servers", f"--host=*.{DOMAIN}")
-        run(*issue, "--role=admin", "--name=alice")
-        run("chmod", "-R", "a+rX", certs)
-        kubectl(
-            "create secret generic annulus-tls",
-            f"--from-file={certs}/ca.crt",
-            f"--from-file=tls.crt={certs}/servers.crt",
-            f"--from-file=tls.key={certs}/servers.key",
-        )
-        admin.env = {
-            "ANNULUS_TLS_CA": "/certs/ca.crt",
-            "ANNULUS_TLS_CERT": "/certs/alice.crt",
-            "ANNULUS_TLS_KEY": "/certs/alice.key",
-        }
-        return admin
-
     def test_a_tls_cluster_survives_an_eviction_and_a_lost_volume(self) -> None:
-        admin = self.create_secret_and_admin()
+        self.create_server_secret()
+        admin = self.user("admin")
         notes = self.install(tls={"secretName": "annulus-tls"})
         admin.env.update(re.findall(r"(ANNULUS_ENDPOINTS)=(\S+)", notes))
         pods = [Pod(self.network, f"annulus-{n}") for n in range(3)]
@@ -129,3 +109,37 @@ class Installed(unittest.TestCase):
             pods[n].wait_ready()
         pods[0].delete()
         self.assertIn("users", pods[2].annulus("ring", "list"))
+
+    def test_an_upgrade_stops_no_healthy_server_while_another_is_down(self) -> None:
+        self.install(self.released_chart(), insecure=True, log={"filter": "error"})
+        kubelet = Kubelet(self.network)
+        until("the servers", lambda: kubelet.sync() and len(kubelet.running) == 3)
+        down = kubelet.running["annulus-0"]
+        down.stop()
+        down.report(ready=False)
+
+        self.install(podAnnotations={"round": "1"})
+        until("the new revision", self.controller_is_current)
+        for pod in get("pods")["items"]:
+            self.assertNotIn("deletionTimestamp", pod["metadata"])
+
+        # The stopped server cannot be probed, so the kubelet waits for its eviction.
+        roll = self.start_roll()
+        until(
+            "an eviction",
+            lambda: "deletionTimestamp" in get("pod/annulus-0")["metadata"],
+        )
+        kubelet.most_unready = 0
+        self.finish_roll(roll, kubelet.sync)
+        self.assertEqual(kubelet.stops, ["annulus-0", "annulus-1", "annulus-2"])
+        self.assertEqual(kubelet.most_unready, 1)
+
+        run("helm", "rollback", "annulus", "2")
+        self.assertIn("up to date", run(ROLL, "annulus", "annulus"))
+        for strategy in ("OnDelete", "RollingUpdate"):
+            self.install(updateStrategy=strategy)
+            live = get("statefulset/annulus")["spec"]["updateStrategy"]
+            self.assertEqual(live["type"], strategy)
+        self.assertIn("up to date", run(ROLL, "annulus", "annulus"))
+        with self.assertRaisesRegex(CommandFailed, "no Annulus release typo"):
+            run(ROLL, "annulus", "typo")
