@@ -303,6 +303,7 @@ struct Ran {
     per_second: Wide,
     read_p99_us: Wide,
     write_p99_us: Wide,
+    write_max_us: Wide,
 }
 
 impl From<&Report> for Ran {
@@ -320,6 +321,7 @@ impl From<&Report> for Ran {
             per_second: Wide(counts.ops_per_second() as u64),
             read_p99_us: Wide(counts.read_latency.p99_us),
             write_p99_us: Wide(counts.write_latency.p99_us),
+            write_max_us: Wide(counts.write_latency.max_us),
         }
     }
 }

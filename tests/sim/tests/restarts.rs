@@ -90,7 +90,9 @@ fn a_restart_during_a_join_of_three_nodes_fails_no_request() {
     for (seed, node) in (2..).zip(&MEMBERS[..3]) {
         let run = move || {
             let world = &mut start(seed, 9);
-            let (config, plan) = (world.admin_config(), world.client(51));
+            let (mut config, plan) = (world.admin_config(), world.client(51));
+            // With the operator's seed, this client would repeat its request IDs.
+            config.seed = Some(!seed);
             world.sim.client(plan.host(), async move {
                 let admin = Admin {
                     client: AdminClient::start(config)?,

@@ -9,7 +9,7 @@ use super::{
         Status::{Critical, Warning},
     },
 };
-use crate::output::views::{ClusterView, RingView};
+use crate::output::views::{ClusterView, NodeView, RingView};
 
 pub const NAME: &str = "replication";
 /// The most nodes that a remedy names.
@@ -58,9 +58,19 @@ pub fn check(cluster: &ClusterView) -> Check {
 fn unconfirmed(ring: &RingView) -> usize {
     ring.nodes
         .iter()
-        .filter(|node| node.replica_ranges > 0 && !node.down)
+        .filter(|node| node.replica_ranges > 0 && !node.down && !is_away(node))
         .filter(|node| node.linked == Some(false) || node.word.as_deref() == Some("suspect"))
         .count()
+}
+
+/// Whether a member has handed over its slots and is stopped for maintenance. Only a leader that reports
+/// readiness leaves such a member out of its quorums.
+fn is_away(node: &NodeView) -> bool {
+    let is_stopped = node.linked == Some(false) && node.ready.is_some() && !node.down;
+    is_stopped
+        && node.maintenance_left_ms.is_some()
+        && node.owned_ranges == 0
+        && node.replica_ranges > 0
 }
 
 /// The remedy for missing replicas. It advises a restart only for nodes that are not running.
@@ -122,6 +132,14 @@ fn slots(check: &mut Check, ring: &RingView) {
         );
         let remedy = "check the heartbeats in `annulus node list RING`, then retry";
         check.warn("incomplete", name, message, remedy);
+    }
+    for node in ring.nodes.iter().filter(|node| is_away(node)) {
+        let (node, slots) = (&node.node, node.replica_ranges);
+        let message =
+            format!("{node} is stopped for maintenance, so {slots} slot(s) lack a replica");
+        let remedy =
+            "wait until it is back; `annulus node ok-to-restart RING` shows what else can stop";
+        check.warn("replica_away", name, message, remedy);
     }
     let restore = restore_replicas(ring);
     let outage_remedy = if is_failing_over(ring) {

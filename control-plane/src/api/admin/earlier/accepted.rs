@@ -87,8 +87,16 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
         history.action(history.last(&["settle_transition"], ""))
     };
     match command {
-        RingCommand::Pause { reason } => suspension(history.pause(), reason.is_some(), "resume"),
-        RingCommand::Hold { reason } => suspension(history.hold(), reason.is_some(), "unhold"),
+        RingCommand::Pause { reason } => suspension(
+            history.pause(),
+            reason.is_some(),
+            "`annulus ring resume RING`",
+        ),
+        RingCommand::Hold { reason } => suspension(
+            history.hold(),
+            reason.is_some(),
+            "`annulus ring unhold RING`",
+        ),
         RingCommand::Maintain { node, for_ms, .. } => {
             let until_ms = for_ms.map(|ms| history.state.ring_time_ms.saturating_add(ms));
             let verb = match (until_ms, ring.maintenance.get(node)) {
@@ -165,7 +173,7 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
 fn suspension(current: Option<String>, sets: bool, lift: &str) -> Vec<String> {
     let note = current.map(|current| {
         if sets {
-            format!("replaces {current}; one `annulus ring {lift} RING` lifts both")
+            format!("replaces {current}; one {lift} lifts both")
         } else {
             format!("lifts {current}")
         }

@@ -80,9 +80,12 @@ pub(super) fn round(
     };
     let pairs = by_pair.iter().filter_map(|((owner, successor), slots)| {
         let (owner, successor) = (ring.by_handle(*owner)?, ring.by_handle(*successor)?);
-        live(owner)?;
-        // Skip a lagging successor, because the slots would stay sealed until it is repaired.
-        live(successor).filter(|report| report.behind == 0 && report.unheld == 0)?;
+        let is_stopping = live(owner)?.stopping_ms.is_some();
+        // Skip a lagging successor, because the slots would stay sealed until it is repaired. But every
+        // round makes the other replicas lag briefly, and a stopping owner has no time to wait for that.
+        live(successor).filter(|report| {
+            (report.behind == 0 || is_stopping) && report.catching_up == 0 && report.unheld == 0
+        })?;
         let pair = (&owner.node_id, &successor.node_id);
         let waits = running.contains(&pair) || reports.batches.is_deferred(pair.0, pair.1);
         (!waits).then(|| {
