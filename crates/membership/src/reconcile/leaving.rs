@@ -46,6 +46,8 @@ pub(crate) enum Exit {
     HandOver(Vec<Handle>),
     /// Only to an outgoing replica, once the transition has been undone.
     AfterRollback,
+    /// Not known until a replica that may be reconnecting has done so.
+    Undecided,
     /// No other replica can take the slot.
     None,
 }
@@ -55,7 +57,7 @@ pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
     let sets = ring.sets(slot);
     let others = sets.old.iter().skip(1).copied();
     let staying = Vec::from_iter(others.filter(|one| is_staying(ring, reports, *one)));
-    if staying.is_empty() || (sets.step.is_some() && !reports.plans_restarts) {
+    if sets.step.is_some() && !reports.plans_restarts {
         return Exit::None;
     }
     // An outgoing replica is the last resort, because it must hand the slot back.
@@ -63,6 +65,10 @@ pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
         staying.into_iter().partition(|one| sets.new.contains(one));
     if !kept.is_empty() {
         Exit::HandOver(kept)
+    } else if sets.old.iter().any(|one| reports.is_reconnecting(*one)) {
+        Exit::Undecided
+    } else if outgoing.is_empty() {
+        Exit::None
     } else if may_succeed_while_moving(sets, outgoing[0]) {
         Exit::HandOver(outgoing)
     } else if ring.config.is_cache() {

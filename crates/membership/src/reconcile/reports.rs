@@ -8,7 +8,7 @@ mod intake;
 mod node;
 mod restarts;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use annulus_ring::{Availability, Epoch, Member, MemberState, NodeId, SessionId};
 
@@ -50,8 +50,7 @@ pub struct Reports {
     /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
     /// from then.
     excused: BTreeMap<NodeId, u64>,
-    /// The excused members that are not running.
-    absent: BTreeSet<NodeId>,
+    restarts: restarts::Restarts,
     /// When this leader first saw each registered non-member disconnected.
     pub(crate) departed: BTreeMap<NodeId, u64>,
     /// The lowest epoch that any member had adopted at the last refresh.

@@ -126,7 +126,14 @@ pub(crate) fn check_rebuild(
     let mut others = up(ring);
     others.remove(&member.handle);
     let AtRisk { too_few, nobody } = AtRisk::among(ring, member, &others);
-    if let slots @ 1.. = too_few.len() + nobody.len() {
+    // A transition from or to one replica could end, or roll back, onto the empty directory alone.
+    let moving = ring.transition.iter().flat_map(|one| one.target.keys());
+    let single = moving.copied().filter(|slot| {
+        let sets = ring.sets(*slot);
+        let is_listed = sets.old.contains(&member.handle) || sets.new.contains(&member.handle);
+        is_listed && sets.old.len().min(sets.new.len()) == 1
+    });
+    if let slots @ 1.. = BTreeSet::from_iter(single.chain(too_few).chain(nobody)).len() {
         return Err(Rejection::CannotRebuild { node, slots });
     }
     match Spans::of(unfenced(ring, member)) {

@@ -120,7 +120,7 @@ fn handles(ring: &RingState, up: impl Fn(&NodeId) -> bool) -> BTreeSet<Handle> {
 }
 
 /// The slots that a member owns beside other replicas, or is about to own. O(slots).
-pub(crate) fn to_hand_over(ring: &RingState, node: &NodeId) -> usize {
+fn to_hand_over(ring: &RingState, node: &NodeId) -> usize {
     let handle = ring.handle(node);
     let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
     let owned = lists.filter(|list| list.len() > 1 && Some(list[0]) == handle);

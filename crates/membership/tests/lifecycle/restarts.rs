@@ -403,3 +403,42 @@ fn a_member_that_is_being_rebuilt_does_not_make_the_loss_of_another_safe() {
         32
     );
 }
+
+#[test]
+fn a_stopping_node_waits_for_its_peers_to_find_a_new_leader() {
+    let mut world = ring(&SIX[..3]);
+    let for_ms = Some(AWAY_MS);
+    let node = id("a1");
+    world
+        .ring_command(RingCommand::Restart { node, for_ms })
+        .unwrap();
+    world.silent.extend(["b1", "c1"].map(id));
+    world.new_leader();
+    run(&mut world, 1_000, |_, report| report.stopping_ms = for_ms);
+    assert!(!directive_of(&mut world, "a1").may_exit);
+    start(&mut world, "b1");
+    stop(&mut world, &["a1"]);
+    assert!(!world.owns(&id("a1")));
+}
+
+#[test]
+fn a_single_replica_cannot_be_rebuilt_while_its_slots_move() {
+    for node in ["a1", "c1"] {
+        let config = RingConfig {
+            soak_ms: 600_000,
+            ..World::config(5, 1)
+        };
+        let mut world = ring_of(FeatureLevel::NEWEST, config, &SIX[..2]);
+        world.agent("c1", "c", 100);
+        world.join("c1").unwrap();
+        world.drain("a1").unwrap();
+        world.run_until("the soak", |world| world.step() == Some(Step::Switched));
+        world.falls_silent(&id(node));
+        idle(&mut world, 15_000);
+        let refused = declare_lost(&mut world, node);
+        assert!(
+            matches!(refused, Err(Rejection::CannotRebuild { .. })),
+            "{node}"
+        );
+    }
+}

@@ -724,7 +724,7 @@ pub enum Rejection {
     /// The other replicas that are up may lack writes that only the member's lost directory held.
     #[error(
         "cannot rebuild {node}: {slots} of its slots have too few other replicas up to hold every \
-         acknowledged write; start those replicas or wait for their rebuild, or see `annulus node at-risk RING {node}` and \
+         acknowledged write; start those replicas, wait for their rebuild or abort the running change, or see `annulus node at-risk RING {node}` and \
          replace the node under another name"
     )]
     CannotRebuild {

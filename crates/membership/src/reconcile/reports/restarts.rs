@@ -1,44 +1,99 @@
 //! The leader's judgments about restarts: whose absence is expected, when a stopping process may exit, and
 //! when a started one is ready.
 
-use annulus_ring::{Availability, Member, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_ring::{Availability, Handle, Member, NodeId};
 
 use super::{LivenessState, Reports};
 use crate::{
     RingState,
     leaving::{self, Exit},
-    outages, restart,
+    outages,
     steps::current,
 };
+
+/// How long a member without a control stream is expected to open one, as after a change of leader, in ms.
+const RECONNECT_MS: u64 = 3_000;
+
+/// What the last refresh found.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Restarts {
+    /// The excused members that are not running.
+    absent: BTreeSet<NodeId>,
+    /// The members that are not connected, but probably running.
+    reconnecting: BTreeSet<Handle>,
+    /// How many of each member's slots have stopped for good. Counted only while some member is not ready.
+    stopped: BTreeMap<Handle, usize>,
+}
 
 impl Reports {
     /// Excuses the missed heartbeats of members in maintenance, once they have handed over their slots.
     /// Not on a cache ring, whose clients fail their writes until a stopped replica is marked down.
     pub(super) fn excuse(&mut self, ring: &RingState, now_ms: u64) {
-        self.absent.clear();
-        let maintained = ring.maintenance.keys().filter(|_| !ring.config.is_cache());
-        for member in maintained.filter_map(|node| ring.members.get(node)) {
+        self.restarts.absent.clear();
+        if ring.maintenance.is_empty() || ring.config.is_cache() {
+            return;
+        }
+        let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
+        let mut owners = BTreeSet::from_iter(
+            ring.batches
+                .values()
+                .filter_map(|one| ring.handle(&one.successor)),
+        );
+        owners.extend(lists.filter(|list| list.len() > 1).map(|list| list[0]));
+        let maintained = ring
+            .maintenance
+            .keys()
+            .filter_map(|node| ring.members.get(node));
+        for member in maintained.filter(|member| !owners.contains(&member.handle)) {
             let node = &member.node_id;
-            if restart::to_hand_over(ring, node) > 0 {
-                continue;
-            }
             self.excused.insert(node.clone(), now_ms);
             let report = current(ring, self, node);
             if report.is_some_and(|report| report.stopping_ms.is_some() && !report.linked)
                 || self.unresponsive_ms(member, now_ms) >= self.liveness.down_ms
             {
-                self.absent.insert(node.clone());
+                self.restarts.absent.insert(node.clone());
             }
         }
     }
 
     /// Whether a member is stopped, although its maintenance keeps it marked up.
     pub(crate) fn is_absent(&self, node: &NodeId) -> bool {
-        self.absent.contains(node)
+        self.restarts.absent.contains(node)
+    }
+
+    /// Whether a member has no control stream, but is expected to open one shortly.
+    pub(crate) fn is_reconnecting(&self, member: Handle) -> bool {
+        self.restarts.reconnecting.contains(&member)
+    }
+
+    fn refresh_restarts(&mut self, ring: &RingState, now_ms: u64) {
+        self.restarts.reconnecting.clear();
+        let mut is_returning = false;
+        for member in ring.members.values() {
+            let linked = current(ring, self, &member.node_id).filter(|report| report.linked);
+            is_returning |= linked.is_some_and(|report| !report.ready);
+            if linked.is_none()
+                && leaving::takes_slots(ring, self, member)
+                && self.unresponsive_ms(member, now_ms) < RECONNECT_MS
+            {
+                self.restarts.reconnecting.insert(member.handle);
+            }
+        }
+        self.restarts.stopped.clear();
+        let outages = is_returning.then(|| outages(ring, self, now_ms));
+        let lasting = outages.iter().flatten().filter(|one| !one.recoverable);
+        for slot in lasting.flat_map(|outage| &outage.slots) {
+            for replica in ring.sets(*slot).read_set() {
+                *self.restarts.stopped.entry(*replica).or_default() += 1;
+            }
+        }
     }
 
     /// Updates [`ready`](super::NodeReport::ready) and [`may_exit`](super::NodeReport::may_exit).
     pub(super) fn judge_restarts(&mut self, ring: &RingState, now_ms: u64) {
+        self.refresh_restarts(ring, now_ms);
         let undecided = (self.nodes.iter())
             .filter(|(_, report)| report.linked && (!report.ready || report.stopping_ms.is_some()));
         let judge = |(node, report): (&NodeId, &super::NodeReport)| {
@@ -109,17 +164,15 @@ impl Reports {
         let Some(lagging @ 1..) = self.lagging(ring, member).map(|count| count.max(full)) else {
             return false;
         };
-        let outages = outages(ring, self, now_ms);
-        let lasting = outages.iter().filter(|outage| !outage.recoverable);
-        let stopped = lasting.flat_map(|outage| &outage.slots);
-        let own = stopped.filter(|slot| ring.sets(**slot).read_set().contains(&member.handle));
-        own.count() >= lagging
+        self.restarts.stopped.get(&member.handle) >= Some(&lagging)
     }
 
     /// How many of a connected member's replicas lag; `None` until it has reported.
     fn lagging(&self, ring: &RingState, member: &Member) -> Option<usize> {
         let report = current(ring, self, &member.node_id).filter(|report| report.linked)?;
-        report.has_reported().then(|| report.lagging())
+        report
+            .has_reported()
+            .then(|| report.lagging(ring, member.handle))
     }
 }
 

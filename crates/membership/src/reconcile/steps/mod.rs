@@ -137,7 +137,7 @@ fn priority_work(
         .or_else(|| failover::requeue(ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
         .or_else(|| restart::finish_rebuild(ring, reports))
-        .or_else(|| restart::maintenance(ring, reports, now_ms))
+        .or_else(|| restart::maintenance(state, ring, reports, now_ms))
     {
         return ControlFlow::Break(Some(command));
     }

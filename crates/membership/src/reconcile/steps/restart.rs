@@ -7,19 +7,29 @@ use annulus_ring::{Handle, Slot, Step};
 
 use super::{batch, current, start_batches, tidy};
 use crate::{
-    Reports, RingCommand, RingState, State,
+    MAX_RESTART_MS, Reports, RingCommand, RingState, State,
     leaving::{self, Exit},
 };
 
 /// Starts the maintenance of a member that is stopping, or ends that of one that is back and has caught
 /// up.
-pub(super) fn maintenance(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+pub(super) fn maintenance(
+    state: &State,
+    ring: &RingState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Option<RingCommand> {
     ring.members.iter().find_map(|(node, member)| {
         let report = current(ring, reports, node).filter(|report| report.linked)?;
         let applies = match (report.stopping_ms, ring.maintenance.get(node)) {
             (Some(_), None) => reports.takes_maintenance(ring, member),
             (None, Some(known)) => known.by_node && reports.has_returned(ring, member, now_ms),
-            (Some(_), Some(_)) | (None, None) => false,
+            // A member that stops again before it has caught up needs a new period.
+            (Some(for_ms), Some(known)) => {
+                let left_ms = known.until_ms.saturating_sub(state.ring_time_ms);
+                known.by_node && left_ms < for_ms.min(MAX_RESTART_MS) / 2
+            }
+            (None, None) => false,
         };
         applies.then(|| RingCommand::Restart {
             node: node.clone(),
@@ -30,10 +40,10 @@ pub(super) fn maintenance(ring: &RingState, reports: &Reports, now_ms: u64) -> O
 
 /// Ends the rebuild of a member that reports all its replicas verified.
 pub(super) fn finish_rebuild(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
-    ring.members.keys().find_map(|node| {
+    ring.members.iter().find_map(|(node, member)| {
         ring.registered(node).filter(|one| one.rebuilding)?;
         let report = current(ring, reports, node).filter(|one| one.has_reported())?;
-        (report.unheld == 0 && report.untrusted.is_empty()).then(|| RingCommand::FinishRebuild {
+        (report.incomplete(ring, member.handle) == 0).then(|| RingCommand::FinishRebuild {
             node: node.clone(),
             incarnation: report.incarnation,
         })
@@ -72,7 +82,7 @@ pub(super) fn hand_over(
                     choices.extend((!successors.is_empty()).then_some((slot, successors)));
                 }
                 Exit::AfterRollback => rolls_back |= leaving::is_stopping(ring, reports, member),
-                Exit::None => {}
+                Exit::Undecided | Exit::None => {}
             }
         }
     }
