@@ -29,6 +29,12 @@ const VERIFY_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::
 
 /// Checks live replicas after each view change, on the store's request, and periodically.
 pub(crate) async fn maintain_replicas(shared: Arc<Shared>) {
+    // A round can wait for the throttle or for a peer for hours, so a stop must interrupt it.
+    let work = check_replicas(shared.clone());
+    shared.stop.run_until_cancelled(work).await;
+}
+
+async fn check_replicas(shared: Arc<Shared>) {
     let mut views = shared.guard.changes();
     let mut directives = shared.directive.subscribe();
     // The gaps seen in the last round. Only a gap that persists is repaired, not a reordered write.
@@ -58,14 +64,12 @@ pub(crate) async fn maintain_replicas(shared: Arc<Shared>) {
         };
         tokio::select! {
             biased;
-            () = shared.stop.cancelled() => return,
             changed = views.changed() => {
                 if changed.is_err() {
                     return;
                 }
                 tokio::select! {
                     biased;
-                    () = shared.stop.cancelled() => return,
                     () = shared.repair_requested.notified() => {}
                     () = tokio::time::sleep(VIEW_SETTLE_DELAY) => {}
                 }

@@ -80,9 +80,11 @@ async fn delete(shared: &Shared, session: SessionId, slots: Vec<Slot>) -> Result
         generation: Some(shared.guard.view().generation().0),
     });
     request.set_timeout(CONFIRM_TIMEOUT);
-    let answer = LinkClient::new(leader.channel)
-        .confirm_permit(request)
-        .await;
+    let mut client = LinkClient::new(leader.channel);
+    let confirming = client.confirm_permit(request);
+    let Some(answer) = shared.stop.run_until_cancelled(confirming).await else {
+        return Ok(());
+    };
     let answer = answer.map_err(|status| ReleaseError::Answer {
         code: status.code(),
         message: status.message().to_owned(),
