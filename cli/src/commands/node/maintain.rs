@@ -12,7 +12,7 @@ use crate::{
     commands::follow::Done,
     exit::{Failure, Result},
     input::{Global, values::millis},
-    output::render,
+    output::{hints, progress, render},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,6 +32,9 @@ pub async fn run(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Re
         None => format!("{node} is no longer in maintenance"),
     };
     if args.wait {
+        // The notes describe the state before the wait.
+        progress::print_accepted(global, &what, &hints::notes(&answer, ring));
+        answer.notes.clear();
         let waiting = until_stoppable(admin, ring, node, args.accept);
         let waited = tokio::time::timeout(args.max_wait.unwrap_or(Duration::MAX), waiting).await;
         answer.epoch = waited.map_err(|_| {

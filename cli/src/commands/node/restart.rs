@@ -8,6 +8,7 @@ use annulus_ring::{NodeId, RingName};
 use serde::Serialize;
 
 use crate::{
+    admin::ring_view,
     exit::{Failure, Result},
     input::Global,
     output::render::{self, Render},
@@ -25,6 +26,8 @@ struct Answer {
     handing_over: Vec<HandingOver>,
     /// Running members that do not count toward quorums yet.
     catching_up: Vec<String>,
+    /// Running members that do not count toward quorums because their disks are full.
+    disk_full: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -59,10 +62,32 @@ impl Answer {
         Self {
             handing_over: handing_over.collect(),
             catching_up: answer.catching_up,
+            disk_full: answer.disk_full,
             ring: ring.to_string(),
             together: answer.together,
             batches: batches.collect(),
             blocked: blocked.collect(),
+        }
+    }
+
+    /// The next step for the blocked nodes. `rf` is the ring's replication factor, if it is known.
+    fn advice(&self, rf: Option<u32>) -> String {
+        let ring = &self.ring;
+        let needs_all = |one: &&Blocked| rf.is_some_and(|rf| one.need >= rf);
+        if let Some(Blocked { node, .. }) = self.blocked.iter().find(needs_all) {
+            format!(
+                "the ring's quorums need every replica, so waiting does not help; stop {node} and \
+                 accept that its slots are unavailable meanwhile, or add replicas first: see `annulus \
+                 ring replication --help`"
+            )
+        } else if self.disk_full.is_empty() {
+            format!(
+                "wait for the other nodes to return and catch up; `annulus status {ring}` shows which \
+                 are down"
+            )
+        } else {
+            let full = self.disk_full.join(", ");
+            format!("free up disk space on {full}, then repeat this command")
         }
     }
 }
@@ -88,6 +113,9 @@ impl Render for Answer {
         if !self.blocked.is_empty() && !self.catching_up.is_empty() {
             writeln!(out, "still catching up: {}", self.catching_up.join(" "))?;
         }
+        if !self.blocked.is_empty() && !self.disk_full.is_empty() {
+            writeln!(out, "disk full: {}", self.disk_full.join(" "))?;
+        }
         Ok(())
     }
 }
@@ -103,9 +131,10 @@ pub async fn run(
     render::print(global.output, &answer)?;
     let blocked: Vec<&str> = answer.blocked.iter().map(|one| one.node.as_str()).collect();
     if !blocked.is_empty() {
+        let rf = ring_view(admin, ring).await.ok().map(|view| view.rf);
         return Err(Failure::refused(
             format!("{} cannot be stopped now", blocked.join(", ")),
-            "wait for the other nodes to return and catch up; `annulus status` shows which are down",
+            answer.advice(rf),
         ));
     }
     if let Some(HandingOver { node, .. }) = answer.handing_over.first() {
@@ -121,4 +150,32 @@ pub async fn run(
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_proto::v1::ok_to_restart_response;
+
+    use super::*;
+
+    #[test]
+    fn waiting_is_not_advised_with_a_full_disk_or_one_replica() {
+        for (rf, need, full, expected) in [
+            (3, 2, None, "wait for the other nodes"),
+            (3, 2, Some("n3"), "free up disk space on n3"),
+            (1, 1, None, "waiting does not help"),
+        ] {
+            let response = OkToRestartResponse {
+                blocked: vec![ok_to_restart_response::Blocked {
+                    need,
+                    ..ok_to_restart_response::Blocked::default()
+                }],
+                disk_full: Vec::from_iter(full.map(str::to_owned)),
+                ..OkToRestartResponse::default()
+            };
+            let ring = "users".parse::<RingName>().unwrap();
+            let advice = Answer::new(&ring, response).advice(Some(rf));
+            assert!(advice.contains(expected), "{advice}");
+        }
+    }
 }

@@ -147,6 +147,7 @@ fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestar
     v1::OkToRestartResponse {
         handing_over: answer.handing_over.into_iter().map(handing_over).collect(),
         catching_up: answer.catching_up.into_iter().map(Into::into).collect(),
+        disk_full: answer.disk_full.into_iter().map(Into::into).collect(),
         freshness: Some(freshness),
         together: answer.together,
         batches: answer.batches.into_iter().map(batch).collect(),

@@ -20,6 +20,8 @@ pub struct Restart {
     pub handing_over: Vec<(NodeId, usize)>,
     /// The running members that do not count toward quorums because they have not caught up.
     pub catching_up: Vec<NodeId>,
+    /// The running members that do not count toward quorums because their disks are full.
+    pub disk_full: Vec<NodeId>,
 }
 
 /// A node without which some slot would lose its quorum.
@@ -93,7 +95,9 @@ pub fn assess(
     let up = up(ring, reports, now_ms);
     let mut answer = batches(ring, &up, is_running, requested)?;
     for (node, member) in ring.members.iter().filter(|(node, _)| is_running(node)) {
-        if !reports.can_stand_in(ring, member, now_ms) {
+        if crate::leaving::is_full(ring, reports, member) {
+            answer.disk_full.push(node.clone());
+        } else if !reports.can_stand_in(ring, member, now_ms) {
             answer.catching_up.push(node.clone());
         }
         if ring.maintenance.contains_key(node)
