@@ -170,8 +170,9 @@ impl NodeServer {
         let agent = Arc::downgrade(&self.agent);
         self.health.poll_ready(move || {
             let ready = agent.upgrade().filter(|agent| agent.is_ready()).map(drop);
-            let ready =
-                ready.ok_or("the node is starting, catching up or refused; see `annulus status`");
+            let ready = ready.ok_or(
+                "the node is starting, catching up or refused; see its log and `annulus status`",
+            );
             check().map(move |store| store.and(ready))
         });
     }

@@ -287,7 +287,7 @@ impl ControlStream {
                     if STOP_SERVING.contains(&name.as_str()) {
                         let _stopping = self.order(Order::StopServing).await;
                     }
-                    let removed = name == REMOVED_INCARNATION;
+                    let removed = name == REMOVED_INCARNATION && !rejection.replaced;
                     let pause = match (removed, rejection.r#final) {
                         (true, _) => REMOVED_RETRY_DELAY,
                         (false, true) => refused.next_delay(),

@@ -125,8 +125,11 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
              the registered nodes"
         }
         "ShortensLists" | "EmptiesZone" => {
-            "start a node in the same zone, then run `annulus node replace RING OLD NEW`, with \
-             --dead if the old node is lost"
+            return format!(
+                "start a node in the same zone, then run `annulus node replace RING {node} NEW`, with \
+                 --dead if {node} is lost; if it has lost only its disk and rf is above 1, run \
+                 `annulus node rebuild RING {node}`"
+            );
         }
         "StaleLayout" => "retry with the current layout epoch in --expect-layout",
         "StaleTarget" => "retry: the ring changed during the request",
@@ -167,6 +170,7 @@ mod tests {
             ),
             ("Survivors", &[], "without `--begin-empty`"),
             ("NodeDown", &[("node", "n3")], "remove RING n3 --dead`"),
+            ("ShortensLists", &[("node", "n3")], "rebuild RING n3`"),
             (
                 "Replication",
                 &[("cause", cause::NO_MAJORITY)],

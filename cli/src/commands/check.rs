@@ -159,11 +159,12 @@ fn is_presumed_up(node: &NodeView) -> bool {
     node.word.as_deref() == Some("up") && node.heard_ms_ago.is_none() && node.state != "removed"
 }
 
-/// Whether a member sends heartbeats, even if it is still marked down. Restarting such a node would only
+/// Whether a member sends heartbeats or handshakes, even if it is still marked down. Restarting such a node would only
 /// lengthen the wait before it is marked up.
 fn is_running(ring: &RingView, node: &NodeView) -> bool {
     let suspect_ms = ring.suspect_ms.map_or(SUSPECT_MS, |ms| ms.0);
     node.recovering_left_ms.is_some()
+        || ring.condition(Code::NodeRefused, &node.node).is_some()
         || node.linked == Some(true) && node.heard_ms_ago.is_some_and(|ms| ms.0 < suspect_ms)
 }
 

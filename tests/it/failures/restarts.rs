@@ -77,6 +77,15 @@ impl Ring {
         .await;
     }
 
+    async fn check_shows(&self, text: &str) {
+        until(CHANGE_TIMEOUT, text, || async {
+            let ran = self.run("check users").await;
+            let is_shown = ran.stdout.contains(text);
+            is_shown.then_some(()).ok_or(format!("{ran:?}"))
+        })
+        .await;
+    }
+
     async fn restart_in_turn(mut self, away: Duration) {
         for (at, name) in NODES.into_iter().enumerate().take(self.probes.len()) {
             self.terminate(name).await;
@@ -141,5 +150,47 @@ async fn a_node_that_lost_its_disk_is_rebuilt_in_a_ring_of_three_and_then_replac
     ring.loaded.wait_for_writes(300, "without n1").await;
     let check = ring.run("check users").await.done();
     assert!(check.stdout.contains("replica_away"), "{check:?}");
+    ring.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_throttled_rebuild_can_be_repeated_and_stopped_and_its_old_directory_is_refused() {
+    let mut ring = Ring::start(3, 6).await;
+    ring.terminate("n3").await;
+    let directory = ring.loaded.cluster.nodes["n3"].data_dir.clone();
+    let (old, new) = (
+        directory.with_extension("old"),
+        directory.with_extension("new"),
+    );
+    std::fs::rename(&directory, &old).expect("moved");
+    let rebuild = "node rebuild users n3 --detach";
+    let first = ring.run(rebuild).await.done();
+    assert!(!first.stdout.contains("requested by"), "{first:?}");
+    ring.check_shows("rebuild_pending").await;
+    let second = ring.run(rebuild).await.done();
+    assert!(second.stdout.contains("requested by"), "{second:?}");
+
+    ring.loaded.node("n3").set_option("--throttle", "1");
+    ring.loaded.node("n3").start();
+    ring.check_shows("slot(s) left").await;
+    let third = ring.run(rebuild).await.done();
+    assert!(third.stdout.contains("requested by"), "{third:?}");
+    ring.terminate("n3").await;
+
+    std::fs::rename(&directory, &new).expect("moved");
+    std::fs::rename(&old, &directory).expect("moved");
+    ring.loaded.node("n3").start();
+    ring.check_shows("start the node on its new directory")
+        .await;
+    ring.loaded.node("n3").kill().await;
+    let log = ring.loaded.node("n3").log();
+    assert!(!log.contains("drained and removed"), "{log}");
+
+    std::fs::remove_dir_all(&directory).expect("removed");
+    std::fs::rename(&new, &directory).expect("moved");
+    ring.loaded.node("n3").set_option("--throttle", "0");
+    ring.loaded.node("n3").start();
+    ring.is_ready(2).await;
     ring.finish().await;
 }

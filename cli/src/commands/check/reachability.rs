@@ -30,6 +30,10 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
                 continue;
             }
             members += 1;
+            if let Some(refused) = ring.condition(Code::NodeRefused, &node.node) {
+                let remedy = "follow the message; the node keeps trying to connect";
+                check.warn("node_refused", Some(&ring.ring), &refused.message, remedy);
+            }
             if node.maintenance_left_ms.is_some() {
                 maintained += 1;
             } else if liveness(&mut check, ring, node) {
@@ -75,6 +79,8 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
     let stalled = conditions(ring).find(|(code, condition)| {
         *code == Code::DiskStalled && condition.node.as_ref() == Some(&node.node)
     });
+    let is_awaited = ring.condition(Code::RebuildPending, &node.node).is_some();
+    let can_rebuild = ring.can_rebuild() && node.replica_ranges > 0;
     let (name, ring) = (&node.node, Some(ring.ring.as_str()));
     if let Some((_, condition)) = stalled {
         let remedy = "check the disk and the kernel log; if the disk has failed, stop the node and see \
@@ -117,6 +123,17 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
                  `annulus node show RING {name}`"
             ),
         ),
+        _ if is_awaited => (
+            "node_down",
+            "start it with an empty directory, which begins its rebuild".to_owned(),
+        ),
+        _ if can_rebuild => (
+            "node_down",
+            format!(
+                "check its process and network; if it has lost its disk, run `annulus node rebuild \
+                 RING {name}`; if it is permanently lost, run `annulus node remove RING {name} --dead`"
+            ),
+        ),
         _ => (
             "node_down",
             format!(
@@ -152,6 +169,25 @@ fn peers(check: &mut Check, ring: &RingView) {
 mod tests {
     use super::*;
     use crate::output::views::ConditionView;
+
+    #[test]
+    fn a_rebuild_is_advised_for_a_down_node_only_if_there_are_other_replicas() {
+        let node = NodeView {
+            node: "n1".to_owned(),
+            down: true,
+            replica_ranges: 8,
+            ..NodeView::default()
+        };
+        for (rf, is_advised) in [(3, true), (1, false)] {
+            let ring = RingView {
+                rf,
+                ..RingView::default()
+            };
+            let mut check = Check::new(NAME, "");
+            assert!(!liveness(&mut check, &ring, &node));
+            assert_eq!(format!("{check:?}").contains("node rebuild"), is_advised);
+        }
+    }
 
     #[test]
     fn stalled_disk_is_reported_without_advising_removal_of_the_running_node() {

@@ -193,6 +193,16 @@ fn slots(check: &mut Check, ring: &RingView) {
                 (Warning, "replica_repairing", restore.as_str())
             }
             Code::ReplicaUntrusted => (Warning, "replica_repairing", "wait for the repair"),
+            Code::RebuildPending => (
+                Warning,
+                "rebuild_pending",
+                "start the node with an empty directory",
+            ),
+            Code::NodeRebuilding => (
+                Warning,
+                "node_rebuilding",
+                "keep the node and its peers running until the rebuild ends",
+            ),
             Code::DiskFull => (Warning, "disk_full", MAKE_ROOM),
             Code::DiskLow => (Warning, "disk_low", MAKE_ROOM),
             Code::AwaitingSpace => (Warning, "awaiting_space", MAKE_ROOM),

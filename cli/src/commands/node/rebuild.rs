@@ -1,6 +1,6 @@
 //! `annulus node rebuild`: refill a member that lost its disk, under its own name.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use annulus_client::AdminClient;
 use annulus_membership::condition::Code;
@@ -16,6 +16,7 @@ use crate::{
     input::Global,
     output::{
         hints, progress, render,
+        tls::{date, time},
         views::{NodeView, RingView},
     },
 };
@@ -72,7 +73,8 @@ pub async fn run(global: &Global, admin: &AdminClient, args: RebuildArgs) -> Res
         ..v1::MutationResponse::default()
     };
     let known = view.node(node).filter(|one| one.member);
-    let mut lost = known.map(|one| one.incarnation.0);
+    let is_running = has(&view, Code::NodeRebuilding, node);
+    let lost = known.filter(|_| !is_running).map(|one| one.incarnation.0);
     let what = if known.is_none_or(|one| one.linked != Some(true)) {
         let request = v1::ReplaceNodeRequest {
             request_id: admin.request_id(),
@@ -86,9 +88,15 @@ pub async fn run(global: &Global, admin: &AdminClient, args: RebuildArgs) -> Res
             expected_layout_epoch: None,
         };
         answer = admin.replace_node(request).await?;
-        format!("the rebuild of {node} is accepted")
-    } else if is_filling(&view, node) {
-        lost = None;
+        if is_running || has(&view, Code::RebuildPending, node) {
+            format!("the rebuild of {node} was already requested")
+        } else {
+            format!("the rebuild of {node} is accepted")
+        }
+    } else if is_running {
+        answer
+            .notes
+            .extend(earlier_request(admin, ring, node).await);
         format!("{node} is already being rebuilt")
     } else {
         return Err(Failure::refused(
@@ -106,6 +114,46 @@ pub async fn run(global: &Global, admin: &AdminClient, args: RebuildArgs) -> Res
     render::print(global.output, &done)
 }
 
+/// Who requested the running rebuild and when, if the audit trail has that and the caller may read it.
+async fn earlier_request(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Option<String> {
+    let request = v1::ListAuditRequest {
+        ring: ring.to_string(),
+        limit: u32::MAX,
+        ..v1::ListAuditRequest::default()
+    };
+    let records = admin.list_audit(request).await.ok()?.records;
+    let by = format!("by={node}");
+    let record = records.into_iter().rfind(|one| {
+        let mut arguments = one.details.split(' ');
+        one.action == "replace_node" && one.outcome == "applied" && arguments.any(|one| one == by)
+    })?;
+    let (actor, at) = (&record.actor, date(time(record.time_ms.into())));
+    let mut note =
+        format!("repeats the unfinished rebuild of {node}, requested by {actor} at {at}");
+    if !record.reason.is_empty() {
+        note += &format!(" with reason {:?}", record.reason);
+    }
+    Some(note)
+}
+
+/// Refuses to rebuild a node that holds the only replica of its slots.
+fn check_replicas(view: &RingView, node: &NodeId) -> Result {
+    if view.can_rebuild() || view.node(node).is_none_or(|one| one.replica_ranges == 0) {
+        return Ok(());
+    }
+    let ring = &view.ring;
+    Err(Failure::rejected(
+        "CannotRebuild",
+        &format!(
+            "cannot rebuild {node}: ring {ring} has one replica, so no other node has its data"
+        ),
+        &format!(
+            "start {node} on its old directory or on a backup of it; to abandon the data, see \
+             `annulus node at-risk {ring} {node}` and run `annulus node remove {ring} {node} --dead`"
+        ),
+    ))
+}
+
 /// The ring, once a node that has just stopped is marked down or has returned.
 async fn until_judged(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Result<RingView> {
     let is_undecided = |one: &NodeView| {
@@ -115,6 +163,7 @@ async fn until_judged(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Re
     let mut announced = false;
     loop {
         let view = ring_view(admin, ring).await?;
+        check_replicas(&view, node)?;
         if !view.node(node).is_some_and(is_undecided) {
             return Ok(view);
         }
@@ -133,6 +182,7 @@ async fn until_rebuilt(
     node: &NodeId,
     lost: Option<u64>,
 ) -> Result<u64> {
+    let mut refusals = BTreeSet::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let view = match ring_view(admin, ring).await.map_err(Failure::from) {
@@ -146,6 +196,11 @@ async fn until_rebuilt(
                 next,
             ));
         };
+        if let Some(refused) = view.condition(Code::NodeRefused, node.as_str())
+            && refusals.insert(refused.message.clone())
+        {
+            eprintln!("{}", refused.message);
+        }
         if known.ready != Some(true) {
             continue;
         }
@@ -153,14 +208,39 @@ async fn until_rebuilt(
             let message = format!("{node} returned with its old directory, so it was not rebuilt");
             return Err(Failure::failed(message, next));
         }
-        if !is_filling(&view, node) {
+        if !has(&view, Code::NodeRebuilding, node) {
             return Ok(view.epoch.0);
         }
     }
 }
 
-fn is_filling(view: &RingView, node: &NodeId) -> bool {
-    view.conditions.iter().any(|one| {
-        one.code() == Some(Code::ReplicaUntrusted) && one.node.as_deref() == Some(node.as_str())
-    })
+fn has(view: &RingView, code: Code, node: &NodeId) -> bool {
+    view.condition(code, node.as_str()).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rebuild_needs_another_replica_unless_the_ring_is_a_cache() {
+        let node = "n1".parse::<NodeId>().unwrap();
+        for (rf, kind, is_allowed) in [
+            (3, "durable", true),
+            (1, "durable", false),
+            (1, "cache", true),
+        ] {
+            let view = RingView {
+                rf,
+                kind: kind.to_owned(),
+                nodes: vec![NodeView {
+                    node: node.to_string(),
+                    replica_ranges: 8,
+                    ..NodeView::default()
+                }],
+                ..RingView::default()
+            };
+            assert_eq!(check_replicas(&view, &node).is_ok(), is_allowed);
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use annulus_membership::condition::Code;
 use annulus_ring::{NodeId, Strategy};
 use serde::Serialize;
 
@@ -154,6 +155,19 @@ fn by_epoch(counts: &[EpochCountView]) -> String {
 }
 
 impl RingView {
+    /// A node's condition with this code, if it has one.
+    #[must_use]
+    pub fn condition(&self, code: Code, node: &str) -> Option<&ConditionView> {
+        let mut conditions = self.conditions.iter();
+        conditions.find(|one| one.code() == Some(code) && one.node.as_deref() == Some(node))
+    }
+
+    /// Whether the ring can refill a node that has lost its disk. A cache starts cold instead.
+    #[must_use]
+    pub fn can_rebuild(&self) -> bool {
+        self.rf > 1 || self.kind == "cache"
+    }
+
     /// Returns the change with this ID.
     #[must_use]
     pub fn change(&self, id: u64) -> Option<&ChangeView> {
@@ -288,6 +302,27 @@ impl RingView {
                 out,
                 "  retained    {} replicas await their grace period and deletion authorization",
                 self.retained_copies
+            )?;
+        }
+        let is_unexplained = |node: &&NodeView| {
+            let mut codes = [
+                Code::NodeRefused,
+                Code::RebuildPending,
+                Code::NodeRebuilding,
+            ]
+            .into_iter();
+            let is_stopped = node.down && node.linked == Some(false);
+            is_stopped
+                && node.replica_ranges > 0
+                && codes.all(|code| self.condition(code, &node.node).is_none())
+        };
+        if self.can_rebuild()
+            && let Some(NodeView { node, .. }) = self.nodes.iter().find(is_unexplained)
+        {
+            let ring = &self.ring;
+            writeln!(
+                out,
+                "  note        {node} is down; if it has lost its disk, run `annulus node rebuild {ring} {node}`"
             )?;
         }
         let waits = self.transition.iter().flat_map(|one| &one.waiting_for);

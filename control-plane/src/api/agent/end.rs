@@ -2,7 +2,7 @@
 
 use annulus_membership::Rejection;
 use annulus_proto::{grpc::cause, v1};
-use annulus_ring::RingName;
+use annulus_ring::{NodeId, RingName};
 use tonic::Status;
 
 use crate::{api::status::ApiError, leader::registration::HandshakeError};
@@ -30,6 +30,7 @@ impl End {
             message: status.message().to_owned(),
             r#final: is_final,
             recovery: None,
+            replaced: false,
         })
     }
 
@@ -39,6 +40,21 @@ impl End {
             message: ApiError::Recovering { ring, reason }.to_string(),
             r#final: false,
             recovery: Some(ack),
+            replaced: false,
+        })
+    }
+
+    /// Refuses a former directory of a node that is still a member.
+    pub(super) fn replaced(node: &NodeId, rejection: &Rejection) -> Self {
+        Self::Refused(v1::LinkRefused {
+            name: rejection.name(),
+            message: format!(
+                "node {node} is still a member, but this directory was replaced by a rebuild or a \
+                 later join; stop this process, and start the node on its new directory"
+            ),
+            r#final: true,
+            recovery: None,
+            replaced: true,
         })
     }
 

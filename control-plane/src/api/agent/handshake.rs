@@ -9,7 +9,7 @@ use annulus_proto::{
     convert::{self, Hello},
     v1::{self, from_agent, to_agent},
 };
-use annulus_ring::{Endpoint, Epoch, FeatureLevel, Generation, RingName};
+use annulus_ring::{Endpoint, Epoch, FeatureLevel, Generation, NodeId, RingName};
 use annulus_security::Caller;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ use crate::{
         Context,
         streams::{ControlStream, OpenStreamError},
     },
-    leader::registration::{self, Welcome},
+    leader::registration::{self, HandshakeError, Welcome},
 };
 
 /// How long an agent may take to send its `Hello`, and to read the stream's last message.
@@ -71,7 +71,8 @@ pub(super) async fn run_stream(
     let level = context.node.shared().level();
     let build = hello.build.clone().unwrap_or_else(v1::Build::unreported);
     if let Err(error) = check_agent(&build, level) {
-        return End::refused(error, true);
+        let end = End::refused(error, true);
+        return remember(context, &hello.ring, &hello.node_id, end);
     }
     let claimed = hello.lineage.take();
     let tls = hello.tls.take();
@@ -89,7 +90,7 @@ pub(super) async fn run_stream(
     let manifest = claimed.is_some().then(Bytes::new);
     let generation = match screen(context, &hello, build.clone(), claimed).await {
         Ok(generation) => generation,
-        Err(end) => return end,
+        Err(end) => return remember(context, hello.ring.as_str(), hello.node_id.as_str(), end),
     };
     match open(context, &hello, probes, service, problem).await {
         Ok((stream, term, admitted)) => {
@@ -134,7 +135,40 @@ pub(super) async fn run_stream(
             };
             session.run(inbound, out, snapshots).await
         }
-        Err(end) => end,
+        Err(end) => remember(context, hello.ring.as_str(), hello.node_id.as_str(), end),
+    }
+}
+
+/// Keeps a refusal that needs an operator for the ring's conditions, and returns `end`.
+fn remember(context: &Context, ring: &str, node: &str, end: End) -> End {
+    if let End::Refused(refused) = &end
+        && refused.r#final
+        && let (Ok(ring), Ok(node)) = (ring.parse::<RingName>(), node.parse::<NodeId>())
+    {
+        let now_ms = context.clock.now_ms();
+        context.read_state(|state| {
+            if let Some(known) = state.rings.get(&ring) {
+                context.streams.with_reports(&ring, |reports| {
+                    reports.refused(known, &node, &refused.message, now_ms);
+                });
+            }
+        });
+    }
+    end
+}
+
+/// The response to a handshake that the ring's registrations do not admit.
+fn not_admitted(context: &Context, hello: &Hello, error: HandshakeError) -> End {
+    let (ring, node) = (&hello.ring, &hello.node_id);
+    let is_member = context.read_state(|state| {
+        let known = state.rings.get(ring);
+        known.is_some_and(|known| known.members.contains_key(node))
+    });
+    match error {
+        HandshakeError::Refused(rejection @ Rejection::RemovedIncarnation { .. }) if is_member => {
+            End::replaced(node, &rejection)
+        }
+        error => End::handshake_failed(error, ring.as_str()),
     }
 }
 
@@ -193,7 +227,7 @@ async fn open(
     let (stream, term) = open_stream(context, hello).await?;
     let welcome = registration::admit(context, &hello.ring, &membership_hello(hello), service)
         .await
-        .map_err(|error| End::handshake_failed(error, hello.ring.as_str()))?;
+        .map_err(|error| not_admitted(context, hello, error))?;
     let probed_at = probes.then_some(&hello.endpoint);
     stream.with_reports(|reports| reports.probes().connected(&hello.node_id, probed_at));
     let now_ms = context.clock.now_ms();
@@ -245,6 +279,7 @@ async fn open_stream(context: &Arc<Context>, hello: &Hello) -> Result<(ControlSt
                     // Retryable: the first process may be dead, with a stream that has not timed out yet.
                     r#final: false,
                     recovery: None,
+                    replaced: false,
                 }));
             }
             // The reconciler has not seen the new term yet, so wait for its next pass.

@@ -39,6 +39,9 @@ codes! {
     NodeUnreachable = "node_unreachable", "No peer can reach a connected node.";
     PeerUnreachable = "peer_unreachable", "A node reaches a peer only through other members.";
     NodeRecovering = "node_recovering", "A node that was down is back, and is not yet marked up.";
+    NodeRefused = "node_refused", "A member's process runs, but the leader refuses its handshake.";
+    RebuildPending = "rebuild_pending", "An accepted rebuild waits for the node's empty directory.";
+    NodeRebuilding = "node_rebuilding", "A node is being rebuilt from the other replicas.";
     NodeMaintenance = "node_maintenance", "A node is in maintenance.";
     DrainedNodeDown = "drained_node_down", "A drained node cannot delete its retained copies.";
     RingRecovery = "ring_recovery", "The ring is in recovery.";

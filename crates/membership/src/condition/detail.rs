@@ -42,6 +42,11 @@ pub(super) enum Detail {
     NodeRecovering {
         left_ms: u64,
     },
+    NodeRefused {
+        reason: String,
+    },
+    RebuildPending,
+    NodeRebuilding,
     NodeMaintenance {
         left_ms: u64,
         by_node: bool,
@@ -189,6 +194,9 @@ impl Detail {
             Self::NodeUnreachable { .. } => Code::NodeUnreachable,
             Self::PeerUnreachable { .. } => Code::PeerUnreachable,
             Self::NodeRecovering { .. } => Code::NodeRecovering,
+            Self::NodeRefused { .. } => Code::NodeRefused,
+            Self::RebuildPending => Code::RebuildPending,
+            Self::NodeRebuilding => Code::NodeRebuilding,
             Self::NodeMaintenance { .. } => Code::NodeMaintenance,
             Self::DrainedNodeDown => Code::DrainedNodeDown,
             Self::RingRecovery { .. } => Code::RingRecovery,

@@ -116,6 +116,7 @@ pub fn conditions(
     let mut found = Vec::new();
     observed.operations(state, &mut found);
     for node in ring.members.keys() {
+        observed.directory(node, &mut found);
         observed.node(node, &mut found);
     }
     observed.batches(&mut found);

@@ -6,6 +6,27 @@ use super::{Condition, Detail, Observed, Since};
 use crate::{LivenessState, OutageCause, outages, removal, steps::current};
 
 impl Observed<'_> {
+    /// A member's rebuild and its refused handshake. Neither needs a report from the node.
+    pub(super) fn directory(self, node: &NodeId, found: &mut Vec<Condition>) {
+        let (ring, is_connected) = (self.ring, self.is_connected(node));
+        match ring.registered(node) {
+            _ if ring.is_force_removed(node) => {}
+            Some(one) if one.lost && !is_connected => {
+                found.push(Condition::at(node, Detail::RebuildPending));
+            }
+            Some(one) if one.rebuilding => {
+                let report = current(ring, self.reports, node);
+                let left = report.map_or(0, |report| report.untrusted.len());
+                found.push(Condition::at(node, Detail::NodeRebuilding).with_count(left));
+            }
+            _ => {}
+        }
+        if !is_connected && let Some(reason) = self.reports.refusal(ring, node, self.now_ms) {
+            let reason = reason.to_owned();
+            found.push(Condition::at(node, Detail::NodeRefused { reason }));
+        }
+    }
+
     pub(super) fn node(self, node: &NodeId, found: &mut Vec<Condition>) {
         let Some(report) = current(self.ring, self.reports, node) else {
             return;

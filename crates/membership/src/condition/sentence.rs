@@ -68,6 +68,19 @@ impl Display for Condition {
                 "{node} is recovering: {} s left until it is marked up",
                 seconds(*left_ms)
             ),
+            Detail::NodeRefused { reason } => write!(f, "{node} is refused when it connects: {reason}"),
+            Detail::RebuildPending => write!(
+                f,
+                "the rebuild of {node} waits for the node to connect with an empty directory and its \
+                 old zone and weight"
+            ),
+            Detail::NodeRebuilding => {
+                write!(f, "{node} is being rebuilt from the other replicas")?;
+                match slots {
+                    0 => Ok(()),
+                    _ => write!(f, ": {slots} slot(s) left"),
+                }
+            }
             Detail::NodeMaintenance { left_ms, by_node: true } => write!(
                 f,
                 "{node} is restarting and owns {slots} slot(s); it is in maintenance until it has \

@@ -102,7 +102,10 @@ pub fn handshake(ring: &RingState, hello: &Hello) -> HandshakeAction {
         });
     }
     if let Some(member) = ring.members.get(node) {
-        if let Some(lost) = current.filter(|current| current.lost && hello.empty) {
+        if !hello.empty && current.is_some_and(|current| current.lost) {
+            return HandshakeAction::Refuse(Rejection::ForeignData { node: node.clone() });
+        }
+        if let Some(lost) = current.filter(|current| current.lost) {
             return match check_settings(ring, lost, reported) {
                 Ok(()) => HandshakeAction::Propose(RingCommand::Register(reported.clone())),
                 Err(rejection) => HandshakeAction::Refuse(rejection),

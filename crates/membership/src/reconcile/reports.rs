@@ -6,6 +6,7 @@
 mod detector;
 mod intake;
 mod node;
+mod refusals;
 mod restarts;
 
 use std::collections::BTreeMap;
@@ -51,6 +52,7 @@ pub struct Reports {
     /// from then.
     excused: BTreeMap<NodeId, u64>,
     restarts: restarts::Restarts,
+    refusals: BTreeMap<NodeId, refusals::Refusal>,
     /// When this leader first saw each registered non-member disconnected.
     pub(crate) departed: BTreeMap<NodeId, u64>,
     /// The lowest epoch that any member had adopted at the last refresh.
@@ -98,6 +100,8 @@ impl Reports {
         self.watched
             .retain(|node, _| ring.members.contains_key(node));
         self.excused
+            .retain(|node, _| ring.members.contains_key(node));
+        self.refusals
             .retain(|node, _| ring.members.contains_key(node));
         self.problems
             .retain(|node, _| ring.roster.contains_key(node));

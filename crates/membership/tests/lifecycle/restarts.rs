@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use annulus_membership::{
     ChangePhase, HandOver, OutageCause, Rejection, Report, RingCommand, RingConfig, WarmUp,
-    directive, removal::AtRisk, restart,
+    condition::{Code, conditions},
+    directive,
+    removal::AtRisk,
+    restart,
 };
 use annulus_ring::{FeatureLevel, Step};
 
@@ -347,6 +350,37 @@ fn an_empty_directory_replaces_a_member_only_after_an_operator_declares_the_loss
     world.nodes.insert(id("a1"), old);
     let refused = world.link(&id("a1"));
     assert!(matches!(refused, Err(Rejection::RemovedIncarnation { .. })));
+}
+
+fn has_condition(world: &World, code: Code) -> bool {
+    let ring = world.ring_state();
+    let found = conditions(&world.state, ring, &world.reports, world.now_ms);
+    found.iter().any(|one| one.code() == code)
+}
+
+#[test]
+fn conditions_show_a_refusal_while_it_applies_and_each_stage_of_a_rebuild() {
+    let mut world = ring(&SIX[..3]);
+    world.falls_silent(&id("a1"));
+    idle(&mut world, 15_000);
+    let refuse = |world: &mut World| {
+        let (ring, now_ms) = (world.ring_state().clone(), world.now_ms);
+        world.reports.unlink(&id("a1"));
+        world.reports.refused(&ring, &id("a1"), "why", now_ms);
+        assert!(has_condition(world, Code::NodeRefused));
+    };
+    refuse(&mut world);
+    idle(&mut world, 31_000);
+    assert!(!has_condition(&world, Code::NodeRefused));
+
+    refuse(&mut world);
+    declare_lost(&mut world, "a1").unwrap();
+    assert!(!has_condition(&world, Code::NodeRefused));
+    assert!(has_condition(&world, Code::RebuildPending));
+
+    world.agent_at("a1", "a", 100, "a1").unwrap();
+    assert!(!has_condition(&world, Code::RebuildPending));
+    assert!(has_condition(&world, Code::NodeRebuilding));
 }
 
 #[test]

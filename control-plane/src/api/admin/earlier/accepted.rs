@@ -154,6 +154,14 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
             let record = history.last(&["convert_ring", "abort_repartition"], "");
             prefixed("follows", history.action(record))
         }
+        RingCommand::Rebuild { node, .. } => {
+            let earlier = ring
+                .registered(node)
+                .filter(|one| one.lost || one.rebuilding);
+            let origin = history.origin(history.last(&["replace_node"], &format!("by={node}")));
+            let rebuild = earlier.map(|_| format!("the unfinished rebuild of {node}{origin}"));
+            prefixed("repeats", rebuild)
+        }
         RingCommand::AbortRepartition => prefixed("cancels", history.repartition()),
         RingCommand::DropPlan { plan } => {
             let committed = ring

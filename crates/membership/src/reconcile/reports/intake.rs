@@ -23,6 +23,7 @@ impl Reports {
             connected_at_epoch: adopted,
             ..NodeReport::default()
         };
+        self.refusals.remove(&node);
         self.nodes.insert(node, report);
     }
 
