@@ -92,8 +92,9 @@ pub enum OpenError {
     },
     /// The file failed the integrity check.
     #[error(
-        "store {path} is damaged and cannot be served: {reason}. Remove this node with `annulus \
-         node remove RING NODE --dead`, then join it again with an empty directory"
+        "store {path} is damaged and cannot be served: {reason}. Run `annulus node rebuild RING \
+         NODE` and start the node with an empty directory, or remove it with `annulus node remove \
+         RING NODE --dead`"
     )]
     Corrupt {
         /// The database file.
