@@ -146,6 +146,8 @@ pub struct AdminClient {
     connections: Arc<Mutex<BTreeMap<Endpoint, Arc<Connection>>>>,
     /// The only cluster that the client may use.
     expected: Option<ClusterId>,
+    /// Whether reads compare the endpoints' clusters, as mutations do.
+    checks_reads: bool,
     /// The cluster that listed the learned endpoints.
     learned_from: Arc<Mutex<Option<ClusterId>>>,
     random: Arc<Random>,
@@ -177,6 +179,7 @@ impl AdminClient {
             endpoints,
             connections: Arc::default(),
             expected: None,
+            checks_reads: false,
             learned_from: Arc::default(),
             reason: None,
             mutations: Arc::default(),

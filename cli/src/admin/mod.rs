@@ -58,6 +58,9 @@ impl Global {
         if let Some(cluster_id) = self.cluster_id {
             client = client.with_cluster_id(cluster_id);
         }
+        if self.checks_reads {
+            client = client.with_checked_reads();
+        }
         Ok(match &self.reason {
             Some(reason) => client.with_reason(reason),
             None => client,

@@ -7,7 +7,7 @@ use annulus_ring::{ClusterId, Endpoint};
 use futures::future::join_all;
 
 use crate::{
-    admin::failure::{CHECK_TLS, CHOOSE_CLUSTER, is_handshake},
+    admin::failure::{CHECK_TLS, CHOOSE_CLUSTER, ERRORS, is_handshake},
     exit::Failure,
     input::Global,
     output::views::{ClusterView, ServerView},
@@ -16,11 +16,19 @@ use crate::{
 /// The timeout for probing one server or node.
 pub const PROBE_LIMIT: Duration = Duration::from_millis(1_500);
 
+/// The advice to print if a silent endpoint may belong to another cluster.
+const NAME_CLUSTER: &str = "name the cluster that you mean with --cluster-id, or list only its servers \
+                            in --endpoints (or ANNULUS_ENDPOINTS)";
+
 /// Adds each server's reachability to the failure of an unanswered call. Other failures pass through.
 pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
     let Some(error) = &failure.unanswered else {
         return failure;
     };
+    if !ERRORS.details(error).unidentified.is_empty() {
+        let message = format!("{}; nothing was changed", server_errors(error));
+        return Failure::unavailable(message, NAME_CLUSTER);
+    }
     if !global.may_read_status() {
         let next = if is_handshake(error) {
             CHECK_TLS

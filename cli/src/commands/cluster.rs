@@ -177,7 +177,11 @@ struct Servers(ClusterView);
 
 impl Render for Servers {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.0.servers_table(out)
+        self.0.servers_table(out)?;
+        if !self.0.cluster_id.is_empty() {
+            writeln!(out, "\ncluster ID {}", self.0.cluster_id)?;
+        }
+        Ok(())
     }
 }
 

@@ -13,6 +13,7 @@ pub mod follow;
 pub mod generate;
 pub mod kv;
 pub mod lookup;
+mod mixed_endpoints;
 pub mod node;
 pub mod plan;
 pub mod repeat;
@@ -204,6 +205,14 @@ pub fn command() -> clap::Command {
 
 /// Runs the parsed command.
 pub async fn run(global: &Global, command: Command) -> Result {
+    let mut global = global.clone();
+    let warning = mixed_endpoints::guard(&mut global, &command);
+    let result = dispatch(&global, command).await;
+    warning.finish().await;
+    result
+}
+
+async fn dispatch(global: &Global, command: Command) -> Result {
     match command {
         Command::Dev(args) => dev::run(global, &args).await,
         Command::Serve(args) => serve::run(global, &args).await,

@@ -26,13 +26,16 @@ pub struct Global {
     #[arg(env = "ANNULUS_ENDPOINTS", default_value = DEFAULT_ENDPOINTS)]
     #[arg(value_delimiter = ',', value_name = "HOST:PORT,..")]
     pub endpoints: Vec<String>,
-    /// Use only servers of the cluster with this ID; `annulus status -o json` shows it
+    /// Use only servers of the cluster with this ID; `annulus cluster status` shows it
     #[arg(long, global = true, help_heading = "Global options")]
     #[arg(env = "ANNULUS_CLUSTER_ID", value_name = "ID", value_parser = values::parse_cluster_id)]
     pub cluster_id: Option<ClusterId>,
     /// Whether the flag or the environment set `endpoints`, which then override a file.
     #[arg(skip)]
     pub endpoints_given: bool,
+    /// Whether reads are refused, like mutations, if the endpoints belong to different clusters.
+    #[arg(skip)]
+    pub(crate) checks_reads: bool,
     /// Counts the successful mutations of every admin client made from these options.
     #[arg(skip)]
     pub(crate) mutations: Arc<AtomicU64>,

@@ -23,10 +23,10 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     Ok(timeout)
 }
 
-/// Parses a whole cluster ID. Tables show only its first digits.
+/// Parses a whole cluster ID. `annulus status` shows only its first digits.
 pub fn parse_cluster_id(text: &str) -> Result<ClusterId, String> {
     annulus_proto::grpc::parse_cluster_id(text).ok_or_else(|| {
-        "expected 32 hexadecimal digits, the `cluster_id` in `annulus status -o json`".to_owned()
+        "expected 32 hexadecimal digits, the whole ID, from the last line of `annulus cluster status`".to_owned()
     })
 }
 

@@ -26,6 +26,9 @@ pub struct ErrorDetails {
     pub handshake_failed: BTreeSet<Endpoint>,
     /// The endpoints in `handshake_failed` whose certificate is valid but lacks the server role.
     pub wrong_role: BTreeSet<Endpoint>,
+    /// The silent endpoints that stopped the call because they may belong to another cluster. See
+    /// [`AdminClient::check_endpoints`].
+    pub unidentified: BTreeSet<Endpoint>,
 }
 
 /// A bounded log of the [`ErrorDetails`] of the last 256 distinct errors that had details. Clones share the

@@ -163,8 +163,8 @@ impl AdminClient {
         let call: &Call<'_> = &call;
         let deadline = Deadline::from(self.config.deadline);
         let cluster = match mode {
-            CallMode::Read => self.expected,
-            CallMode::Mutation => self.target_cluster(mode, deadline).await?,
+            CallMode::Read if !self.checks_reads => self.expected,
+            CallMode::Read | CallMode::Mutation => self.target_cluster(mode, deadline).await?,
             // The cluster that this call creates has no ID yet.
             CallMode::Once => None,
         };
@@ -179,7 +179,7 @@ impl AdminClient {
     }
 
     /// Sends `call` only to servers of `cluster`, if that is set. Without a call, asks all servers at once
-    /// for their [`ClusterId`] and returns the first.
+    /// for their identity and returns the first.
     ///
     /// Not generic, so that it is compiled once instead of once per RPC.
     pub(super) async fn ask_any(

@@ -14,25 +14,43 @@ use annulus_proto::{MAX_MESSAGE_BYTES, convert, grpc::STANDARD_ERRORS, v1};
 use annulus_ring::{ClusterId, Endpoint};
 use annulus_security::{Mode, policy};
 use futures::{
-    FutureExt as _,
+    FutureExt as _, StreamExt as _,
     future::{Shared, join_all},
+    stream::FuturesUnordered,
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    AdminClient, AdminError, Read, Wire,
+    AdminClient, AdminError, ErrorDetails, Read, Wire,
     error::Outcome,
     failover::{CallMode, Pending},
 };
-use crate::{deadline::Deadline, dial::DialError};
+use crate::{deadline::Deadline, dial::DialError, explain};
 
 /// How long a connection takes new calls. The client then resolves the name and asks for the cluster ID
 /// again.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Once one endpoint has given its cluster ID, how long the others have to give theirs.
+/// Once one endpoint has given its cluster ID, how long the others have before they count as silent.
 const COMPARISON_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What a server says about its cluster.
+#[derive(Clone, Debug)]
+pub(super) struct Identity {
+    cluster: ClusterId,
+    /// The addresses of the cluster's servers.
+    servers: BTreeSet<String>,
+}
+
+/// What a comparison has learned about one endpoint.
+enum Reply {
+    Member(Identity),
+    /// The endpoint refuses connections, is uninitialized or is not a server.
+    NoCluster,
+    /// The endpoint may be a hung or partitioned server of any cluster.
+    Silent,
+}
 
 /// A channel to one endpoint, and what is known about the server behind it.
 #[derive(Debug)]
@@ -40,7 +58,7 @@ pub(super) struct Connection {
     pub(super) wire: Wire,
     dialed: Instant,
     /// The server's cluster. The request is sent when a call first needs the answer.
-    cluster: Shared<Pending<ClusterId>>,
+    cluster: Shared<Pending<Identity>>,
     /// When comparisons stop waiting for `cluster`, so that a hung server delays only the first of them.
     overdue_at: OnceLock<Instant>,
 }
@@ -57,7 +75,7 @@ impl Connection {
     }
 }
 
-async fn request_cluster_id(mut wire: Wire) -> Result<ClusterId, Status> {
+async fn request_cluster_id(mut wire: Wire) -> Result<Identity, Status> {
     // A server without an ID either gets it from its leader or explains why it cannot.
     for read in [Read::Local, Read::Linearizable] {
         let mut request = Request::new(v1::ClusterStatusRequest { mode: read.into() });
@@ -66,7 +84,9 @@ async fn request_cluster_id(mut wire: Wire) -> Result<ClusterId, Status> {
             .insert(STANDARD_ERRORS, MetadataValue::from_static("1"));
         let status = wire.get_cluster_status(request).await?.into_inner();
         if let Ok(cluster) = convert::cluster_id("cluster_id", &status.cluster_id) {
-            return Ok(cluster);
+            let servers = status.servers.into_iter();
+            let servers = servers.map(|server| server.endpoint).collect();
+            return Ok(Identity { cluster, servers });
         }
     }
     Err(Status::unavailable("the cluster has no ID yet"))
@@ -82,12 +102,25 @@ impl AdminClient {
         self
     }
 
+    /// Makes reads [check the endpoints](Self::check_endpoints) as mutations do. Use it if an action
+    /// depends on what is read. A hung server then delays one read by 500 ms every 5 s.
+    #[must_use]
+    pub fn with_checked_reads(mut self) -> Self {
+        self.checks_reads = true;
+        self
+    }
+
     /// Checks that the endpoints belong to one cluster, as the client does before each mutation unless it
-    /// has a [cluster ID](Self::with_cluster_id). Ignores endpoints that are unreachable, uninitialized,
-    /// or more than 500 ms slower than the fastest.
+    /// has a [cluster ID](Self::with_cluster_id). Ignores endpoints that refuse connections or are
+    /// uninitialized.
+    ///
+    /// An endpoint that is more than 500 ms slower than the fastest is silent. The check waits for silent
+    /// endpoints that the answering cluster does not list as its servers, unless more endpoints than
+    /// those have answered, or [`Self::sync_servers`] has already found this cluster.
     ///
     /// # Errors
     /// [`AdminError::Refused`] with the name `ClustersDiffer`, which lists each cluster's endpoints;
+    /// [`AdminError::Unavailable`] with [`ErrorDetails::unidentified`] if that wait reaches the deadline;
     /// otherwise as [`Self::cluster_status`].
     pub async fn check_endpoints(&self) -> Result<(), AdminError> {
         let deadline = Deadline::from(self.config.deadline);
@@ -95,7 +128,7 @@ impl AdminClient {
         Ok(())
     }
 
-    /// The cluster that a mutation is meant for. `None` if there is nothing to compare.
+    /// The cluster that a mutation or a checked read is meant for. `None` if there is nothing to compare.
     pub(super) async fn target_cluster(
         &self,
         mode: CallMode,
@@ -117,40 +150,100 @@ impl AdminClient {
             return Ok(None);
         }
         let (first, answer) = self.ask_any(mode, None, None, deadline).await?;
-        let cluster: ClusterId = *answer.downcast().expect("a check returns a cluster ID");
+        let identity: Identity = *answer.downcast().expect("a check returns an identity");
+        let cluster = identity.cluster;
         let until = deadline.within(COMPARISON_TIMEOUT.min(deadline.left() / 2));
         let mut others = Vec::new();
         for endpoint in self.endpoints.configured() {
             if *endpoint != first {
-                others.push(self.compared_cluster(endpoint.clone(), until));
+                others.push(self.prompt_reply(endpoint.clone(), until));
             }
         }
-        let answers = join_all(others).await;
-        let mut clusters = BTreeMap::from([(cluster, BTreeSet::from([first]))]);
-        for (cluster, endpoint) in answers.into_iter().flatten() {
-            clusters.entry(cluster).or_default().insert(endpoint);
+        let mut replies = BTreeMap::from_iter(join_all(others).await);
+        replies.insert(first, Reply::Member(identity));
+        let mut doubtful = doubtful_endpoints(&replies)?;
+        let learned_from = *self
+            .learned_from
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if learned_from == Some(cluster) {
+            return Ok(Some(cluster));
         }
-        if clusters.len() > 1 {
-            return Err(clusters_differ(&clusters));
+        let mut late = FuturesUnordered::new();
+        for endpoint in &doubtful {
+            late.push(self.late_reply(endpoint.clone()));
+        }
+        while !doubtful.is_empty() {
+            let Ok(Some((endpoint, reply))) = timeout_at(deadline.at(), late.next()).await else {
+                return Err(self.unidentified(doubtful, cluster));
+            };
+            replies.insert(endpoint, reply);
+            doubtful = doubtful_endpoints(&replies)?;
         }
         Ok(Some(cluster))
     }
 
-    /// The cluster of `endpoint`, if it answers in time for a comparison.
-    async fn compared_cluster(
-        &self,
-        endpoint: Endpoint,
-        until: Instant,
-    ) -> Option<(ClusterId, Endpoint)> {
-        let connection = self.connection(&endpoint).ok()?;
+    /// The reply of `endpoint`, which is silent if it has none by `until`.
+    async fn prompt_reply(&self, endpoint: Endpoint, until: Instant) -> (Endpoint, Reply) {
+        let Ok(connection) = self.connection(&endpoint) else {
+            return (endpoint, Reply::NoCluster);
+        };
         let until = *connection.overdue_at.get_or_init(|| until);
-        match timeout_at(until, connection.cluster.clone()).await {
-            Ok(Ok(cluster)) => return Some((cluster, endpoint)),
-            Ok(Err(_)) => self.give_up_on(&endpoint),
+        let reply = timeout_at(until, self.reply(&endpoint, &connection)).await;
+        if reply.is_err() {
             // Keep the connection, so that a late answer counts in the next comparison.
-            Err(_) => self.endpoints.record_failure(&endpoint),
+            self.endpoints.record_failure(&endpoint);
         }
-        None
+        (endpoint, reply.unwrap_or(Reply::Silent))
+    }
+
+    /// Waits until `endpoint` is no longer silent.
+    async fn late_reply(&self, endpoint: Endpoint) -> (Endpoint, Reply) {
+        loop {
+            let Ok(connection) = self.connection(&endpoint) else {
+                return (endpoint, Reply::NoCluster);
+            };
+            let reply = self.reply(&endpoint, &connection).await;
+            if !matches!(reply, Reply::Silent) {
+                return (endpoint, reply);
+            }
+        }
+    }
+
+    async fn reply(&self, endpoint: &Endpoint, connection: &Connection) -> Reply {
+        let status = match connection.cluster.clone().await {
+            Ok(identity) => return Reply::Member(identity),
+            Err(status) => status,
+        };
+        self.give_up_on(endpoint);
+        // A refusal is quick. A connect, handshake or keepalive timeout is not.
+        let quick = COMPARISON_TIMEOUT.min(self.config.dial.settings().connect_timeout);
+        if explain::is_transport(&status) && connection.dialed.elapsed() >= quick {
+            Reply::Silent
+        } else {
+            Reply::NoCluster
+        }
+    }
+
+    /// The error for silent endpoints that may belong to another cluster than `cluster`.
+    fn unidentified(&self, endpoints: BTreeSet<Endpoint>, cluster: ClusterId) -> AdminError {
+        let why = format!(
+            "no answer within {:?}, and the other endpoints' cluster {cluster} does not list it as a \
+             server",
+            self.config.deadline
+        );
+        let mut tried = Vec::new();
+        for endpoint in &endpoints {
+            self.give_up_on(endpoint);
+            tried.push((endpoint.clone(), why.clone()));
+        }
+        let error = AdminError::Unavailable { tried };
+        let details = ErrorDetails {
+            unidentified: endpoints,
+            ..ErrorDetails::default()
+        };
+        self.errors.record(&error, details);
+        error
     }
 
     /// Returns the cluster of the server behind `connection`, which must be `required` if that is set.
@@ -160,12 +253,13 @@ impl AdminClient {
         connection: &Connection,
         required: Option<ClusterId>,
         deadline: Deadline,
-    ) -> Result<ClusterId, Outcome> {
+    ) -> Result<Identity, Outcome> {
         let until = deadline.within(self.config.try_timeout);
         let outcome = match timeout_at(until, connection.cluster.clone()).await {
             Ok(Ok(found)) => match required {
-                Some(required) if required != found => Outcome::Foreign(format!(
-                    "this server belongs to cluster {found}, not {required}"
+                Some(required) if required != found.cluster => Outcome::Foreign(format!(
+                    "this server belongs to cluster {}, not {required}",
+                    found.cluster
                 )),
                 Some(_) | None => return Ok(found),
             },
@@ -210,6 +304,37 @@ impl AdminClient {
             .insert(endpoint.clone(), Arc::clone(&connection));
         Ok(connection)
     }
+}
+
+/// The silent endpoints that a comparison must wait for. Fails if the others name different clusters.
+fn doubtful_endpoints(
+    replies: &BTreeMap<Endpoint, Reply>,
+) -> Result<BTreeSet<Endpoint>, AdminError> {
+    let mut clusters: BTreeMap<ClusterId, BTreeSet<Endpoint>> = BTreeMap::new();
+    let mut listed = BTreeSet::new();
+    let mut silent = BTreeSet::new();
+    for (endpoint, reply) in replies {
+        match reply {
+            Reply::Member(identity) => {
+                let members = clusters.entry(identity.cluster).or_default();
+                members.insert(endpoint.clone());
+                listed.extend(identity.servers.iter().map(String::as_str));
+            }
+            Reply::Silent => {
+                silent.insert(endpoint.clone());
+            }
+            Reply::NoCluster => {}
+        }
+    }
+    if clusters.len() > 1 {
+        return Err(clusters_differ(&clusters));
+    }
+    silent.retain(|endpoint| !listed.contains(endpoint.as_str()));
+    let answered: usize = clusters.values().map(BTreeSet::len).sum();
+    if answered > silent.len() {
+        silent.clear();
+    }
+    Ok(silent)
 }
 
 fn clusters_differ(clusters: &BTreeMap<ClusterId, BTreeSet<Endpoint>>) -> AdminError {

@@ -488,7 +488,8 @@ fn join() -> v1::JoinNodeRequest {
 #[tokio::test]
 async fn unresponsive_server_delays_a_call_only_by_the_hedging_delay() {
     let (_keep, hole) = black_hole().await;
-    let (_, good, _server) = Admin::start(done).await;
+    let (admin, good, _server) = Admin::start(done).await;
+    *admin.servers.lock().unwrap() = vec![hole.clone(), good.clone()];
     // Vary the seed so that each server is tried first in some run.
     for seed in 0..6 {
         let client = client(&[&hole, &good], seed);

@@ -16,6 +16,11 @@ async fn a_foreign_endpoint_is_reported_and_never_changed() {
     let create = ["ring", "create", "r", "--slot-bits", "4"];
     let ran = ours.annulus_at(&mixed, &create).await;
     ran.refused(&["ClustersDiffer", id, &mixed[1], "--cluster-id"]);
+    let gate = ["node", "ok-to-restart", "r"];
+    let ran = ours.annulus_at(&mixed, &gate).await;
+    ran.refused(&["ClustersDiffer"]);
+    let ran = ours.annulus(&["cluster", "status"]).await.done();
+    assert!(ran.stdout.contains(id), "{ran:?}");
     let ran = ours.annulus_at(&mixed, &["status"]).await.done();
     assert!(ran.stderr.contains("different clusters"), "{ran:?}");
     let ran = ours.annulus_at(&mixed, &["check", "-o", "json"]).await;

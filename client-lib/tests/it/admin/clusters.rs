@@ -1,6 +1,8 @@
 //! The admin client with servers of two clusters. Like released servers, the stubs ignore the cluster ID
 //! in a call's metadata.
 
+use std::time::Duration;
+
 use annulus_client::{AdminError, admin::Read};
 use annulus_ring::ClusterId;
 use tokio::task::JoinHandle;
@@ -34,6 +36,8 @@ async fn no_mutation_is_sent_if_the_endpoints_belong_to_different_clusters() {
         assert_eq!(name, "ClustersDiffer");
         assert!(message.contains(&format!("{THEIRS} at {their_address}")));
         assert_eq!(refusal(client.sync_servers().await.unwrap_err()).0, name);
+        let read = client.with_checked_reads().rings(Read::Local).await;
+        assert_eq!(refusal(read.unwrap_err()).0, name);
     }
     assert_eq!((ours.calls(), theirs.calls()), (0, 0));
 }
@@ -92,4 +96,20 @@ async fn a_learned_address_is_not_followed_into_another_cluster() {
     client.join_node(join()).await.unwrap();
     client.rings(Read::Local).await.unwrap();
     assert_eq!(theirs.calls(), 0);
+}
+
+#[tokio::test]
+async fn a_silent_endpoint_that_the_cluster_does_not_list_stops_a_mutation_unless_outnumbered() {
+    let (_keep, hole) = black_hole().await;
+    let (theirs, address, _one) = server_of(Some(THEIRS)).await;
+    let short = client(&[&hole, &address], 0).with_deadline(Duration::from_secs(1));
+    let error = short.join_node(join()).await.unwrap_err();
+    assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
+    let unidentified = short.error_details(&error).unidentified;
+    assert!(unidentified.iter().map(|one| one.as_str()).eq([&*hole]));
+    assert_eq!(theirs.calls(), 0);
+
+    let (_, second, _two) = server_of(Some(THEIRS)).await;
+    let client = client(&[&hole, &address, &second], 0);
+    client.join_node(join()).await.unwrap();
 }
