@@ -138,6 +138,17 @@ impl Failure {
         earlier.strip_suffix(format!(" ({})", self.reason.as_deref()?).as_str())
     }
 
+    /// Adds the earlier requests that explain a rejection, in the control plane's format.
+    pub(crate) fn with_earlier(mut self, earlier: &[String]) -> Self {
+        let reason = format!(" ({})", self.reason.as_deref().unwrap_or_default());
+        if !earlier.is_empty()
+            && let Some(what) = self.message.strip_suffix(reason.as_str())
+        {
+            self.message = redact(&format!("{what}{EARLIER}{}{reason}", earlier.join("; ")));
+        }
+        self
+    }
+
     /// Fills in the placeholder `RING`, for a command whose arguments do not name the ring.
     pub(crate) fn for_ring(mut self, ring: &str) -> Self {
         hints::fill_all([&mut self.message, &mut self.next], ring);

@@ -56,10 +56,17 @@ pub async fn mixed_clusters(admin: &AdminClient) -> Option<String> {
     }
 }
 
-/// Prints a warning if the endpoints belong to different clusters.
+/// Prints a warning if the endpoints belong to different clusters, or a silent one may.
 pub async fn warn_of_mixed_clusters(admin: &AdminClient) {
-    if let Some(message) = mixed_clusters(admin).await {
-        eprintln!("WARNING: {message}\n  next: {CHOOSE_CLUSTER}");
+    let admin = admin.clone().with_deadline(PROBE_LIMIT);
+    match admin.check_endpoints().await {
+        Err(AdminError::Refused { name, message }) if name == "ClustersDiffer" => {
+            eprintln!("WARNING: {message}\n  next: {CHOOSE_CLUSTER}");
+        }
+        Err(error) if !ERRORS.details(&error).unidentified.is_empty() => {
+            eprintln!("WARNING: {}\n  next: {NAME_CLUSTER}", server_errors(&error));
+        }
+        Ok(()) | Err(_) => {}
     }
 }
 

@@ -25,7 +25,7 @@ use self::{
 use super::{
     plan::{
         projection::Projection,
-        submit::{Submitted, keep_running, submit, wait_for_all},
+        submit::{Submitted, follow_up_hint, keep_running, submit, wait_for_all},
     },
     ring::create::bootstrap_request,
 };
@@ -120,7 +120,7 @@ async fn reconcile(
         let (request, mut difference) = creation(file, args.accept)?;
         if args.dry_run {
             check_level(&difference.times, cluster.feature_level)?;
-            return Ok(preview(args, name, difference, &[]));
+            return Ok(preview(args, file, difference, None));
         }
         check(&difference)?;
         match admin.create_ring(request).await {
@@ -137,7 +137,7 @@ async fn reconcile(
     if args.dry_run {
         let difference = compare(file, &ring, args.accept)?;
         check_level(&difference.times, cluster.feature_level)?;
-        return Ok(preview(args, name, difference, &running(&ring)));
+        return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
         ring = wait_for_nodes(global, admin, file, ring).await?;
@@ -169,15 +169,22 @@ async fn reconcile(
     let mut open = running(&ring);
     open.extend(&accepted.change_ids);
     let mut state = State::Matches;
-    if let Some(last) = open.last() {
+    if !open.is_empty() {
         if args.detach {
             state = State::Changing;
-            eprintln!("{}", progress::follow_up_hint(global, name, *last));
+            eprintln!("{}", follow_up_hint(global, name, &open));
         } else {
             let sentence = format!("waiting for change {}", render::commas(&open));
             progress::print_accepted(global, &sentence, &[]);
             wait_for_all(global, admin, name, &open).await?;
         }
+    }
+    let repartitioning = awaits_repartition(file, &ring);
+    if repartitioning && args.detach {
+        state = State::Changing;
+    } else if repartitioning {
+        progress::print_accepted(global, "waiting for the repartition", &[]);
+        progress::wait_until_converted(admin, name, ring.view.converting_since_epoch.0).await?;
     }
     let is_drained = |node: &str| {
         let mut drains = lines.iter().filter(|line| line.action == "drain");
@@ -196,6 +203,7 @@ async fn reconcile(
         differences: lines,
         needs: Vec::new(),
         change_ids: open.into_iter().map(Wide).collect(),
+        repartitioning: repartitioning && args.detach,
         notes,
     })
 }
@@ -206,17 +214,35 @@ fn running(ring: &Projection) -> Vec<u64> {
     open.map(|change| change.id.0).collect()
 }
 
-fn preview(args: &ApplyArgs, name: &RingName, difference: Difference, open: &[u64]) -> Report {
+/// Whether the ring gets the file's hash or seed only when its repartition ends.
+fn awaits_repartition(file: &RingFile, ring: &Projection) -> bool {
+    let view = &ring.view;
+    let hash_differs = file.hash.as_ref().is_some_and(|hash| *hash != view.hash);
+    let seed_differs = file.seed.is_some_and(|seed| seed != view.seed);
+    view.repartition.is_some() && (hash_differs || seed_differs)
+}
+
+/// The report of a dry run. `ring` is `None` if it does not exist.
+fn preview(
+    args: &ApplyArgs,
+    file: &RingFile,
+    difference: Difference,
+    ring: Option<&Projection>,
+) -> Report {
+    let open = ring.map(running).unwrap_or_default();
+    let repartitioning = ring.is_some_and(|ring| awaits_repartition(file, ring));
+    let is_changing = repartitioning || !open.is_empty();
     Report {
-        ring: name.clone(),
-        state: match (difference.lines.is_empty(), open.is_empty()) {
+        ring: file.ring.clone(),
+        state: match (difference.lines.is_empty(), is_changing) {
             (false, _) => State::Differs,
-            (true, false) => State::Changing,
-            (true, true) => State::Matches,
+            (true, true) => State::Changing,
+            (true, false) => State::Matches,
         },
         needs: missing_flags(args, &difference),
         differences: difference.lines,
-        change_ids: open.iter().copied().map(Wide).collect(),
+        change_ids: open.into_iter().map(Wide).collect(),
+        repartitioning,
         notes: difference.risks,
     }
 }
@@ -252,19 +278,25 @@ fn check_not_misspelled(file: &RingFile, rings: &[v1::RingStatus]) -> Result {
         let mut listed = file.listed().iter();
         listed.any(|member| member.node.as_str() == node.node_id)
     };
-    let shares_node = rings.iter().find(|ring| ring.nodes.iter().any(is_listed));
-    let shares_node = shares_node.map(|ring| ring.ring.as_str());
-    match similar(file.ring.as_str(), &names).or(shares_node) {
-        None => Ok(()),
-        Some(other) => Err(Failure::rejected(
-            "UnknownRing",
-            &format!("ring {} does not exist; did you mean {other}?", file.ring),
-            &format!(
-                "correct the file, or create a new ring with `{}`",
-                command_with(&["--create".to_owned()])
-            ),
-        )),
-    }
+    let shared = rings.iter().find_map(|ring| {
+        let node = ring.nodes.iter().find(|node| is_listed(node))?;
+        Some((&ring.ring, &node.node_id))
+    });
+    let guess = match (similar(file.ring.as_str(), &names), shared) {
+        (Some(other), _) => format!("; did you mean {other}?"),
+        (None, Some((other, node))) => {
+            format!(", and ring {other} already has a node named {node}; did you mean {other}?")
+        }
+        (None, None) => return Ok(()),
+    };
+    Err(Failure::rejected(
+        "UnknownRing",
+        &format!("ring {} does not exist{guess}", file.ring),
+        &format!(
+            "correct the file, or create a new ring with `{}`",
+            command_with(&["--create".to_owned()])
+        ),
+    ))
 }
 
 fn check_level(times: &Times, level: u32) -> Result {

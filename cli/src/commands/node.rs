@@ -28,6 +28,7 @@ use crate::{
 };
 
 mod at_risk;
+mod earlier;
 mod maintain;
 mod rebuild;
 mod restart;
@@ -85,7 +86,7 @@ pub enum NodeCommand {
         /// Nodes to stop together [default: split all members into batches]
         nodes: Vec<NodeId>,
     },
-    /// Abort a queued or running change, rolling it back if needed
+    /// Abort queued or running changes, rolling them back if needed
     ///
     /// If part of a chain of transitions has ended, a new change reverses it, and this command
     /// waits for that change.
@@ -266,6 +267,12 @@ pub struct AbortArgs {
     pub ring: RingName,
     /// Change ID, as listed by `change list`
     pub change: u64,
+    /// More changes to abort, in this order; each waits for the rollback of the one before
+    #[arg(value_name = "CHANGES")]
+    pub more: Vec<u64>,
+    /// Whether to skip the changes that are already aborted.
+    #[command(flatten)]
+    pub if_needed: several::IfNeeded,
     /// Do not wait for the change that reverses a chain
     #[arg(long)]
     pub detach: bool,
@@ -299,6 +306,9 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
         }
         NodeCommand::Drain(args) if !args.more.is_empty() => {
             several::drain(global, &admin, &args).await
+        }
+        NodeCommand::Abort(args) if !args.more.is_empty() => {
+            several::abort(global, &admin, &args).await
         }
         NodeCommand::Join(args) => join(global, &admin, args).await,
         NodeCommand::Drain(args) => drain(global, &admin, args).await,

@@ -14,7 +14,7 @@ use self::{
     view::{Export, Head, PlanView},
 };
 use crate::{
-    admin::{failure::REPORT_BUG, read_mode, ring_view},
+    admin::{failure::REPORT_BUG, read_mode},
     exit::{Failure, Result},
     input::{
         Global,
@@ -345,26 +345,24 @@ async fn commit(
     };
     let mut accepted = admin.commit_plan(request).await?;
     let changes = format!("change {}", render::commas(&accepted.change_ids));
-    let first = accepted.change_id;
     if detach {
         let what = format!("is committed as {changes}");
         render::print(global.output, &Done::new(ring, plan, what, &accepted))?;
-        eprintln!("{}", progress::follow_up_hint(global, ring, first));
+        eprintln!(
+            "{}",
+            submit::follow_up_hint(global, ring, &accepted.change_ids)
+        );
         return Ok(());
     }
     let sentence = format!("plan {plan} is committed as {changes}");
     progress::print_accepted(global, &sentence, &hints::notes(&accepted, ring));
     // Wait for each change, because they can end at different times.
-    for change in &accepted.change_ids {
-        progress::wait(global, admin, ring, *change).await?;
-    }
+    let epoch = submit::wait_for_all(global, admin, ring, &accepted.change_ids).await?;
     let leavers: Vec<String> = planned.changes.iter().filter_map(syntax::leaver).collect();
     if !leavers.is_empty() {
         accepted.notes.push(submit::keep_running(&leavers));
     }
-    if let Ok(view) = ring_view(admin, ring).await {
-        accepted.epoch = view.epoch.0;
-    }
+    accepted.epoch = epoch.unwrap_or(accepted.epoch);
     let what = format!("is done, as {changes}");
     render::print(global.output, &Done::new(ring, plan, what, &accepted))
 }

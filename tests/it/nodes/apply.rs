@@ -160,3 +160,31 @@ async fn several_nodes_join_and_drain_together_or_not_at_all() {
         .await
         .refused(&["WrongCluster"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_printed_abort_undoes_a_join_of_several_nodes_during_the_soak() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    let _ = run(&cluster, "ring create r --slot-bits 4 --soak 1h")
+        .await
+        .done();
+    cluster.add_nodes("r", &NODES[..5]).await;
+    let _ = run(&cluster, "ring bootstrap r n1 n2 n3").await.done();
+    cluster.adopted("r").await;
+    let joined = run(&cluster, "node join r n4 n5 --detach").await.done();
+    assert!(joined.stderr.contains("node abort r 2 1 "), "{joined:?}");
+    until(CHANGE_TIMEOUT, "the soak", || async {
+        let show = cluster.show("r").await;
+        let soaks = show["transition"]["step"] == SWITCHED;
+        soaks.then_some(()).ok_or_else(|| show.to_string())
+    })
+    .await;
+    for line in ["node join r n5", "node join r n5 n4"] {
+        let ran = run(&cluster, line).await;
+        ran.refused(&["earlier: change 2 (join n5, running), requested by"]);
+    }
+    let _ = run(&cluster, "node abort r 2 1").await.done();
+    for change in [1, 2] {
+        cluster.change_is("r", change, "aborted").await;
+    }
+    let _ = run(&cluster, "node abort r 2 1 --if-needed").await.done();
+}

@@ -14,7 +14,7 @@ use crate::output::render::{self, Render, Wide, or_dash};
 pub enum State {
     /// A dry run found differences.
     Differs,
-    /// The ring will match once its open changes have ended.
+    /// The ring will match once its open changes or its repartition have ended.
     Changing,
     Matches,
 }
@@ -29,6 +29,8 @@ pub struct Report {
     pub needs: Vec<String>,
     /// The changes that this run requested or found open.
     pub change_ids: Vec<Wide>,
+    /// Whether the ring gets the file's hash or seed only when its repartition ends.
+    pub repartitioning: bool,
     pub notes: Vec<String>,
 }
 
@@ -49,6 +51,9 @@ impl Render for Report {
         let ring = &self.ring;
         match self.state {
             State::Differs => writeln!(out, "ring {ring} differs from the file")?,
+            State::Changing if self.repartitioning => {
+                writeln!(out, "ring {ring} will match the file after its repartition")?;
+            }
             State::Changing => writeln!(
                 out,
                 "ring {ring} will match the file after change {}",

@@ -223,5 +223,35 @@ fn a_missing_ring_that_resembles_another_is_not_created() {
         let failure = check(name, members).expect_err(name).to_string();
         assert!(failure.contains("did you mean users?"), "{failure}");
     }
+    let shared = check("accounts", "n1").expect_err("n1").to_string();
+    assert!(shared.contains("has a node named n1"), "{shared}");
     assert!(check("accounts", "a").is_ok());
+}
+
+#[test]
+fn a_file_with_the_new_seed_matches_only_after_the_repartition() {
+    let mut status = status();
+    let mut target = v1::Repartition::default();
+    (target.hash, target.seed) = (status.hash.clone(), 7);
+    status.repartition = Some(v1::RepartitionStatus {
+        target: Some(target),
+        ..Default::default()
+    });
+    let ring = Projection::from(status);
+    let Command::Apply(args) = Cli::parse_from(["annulus", "apply", "-f", "ring.toml"]).command
+    else {
+        panic!("apply")
+    };
+    for (settings, expected) in [
+        ("seed = 7", "after its repartition"),
+        ("", "matches the file"),
+    ] {
+        let file = file(settings, "");
+        let found = compare(&file, &ring, false).expect("comparable");
+        let mut text = Vec::new();
+        let report = preview(&args, &file, found, Some(&ring));
+        report.table(&mut text).expect("memory");
+        let text = String::from_utf8(text).expect("text");
+        assert!(text.contains(expected), "{text}");
+    }
 }

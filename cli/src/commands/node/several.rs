@@ -1,34 +1,39 @@
-//! `annulus node join` and `annulus node drain` with several names.
+//! `annulus node join`, `drain` and `abort` with several names or changes.
 
 use std::{
     collections::BTreeSet,
     io::{self, Write},
+    time::Duration,
 };
 
 use annulus_client::AdminClient;
 use annulus_proto::v1::{self, MutationResponse, planned_change::Change};
-use annulus_ring::{NodeId, RingName};
+use annulus_ring::{NodeId, RingName, Step};
 use clap::{ArgMatches, Args, FromArgMatches};
 use serde::Serialize;
 
-use super::{DrainArgs, JoinArgs, NodeCommand};
+use super::{AbortArgs, DrainArgs, JoinArgs, NodeCommand, earlier};
 use crate::{
+    admin::ring_view,
     commands::{
         follow::{ChangeArgs, Done, disconnected_notes},
         plan::{
             projection::{Projection, as_member},
-            submit::{Submitted, join_request, keep_running, submit, wait_for_all},
+            submit::{Submitted, follow_up_hint, join_request, keep_running, submit, wait_for_all},
         },
     },
-    exit::{Failure, Result},
+    exit::{Failure, Kind, Result},
     input::Global,
     output::{
         hints, progress,
         render::{self, Render, Wide, commas},
+        views::{ChangeView, RingView},
     },
 };
 
 const SKIP_DONE: &str = "pass --if-needed to skip the nodes that are done";
+/// How often a rollback is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The value of `--if-needed`, a flag that the `repeat` module defines.
 #[derive(Clone, Copy, Debug)]
@@ -57,12 +62,13 @@ impl Args for IfNeeded {
 }
 
 impl NodeCommand {
-    /// Whether this joins or drains several nodes. Such a command recognizes a repetition by itself.
+    /// Whether this names several nodes or changes. Such a command recognizes a repetition by itself.
     pub fn names_several(&self) -> bool {
         match self {
             Self::Join(JoinArgs { more, .. }) | Self::Drain(DrainArgs { more, .. }) => {
                 !more.is_empty()
             }
+            Self::Abort(args) => !args.more.is_empty(),
             _ => false,
         }
     }
@@ -120,6 +126,76 @@ pub(super) async fn drain(global: &Global, admin: &AdminClient, args: &DrainArgs
     };
     let derive = |ring: &Projection| drains(&request.nodes, args.if_needed, ring);
     request.run(global, admin, derive).await
+}
+
+pub(super) async fn abort(global: &Global, admin: &AdminClient, args: &AbortArgs) -> Result {
+    let name = &args.ring;
+    let changes = [&[args.change][..], &args.more[..]].concat();
+    let what = format!("change {}", commas(&changes));
+    let mut all = MutationResponse {
+        change_id: args.change,
+        change_ids: changes.clone(),
+        ..MutationResponse::default()
+    };
+    let (mut reversals, mut already) = (Vec::new(), true);
+    for change in changes {
+        let next = "run the command again with --if-needed to abort the remaining changes";
+        let rollback = after_rollback(admin, name);
+        let view = progress::until_ctrl_c(rollback, "the rollback", next).await?;
+        all.epoch = view.epoch.0;
+        let is_aborted = |known: &ChangeView| known.id.0 == change && known.state == "aborted";
+        if args.if_needed.0 && view.changes.iter().any(is_aborted) {
+            continue;
+        }
+        let request = v1::AbortChangeRequest {
+            request_id: admin.request_id(),
+            ring: name.to_string(),
+            change_id: change,
+            accept: args.accept,
+        };
+        let aborted = match admin.abort_change(request).await.map_err(Failure::from) {
+            Err(failure) if failure.kind() == Kind::Refused && !already => {
+                return Err(Failure::failed(
+                    format!("the changes before change {change} are aborted, then {failure}"),
+                    "",
+                ));
+            }
+            aborted => aborted?,
+        };
+        already = false;
+        all.epoch = aborted.epoch;
+        if aborted.change_id != 0 {
+            reversals.push(aborted.change_id);
+        }
+        all.notes.extend(aborted.notes);
+    }
+    if !args.detach && !reversals.is_empty() {
+        let epoch = wait_for_all(global, admin, name, &reversals).await?;
+        all.epoch = epoch.unwrap_or(all.epoch);
+    }
+    let outcome = Outcome {
+        done: Done::new(name, format!("{what} is aborted"), &all),
+        change_ids: all.change_ids.iter().copied().map(Wide).collect(),
+        already,
+    };
+    render::print(global.output, &outcome)
+}
+
+/// The ring, once no transition is rolling back. Until then the servers reject the abort of its changes.
+async fn after_rollback(admin: &AdminClient, name: &RingName) -> Result<RingView> {
+    let mut announced = false;
+    loop {
+        let view = ring_view(admin, name).await?;
+        let step = view.transition.as_ref().map(|transition| transition.step);
+        if step != Some(Step::FlippingBack as u32) {
+            return Ok(view);
+        }
+        if !announced {
+            eprintln!("waiting for the rollback; `annulus status {name}` shows its progress");
+            announced = true;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn distinct(first: &NodeId, more: &[NodeId]) -> Result<Vec<NodeId>> {
@@ -241,8 +317,12 @@ impl Request<'_> {
         });
         let open = format!("any accepted change of ring {name}");
         let next = "run the command again with --if-needed to finish";
-        let Submitted { ring, mut accepted } =
-            progress::until_ctrl_c(submitting, &open, next).await?;
+        let Submitted { ring, mut accepted } = match progress::until_ctrl_c(submitting, &open, next)
+            .await
+        {
+            Ok(submitted) => submitted,
+            Err(failure) => return Err(earlier::explain(admin, name, &self.nodes, failure).await),
+        };
         let already = accepted.change_ids.is_empty();
         // An earlier run's changes may still be open.
         let is_named = |node: &str| self.nodes.iter().any(|named| named.as_str() == node);
@@ -250,8 +330,7 @@ impl Request<'_> {
             is_named(&change.node) || change.replacement.as_deref().is_some_and(is_named)
         });
         (accepted.change_ids).extend(earlier.map(|change| change.id.0));
-        let (Some(&first), Some(&last)) = (accepted.change_ids.first(), accepted.change_ids.last())
-        else {
+        let Some(&first) = accepted.change_ids.first() else {
             return self.print(global, format!("{what} is already done"), &accepted, true);
         };
         accepted.change_id = first;
@@ -261,7 +340,7 @@ impl Request<'_> {
         let sentence = format!("{what} is accepted");
         if detach {
             self.print(global, sentence, &accepted, already)?;
-            eprintln!("{}", progress::follow_up_hint(global, name, last));
+            eprintln!("{}", follow_up_hint(global, name, &accepted.change_ids));
             return Ok(());
         }
         progress::print_accepted(global, &sentence, &hints::notes(&accepted, name));

@@ -79,14 +79,10 @@ impl<'a> History<'a> {
         })
     }
 
-    /// Describes a record as the audit trail shows it, if the caller may read that.
+    /// Describes a record's request and origin, if the caller may read the audit trail.
     pub(super) fn action(&self, record: Option<&Record>) -> Option<String> {
         let action = &record.filter(|_| self.reads_audit)?.action;
-        let arguments = match action.details.as_str() {
-            "" => String::new(),
-            details => format!(" ({})", clip(details)),
-        };
-        Some(format!("{}{arguments}{}", action.name, self.origin(record)))
+        Some(format!("{}{}", command(action), self.origin(record)))
     }
 
     /// Who made a request, when and why, as a clause to append. Empty if the record is gone, or the
@@ -174,13 +170,20 @@ impl<'a> History<'a> {
                 id = *next;
             }
         }
-        let mut plans = ring.plans.values();
-        if let Some(plan) = plans.find(|plan| plan.committed.contains(&id)) {
-            id = *plan.committed.first()?;
-        }
-        self.records.iter().copied().find(
-            |record| matches!(record.verdict, Verdict::Applied { change, .. } if change == Some(id)),
-        )
+        // The plan may have been dropped, but its changes have consecutive IDs, and every other change
+        // has a record of its own.
+        let (first, record) =
+            self.records
+                .iter()
+                .copied()
+                .find_map(|record| match record.verdict {
+                    Verdict::Applied {
+                        change: Some(first),
+                        ..
+                    } if first <= id => Some((first, record)),
+                    _ => None,
+                })?;
+        (first == id || record.action.name == "commit_plan").then_some(record)
     }
 
     /// Whether another identity requested this change recently.
@@ -271,6 +274,49 @@ impl<'a> History<'a> {
     }
 }
 
+/// A request in the words of its CLI command. Settings keep the audit trail's form.
+fn command(action: &Action) -> String {
+    let details = action.details.as_str();
+    let value = |name: &str| {
+        let mut pairs = details.split(' ').filter_map(|pair| pair.split_once('='));
+        pairs.find(|pair| pair.0 == name).map_or("", |pair| pair.1)
+    };
+    let with_settings = |words: &str| match details {
+        "" => words.to_owned(),
+        _ => format!("{words} ({})", clip(details)),
+    };
+    let (node, id, endpoint) = (value("node"), value("id"), value("endpoint"));
+    let enables = value("enabled") == "true";
+    match action.name.as_str() {
+        "pause_ring" if enables => "ring pause".to_owned(),
+        "pause_ring" => "ring resume".to_owned(),
+        "hold_ring" if enables => "ring hold".to_owned(),
+        "hold_ring" => "ring unhold".to_owned(),
+        "maintain_node" => match value("for_ms").parse() {
+            Ok(ms) => format!("node maintain {node} --for {}", span(ms).replace(' ', "")),
+            Err(_) => format!("node maintain {node} --end"),
+        },
+        "forget_node" => format!("node forget {node}"),
+        "settle_transition" => "node settle".to_owned(),
+        "drop_plan" => format!("plan drop {}", value("plan_id")),
+        "restore_identity" => format!("access restore {}", value("identity")),
+        "add_server" => format!("cluster add {id}={endpoint}"),
+        "remove_server" => format!("cluster remove {id}"),
+        "replace_server" => format!("cluster replace {} {id}={endpoint}", value("old_id")),
+        "set_server_address" => format!("cluster set-address {id} {endpoint}"),
+        "transfer_leadership" => format!("cluster transfer-leader {id}"),
+        "init_cluster" => with_settings("cluster init"),
+        "create_ring" => with_settings("ring create"),
+        "bootstrap_ring" => with_settings("ring bootstrap"),
+        "convert_ring" => with_settings("ring convert"),
+        "abort_repartition" => "ring convert --abort".to_owned(),
+        "adopt_ring" => with_settings("ring recover"),
+        "delete_ring" => with_settings("ring delete"),
+        "discard_retained" => with_settings("ring discard-retained"),
+        name => with_settings(name),
+    }
+}
+
 fn has_argument(record: &Record, argument: &str) -> bool {
     let any_value = argument.ends_with('=');
     let mut found = record.action.details.split(' ');
@@ -352,9 +398,33 @@ mod tests {
         let told = |reads_audit| History::new(&state, &second, reads_audit).recent_server_change();
         assert_eq!(
             told(true).unwrap(),
-            "remove_server (id=12), requested by admin/alice at 1970-01-01T00:01:00Z"
+            "cluster remove 12, requested by admin/alice at 1970-01-01T00:01:00Z"
         );
         assert_eq!(told(false), None);
+    }
+
+    #[test]
+    fn earlier_requests_are_quoted_in_the_words_of_their_commands() {
+        for (name, details, expected) in [
+            ("pause_ring", "enabled=false", "ring resume"),
+            (
+                "maintain_node",
+                "node=n1 for_ms=end",
+                "node maintain n1 --end",
+            ),
+            (
+                "maintain_node",
+                "node=n1 for_ms=90000",
+                "node maintain n1 --for 1m30s",
+            ),
+            ("create_ring", "rf=3", "ring create (rf=3)"),
+        ] {
+            let action = Action {
+                name: name.to_owned(),
+                ..request(1, details)
+            };
+            assert_eq!(command(&action), expected);
+        }
     }
 
     #[test]
