@@ -231,8 +231,11 @@ fn a_missing_ring_that_resembles_another_is_not_created() {
 #[test]
 fn a_file_with_the_new_seed_matches_only_after_the_repartition() {
     let mut status = status();
-    let mut target = v1::Repartition::default();
-    (target.hash, target.seed) = (status.hash.clone(), 7);
+    let target = v1::Repartition {
+        hash: status.hash.clone(),
+        seed: 7,
+        ..Default::default()
+    };
     status.repartition = Some(v1::RepartitionStatus {
         target: Some(target),
         ..Default::default()
