@@ -25,7 +25,7 @@ use self::{
 use super::{
     plan::{
         projection::Projection,
-        submit::{Submitted, follow_up_hint, keep_running, submit, wait_for_all},
+        submit::{Submitted, keep_running, submit, wait_for_all},
     },
     ring::create::bootstrap_request,
 };
@@ -172,7 +172,7 @@ async fn reconcile(
     if !open.is_empty() {
         if args.detach {
             state = State::Changing;
-            eprintln!("{}", follow_up_hint(global, name, &open));
+            eprintln!("{}", progress::follow_up_hint(global, name, &open));
         } else {
             let sentence = format!("waiting for change {}", render::commas(&open));
             progress::print_accepted(global, &sentence, &[]);

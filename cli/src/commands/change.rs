@@ -89,7 +89,7 @@ async fn wait(
     let expired = |_| {
         Failure::unknown(
             format!("change {id} of ring {ring} did not finish within --max-wait"),
-            progress::follow_up_hint(global, &ring, id),
+            progress::follow_up_hint(global, &ring, &[id]),
         )
     };
     // A wrong ring, ID or endpoint must fail in this first request, because the later polling retries

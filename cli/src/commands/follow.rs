@@ -105,7 +105,7 @@ pub async fn follow(
     let message = format!("change {change_id}, {what}, is accepted");
     if detach {
         render::print(global.output, &Done::new(ring, message, &accepted))?;
-        eprintln!("{}", progress::follow_up_hint(global, ring, change_id));
+        eprintln!("{}", progress::follow_up_hint(global, ring, &[change_id]));
         return Ok(());
     }
     progress::print_accepted(global, &message, &hints::notes(&accepted, ring));

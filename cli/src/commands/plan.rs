@@ -350,7 +350,7 @@ async fn commit(
         render::print(global.output, &Done::new(ring, plan, what, &accepted))?;
         eprintln!(
             "{}",
-            submit::follow_up_hint(global, ring, &accepted.change_ids)
+            progress::follow_up_hint(global, ring, &accepted.change_ids)
         );
         return Ok(());
     }

@@ -29,7 +29,7 @@ const PLAIN_LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// Waits until the change has ended; Ctrl-C ends only the waiting.
 pub async fn wait(global: &Global, admin: &AdminClient, ring: &RingName, change: u64) -> Result {
     let what = format!("change {change} of ring {ring}");
-    let next = follow_up_hint(global, ring, change);
+    let next = follow_up_hint(global, ring, &[change]);
     until_ctrl_c(until_ended(admin, ring, change), &what, &next).await
 }
 
@@ -48,8 +48,13 @@ pub async fn until_ctrl_c<T>(
     }
 }
 
-/// Returns the commands that follow or abort a running change.
-pub fn follow_up_hint(global: &Global, ring: &RingName, change: u64) -> String {
+/// The commands that follow or abort all of `changes`. A change may depend on earlier ones, so the newest
+/// is aborted first.
+pub fn follow_up_hint(global: &Global, name: &RingName, changes: &[u64]) -> String {
+    let mut changes = changes.to_vec();
+    changes.sort_unstable();
+    let last = changes.last().copied().unwrap_or(0);
+    let all: Vec<String> = changes.iter().rev().map(u64::to_string).collect();
     let endpoints = global.endpoints.join(",");
     let with = if endpoints == DEFAULT_ENDPOINTS {
         String::new()
@@ -57,8 +62,9 @@ pub fn follow_up_hint(global: &Global, ring: &RingName, change: u64) -> String {
         format!(" --endpoints {endpoints}")
     };
     format!(
-        "follow it with `annulus change wait {ring} {change}{with}`, or abort it with \
-         `annulus node abort {ring} {change}{with}`"
+        "follow it with `annulus change wait {name} {last}{with}`, or abort it with \
+         `annulus node abort {name} {}{with}`",
+        all.join(" ")
     )
 }
 

@@ -54,7 +54,7 @@ async fn a_second_operator_is_told_whose_pause_they_replace_and_a_retry_is_not()
     assert_contains(status.message(), "requested by operator/alice");
     let status = bob.create_ring(create("r")).await.unwrap_err();
     assert_eq!(status.code(), Code::AlreadyExists);
-    assert_contains(status.message(), "; earlier: create_ring (");
+    assert_contains(status.message(), "; earlier: ring create (");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

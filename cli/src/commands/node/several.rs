@@ -19,7 +19,7 @@ use crate::{
         follow::{ChangeArgs, Done, disconnected_notes},
         plan::{
             projection::{Projection, as_member},
-            submit::{Submitted, follow_up_hint, join_request, keep_running, submit, wait_for_all},
+            submit::{Submitted, join_request, keep_running, submit, wait_for_all},
         },
     },
     exit::{Failure, Kind, Result},
@@ -340,7 +340,10 @@ impl Request<'_> {
         let sentence = format!("{what} is accepted");
         if detach {
             self.print(global, sentence, &accepted, already)?;
-            eprintln!("{}", follow_up_hint(global, name, &accepted.change_ids));
+            eprintln!(
+                "{}",
+                progress::follow_up_hint(global, name, &accepted.change_ids)
+            );
             return Ok(());
         }
         progress::print_accepted(global, &sentence, &hints::notes(&accepted, name));

@@ -10,7 +10,7 @@ use annulus_ring::RingName;
 use super::{projection::Projection, syntax};
 use crate::{
     exit::{Failure, Result},
-    input::{DEFAULT_ENDPOINTS, Global},
+    input::Global,
     output::{progress, render},
 };
 
@@ -118,32 +118,12 @@ pub async fn wait_for_all(
             interrupted?;
             let ids = render::commas(changes);
             let message = format!("stopped waiting; change {ids} of ring {name} continues");
-            return Err(Failure::unknown(message, follow_up_hint(global, name, changes)));
+            return Err(Failure::unknown(message, progress::follow_up_hint(global, name, changes)));
         }
         ended = waiting => ended?,
     }
     let status = admin.ring(name, Read::Linearizable).await;
     Ok(status.ok().map(|status| status.epoch))
-}
-
-/// The commands that follow or abort all of `changes`. A change may depend on earlier ones, so the newest
-/// is aborted first.
-pub fn follow_up_hint(global: &Global, name: &RingName, changes: &[u64]) -> String {
-    let mut changes = changes.to_vec();
-    changes.sort_unstable();
-    let last = changes.last().copied().unwrap_or(0);
-    let all: Vec<String> = changes.iter().rev().map(u64::to_string).collect();
-    let endpoints = global.endpoints.join(",");
-    let with = if endpoints == DEFAULT_ENDPOINTS {
-        String::new()
-    } else {
-        format!(" --endpoints {endpoints}")
-    };
-    format!(
-        "follow it with `annulus change wait {name} {last}{with}`, or abort it with \
-         `annulus node abort {name} {}{with}`",
-        all.join(" ")
-    )
 }
 
 /// The note for nodes that a change has drained.
