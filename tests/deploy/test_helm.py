@@ -1,8 +1,8 @@
 import re
 import unittest
 
+from helm_release import CHART, DOMAIN, IMAGE, ROLL, ReleaseTest
 from kube import Kubelet, Pod, dns_records, get, kubectl
-from release import CHART, DOMAIN, IMAGE, ROLL, ReleaseTest
 from sandbox import CommandFailed, run, until
 
 

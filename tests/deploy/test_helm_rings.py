@@ -5,8 +5,8 @@ import signal
 import subprocess
 from typing import Any
 
+from helm_release import ReleaseTest
 from kube import Kubelet, get, kubectl
-from release import ReleaseTest
 from sandbox import CommandFailed, until
 
 AWAY_SECONDS = float(os.environ["AWAY_SECONDS"])
