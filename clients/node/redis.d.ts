@@ -5,7 +5,7 @@ import type { Client, Key } from './index.js';
 export interface RedisCacheOptions {
   /** Deadline of a call, including retries. Default 5,000. */
   timeoutMs?: number;
-  /** Longest wait for one server's connection or reply. Default 1,000. */
+  /** Longest wait for one server's connection, or its reply to a read. Default 1,000. */
   attemptTimeoutMs?: number;
   /** For every server. Other ioredis options are rejected, because prefixes and replays would defeat the fence. */
   redis?: Pick<RedisOptions, 'username' | 'password' | 'db' | 'tls' | 'family' | 'connectionName'>;
@@ -15,7 +15,7 @@ export interface RedisCacheOptions {
 
 /**
  * A cache on the Redis servers of a ring. Calls throw `CacheError`, or what `Client.lookup` throws.
- * A write that throws may have been applied.
+ * A write that throws may have been applied, or may still be.
  */
 export class RedisCache {
   constructor(client: Pick<Client, 'table' | 'refresh'>, options?: RedisCacheOptions);

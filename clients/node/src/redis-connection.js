@@ -15,6 +15,9 @@ const SHA = createHash('sha1').update(SCRIPT).digest('hex');
 /** The least age at which a connection is replaced, so that stale DNS does not cost one per request. */
 const REDIAL_MS = 1_000;
 
+/** A write was sent and got no reply. */
+export class Unanswered extends Error {}
+
 export class Connection {
   #redis;
   #ready;
@@ -74,12 +77,32 @@ export class Connection {
     this.#redis.disconnect();
   }
 
-  /** Runs the script. Nothing is sent after the deadline. @param {Argument[]} args @param {Deadline} deadline */
-  async run(args, deadline) {
+  /**
+   * Runs the script. Nothing is sent after the deadline.
+   *
+   * A write waits for its reply until the deadline and must not be repeated without one: the first request
+   * could still be in the network, and would then undo a later write.
+   *
+   * @param {Argument[]} args @param {Deadline} deadline @param {boolean} isWrite
+   */
+  async run(args, deadline, isWrite) {
+    let unanswered = false;
+    /** @param {string} command @param {Argument} script */
+    const send = (command, script) => {
+      const sent = this.#send(command, [script, ...args], deadline);
+      const bounded = this.#bounded(sent);
+      if (!isWrite) return bounded;
+      bounded.catch(() => {});
+      unanswered = true;
+      return sent.catch((error) => {
+        unanswered = error.name !== 'ReplyError';
+        throw error;
+      });
+    };
     const reply = this.#ready
-      .then(() => this.#send('evalsha', [SHA, ...args], deadline))
+      .then(() => send('evalsha', SHA))
       .catch((error) => {
-        if (error.message.startsWith('NOSCRIPT')) return this.#send('eval', [SCRIPT, ...args], deadline);
+        if (error.message.startsWith('NOSCRIPT')) return send('eval', SCRIPT);
         throw this.#error ?? error;
       });
     // One more millisecond, because a timer can fire just before the deadline.
@@ -87,6 +110,8 @@ export class Connection {
     this.#running += 1;
     try {
       return /** @type {[status: number, epoch: number, ...results: (Buffer | null)[]]} */ (await result);
+    } catch (error) {
+      throw unanswered ? new Unanswered(/** @type {Error} */ (error).message) : error;
     } finally {
       this.#running -= 1;
       if (this.#retired && this.#running === 0) this.close();
@@ -97,12 +122,13 @@ export class Connection {
   #send(command, args, deadline) {
     if (deadline.leftMs === 0) throw new Error('the deadline has passed');
     if (this.#overdue > 0) throw new Error(`no reply for more than ${this.#options.attemptTimeoutMs} ms`);
-    return this.#bounded(this.#redis.callBuffer(command, args));
+    if (this.closed || !this.#redis.stream.writable) throw new Error('the connection is closed');
+    return this.#redis.callBuffer(command, args);
   }
 
   /**
    * Applies the attempt timeout. The connection then stays open until the caller's deadline has passed,
-   * so that a retry on a new connection cannot overtake the unanswered write.
+   * so that a late reply to a write still arrives.
    *
    * @param {Promise<unknown>} reply
    */

@@ -4,7 +4,7 @@ import { Deadline } from './deadline.js';
 import { toBytes } from './keys.js';
 import { COPYING } from './messages.js';
 import { needMs, needPositiveInteger, withDefaults } from './options.js';
-import { Connection } from './redis-connection.js';
+import { Connection, Unanswered } from './redis-connection.js';
 import { endpointIsGood } from './snapshot.js';
 
 /**
@@ -187,7 +187,7 @@ export class RedisCache {
     const request = [keys.length, ...keys, ...head, ...entries.map(({ slot }) => slot), ...args];
     const server = `Redis of ${member.nodeId} at ${this.#address(member)}`;
     try {
-      const [status, fenced, ...results] = await connection.run(request, deadline);
+      const [status, fenced, ...results] = await connection.run(request, deadline, op === 'set' || op === 'del');
       if (status === OK) return results;
       if (fenced === 0) {
         connection.retire();
@@ -200,6 +200,7 @@ export class RedisCache {
       // The ioredis error is not attached: it holds the command's arguments, which can include the password.
       const { name, message } = /** @type {Error} */ (cause);
       const text = `${server}: ${message || /** @type {NodeJS.ErrnoException} */ (cause).code}`;
+      if (cause instanceof Unanswered) throw new CacheError('unavailable', `${text}; the write may still be applied`);
       if (name !== 'ReplyError' || message.startsWith('BUSY ')) return new CacheError('unavailable', text);
       if (message.startsWith('LOADING ')) return new CacheError('unready', text);
       throw new CacheError('failed', text);

@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
+import { connect, createServer } from 'node:net';
 import { describe, test } from 'node:test';
 import { inspect } from 'node:util';
 
@@ -31,6 +32,24 @@ async function startRedis(t, address) {
   const [, run] = /run_id:(\w+)/.exec(await redis.info('server'));
   await redis.hset(FENCE, { run, generation: 1, epoch: 7, down: 0, converting: 0, ...Array(4).fill('7 1') });
   return Object.assign(redis, { server });
+}
+
+/** Forwards to `redis`, but gives the socket to `hold` in place of a request with the value `held`. */
+async function proxyOf(t, redis, hold) {
+  const proxy = { held: 0 };
+  const listener = createServer((client) => {
+    const server = connect(Number(redis.options.port), redis.options.host).on('error', () => {});
+    server.pipe(client);
+    client.on('error', () => {}).on('close', () => server.destroy());
+    client.on('data', (data) => {
+      if (!data.includes('\nheld\r')) return server.write(data);
+      proxy.held += 1;
+      return hold(client);
+    });
+  });
+  await once(listener.listen(0, '127.0.0.1'), 'listening');
+  t.after(() => listener.close());
+  return Object.assign(proxy, { address: `127.0.0.1:${listener.address().port}` });
 }
 
 async function fleet(t) {
@@ -126,9 +145,34 @@ describe('RedisCache', { skip }, () => {
     const { a, open } = await fleet(t);
     const cache = open();
     await cache.set(MOVING, 'old');
-    await Promise.all([a.client('KILL', 'TYPE', 'normal'), a.script('FLUSH')]);
+    await a.client('KILL', 'TYPE', 'normal');
+    // A write that crosses the disconnection has an unknown outcome, so let the cache notice it first.
+    await until(() => cache.get(MOVING).catch(() => null));
+    await a.script('FLUSH');
     await cache.set(MOVING, VALUE);
     assert.deepEqual(await cache.get(MOVING), VALUE);
+  });
+
+  test('a write without a reply fails and is not sent again', async (t) => {
+    const { a, b, open } = await fleet(t);
+    for (const [node, redis] of Object.entries({ a, b })) {
+      for (const hold of [() => {}, (client) => client.destroy()]) {
+        const proxy = await proxyOf(t, redis, hold);
+        const cache = open({ addresses: { [node]: proxy.address }, timeoutMs: 1_000, attemptTimeoutMs: 400 });
+        await assert.rejects(cache.set(REPLICATED, 'held'), { kind: 'unavailable', message: /may still be applied/ });
+        assert.equal(proxy.held, 1);
+      }
+    }
+  });
+
+  test('a write waits for a slow reply', async (t) => {
+    const { a, open } = await fleet(t);
+    const cache = open({ timeoutMs: 30_000, attemptTimeoutMs: 200 });
+    await cache.set(MOVING, 'old');
+    await a.config('RESETSTAT');
+    await a.client('PAUSE', 600);
+    await cache.set(MOVING, 'new');
+    assert.match(await a.info('commandstats'), /cmdstat_evalsha:calls=1,/);
   });
 
   test('reports permanent errors without the password', async (t) => {

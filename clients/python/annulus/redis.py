@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import math
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
-from importlib.resources import files
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import redis
 from redis.backoff import NoBackoff
-from redis.exceptions import NoScriptError
 from redis.retry import Retry
 
 from .client import Client
 from .deadline import Deadline, check_seconds
 from .messages import COPYING
+from .redis_server import PoolFull, Server, Unanswered
 from .route import Key, Route, key_bytes
 from .snapshot import Member, endpoint_is_good
 from .table import Table
@@ -29,11 +26,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_SCRIPT = files("annulus").joinpath("fence.lua").read_bytes()
-_SHA = hashlib.sha1(_SCRIPT, usedforsecurity=False).hexdigest()
 _STALE = 1
 _MAX_BATCH = 500
-_REDIAL_SECONDS = 1.0
 _MANAGED_OPTIONS = {
     "host",
     "port",
@@ -61,6 +55,10 @@ class _Unreachable(_Retryable):
     """The server did not answer."""
 
 
+class _Queued(_Unreachable):
+    """No connection to the server became free."""
+
+
 class _Entry(NamedTuple):
     key: bytes
     route: Route
@@ -73,7 +71,7 @@ class RedisCache:
     for example ``password``, ``ssl`` or ``socket_timeout`` (default 1 s).
 
     An operation sends nothing more after ``timeout`` seconds and raises
-    ``redis.TimeoutError``. A write that raises may have been applied.
+    ``redis.TimeoutError``. A write that raises may have been applied, or may still be.
     """
 
     def __init__(
@@ -95,8 +93,7 @@ class RedisCache:
         options.setdefault("socket_connect_timeout", options["socket_timeout"])
         # A write that redis-py replays could land after a later one.
         self._options = {**options, "retry": Retry(NoBackoff(), 0)}
-        self._servers: dict[str, Any] = {}
-        self._reconnected: dict[str, float] = {}
+        self._servers: dict[str, Server] = {}
         self._pruned_for: Table | None = None
 
     def __enter__(self) -> Self:
@@ -160,10 +157,10 @@ class RedisCache:
                 node for node in route.write_set if node.up and node != route.owner
             ]
             order = "first" if others else "only"
-            (version,) = self._run(route.owner, op, batch, order, *args)
+            (version,) = self._run(deadline, route.owner, op, batch, order, *args)
             for node in others:
                 _check(deadline, node)
-                self._run(node, op, batch, version, *args)
+                self._run(deadline, node, op, batch, version, *args)
 
         self._retry(attempt)
 
@@ -185,7 +182,10 @@ class RedisCache:
                 names = [entry.key for entry in batch]
                 try:
                     values.update(
-                        zip(names, self._run(node, "get", batch, int(not node.up)))
+                        zip(
+                            names,
+                            self._run(deadline, node, "get", batch, int(not node.up)),
+                        )
                     )
                 except _Unready:
                     unready.update(names)
@@ -194,6 +194,9 @@ class RedisCache:
         if unanswered := candidates.keys() - values.keys():
             if self._client.refresh(table.place, 0):
                 raise _Stale("the ring changed during the read")
+            for failure in dead.values():
+                if isinstance(failure, _Queued):
+                    raise failure
             if unanswered - unready:
                 raise redis.ConnectionError("; ".join(map(str, dead.values())))
         transition = table.snapshot.transition
@@ -212,10 +215,15 @@ class RedisCache:
         for node, batch in _batches(incoming):
             with contextlib.suppress(_Retryable, redis.RedisError):
                 _check(deadline, node)
-                self._run(node, "probe", batch)
+                self._run(deadline, node, "probe", batch)
 
     def _run(
-        self, node: Member, op: str, batch: Sequence[_Entry], *args: object
+        self,
+        deadline: Deadline,
+        node: Member,
+        op: str,
+        batch: Sequence[_Entry],
+        *args: object,
     ) -> list[Any]:
         """Runs the fence script once and returns its results."""
         route = batch[0].route
@@ -228,13 +236,17 @@ class RedisCache:
         server, name = self._server(address), f"{node.node_id} ({address})"
         keys = ["annulus:fence", "annulus:copy", *(entry.key for entry in batch)]
         slots = (entry.route.slot for entry in batch)
+        is_write = op in ("set", "del")
         op = f"{op} {self._client.table().snapshot.ring}/{node.node_id}"
         words = [len(keys), *keys, op, route.generation, route.epoch, *slots, *args]
         try:
-            try:
-                status, epoch, *results = server.evalsha(_SHA, *words)
-            except NoScriptError:
-                status, epoch, *results = server.eval(_SCRIPT, *words)
+            status, epoch, *results = server.run(words, deadline, is_write)
+        except PoolFull as error:
+            raise _Queued(f"{name}: {error}") from error
+        except Unanswered as error:
+            raise redis.TimeoutError(
+                f"{name} did not reply, and the write may still be applied: {error}"
+            ) from error.__cause__
         except redis.AuthenticationError:
             raise
         except redis.BusyLoadingError as error:
@@ -248,7 +260,7 @@ class RedisCache:
         if status == _STALE:
             raise _Stale(f"{name} is at epoch {epoch} and rejected epoch {route.epoch}")
         if status and not epoch:
-            self._reconnect(address, server)
+            server.reconnect()
             raise _Unready(f"{name} has no fence of that node; check its agent and DNS")
         if status:
             raise _Unready(
@@ -256,20 +268,10 @@ class RedisCache:
             )
         return list(results)
 
-    def _server(self, address: str) -> Any:
-        server = self._servers.get(address)
-        if server is None:
-            host, _, port = address.rpartition(":")
-            server = redis.Redis(host.strip("[]"), int(port), **self._options)
-            server = self._servers.setdefault(address, server)
-        return server
-
-    def _reconnect(self, address: str, server: Any) -> None:
-        """Resolves the name again, since the connections may lead to another server."""
-        now = time.monotonic()
-        if now - self._reconnected.get(address, -math.inf) >= _REDIAL_SECONDS:
-            self._reconnected[address] = now
-            server.connection_pool.disconnect(inuse_connections=False)
+    def _server(self, address: str) -> Server:
+        return self._servers.get(address) or self._servers.setdefault(
+            address, Server(address, self._options)
+        )
 
     def _prune(self, table: Table) -> None:
         """Disconnects from servers that have left the ring."""
@@ -278,9 +280,8 @@ class RedisCache:
         self._pruned_for = table
         current = {*table.services.values(), *self._addresses.values()}
         for address in self._servers.copy().keys() - current:
-            self._reconnected.pop(address, None)
             if server := self._servers.pop(address, None):
-                server.connection_pool.disconnect(inuse_connections=False)
+                server.close_idle()
 
 
 def _check(deadline: Deadline, node: Member) -> None:

@@ -1,11 +1,14 @@
 """The cache against real Redis servers. The test writes the fences in place of agents."""
 
+import contextlib
 import importlib.util
 import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 from .common import NOBODY, opened
@@ -22,6 +25,35 @@ from annulus.redis import RedisCache
 def listening(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+class Proxy:
+    """Forwards to a server, but gives requests with the value `held` to `hold`."""
+
+    def __init__(self, test, server, hold):
+        self.server, self.hold, self.held = server.split(":"), hold, 0
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
+        test.addCleanup(self.listener.close)
+        test.addCleanup(self.listener.shutdown, socket.SHUT_RDWR)
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                ends = self.listener.accept()[0], socket.create_connection(self.server)
+                for pair in (ends, ends[::-1]):
+                    threading.Thread(target=self.pump, args=pair, daemon=True).start()
+
+    def pump(self, source, sink):
+        with source, contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                if b"EVAL" in data and b"\nheld\r" in data:
+                    self.held += 1
+                    self.hold(source)
+                else:
+                    sink.sendall(data)
+            sink.shutdown(socket.SHUT_RDWR)
 
 
 class Cache(unittest.TestCase):
@@ -60,7 +92,7 @@ class Cache(unittest.TestCase):
         return ring(*args, services=self.addresses, **options)
 
     def cache(self, *snapshots, **options):
-        cache = RedisCache(Lagging(*snapshots), socket_timeout=30, **options)
+        cache = RedisCache(Lagging(*snapshots), **{"socket_timeout": 30, **options})
         self.addCleanup(cache.close)
         return cache
 
@@ -136,6 +168,41 @@ class Cache(unittest.TestCase):
         self.servers[1].hset("annulus:copy", opened(snapshot).route("a").slot, 1)
         self.cache(snapshot).get_many(["a", "absent"])
         self.assertEqual(self.servers[1].hget("annulus:copy", "misses"), b"1")
+
+    def test_a_write_without_a_reply_fails_and_is_not_sent_again(self):
+        for node in (0, 1):
+            for hold in (lambda _: None, lambda end: end.shutdown(socket.SHUT_RDWR)):
+                proxy = Proxy(self, self.addresses[node], hold)
+                cache = self.cache(
+                    self.ring(10, [0, 1]),
+                    addresses={f"n{node}": proxy.address},
+                    timeout=1,
+                    socket_timeout=0.4,
+                )
+                with self.assertRaisesRegex(redis.TimeoutError, "may still be applied"):
+                    cache.set("a", "held")
+                self.assertEqual(proxy.held, 1)
+
+    def test_a_write_waits_for_a_slow_reply_and_survives_a_closed_connection(self):
+        cache = self.cache(self.ring(10, [0]), timeout=30, socket_timeout=0.2)
+        cache.set("a", "1")
+        self.servers[0].config_resetstat()
+        self.servers[0].client_pause(600)
+        cache.set("a", "2")
+        self.assertEqual(self.servers[0].info("stats")["total_connections_received"], 0)
+        self.servers[0].client_kill_filter(_type="normal")
+        cache.set("a", "3")
+        self.assertEqual(self.copies(), [b"3", None, None])
+
+    def test_callers_wait_for_a_connection_of_a_full_pool(self):
+        cache = self.cache(self.ring(10, [0]), timeout=30, max_connections=2)
+        cache.set("a", "1")
+        self.servers[0].client_pause(1500)
+        with ThreadPoolExecutor(20) as threads:
+            writes = threads.map(cache.set, "bcdefghijk", range(10))
+            self.assertEqual(list(threads.map(cache.get, "a" * 10)), [b"1"] * 10)
+            self.assertEqual(len(list(writes)), 10)
+        self.assertEqual(cache.get("k"), b"9")
 
     def test_bad_input_is_not_retried(self):
         snapshot = self.ring(10, [0])

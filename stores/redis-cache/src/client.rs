@@ -193,7 +193,8 @@ impl CacheClient {
     /// Sets a key on every server that may serve it. Without `ttl` it lives until evicted.
     ///
     /// # Errors
-    /// [`CacheError`]. Reads may then return either value until a write of the key succeeds.
+    /// [`CacheError`]. Reads may then return either value. A write that got no reply is not sent
+    /// again, and may still be applied after a later one.
     pub fn set(&self, key: &[u8], value: &[u8], ttl: Option<Duration>) -> Result<(), CacheError> {
         let ttl_ms = ttl.map_or(0, |ttl| {
             u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
@@ -223,7 +224,7 @@ impl CacheClient {
             let again = match &result {
                 Err(CacheError::Stale { .. } | CacheError::Unready { .. }) => true,
                 Err(CacheError::Server(source) | CacheError::Partial { source, .. })
-                    if source.is_transient() =>
+                    if source.is_transient() && !source.is_unanswered() =>
                 {
                     is_write || self.ring.lookup(key)?.epoch() != route.epoch()
                 }
@@ -308,6 +309,10 @@ impl CacheClient {
                 Vec::from_iter(others.iter().filter_map(|node| send(*node, &version).err()));
             let of = others.len() + 1;
             let done = of - errors.len();
+            // An unanswered write rules out a retry, whatever the other servers said.
+            errors.sort_by_key(
+                |error| matches!(error, CacheError::Server(source) if source.is_unanswered()),
+            );
             match errors.pop() {
                 None => Ok(()),
                 Some(CacheError::Server(source)) => Err(CacheError::Partial { done, of, source }),

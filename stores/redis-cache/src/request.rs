@@ -5,7 +5,9 @@ use std::sync::LazyLock;
 
 use annulus_ring::{Lookup, NodeId};
 use bytes::Bytes;
-use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, Script, ToRedisArgs, Value, cmd, pipe};
+use redis::{
+    Cmd, Connection, ErrorKind, FromRedisValue, RedisResult, Script, ToRedisArgs, Value, cmd, pipe,
+};
 
 use crate::{
     entry::Entry,
@@ -117,7 +119,8 @@ impl<'a> Stamped<'a> {
             ),
             Write::Delete => ("delete a key", self.command("del", &[key], order)),
         };
-        Ok(self.run(doing, [command])?.pop().unwrap_or_default())
+        let reply = self.server.once(doing, script([command]))?;
+        Ok(self.results(reply)?.pop().unwrap_or_default())
     }
 
     /// Dumps the first key, and as many more as fit in one reply.
@@ -169,20 +172,10 @@ impl<'a> Stamped<'a> {
         doing: &'static str,
         commands: impl IntoIterator<Item = Cmd>,
     ) -> Result<Vec<T>, Rejected> {
-        let mut pipeline = pipe();
-        pipeline.ignore_errors();
-        for command in commands {
-            pipeline.add_command(command);
-        }
-        let reply = self.server.with(doing, |connection| {
-            match decode(pipeline.query(connection)?) {
-                Err(error) if error.code() == Some("NOSCRIPT") => {
-                    SCRIPT.load(connection)?;
-                    decode(pipeline.query(connection)?)
-                }
-                result => result,
-            }
-        })?;
+        self.results(self.server.with(doing, script(commands))?)
+    }
+
+    fn results<T>(self, reply: Reply<T>) -> Result<Vec<T>, Rejected> {
         match reply {
             Reply::Done(results) => Ok(results),
             Reply::Stale => Err(Rejected::Stale),
@@ -192,6 +185,24 @@ impl<'a> Stamped<'a> {
                 Err(Rejected::Unready)
             }
         }
+    }
+}
+
+/// A call that sends `commands`, and loads the script if the server lacks it.
+fn script<T: FromRedisValue>(
+    commands: impl IntoIterator<Item = Cmd>,
+) -> impl Fn(&mut Connection) -> RedisResult<Reply<T>> {
+    let mut pipeline = pipe();
+    pipeline.ignore_errors();
+    for command in commands {
+        pipeline.add_command(command);
+    }
+    move |connection| match decode(pipeline.query(connection)?) {
+        Err(error) if error.code() == Some("NOSCRIPT") => {
+            SCRIPT.load(connection)?;
+            decode(pipeline.query(connection)?)
+        }
+        result => result,
     }
 }
 

@@ -11,7 +11,11 @@ use redis::{
     IntoConnectionInfo as _, RedisError, RedisResult, cmd, io::tcp::TcpSettings,
 };
 
-use crate::{fence::COPY_KEY, lock, tls::RedisTls};
+use crate::{
+    fence::{COPY_KEY, FENCE_KEY},
+    lock,
+    tls::RedisTls,
+};
 
 /// The prefix of the keys that this crate reserves in every server.
 pub(crate) const RESERVED_PREFIX: &[u8] = b"annulus:";
@@ -22,17 +26,28 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_IDLE_CONNECTIONS: usize = 8;
 /// The minimum interval at which [`Server::reconnect`] takes effect.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// A connection that was idle for this long is tested before it carries a write.
+pub(crate) const TEST_AFTER: Duration = Duration::from_millis(100);
 
 /// A failed call to a Redis server.
 #[derive(Debug, thiserror::Error)]
-#[error("redis server {url}: cannot {doing}: {source}")]
+#[error(
+    "redis server {url}: cannot {doing}: {source}{}",
+    if *.unanswered { "; the write may still be applied" } else { "" }
+)]
 pub struct ServerError {
     url: String,
     doing: &'static str,
     source: RedisError,
+    unanswered: bool,
 }
 
 impl ServerError {
+    /// Whether a write was sent and got no reply. It can still arrive, even after a later write.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        self.unanswered
+    }
+
     pub(crate) fn is_loading(&self) -> bool {
         self.source.code() == Some("LOADING")
     }
@@ -55,7 +70,8 @@ pub(crate) struct Server {
     /// The URL for messages, without credentials.
     url: String,
     client: Client,
-    idle: Mutex<Vec<Connection>>,
+    /// Connections with the time of their last use.
+    idle: Mutex<Vec<(Connection, Instant)>>,
     reconnected: Mutex<Option<Instant>>,
 }
 
@@ -77,6 +93,7 @@ impl Server {
             url: shown.clone(),
             doing,
             source,
+            unanswered: false,
         };
         let unparsed = |source| error("parse its address", source);
         let info = url.into_connection_info().map_err(unparsed)?;
@@ -129,29 +146,67 @@ impl Server {
         doing: &'static str,
         call: impl Fn(&mut Connection) -> RedisResult<T>,
     ) -> Result<T, ServerError> {
-        // Drop the connection after an error, or the next call could read this call's responses.
-        let run = |mut connection: Connection| -> RedisResult<T> {
-            let done = call(&mut connection)?;
-            let mut idle = lock(&self.idle);
-            if idle.len() < MAX_IDLE_CONNECTIONS && connection.is_open() {
-                idle.push(connection);
-            }
-            Ok(done)
-        };
         let kept = lock(&self.idle).pop();
         // A restart or the server's idle timeout closes pooled connections unnoticed.
-        kept.map(run)
-            .filter(|result| {
-                !result
-                    .as_ref()
-                    .is_err_and(|error| error.is_io_error() && !error.is_timeout())
-            })
-            .unwrap_or_else(|| run(self.connect()?))
-            .map_err(|source| ServerError {
-                url: self.url.clone(),
-                doing,
-                source,
-            })
+        kept.map(|(connection, _)| self.run(connection, &call))
+            .filter(|result| !result.as_ref().is_err_and(is_closed))
+            .unwrap_or_else(|| self.run(self.connect()?, &call))
+            .map_err(|source| self.error(doing, source))
+    }
+
+    /// Runs `call` at most once. A repeat could succeed while the first request is still in the
+    /// network, and that request would then undo a later write.
+    pub(crate) fn once<T>(
+        &self,
+        doing: &'static str,
+        call: impl Fn(&mut Connection) -> RedisResult<T>,
+    ) -> Result<T, ServerError> {
+        let connection = self.live().map_err(|source| self.error(doing, source))?;
+        self.run(connection, call).map_err(|source| {
+            if is_closed(&source) {
+                lock(&self.idle).clear();
+            }
+            ServerError {
+                unanswered: source.is_io_error(),
+                ..self.error(doing, source)
+            }
+        })
+    }
+
+    /// A connection that is new or has just responded.
+    fn live(&self) -> RedisResult<Connection> {
+        let kept = lock(&self.idle).pop();
+        match kept {
+            Some((connection, used)) if used.elapsed() < TEST_AFTER => Ok(connection),
+            Some((mut connection, _)) => match cmd("EXISTS").arg(FENCE_KEY).exec(&mut connection) {
+                Err(error) if is_closed(&error) => self.connect(),
+                result => result.map(|()| connection),
+            },
+            None => self.connect(),
+        }
+    }
+
+    /// Drops the connection after an error, or the next call could read this call's responses.
+    fn run<T>(
+        &self,
+        mut connection: Connection,
+        call: impl Fn(&mut Connection) -> RedisResult<T>,
+    ) -> RedisResult<T> {
+        let done = call(&mut connection)?;
+        let mut idle = lock(&self.idle);
+        if idle.len() < MAX_IDLE_CONNECTIONS && connection.is_open() {
+            idle.push((connection, Instant::now()));
+        }
+        Ok(done)
+    }
+
+    fn error(&self, doing: &'static str, source: RedisError) -> ServerError {
+        ServerError {
+            url: self.url.clone(),
+            doing,
+            source,
+            unanswered: false,
+        }
     }
 
     /// The ID of the server process. Fails unless it is a standalone primary.
@@ -233,6 +288,10 @@ impl Server {
             })?;
         Ok((hits.unwrap_or(0), misses.unwrap_or(0)))
     }
+}
+
+fn is_closed(error: &RedisError) -> bool {
+    error.is_io_error() && !error.is_timeout()
 }
 
 /// A Redis address without the parts that can hold a password, even if it is malformed.

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use super::{DEADLINE, Redis};
 use crate::{CacheClient, RedisNode, RedisNodeConfig};
 
+mod unanswered;
+
 const RING: &str = "cache";
 const KEYS: usize = 400;
 const TTL: Duration = Duration::from_secs(3_600);
