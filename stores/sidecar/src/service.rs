@@ -19,7 +19,8 @@ pub trait Service: Send + Sync + 'static {
 
     /// Called twice a second, with a timeout of 2 s. The node is marked down after failing for the
     /// ring's down time. May return an ID of the running instance; hooks are replayed when it
-    /// changes, and whenever the service recovers.
+    /// changes, and whenever the service recovers. A timeout causes no replay if the ID stays the same
+    /// and the node was not marked down.
     fn check(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send {
         async { Ok(None) }
     }
