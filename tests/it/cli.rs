@@ -5,4 +5,5 @@ pub mod daemons;
 mod degraded_cluster;
 mod input_files;
 mod messages;
+mod oversized;
 mod scripting;

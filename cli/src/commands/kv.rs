@@ -3,7 +3,7 @@
 
 use std::{
     ffi::OsString,
-    io::{self, IsTerminal, Read, Write},
+    io::{self, IsTerminal, Write},
     path::{Path, PathBuf},
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::Duration,
@@ -12,6 +12,7 @@ use std::{
 use annulus_client::LookupError;
 use annulus_kv::{
     Error, KvClient, KvClientConfig,
+    limits::MAX_VALUE_BYTES,
     load::{FillError, Filled, Limits, Load, LoadConfig, Report},
 };
 use annulus_ring::RingName;
@@ -94,6 +95,7 @@ pub struct KvLoadArgs {
         long,
         value_name = "N",
         default_value_t = 100_000,
+        value_parser = key::parse_count,
         conflicts_with = "keys"
     )]
     pub count: usize,
@@ -173,11 +175,7 @@ async fn put(
     let key = key::from_argument(&key, hex)?;
     let value = match value {
         Some(value) => value.into_encoded_bytes(),
-        None => {
-            let mut value = Vec::new();
-            io::stdin().lock().read_to_end(&mut value)?;
-            value
-        }
+        None => key::read_stdin("value", MAX_VALUE_BYTES)?,
     };
     let kv = client_for(global, &ring).await?;
     let written = kv.put(&key, value).await.map_err(failure)?;

@@ -40,10 +40,10 @@ pub struct LookupArgs {
     #[command(flatten)]
     pub key: KeyArgs,
     /// Read one key per line and look them all up in one snapshot
-    #[arg(long, requires = "stdin")]
+    #[arg(long, requires = "stdin", conflicts_with = "key")]
     pub lines: bool,
     /// Keep every byte of a line except its final LF
-    #[arg(long, requires = "lines")]
+    #[arg(long, requires = "lines", conflicts_with = "key")]
     pub raw_keys: bool,
     /// Use a file from `ring export` instead of contacting a server
     #[arg(long, value_name = "FILE")]

@@ -54,7 +54,7 @@ pub struct DevArgs {
     #[arg(long, requires = "keys")]
     pub raw_keys: bool,
     /// Number of synthetic keys [default: 100000, with --short 20000]
-    #[arg(long, value_name = "N", conflicts_with = "keys")]
+    #[arg(long, value_name = "N", conflicts_with = "keys", value_parser = crate::input::key::parse_count)]
     pub key_count: Option<usize>,
     /// Keep data and logs here instead of in a temporary directory
     #[arg(long, value_name = "DIR")]

@@ -8,10 +8,16 @@ use std::{
     path::Path,
 };
 
-use annulus_simulate::{lines::Lines, progress::Progress};
+use annulus_simulate::{
+    lines::{Lines, MAX_STREAM_LINE_BYTES},
+    progress::Progress,
+};
 use clap::Args;
 
 use crate::exit::{Failure, Result};
+
+/// The most input that an error quotes.
+const QUOTED_BYTES: usize = 64;
 
 /// The arguments that specify one key.
 #[derive(Clone, Debug, Args)]
@@ -35,13 +41,40 @@ pub fn read(args: &KeyArgs) -> Result<Vec<u8>> {
     if !args.stdin {
         return from_argument(args.key.as_deref().unwrap_or_default(), args.hex);
     }
-    let mut key = Vec::new();
-    std::io::stdin().lock().read_to_end(&mut key)?;
+    let key = read_stdin("key", MAX_STREAM_LINE_BYTES)?;
     if args.hex {
         // Most tools append a newline, which is not part of the hexadecimal.
         return decoded(key.trim_ascii(), None);
     }
     Ok(key)
+}
+
+/// Reads all of standard input, which holds a `what`.
+///
+/// # Errors
+/// A usage error as soon as it exceeds `limit` bytes; a failure if it cannot be read.
+pub fn read_stdin(what: &str, limit: usize) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::io::stdin()
+        .take(limit as u64 + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() > limit {
+        return Err(Failure::usage(
+            format!("the {what} on standard input has more than {limit} bytes"),
+            format!("use a shorter {what}"),
+        ));
+    }
+    Ok(bytes)
+}
+
+/// Parses the number of synthetic keys, which are all held in memory.
+///
+/// # Errors
+/// The allowed range, if `text` is not a number within it.
+pub fn parse_count(text: &str) -> Result<usize, String> {
+    const MAX: usize = 100_000_000;
+    let count = text.parse().ok().filter(|count| *count <= MAX);
+    count.ok_or_else(|| format!("expected a number, at most {MAX}"))
 }
 
 /// Prints notes about input files to standard error.
@@ -95,10 +128,15 @@ pub fn from_argument(argument: &OsStr, hex: bool) -> Result<Vec<u8>> {
 
 fn decoded(digits: &[u8], line: Option<u64>) -> Result<Vec<u8>> {
     hex::decode(digits).map_err(|error| {
-        let shown = String::from_utf8_lossy(digits);
+        let shown = String::from_utf8_lossy(&digits[..digits.len().min(QUOTED_BYTES)]);
+        let more = if digits.len() > QUOTED_BYTES {
+            ".."
+        } else {
+            ""
+        };
         let place = line.map_or(String::new(), |line| format!("line {line}: "));
         Failure::usage(
-            format!("{place}{shown:?} is not hexadecimal: {error}"),
+            format!("{place}{shown:?}{more} is not hexadecimal: {error}"),
             "use two digits per byte, such as 00ff, or omit --hex",
         )
     })

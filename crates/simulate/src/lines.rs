@@ -8,6 +8,9 @@ use std::{
 
 use crate::{InputError, error::file_error, keys::MAX_LINE_BYTES, progress::Progress};
 
+/// The longest line that [`Lines::new`] accepts.
+pub const MAX_STREAM_LINE_BYTES: usize = 1 << 20;
+
 /// Numbered lines of a file or stream.
 ///
 /// Lines end in LF, CRLF or CR, and a byte-order mark selects the encoding. In raw mode only LF
@@ -77,7 +80,7 @@ impl<'a> Lines<'a> {
             progress,
             name: name.to_owned(),
             raw,
-            limit: usize::MAX,
+            limit: MAX_STREAM_LINE_BYTES,
             line: Vec::new(),
             number: 0,
             after_cr: false,

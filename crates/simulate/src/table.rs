@@ -137,11 +137,18 @@ fn flatten(
         }
         Value::Null => {}
         scalar => {
-            let text = scalar
-                .as_str()
-                .map_or_else(|| scalar.to_string(), str::to_owned);
-            rows.push([section, item, measure, text.as_str()].map(str::to_owned));
+            let value = scalar.as_str().map_or_else(|| scalar.to_string(), as_text);
+            rows.push([as_text(section), as_text(item), as_text(measure), value]);
         }
+    }
+}
+
+/// Adds an apostrophe where a spreadsheet would read a formula. Text that already starts with one
+/// gets another, so that a program can restore any text by removing the first.
+fn as_text(text: &str) -> String {
+    match text.trim_start().starts_with(['=', '+', '-', '@']) || text.starts_with('\'') {
+        true => format!("'{text}"),
+        false => text.to_owned(),
     }
 }
 
@@ -150,5 +157,22 @@ fn dotted(parent: &str, name: &str) -> String {
         name.to_owned()
     } else {
         format!("{parent}.{name}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn csv_keeps_text_from_becoming_a_formula_and_leaves_numbers_alone() {
+        let keys = ["=1+1", "+1", "-1", "@a", "\t=1", "'a", "a=1"];
+        let report = serde_json::json!({ "keys": keys, "nodes": [{ "change": -3, "name": "=n" }] });
+        let mut csv = Vec::new();
+        write_csv(&mut csv, &report).expect("written");
+        let expected = "section,item,measure,value\n\
+            keys,1,,'=1+1\nkeys,2,,'+1\nkeys,3,,'-1\nkeys,4,,'@a\nkeys,5,,'\t=1\nkeys,6,,''a\n\
+            keys,7,,a=1\nnodes,'=n,change,-3\nnodes,'=n,name,'=n\n";
+        assert_eq!(String::from_utf8_lossy(&csv), expected);
     }
 }

@@ -152,7 +152,7 @@ async fn oversized_keys_and_values_are_rejected_and_binary_values_round_trip() {
     let big = vec![b'v'; (1 << 20) + 1];
     let put = ["kv", "put", "bytes", "big"];
     let ran = command::run_with_input(cluster.binary(), &cluster.endpoints, &put, &big).await;
-    ran.ended_with(2, &["the value has 1048577 bytes", "1048576"]);
+    ran.ended_with(2, &["the value", "more than 1048576 bytes"]);
 
     let value = b"not text: \xff\x00, and a newline\n";
     let put = ["kv", "put", "bytes", "0aff00", "--hex"];
