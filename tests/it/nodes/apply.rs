@@ -118,7 +118,9 @@ async fn a_ring_grows_from_six_to_nine_nodes_and_back_although_apply_is_killed_a
     assert_eq!(changes.len(), 6, "nothing is requested twice: {show}");
     assert!(changes.iter().all(|change| change["state"] == "done"));
     let plans = run(cluster, "plan list r -o json").await.json();
-    assert_eq!(plans["plans"], json!([]));
+    // A kill right after the commit leaves plans in the list, but none that could still be committed.
+    let left = plans["plans"].as_array().expect("plans");
+    assert!(left.iter().all(|plan| plan["state"] != "open"), "{plans}");
     fixture.stop_load().await.read_back_and_check().await;
     fixture.check_and_stop().await;
 }
@@ -152,6 +154,8 @@ async fn several_nodes_join_and_drain_together_or_not_at_all() {
         assert_eq!(first["change_ids"].as_array().map(Vec::len), Some(2));
         assert_eq!(run(&cluster, &line).await.json()["already"], true);
     }
+    let plans = run(&cluster, "plan list r -o json").await.json();
+    assert_eq!(plans["plans"], json!([]));
     let printed = run(&cluster, "ring config r").await.done().stdout;
     assert!(printed.contains("\"n5\"") && !printed.contains("\"n1\""));
     assert_unchanged_by(&cluster, &printed).await;
