@@ -72,6 +72,7 @@ async fn a_write_is_sent_once_and_not_on_a_connection_that_was_closed_while_idle
     for (redis, _) in fleet.nodes.values() {
         redis.query::<u64>("CLIENT KILL TYPE normal");
     }
+    // The idle time is the input: a younger connection is not tested before a write.
     thread::sleep(TEST_AFTER);
     cache.set(b"k", b"third", None).unwrap();
     assert_eq!(cache.get(b"k").unwrap().unwrap(), "third");
