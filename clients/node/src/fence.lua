@@ -1,34 +1,64 @@
 -- Checks a request against the agent's fence and runs it. See docs/internals/redis.md.
 -- KEYS: annulus:fence, annulus:copy, then the entries.
 -- ARGV: operation, generation, epoch, one slot per entry, then the operation's arguments.
--- The operation may be followed by a space and the node that the request is for, as RING/NODE.
+-- The operation may be followed, after a space, by RUN PROMOTED [RING/NODE CLUSTER INCARNATION].
 -- Reply: status, the fence's epoch, then the results.
 local OK, STALE, UNREADY = 0, 1, 2
+-- Epoch 0 tells the client that the node has no fence here, so that it connects again.
+local UNFENCED = {UNREADY, 0}
 local fence, copy, count = KEYS[1], KEYS[2], #KEYS - 2
-local op, holder = string.match(ARGV[1], '(%S*) ?(.*)')
+local op, run, promoted, holder, lineage = string.match(ARGV[1], '(%S*) ?(%S*) ?(%S*) ?(%S*) ?(.*)')
 local generation, epoch = tonumber(ARGV[2]), tonumber(ARGV[3])
 
 local function failed(reply)
   return type(reply) == 'table' and reply.err ~= nil
 end
 
+local function starts(text, prefix)
+  return string.sub(text, 1, #prefix) == prefix
+end
+
 local function written_field(key)
   return 'w' .. string.sub(redis.sha1hex(key), 1, 12)
 end
 
-local head = redis.call('HMGET', fence, 'run', 'generation', 'epoch', 'down', 'converting', 'holder')
--- A fence that came from a file or from another server has another run ID.
-if not head[1] or not string.find(redis.call('INFO', 'server'), head[1], 1, true) then
-  return {UNREADY, 0}
+-- A key of another type counts as absent, as it does for MGET.
+local function value_of(key)
+  local value = redis.pcall('GET', key)
+  if not failed(value) then return value end
+  if not starts(value.err, 'WRONGTYPE') then error(value) end
+  return false
 end
--- Epoch 0 tells the client that the node has no fence here, so that it connects again.
-if holder ~= '' and head[6] and head[6] ~= holder then return {UNREADY, 0} end
+
+local head = redis.call('HMGET', fence,
+  'run', 'generation', 'epoch', 'down', 'converting', 'holder', 'lineage', 'promoted')
+if not head[1] then return UNFENCED end
+
+-- This deletion changes nothing, but fails wherever writes do.
+local attempt = (op == 'get' or op == 'dump') and redis.pcall('HDEL', fence, '')
+local refusal = failed(attempt) and attempt.err or ''
+if starts(refusal, 'READONLY') then return UNFENCED end
+local frozen = starts(refusal, 'MISCONF') or starts(refusal, 'NOREPLICAS')
+if run == '' or (refusal ~= '' and not frozen) then
+  local replication = redis.call('INFO', 'replication')
+  if not string.find(replication, 'role:master', 1, true) then return UNFENCED end
+  promoted = string.match(replication, 'master_replid2:(%w+)') or '0'
+  if run == '' then run = string.match(redis.call('INFO', 'server'), 'run_id:(%w+)') end
+end
+
+-- A fence that came from a file or from another server has another run ID.
+if run ~= head[1] then return UNFENCED end
+-- As a replica, the server may have received an old copy of its own fence and entries.
+if head[8] and promoted ~= head[8] and string.find(promoted, '[^0]') then return UNFENCED end
+if holder ~= '' and (holder ~= head[6] or not starts(head[7], lineage .. ' ')) then return UNFENCED end
 local fenced = tonumber(head[3])
 if generation < tonumber(head[2]) then return {STALE, fenced} end
 if generation > tonumber(head[2]) or head[5] == '1' then return {UNREADY, fenced} end
 
--- Writers skip a replica that is down, and its agent may not know that yet.
-local suspect = op == 'get' and epoch > fenced and (head[4] == '1' or ARGV[4 + count] == '1')
+-- Writers skip a replica that is down. Its agent may not know that yet, or be unable to record it.
+local conditional = op == 'add' or op == 'touch'
+local down = (op == 'get' and ARGV[4 + count]) or (conditional and ARGV[8])
+local suspect = frozen or (down and epoch > fenced and (head[4] == '1' or down == '1'))
 for i = 1, count do
   local state = redis.call('HGET', fence, ARGV[3 + i])
   if not state then return {epoch < fenced and STALE or UNREADY, fenced} end
@@ -40,7 +70,7 @@ end
 local reply = {OK, fenced}
 
 if op == 'get' then
-  for i = 1, count do reply[2 + i] = redis.call('GET', KEYS[2 + i]) end
+  for i = 1, count do reply[2 + i] = value_of(KEYS[2 + i]) end
   return reply
 end
 
@@ -53,15 +83,26 @@ if op == 'probe' then
   return reply
 end
 
-if op == 'set' or op == 'del' then
-  local key, slot, order = KEYS[3], ARGV[4], ARGV[5]
+if op == 'set' or op == 'del' or conditional then
+  local key, slot, order, value, ttl = KEYS[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7]
   local last = redis.call('HGET', fence, 'v' .. slot) or '0 0'
   local last_epoch, last_version = string.match(last, '(%d+) (%d+)')
   -- An earlier write may have reached a replica that this client does not know.
   if epoch < tonumber(last_epoch) then return {STALE, tonumber(last_epoch)} end
 
+  if conditional then
+    local held = value_of(key)
+    local is_own = ARGV[9] == '1' and held == value
+    if (op == 'add' and held and not is_own) or (op == 'touch' and not held) then
+      -- A replica must fail here too.
+      redis.call('HDEL', fence, '')
+      return {OK, fenced, ''}
+    end
+    if op == 'touch' then value, reply[4] = held, order == 'first' and held or '' end
+  end
+
   local is_owner = order == 'only' or order == 'first'
-  local version, store = tonumber(last_version), op == 'set'
+  local version, store = tonumber(last_version), op ~= 'del'
   if order == 'first' then
     local now = redis.call('TIME')
     version = math.max(version + 1, now[1] * 1000000 + now[2])
@@ -74,8 +115,7 @@ if op == 'set' or op == 'del' then
   local unmarked = redis.call('HEXISTS', copy, slot) == 1
     and failed(redis.pcall('HSET', copy, written_field(key), 1))
   if store then
-    local result = ARGV[7] == '0' and redis.pcall('SET', key, ARGV[6])
-      or redis.pcall('SET', key, ARGV[6], 'PX', ARGV[7])
+    local result = ttl == '0' and redis.pcall('SET', key, value) or redis.pcall('SET', key, value, 'PX', ttl)
     if failed(result) and is_owner then return result end
     store = not failed(result)
   end
