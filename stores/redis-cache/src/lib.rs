@@ -29,6 +29,8 @@ mod fence;
 mod problems;
 mod request;
 mod server;
+mod service;
+mod session;
 #[cfg(test)]
 mod tests;
 mod tls;

@@ -13,10 +13,11 @@ use annulus_agent::{
 };
 use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
 use annulus_security::{Limits, Tls};
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
     server::{Server, redact},
+    service::Probe,
     store::{OpenError, RedisStore},
     tls::RedisTls,
 };
@@ -125,6 +126,8 @@ pub enum StartError {
 pub struct RedisNode {
     address: SocketAddr,
     server: NodeServer,
+    /// Probes the service address until the node is dropped.
+    _probing: JoinSet<()>,
 }
 
 impl RedisNode {
@@ -197,6 +200,9 @@ impl RedisNode {
         agent.copy_limits = config.copy_limits;
         agent.dial = options.tls.into();
         let gate = agent.gate(options.limits)?;
+        let probe = service
+            .clone()
+            .and_then(|service| Probe::new(service, &redis));
         let store = RedisStore::with_server(&config.dir, redis, service)?;
         // Fail now if Redis is unreachable, rather than in the middle of the first transition.
         let asked = store.clone();
@@ -204,10 +210,18 @@ impl RedisNode {
         answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
         let server = NodeServer::start(agent, gate, Arc::new(store.clone()))?;
         store.follow(server.agent().guard());
+        let mut probing = JoinSet::new();
+        if let Some(probe) = probe {
+            probing.spawn(probe.run(store.clone()));
+        }
         server.serve(listener, Services::default(), move || {
             readiness(store.clone())
         });
-        Ok(Self { address, server })
+        Ok(Self {
+            address,
+            server,
+            _probing: probing,
+        })
     }
 
     /// The address on which the agent listens for other nodes.

@@ -9,8 +9,12 @@ use annulus_agent::{Health, NodeView};
 use annulus_ring::{Availability, Slot, Step};
 use tracing::{info, warn};
 
+use crate::server::Inspection;
+
 /// How long skipped entries are reported, unless another transition starts.
 const SKIP_REPORT_DURATION: Duration = Duration::from_secs(3_600);
+/// How long a write that Redis refused for lack of memory is reported.
+const OOM_REPORT_DURATION: Duration = Duration::from_secs(60);
 
 /// Why an entry was not moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +22,7 @@ pub(crate) enum Skip {
     TooLarge,
     Full,
     Closed,
+    Unreadable,
 }
 
 impl Skip {
@@ -26,6 +31,7 @@ impl Skip {
             Self::TooLarge => "too large to move",
             Self::Full => "Redis is near its maxmemory",
             Self::Closed => "Redis restarted, was marked down or ran out of memory during the copy",
+            Self::Unreadable => "the incoming server cannot read its format",
         }
     }
 }
@@ -35,6 +41,11 @@ pub(crate) struct Problems {
     /// A command that transfers need but the server rejects, and its error.
     pub forbidden: Option<(String, String)>,
     down: Option<String>,
+    /// Why clients cannot use the published address.
+    unreachable: Option<String>,
+    last: Option<Inspection>,
+    /// When Redis last refused a command for lack of memory.
+    full: Option<Instant>,
     step: Option<Step>,
     receives: bool,
     marked_down: bool,
@@ -75,6 +86,35 @@ impl Problems {
         self.down = error;
     }
 
+    pub(crate) fn set_unreachable(&mut self, problem: Option<String>) {
+        match &problem {
+            _ if problem == self.unreachable => {}
+            Some(problem) => warn!("{problem}"),
+            None => info!("the service address accepts connections again"),
+        }
+        self.unreachable = problem;
+    }
+
+    /// The server's `run_id` at the last check.
+    pub(crate) fn run(&self) -> Option<String> {
+        Some(self.last.as_ref()?.identity.run.clone())
+    }
+
+    pub(crate) fn observe(&mut self, now: &Inspection) {
+        let last = self.last.replace(now.clone());
+        if last
+            .as_ref()
+            .is_some_and(|last| now.oom_errors > last.oom_errors)
+        {
+            self.full = Some(Instant::now());
+        }
+        if last.is_none_or(|last| last.eviction_policy != now.eviction_policy)
+            && let Some(warning) = policy_warning(now)
+        {
+            warn!("{warning}");
+        }
+    }
+
     pub(crate) fn fail(&mut self, slot: Slot, error: String) {
         // No later step retries the slot, so nothing would clear the error.
         if self.step == Some(Step::Copying) {
@@ -108,7 +148,18 @@ impl Problems {
         if copies && self.receives && self.marked_down && self.step == Some(Step::Prepared) {
             return Health::Blocked("the copy starts when this node is marked up again".to_owned());
         }
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(self.unreachable.clone());
+        warnings.extend(self.last.as_ref().and_then(policy_warning));
+        if self
+            .full
+            .is_some_and(|at| at.elapsed() < OOM_REPORT_DURATION)
+        {
+            warnings.push(
+                "Redis refuses writes at its maxmemory; raise it, or choose a maxmemory-policy that \
+                 can evict the entries"
+                    .to_owned(),
+            );
+        }
         if let Some((command, error)) = self.forbidden.as_ref().filter(|_| copies) {
             let text = format!(
                 "Redis rejects {command}, which moving entries needs; allow it for the agent's user ({error})"
@@ -129,4 +180,16 @@ impl Problems {
             false => Health::Warning(warnings.join("; ")),
         }
     }
+}
+
+/// Every request reads the fence, which protects it only from LRU and LFU eviction.
+fn policy_warning(server: &Inspection) -> Option<String> {
+    let policy = &server.eviction_policy;
+    let order = policy.strip_prefix("allkeys-")?;
+    (!matches!(order, "lru" | "lfu")).then(|| {
+        format!(
+            "maxmemory-policy {policy} can evict the fence, which empties every slot that has \
+             other replicas or is moving; use allkeys-lru, allkeys-lfu or a volatile policy"
+        )
+    })
 }

@@ -11,10 +11,14 @@ use redis::{
     IntoConnectionInfo as _, RedisError, RedisResult, cmd, io::tcp::TcpSettings,
 };
 
+use tracing::warn;
+
 use crate::{
-    fence::{COPY_KEY, FENCE_KEY},
+    fence::COPY_KEY,
     lock,
+    session::{Identity, RECHECK_INTERVAL, Session},
     tls::RedisTls,
+    usage,
 };
 
 /// The prefix of the keys that this crate reserves in every server.
@@ -26,8 +30,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_IDLE_CONNECTIONS: usize = 8;
 /// The minimum interval at which [`Server::reconnect`] takes effect.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// A connection that was idle for this long is tested before it carries a write.
-pub(crate) const TEST_AFTER: Duration = Duration::from_millis(100);
+/// How long a server must lack a valid fence before a client warns. A restart takes less.
+const UNFENCED_WARNING_DELAY: Duration = Duration::from_secs(5);
+/// How long reads use the script after the server refused a transaction.
+const FALLBACK_DURATION: Duration = Duration::from_secs(5);
 
 /// A failed call to a Redis server.
 #[derive(Debug, thiserror::Error)]
@@ -71,8 +77,27 @@ pub(crate) struct Server {
     url: String,
     client: Client,
     /// Connections with the time of their last use.
-    idle: Mutex<Vec<(Connection, Instant)>>,
-    reconnected: Mutex<Option<Instant>>,
+    idle: Mutex<Vec<(Session, Instant)>>,
+    history: Mutex<History>,
+}
+
+#[derive(Default)]
+struct History {
+    reconnected: Option<Instant>,
+    fell_back: Option<Instant>,
+    /// Since when every request has found no valid fence, and whether that was logged.
+    unfenced: Option<(Instant, bool)>,
+}
+
+/// What the agent reads from `INFO` at each check.
+#[derive(Clone, Debug)]
+pub(crate) struct Inspection {
+    pub identity: Identity,
+    /// The `master_replid`.
+    pub replid: String,
+    pub eviction_policy: String,
+    /// Commands refused for lack of memory since the server started.
+    pub oom_errors: u64,
 }
 
 impl std::fmt::Debug for Server {
@@ -110,24 +135,58 @@ impl Server {
             url: shown,
             client,
             idle: Mutex::default(),
-            reconnected: Mutex::default(),
+            history: Mutex::default(),
         })
     }
 
-    fn connect(&self) -> RedisResult<Connection> {
+    fn connect(&self) -> RedisResult<Session> {
         let connection = self.client.get_connection_with_timeout(TIMEOUT)?;
         connection.set_read_timeout(Some(TIMEOUT))?;
         connection.set_write_timeout(Some(TIMEOUT))?;
-        Ok(connection)
+        Ok(Session::new(connection))
     }
 
     /// Drops the idle connections, which may lead to another server, so that the name is resolved again.
     pub(crate) fn reconnect(&self) {
-        let mut last = lock(&self.reconnected);
+        let last = &mut lock(&self.history).reconnected;
         if last.is_none_or(|last| last.elapsed() >= REDIAL_INTERVAL) {
             *last = Some(Instant::now());
             lock(&self.idle).clear();
         }
+    }
+
+    /// Records whether a request found a valid fence. Reads without one only miss, so this logs the cause.
+    pub(crate) fn note_fence(&self, found: bool) {
+        if found {
+            lock(&self.history).unfenced = None;
+            return;
+        }
+        self.reconnect();
+        let mut history = lock(&self.history);
+        let (since, logged) = history.unfenced.get_or_insert((Instant::now(), false));
+        if !*logged && since.elapsed() >= UNFENCED_WARNING_DELAY {
+            *logged = true;
+            warn!(
+                server = self.url,
+                "the Redis server has no fence of its node, so reads miss; check the node's agent, \
+                 and the server's address, database and role"
+            );
+        }
+    }
+
+    /// Makes reads use the script for a while.
+    pub(crate) fn fall_back(&self) {
+        lock(&self.history).fell_back = Some(Instant::now());
+    }
+
+    pub(crate) fn has_fallen_back(&self) -> bool {
+        let fell_back = lock(&self.history).fell_back;
+        fell_back.is_some_and(|at| at.elapsed() < FALLBACK_DURATION)
+    }
+
+    pub(crate) fn uses_tls(&self) -> bool {
+        let address = self.client.get_connection_info().addr();
+        matches!(address, ConnectionAddr::TcpTls { .. })
     }
 
     /// The server's TCP address, or `None` for a Unix socket.
@@ -146,9 +205,18 @@ impl Server {
         doing: &'static str,
         call: impl Fn(&mut Connection) -> RedisResult<T>,
     ) -> Result<T, ServerError> {
+        self.with_session(doing, |session| call(&mut session.connection))
+    }
+
+    /// As [`Self::with`], for calls that need pipelines or the server's identity.
+    pub(crate) fn with_session<T>(
+        &self,
+        doing: &'static str,
+        call: impl Fn(&mut Session) -> RedisResult<T>,
+    ) -> Result<T, ServerError> {
         let kept = lock(&self.idle).pop();
         // A restart or the server's idle timeout closes pooled connections unnoticed.
-        kept.map(|(connection, _)| self.run(connection, &call))
+        kept.map(|(session, _)| self.run(session, &call))
             .filter(|result| !result.as_ref().is_err_and(is_closed))
             .unwrap_or_else(|| self.run(self.connect()?, &call))
             .map_err(|source| self.error(doing, source))
@@ -159,10 +227,10 @@ impl Server {
     pub(crate) fn once<T>(
         &self,
         doing: &'static str,
-        call: impl Fn(&mut Connection) -> RedisResult<T>,
+        call: impl Fn(&mut Session) -> RedisResult<T>,
     ) -> Result<T, ServerError> {
-        let connection = self.live().map_err(|source| self.error(doing, source))?;
-        self.run(connection, call).map_err(|source| {
+        let session = self.live().map_err(|source| self.error(doing, source))?;
+        self.run(session, call).map_err(|source| {
             if is_closed(&source) {
                 lock(&self.idle).clear();
             }
@@ -173,34 +241,36 @@ impl Server {
         })
     }
 
-    /// A connection that is new or has just responded.
-    fn live(&self) -> RedisResult<Connection> {
+    /// An identified connection that is new or has just responded.
+    fn live(&self) -> RedisResult<Session> {
         let kept = lock(&self.idle).pop();
-        match kept {
-            Some((connection, used)) if used.elapsed() < TEST_AFTER => Ok(connection),
-            Some((mut connection, _)) => match cmd("EXISTS").arg(FENCE_KEY).exec(&mut connection) {
-                Err(error) if is_closed(&error) => self.connect(),
-                result => result.map(|()| connection),
+        let mut session = match kept {
+            Some((session, used)) if used.elapsed() < RECHECK_INTERVAL => session,
+            Some((mut session, _)) => match session.identified(|_| Vec::new()) {
+                Err(error) if is_closed(&error) => self.connect()?,
+                result => result.map(|_| session)?,
             },
-            None => self.connect(),
-        }
+            None => self.connect()?,
+        };
+        session.identify()?;
+        Ok(session)
     }
 
     /// Drops the connection after an error, or the next call could read this call's responses.
     fn run<T>(
         &self,
-        mut connection: Connection,
-        call: impl Fn(&mut Connection) -> RedisResult<T>,
+        mut session: Session,
+        call: impl Fn(&mut Session) -> RedisResult<T>,
     ) -> RedisResult<T> {
-        let done = call(&mut connection)?;
+        let done = call(&mut session)?;
         let mut idle = lock(&self.idle);
-        if idle.len() < MAX_IDLE_CONNECTIONS && connection.is_open() {
-            idle.push((connection, Instant::now()));
+        if idle.len() < MAX_IDLE_CONNECTIONS && session.connection.is_open() {
+            idle.push((session, Instant::now()));
         }
         Ok(done)
     }
 
-    fn error(&self, doing: &'static str, source: RedisError) -> ServerError {
+    pub(crate) fn error(&self, doing: &'static str, source: RedisError) -> ServerError {
         ServerError {
             url: self.url.clone(),
             doing,
@@ -209,19 +279,24 @@ impl Server {
         }
     }
 
-    /// The ID of the server process. Fails unless it is a standalone primary.
-    pub(crate) fn run_id(&self) -> Result<String, ServerError> {
+    /// Fails unless the server is a standalone primary.
+    pub(crate) fn inspect(&self) -> Result<Inspection, ServerError> {
         self.with("use it", |connection| {
             let info: InfoDict = cmd("INFO").query(connection)?;
             let field = |name| info.get::<String>(name).unwrap_or_default();
             let problem = if field("cluster_enabled") == "1" {
                 "it runs in cluster mode, expected a standalone server"
-            } else if field("role") != "master" {
-                "it is not a primary"
             } else if field("run_id").is_empty() {
                 "INFO has no run_id, so restarts cannot be detected"
+            } else if let Some(identity) = Identity::of(field("run_id"), &info) {
+                return Ok(Inspection {
+                    identity,
+                    replid: field("master_replid"),
+                    eviction_policy: field("maxmemory_policy"),
+                    oom_errors: usage::count(&info, "errorstat_OOM", "count=").unwrap_or(0),
+                });
             } else {
-                return Ok(field("run_id"));
+                "it is not a primary"
             };
             Err((ErrorKind::InvalidClientConfig, problem).into())
         })

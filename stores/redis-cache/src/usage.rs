@@ -19,10 +19,15 @@ impl Server {
             let is_dedicated = info
                 .keys()
                 .all(|name| *name == database || !is_database(name));
+            // A request is a script call, or a transaction with one `MGET`.
+            let requests: Option<u64> = ["cmdstat_evalsha", "cmdstat_mget"]
+                .iter()
+                .map(|name| count(&info, name, "calls="))
+                .sum();
             Ok(Usage::new(
                 count(&info, &database, "keys=").map(|keys| keys.saturating_sub(reserved)),
                 info.get("used_memory_dataset").filter(|_| is_dedicated),
-                count(&info, "cmdstat_evalsha", "calls=").filter(|_| is_dedicated),
+                requests.filter(|_| is_dedicated),
             ))
         })
     }
@@ -34,7 +39,7 @@ fn is_database(name: &str) -> bool {
 }
 
 /// Reads a line such as `db0:keys=3,expires=1`. Redis omits the line when the count is zero.
-fn count(info: &InfoDict, name: &str, prefix: &str) -> Option<u64> {
+pub(crate) fn count(info: &InfoDict, name: &str, prefix: &str) -> Option<u64> {
     let Some(line) = info.get::<String>(name) else {
         return Some(0);
     };

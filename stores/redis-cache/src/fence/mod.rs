@@ -4,16 +4,17 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use annulus_agent::NodeView;
 use annulus_ring::{Slot, Step};
 use annulus_util::write_atomically;
-use redis::{cmd, pipe};
+use redis::{FromRedisValue as _, Value, cmd};
 use tracing::{info, warn};
 
 use self::state::{Fields, State};
-use crate::server::{Server, ServerError};
+use crate::server::{Inspection, Server, ServerError};
 
 mod state;
 
@@ -26,6 +27,10 @@ pub(crate) const COPY_KEY: &str = "annulus:copy";
 const FENCE: u8 = 1;
 const COPY: u8 = 2;
 const REVISION: &str = "revision";
+/// The field of [`FENCE_KEY`] that holds everything a read checks, except the slots.
+pub(crate) const HEAD: &str = "head";
+/// After a longer gap between checks, Redis may have been promoted and have forgotten it again.
+const MAX_CHECK_GAP: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FenceError {
@@ -48,9 +53,10 @@ pub(crate) struct Fence {
     view: Option<NodeView>,
     /// The last state written, in case Redis evicts it.
     written: Option<State>,
-    /// The server's process ID (`run_id`) and the revision of [`FENCE_KEY`] when that key last matched
-    /// `view`.
-    synced: Option<(String, Option<String>)>,
+    /// The server at the last successful check.
+    checked: Option<(Inspection, Instant)>,
+    /// The revision of [`FENCE_KEY`] at that check, if the key matched `view`.
+    synced: Option<String>,
 }
 
 impl Fence {
@@ -59,40 +65,62 @@ impl Fence {
             marker: dir.join("fenced"),
             view: None,
             written: None,
+            checked: None,
             synced: None,
         }
     }
 
-    /// Records `view` in Redis. After a failure, [`Self::check`] tries again.
-    pub(crate) fn adopt(&mut self, server: &Server, view: &NodeView) -> Result<(), FenceError> {
+    /// Sets the view that [`Self::check`] records in Redis.
+    pub(crate) fn adopt(&mut self, view: &NodeView) {
         (self.view, self.synced) = (Some(view.clone()), None);
-        self.check(server)
     }
 
-    /// Rewrites the list of served slots in Redis if the server has restarted or lost it.
-    pub(crate) fn check(&mut self, server: &Server) -> Result<(), FenceError> {
-        let run = server.run_id()?;
-        // Reading both keys also keeps them away from LRU and LFU eviction.
-        let (revision,): (Option<String>,) = server.with("read the fence", |connection| {
-            pipe()
-                .hget(FENCE_KEY, REVISION)
-                .hget(COPY_KEY, "hits")
-                .ignore()
-                .query(connection)
+    /// Rewrites the list of served slots in Redis if it is outdated or lost, or if the server has
+    /// restarted or changed its role. Fails if the server refuses writes.
+    pub(crate) fn check(&mut self, server: &Server, now: &Inspection) -> Result<(), FenceError> {
+        let revision: Option<String> = server.with_session("write to it", |session| {
+            // Reading both keys also keeps them away from LRU and LFU eviction. The deletion changes
+            // nothing, but fails wherever writes do.
+            let replies = session.pipeline(&[
+                cmd("HGET").arg((FENCE_KEY, REVISION)).take(),
+                cmd("HGET").arg((COPY_KEY, "hits")).take(),
+                cmd("HDEL").arg((FENCE_KEY, "")).take(),
+            ])?;
+            let replies = Value::Array(replies).extract_error()?;
+            let (revision, _, _): (_, Value, Value) = <_>::from_redis_value(replies)?;
+            Ok(revision)
         })?;
-        if self.synced == Some((run.clone(), revision)) {
-            return Ok(());
+        let mut same_role = None;
+        if let Some((last, at)) = &self.checked {
+            if last.identity.run != now.identity.run {
+                warn!("the Redis server restarted, discarding its entries");
+            } else if last.replid == now.replid {
+                if revision.is_some() && revision == self.synced {
+                    self.checked = Some((now.clone(), Instant::now()));
+                    return Ok(());
+                }
+            } else if now.identity.is_unpromoted() && at.elapsed() < MAX_CHECK_GAP {
+                // Redis also takes a new ID when it creates or frees its replication backlog.
+                same_role = Some(last.replid.clone());
+            } else {
+                warn!("the Redis server may have been a replica, discarding its entries");
+            }
         }
-        if self.synced.take().is_some_and(|(known, _)| known != run) {
-            warn!("the Redis server restarted, discarding its entries");
-        }
+        self.synced = None;
         let mut stored: Fields = server.with("read the fence", |connection| {
             cmd("HGETALL").arg(FENCE_KEY).query(connection)
         })?;
         if let Some(view) = self.view.clone() {
-            self.install(server, &view, &run, &mut stored)?;
+            let mut found = State::decode(&stored).filter(|found| found.run == now.identity.run);
+            for state in found.iter_mut().chain(&mut self.written) {
+                if same_role.is_some() && state.replid == same_role {
+                    state.replid = Some(now.replid.clone());
+                }
+            }
+            self.install(server, &view, now, found, &mut stored)?;
         }
-        self.synced = Some((run, stored.remove(REVISION)));
+        self.checked = Some((now.clone(), Instant::now()));
+        self.synced = stored.remove(REVISION);
         Ok(())
     }
 
@@ -102,14 +130,14 @@ impl Fence {
         &mut self,
         server: &Server,
         view: &NodeView,
-        run: &str,
+        inspection: &Inspection,
+        found: Option<State>,
         stored: &mut Fields,
     ) -> Result<(), FenceError> {
         let Some(lookup) = &view.lookup else {
             return Ok(());
         };
-        let mut state = State::new(run.to_owned(), view, lookup);
-        let found = State::decode(stored).filter(|found| found.run == run);
+        let mut state = State::new(inspection, view, lookup);
         if let Some(other) = &found
             && other.holder != state.holder
             && !other.slots.is_empty()

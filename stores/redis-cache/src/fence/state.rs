@@ -6,6 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_agent::NodeView;
 use annulus_ring::{Availability, Lookup, Slot, Step};
 
+use super::HEAD;
+use crate::server::Inspection;
+
 pub(super) type Fields = BTreeMap<String, String>;
 
 /// A slot that the server serves.
@@ -21,6 +24,10 @@ pub(super) struct Open {
 pub(super) struct State {
     /// The server's `run_id`.
     pub run: String,
+    /// The server's `master_replid2`, which clients compare.
+    promoted: String,
+    /// The server's `master_replid`. Released agents do not record it.
+    pub replid: Option<String>,
     /// The ring and node, for messages and to detect a second agent.
     pub holder: String,
     /// The cluster, incarnation and hash. No entry survives a change of these.
@@ -46,13 +53,15 @@ pub(super) struct Plan {
 
 impl State {
     /// The state for `view`, with no slots served yet.
-    pub(super) fn new(run: String, view: &NodeView, lookup: &Lookup) -> Self {
+    pub(super) fn new(server: &Inspection, view: &NodeView, lookup: &Lookup) -> Self {
         let snapshot = lookup.snapshot();
         let member = view.own.and_then(|own| lookup.member(own));
         let incarnation = view.incarnation.map_or(0, |incarnation| incarnation.0);
         let layout = &snapshot.layout;
         Self {
-            run,
+            run: server.identity.run.clone(),
+            promoted: server.identity.promoted.clone(),
+            replid: Some(server.replid.clone()),
             holder: format!("{}/{}", view.ring, view.node),
             lineage: format!(
                 "{} {incarnation} {} {}",
@@ -70,13 +79,15 @@ impl State {
 
     /// Whether entries that were valid under `earlier` can still be.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
-        (&self.run, &self.holder, &self.lineage, self.generation)
-            == (
-                &earlier.run,
-                &earlier.holder,
-                &earlier.lineage,
-                earlier.generation,
-            )
+        let same_role = earlier.replid.is_none() || earlier.replid == self.replid;
+        same_role
+            && (&self.run, &self.holder, &self.lineage, self.generation)
+                == (
+                    &earlier.run,
+                    &earlier.holder,
+                    &earlier.lineage,
+                    earlier.generation,
+                )
     }
 
     /// Adds the slots that cannot have missed a write, and returns the work needed for the others.
@@ -134,16 +145,25 @@ impl State {
     }
 
     pub(super) fn encode(&self) -> Fields {
+        let (down, converting) = (u8::from(self.down), u8::from(self.converting));
+        let cluster_and_incarnation = Vec::from_iter(self.lineage.split(' ').take(2)).join(" ");
+        let head = format!(
+            "{} {} {} {cluster_and_incarnation} {} {} {down} {converting}",
+            self.run, self.promoted, self.holder, self.generation, self.epoch
+        );
         let header = [
+            (HEAD, head),
             ("run", self.run.clone()),
+            ("promoted", self.promoted.clone()),
+            ("replid", self.replid.clone().unwrap_or_default()),
             ("holder", self.holder.clone()),
             ("lineage", self.lineage.clone()),
             ("generation", self.generation.to_string()),
             ("epoch", self.epoch.to_string()),
             ("session", self.session.to_string()),
             ("bits", self.bits.to_string()),
-            ("down", u8::from(self.down).to_string()),
-            ("converting", u8::from(self.converting).to_string()),
+            ("down", down.to_string()),
+            ("converting", converting.to_string()),
         ];
         let slots = self.slots.iter().map(|(slot, open)| {
             (
@@ -166,6 +186,8 @@ impl State {
         });
         Some(Self {
             run: fields.get("run")?.clone(),
+            promoted: fields.get("promoted").cloned().unwrap_or_default(),
+            replid: fields.get("replid").cloned(),
             holder: fields.get("holder")?.clone(),
             lineage: fields.get("lineage")?.clone(),
             generation: number("generation")?,

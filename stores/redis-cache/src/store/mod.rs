@@ -116,7 +116,8 @@ impl RedisStore {
 
     /// Checks that the server is usable, and notes which commands it rejects. Blocks.
     pub(crate) fn preflight(&self) -> Result<(), ServerError> {
-        self.inner.server.run_id()?;
+        let inspection = self.inner.server.inspect()?;
+        self.problems().observe(&inspection);
         let forbidden = self.inner.server.preflight()?;
         self.problems().forbidden = forbidden;
         Ok(())
@@ -131,16 +132,19 @@ impl RedisStore {
     /// [`StoreError::Backend`] if the server is unavailable.
     pub fn check(&self) -> Result<(), StoreError> {
         let preflight = self.problems().forbidden.is_some();
-        self.update_fence(preflight, Fence::check)
+        self.update_fence(preflight, None)
     }
 
-    fn update_fence(
-        &self,
-        preflight: bool,
-        update: impl FnOnce(&mut Fence, &Server) -> Result<(), FenceError>,
-    ) -> Result<(), StoreError> {
-        let mut fence = lock(&self.inner.fence);
-        let mut result = update(&mut fence, &self.inner.server);
+    fn update_fence(&self, preflight: bool, view: Option<&NodeView>) -> Result<(), StoreError> {
+        let (mut fence, server) = (lock(&self.inner.fence), &self.inner.server);
+        if let Some(view) = view {
+            fence.adopt(view);
+        }
+        let inspected = server.inspect().map_err(FenceError::from);
+        let mut result = inspected.and_then(|inspection| {
+            self.problems().observe(&inspection);
+            fence.check(server, &inspection)
+        });
         if preflight && result.is_ok() {
             result = self.preflight().map_err(FenceError::from);
         }
@@ -149,7 +153,7 @@ impl RedisStore {
         result.map_err(failed)
     }
 
-    fn problems(&self) -> MutexGuard<'_, Problems> {
+    pub(crate) fn problems(&self) -> MutexGuard<'_, Problems> {
         lock(&self.inner.problems)
     }
 
@@ -246,7 +250,7 @@ impl CacheStore for RedisStore {
     fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
         self.problems().adopt(view);
         let preflight = matches!(view.step(), Some(Step::Prepared | Step::Writing));
-        self.update_fence(preflight, |fence, server| fence.adopt(server, view))
+        self.update_fence(preflight, Some(view))
     }
 
     fn usage(&self) -> Option<Usage> {

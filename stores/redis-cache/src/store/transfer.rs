@@ -69,7 +69,9 @@ impl RedisStore {
                 Ok(outcomes) => outcomes,
                 // A healthy server closes the connection if a request exceeds its limits.
                 Err(Rejected::Server(error))
-                    if !is_small(&chunk[0]) && error.is_disconnect() && server.run_id().is_ok() =>
+                    if !is_small(&chunk[0])
+                        && error.is_disconnect()
+                        && server.inspect().is_ok() =>
                 {
                     self.problems().skip(Skip::TooLarge, &chunk[0].0);
                     continue;
@@ -80,6 +82,7 @@ impl RedisStore {
                 match outcome {
                     Restored::Full => self.problems().skip(Skip::Full, key),
                     Restored::Closed => self.problems().skip(Skip::Closed, key),
+                    Restored::Unreadable => self.problems().skip(Skip::Unreadable, key),
                     Restored::Stored | Restored::Superseded => {}
                 }
             }
@@ -93,13 +96,7 @@ impl RedisStore {
         if let Rejected::Server(error) = &error
             && !error.is_transient()
         {
-            let mut text = error.to_string();
-            if text.contains("payload version") || text.contains("Bad data format") {
-                text.push_str(
-                    "; abort the change and use a server with the source's version and modules",
-                );
-            }
-            self.problems().fail(slot, text);
+            self.problems().fail(slot, error.to_string());
         }
         failed(error)
     }

@@ -1,7 +1,13 @@
 //! Moving single entries between two Redis servers.
 
-use super::node::copying;
-use crate::request::Restored;
+use super::{
+    Redis,
+    node::{A, B, Node, copying, copying_between},
+};
+use crate::{
+    entry::Entry,
+    request::{Restored, Write},
+};
 
 #[test]
 #[ignore = "needs redis-server"]
@@ -40,14 +46,99 @@ fn copying_an_entry_does_not_revive_a_key_that_a_client_deleted_meanwhile() {
 }
 
 #[test]
+#[ignore = "needs redis-server and valkey-server"]
+fn strings_move_from_valkey_to_redis_and_other_types_are_skipped() {
+    let valkey = Node::on(Redis::start_program("valkey-server"), A);
+    let (from, to, ring) = copying_between(valkey, Node::start(B));
+    let compressible = "ab".repeat(500);
+    for value in ["text", "12345", &compressible] {
+        from.redis.run(&format!("SET k {value} EX 600"));
+        to.redis.run("DEL k");
+        let outcome = to.restore(&ring, from.dump(&ring, "k").unwrap());
+        assert_eq!(outcome.unwrap(), Restored::Stored);
+        assert_eq!(to.get(&ring, "k"), value);
+        assert!((1..=600).contains(&to.redis.query::<i64>("TTL k")));
+    }
+    from.redis.run("HSET hash field value");
+    let outcome = to.restore(&ring, from.dump(&ring, "hash").unwrap());
+    assert_eq!(outcome.unwrap(), Restored::Unreadable);
+}
+
+#[test]
+#[ignore = "needs redis-server and valkey-server"]
+fn a_moved_entry_is_as_idle_or_as_frequent_as_it_was() {
+    let valkey = Node::on(Redis::start_program("valkey-server"), A);
+    let (from, to, ring) = copying_between(valkey, Node::start(B));
+    for (policy, measure, range) in [("lru", "IDLETIME", 200..300), ("lfu", "FREQ", 195..201)] {
+        for node in [&from, &to] {
+            node.redis
+                .run(&format!("CONFIG SET maxmemory-policy allkeys-{policy}"));
+        }
+        from.redis.run("SET template v");
+        let dump: Vec<u8> = from.redis.query("DUMP template");
+        let restore = redis::cmd("RESTORE")
+            .arg((policy, 0, dump, measure, 200))
+            .take();
+        from.server.with("restore", |to| restore.exec(to)).unwrap();
+
+        let (key, entry) = from.dump(&ring, policy).unwrap();
+        let entry = Entry::from_bytes(&entry.to_bytes()).unwrap();
+        to.restore(&ring, (key, entry)).unwrap();
+        for node in [&from, &to] {
+            let value: u64 = node.redis.query(&format!("OBJECT {measure} {policy}"));
+            assert!(range.contains(&value), "{measure} {value}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server and valkey-server"]
+fn a_released_agent_can_restore_an_entry_that_carries_its_idle_time() {
+    for program in ["redis-server", "valkey-server"] {
+        let (from, to, ring) =
+            copying_between(Node::start(A), Node::on(Redis::start_program(program), B));
+        from.redis.run("SET k v");
+        let (key, entry) = from.dump(&ring, "k").unwrap();
+        assert!(entry.recency.is_some());
+        let restore = redis::cmd("RESTORE")
+            .arg((&key[..], 0, &entry.to_bytes()[8..]))
+            .take();
+        to.server.with("restore", |to| restore.exec(to)).unwrap();
+        assert_eq!(to.get(&ring, "k"), "v");
+    }
+}
+
+#[test]
 #[ignore = "needs redis-server"]
-fn restoring_a_dump_in_an_unknown_format_is_an_error() {
+fn an_entry_that_the_first_client_release_deleted_is_not_restored() {
     let (from, to, ring) = copying();
     from.redis.run("SET k v");
-    let mut entry = from.dump(&ring, "k").unwrap();
-    entry.1.dump = "written by a newer version".into();
-    let error = to.restore(&ring, entry).unwrap_err().to_string();
-    assert!(error.contains("payload version"), "{error}");
+    to.redis.run("SET annulus:gone:k 1");
+    let outcome = to.restore(&ring, from.dump(&ring, "k").unwrap());
+    assert_eq!(outcome.unwrap(), Restored::Superseded);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_repeated_add_recognizes_only_its_own_entry() {
+    let (from, _to, ring) = copying();
+    let add = |value: &'static str, granted| {
+        let add = Write::Add {
+            value: value.as_bytes(),
+            ttl_ms: 0,
+            granted,
+        };
+        !from
+            .send(&ring, "k", add, "first")
+            .unwrap()
+            .version
+            .is_empty()
+    };
+    assert!(add("mine", false));
+    assert!(!add("mine", false));
+    assert!(add("mine", true));
+    assert!(!add("theirs", true));
+    assert_eq!(from.get(&ring, "k"), "mine");
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn a_request_to_the_wrong_server_is_rejected_and_the_client_reconnects() {
     let (a, ring) = (Node::start(A), Ring::new(&[A, B]));
     a.adopt(&ring);
     let get = |node| {
-        let node = &ring.lookup.member(node).unwrap().node_id;
+        let node = ring.lookup.member(node).unwrap();
         a.server.at(&ring.lookup).of(node).get(&[b"k"], false)
     };
     let connection = || {

@@ -4,6 +4,7 @@
 use annulus_ring::{Handle, Slot, Step};
 
 use super::node::{A, B, Node, Ring};
+use crate::request::Write;
 
 const HANDLES: [Handle; 2] = [A, B];
 
@@ -71,16 +72,35 @@ fn no_interleaving_lets_a_client_read_an_overwritten_value() {
                     }
                     continue;
                 }
-                let value = if pick(3) == 0 {
-                    String::new()
-                } else {
-                    tick.to_string()
-                };
                 let alone = sets.write_set().len() == 1;
-                match nodes[owner].write(ring, &key, &value, if alone { "only" } else { "first" }) {
-                    Ok(_) if alone => acknowledged[k] = tick,
-                    Ok(version) => half_written[k] = Some((held, tick, value, version)),
-                    Err(_) => {}
+                let fresh = tick.to_string();
+                let (value, ttl_ms) = (fresh.as_bytes(), 0);
+                let write = match pick(8) {
+                    0 | 1 => Write::Delete,
+                    2 => Write::Add {
+                        value,
+                        ttl_ms,
+                        granted: false,
+                    },
+                    3 => Write::Touch { ttl_ms },
+                    _ => Write::Set { value, ttl_ms },
+                };
+                let written =
+                    nodes[owner].send(ring, &key, write, if alone { "only" } else { "first" });
+                let Some(written) = written.ok().filter(|written| !written.version.is_empty())
+                else {
+                    continue;
+                };
+                let (began, value) = match write {
+                    Write::Delete => (tick, String::new()),
+                    Write::Touch { .. } => {
+                        (acknowledged[k], String::from_utf8(written.value).unwrap())
+                    }
+                    _ => (tick, fresh),
+                };
+                match alone {
+                    true => acknowledged[k] = began,
+                    false => half_written[k] = Some((held, began, value, written.version)),
                 }
             }
             45..60 if sets.step == Some(Step::Copying) => {

@@ -5,9 +5,13 @@
 mod conformance;
 mod entries;
 mod fence;
+mod health;
 mod interleavings;
 mod node;
+mod reads;
 mod ring;
+mod roles;
+mod service;
 mod tls;
 mod usage;
 
@@ -25,6 +29,7 @@ const DEADLINE: Duration = Duration::from_secs(90);
 /// A private `redis-server` without persistence, which is killed when dropped.
 struct Redis {
     process: Child,
+    program: &'static str,
     address: String,
     dir: tempfile::TempDir,
 }
@@ -43,23 +48,29 @@ fn free_port() -> u16 {
         .port()
 }
 
-fn spawn(address: &str, dir: &std::path::Path) -> Child {
+fn spawn(program: &str, address: &str, dir: &std::path::Path) -> Child {
     let (host, port) = address.split_once(':').unwrap();
-    Command::new("redis-server")
+    Command::new(program)
         .args(["--bind", host, "--port", port, "--save", ""])
+        .args(["--repl-diskless-sync-delay", "0"])
         .current_dir(dir)
         .stdout(Stdio::null())
         .spawn()
-        .expect("this test needs redis-server")
+        .unwrap_or_else(|error| panic!("this test needs {program}: {error}"))
 }
 
 impl Redis {
     /// Starts a server and waits until it responds.
     fn start() -> Self {
+        Self::start_program("redis-server")
+    }
+
+    fn start_program(program: &'static str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = format!("127.0.0.1:{}", free_port());
         let redis = Self {
-            process: spawn(&address, dir.path()),
+            process: spawn(program, &address, dir.path()),
+            program,
             address,
             dir,
         };
@@ -75,7 +86,7 @@ impl Redis {
 
     fn restart(&mut self) {
         self.kill();
-        self.process = spawn(&self.address, self.dir.path());
+        self.process = spawn(self.program, &self.address, self.dir.path());
         self.wait();
     }
 
@@ -97,6 +108,17 @@ impl Redis {
 
     fn run(&self, line: &str) {
         self.query(line)
+    }
+
+    fn info(&self, field: &str) -> String {
+        let info: redis::InfoDict = self.query("INFO all");
+        info.get(field).unwrap_or_default()
+    }
+
+    /// Becomes a replica of `primary`, and waits for its data.
+    fn follow(&self, primary: &Self) {
+        self.run(&format!("REPLICAOF {}", primary.address.replace(':', " ")));
+        wait_for("the replica", || self.info("master_link_status") == "up");
     }
 }
 

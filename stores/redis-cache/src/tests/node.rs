@@ -14,7 +14,7 @@ use super::Redis;
 use crate::{
     RedisStore,
     entry::Entry,
-    request::{Dumped, Rejected, Restored, Write},
+    request::{Dumped, Rejected, Request, Restored, Write, Written},
     server::Server,
 };
 
@@ -76,7 +76,7 @@ impl Ring {
         }
     }
 
-    fn next(&self, changes_sets: bool, edit: impl FnOnce(&mut Snapshot)) -> Self {
+    pub(super) fn next(&self, changes_sets: bool, edit: impl FnOnce(&mut Snapshot)) -> Self {
         let mut snapshot = Snapshot::clone(self.lookup.snapshot());
         let epoch = snapshot.epoch.next();
         snapshot.epoch = epoch;
@@ -141,6 +141,7 @@ impl Ring {
             reigns: [self.term; 2].into(),
             last_changes: [self.last_change; 2].into(),
             own: Some(own),
+            incarnation: Some(Incarnation(1)),
             ..NodeView::unknown(self.lookup.snapshot().ring.clone(), node)
         }
     }
@@ -155,7 +156,10 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn start(handle: Handle) -> Self {
-        let redis = Redis::start();
+        Self::on(Redis::start(), handle)
+    }
+
+    pub(super) fn on(redis: Redis, handle: Handle) -> Self {
         let store = RedisStore::open(redis.dir.path(), &redis.address).unwrap();
         Self {
             server: redis.server(),
@@ -173,17 +177,20 @@ impl Node {
         self.store.begin_epoch(&ring.view(self.handle)).unwrap();
     }
 
-    /// Reads `key`, and returns its value or "miss", "stale" or "unready".
+    fn is_down(&self, ring: &Ring) -> bool {
+        ring.lookup.member(self.handle).unwrap().availability == Availability::Down
+    }
+
+    /// Reads `key`, and returns its value or "miss", "stale" or "unready". The script and the
+    /// transaction must agree, unless the server refuses the latter.
     pub(super) fn get(&self, ring: &Ring, key: &str) -> String {
-        let down = ring.lookup.member(self.handle).unwrap().availability == Availability::Down;
-        match self.server.at(&ring.lookup).get(&[key.as_bytes()], down) {
-            Ok(mut values) => values
-                .remove(0)
-                .map_or("miss".into(), |value| String::from_utf8(value).unwrap()),
-            Err(Rejected::Stale) => "stale".into(),
-            Err(Rejected::Unready) => "unready".into(),
-            Err(error) => panic!("{error}"),
-        }
+        let server = self.server.at(&ring.lookup);
+        let server = server.of(ring.lookup.member(self.handle).unwrap());
+        let (keys, down) = ([key.as_bytes()], self.is_down(ring));
+        let by_transaction = server.get_by_transaction(&keys, down).transpose().map(word);
+        let by_script = word(server.get_by_script(&keys, down));
+        assert_eq!(by_transaction.as_ref().unwrap_or(&by_script), &by_script);
+        by_script
     }
 
     /// Sets `key`, or deletes it if `value` is empty.
@@ -198,9 +205,20 @@ impl Node {
             [] => Write::Delete,
             value => Write::Set { value, ttl_ms: 0 },
         };
-        self.server
-            .at(&ring.lookup)
-            .write(key.as_bytes(), write, order)
+        Ok(self.send(ring, key, write, order)?.version)
+    }
+
+    pub(super) fn send(
+        &self,
+        ring: &Ring,
+        key: &str,
+        write: Write<'_>,
+        order: &str,
+    ) -> Result<Written, Rejected> {
+        let (key, server) = (key.as_bytes(), self.server.at(&ring.lookup));
+        server
+            .write(&[Request { key, write, order }], self.is_down(ring))?
+            .remove(0)
     }
 
     pub(super) fn dump(&self, ring: &Ring, key: &str) -> Option<(Bytes, Entry)> {
@@ -215,9 +233,23 @@ impl Node {
     }
 }
 
+pub(super) fn word(read: Result<Vec<Option<Vec<u8>>>, Rejected>) -> String {
+    match read {
+        Ok(mut values) => values
+            .remove(0)
+            .map_or("miss".into(), |value| String::from_utf8(value).unwrap()),
+        Err(Rejected::Stale) => "stale".into(),
+        Err(Rejected::Unready) => "unready".into(),
+        Err(error) => panic!("{error}"),
+    }
+}
+
 /// Two nodes in the copying step of a move from the first to the second.
 pub(super) fn copying() -> (Node, Node, Ring) {
-    let (from, to) = (Node::start(A), Node::start(B));
+    copying_between(Node::start(A), Node::start(B))
+}
+
+pub(super) fn copying_between(from: Node, to: Node) -> (Node, Node, Ring) {
     let prepared = Ring::new(&[A]).prepare(B);
     to.adopt(&prepared);
     let ring = prepared.step(Step::Writing).step(Step::Copying);

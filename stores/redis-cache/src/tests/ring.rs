@@ -15,6 +15,7 @@ use bytes::Bytes;
 use super::{DEADLINE, Redis};
 use crate::{CacheClient, RedisNode, RedisNodeConfig};
 
+mod batches;
 mod unanswered;
 
 const RING: &str = "cache";

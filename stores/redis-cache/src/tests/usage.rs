@@ -13,10 +13,14 @@ fn usage_counts_client_traffic_and_is_unknown_on_a_shared_or_dead_server() {
     let before = a.store.usage().unwrap();
     a.write(&ring, "k", &"v".repeat(1 << 20), "only").unwrap();
     a.write(&ring, "other", "v", "only").unwrap();
+    a.server
+        .at(&ring.lookup)
+        .get(&[b"k", b"other"], false)
+        .unwrap();
     a.store.check().unwrap();
     let after = a.store.usage().unwrap();
     assert_eq!((before.keys, after.keys), (Some(0), Some(2)));
-    assert_eq!(after.requests.unwrap() - before.requests.unwrap(), 2);
+    assert_eq!(after.requests.unwrap() - before.requests.unwrap(), 3);
     assert!(after.bytes > Some(1 << 19), "{after:?}");
 
     a.redis.run("MOVE other 1");

@@ -14,7 +14,7 @@ use annulus_client::Client;
 use annulus_ring::{Epoch, NodeId};
 
 use super::{DEADLINE, Fleet, RING, Redis};
-use crate::{CacheClient, server::TEST_AFTER};
+use crate::{CacheClient, session::RECHECK_INTERVAL};
 
 /// Starts a proxy that drops the connection at each request with the value `held`, and counts those.
 fn proxy(server: String, held: Arc<AtomicUsize>) -> String {
@@ -73,7 +73,7 @@ async fn a_write_is_sent_once_and_not_on_a_connection_that_was_closed_while_idle
         redis.query::<u64>("CLIENT KILL TYPE normal");
     }
     // The idle time is the input: a younger connection is not tested before a write.
-    thread::sleep(TEST_AFTER);
+    thread::sleep(RECHECK_INTERVAL);
     cache.set(b"k", b"third", None).unwrap();
     assert_eq!(cache.get(b"k").unwrap().unwrap(), "third");
 }

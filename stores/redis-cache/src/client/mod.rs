@@ -18,9 +18,11 @@ use crate::{
     tls::RedisTls,
 };
 
+mod write;
+
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
-/// Keys in one request.
+/// Keys in one request or pipeline.
 const BATCH: usize = 500;
 /// The placeholder for a node's service address in a URL.
 const SERVICE: &str = "{service}";
@@ -63,7 +65,7 @@ pub enum CacheError {
     },
     /// A server's agent did not mark the slot as served in time.
     #[error(
-        "the Redis server of node {node} does not serve the slot yet; check that its agent is running and up to date"
+        "the Redis server of node {node} does not serve the slot yet; check that its agent is running and up to date, and the server's address, database and role"
     )]
     Unready {
         /// The server's node.
@@ -196,10 +198,48 @@ impl CacheClient {
     /// [`CacheError`]. Reads may then return either value. A write that got no reply is not sent
     /// again, and may still be applied after a later one.
     pub fn set(&self, key: &[u8], value: &[u8], ttl: Option<Duration>) -> Result<(), CacheError> {
-        let ttl_ms = ttl.map_or(0, |ttl| {
-            u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+        self.set_many(&[(key, value)], ttl)
+    }
+
+    /// Sets several keys, with one pipeline per server and 500 keys. The last value of a repeated key
+    /// wins. It is not atomic.
+    ///
+    /// # Errors
+    /// As [`Self::set`]. Any of the keys may have been set.
+    pub fn set_many(
+        &self,
+        entries: &[(impl AsRef<[u8]>, impl AsRef<[u8]>)],
+        ttl: Option<Duration>,
+    ) -> Result<(), CacheError> {
+        let ttl_ms = ttl_ms(ttl);
+        let writes = entries.iter().map(|(key, value)| {
+            let value = value.as_ref();
+            (key.as_ref(), Write::Set { value, ttl_ms })
         });
-        self.write(key, Write::Set { value, ttl_ms })
+        self.write(writes.collect()).map(drop)
+    }
+
+    /// Sets a key unless its owner has it, and returns whether it did. This is no lock: an eviction,
+    /// failover or cold move lets a second caller succeed too.
+    ///
+    /// # Errors
+    /// As [`Self::set`].
+    pub fn add(&self, key: &[u8], value: &[u8], ttl: Option<Duration>) -> Result<bool, CacheError> {
+        let add = Write::Add {
+            value,
+            ttl_ms: ttl_ms(ttl),
+            granted: false,
+        };
+        self.write([(key, add)].into())
+    }
+
+    /// Replaces a key's TTL, or removes it with `None`. Returns whether its owner has the key.
+    ///
+    /// # Errors
+    /// As [`Self::set`].
+    pub fn touch(&self, key: &[u8], ttl: Option<Duration>) -> Result<bool, CacheError> {
+        let ttl_ms = ttl_ms(ttl);
+        self.write([(key, Write::Touch { ttl_ms })].into())
     }
 
     /// Deletes a key on every server that may serve it. A running copy does not bring it back.
@@ -207,7 +247,16 @@ impl CacheClient {
     /// # Errors
     /// As [`Self::set`].
     pub fn delete(&self, key: &[u8]) -> Result<(), CacheError> {
-        self.write(key, Write::Delete)
+        self.delete_many(&[key])
+    }
+
+    /// Deletes several keys, with one pipeline per server and 500 keys. It is not atomic.
+    ///
+    /// # Errors
+    /// As [`Self::set`]. Any of the keys may have been deleted.
+    pub fn delete_many(&self, keys: &[impl AsRef<[u8]>]) -> Result<(), CacheError> {
+        let writes = keys.iter().map(|key| (key.as_ref(), Write::Delete));
+        self.write(writes.collect()).map(drop)
     }
 
     /// Runs `attempt` with the newest snapshot each time. Only a write waits for an unreachable server.
@@ -215,7 +264,7 @@ impl CacheClient {
         &self,
         key: &[u8],
         is_write: bool,
-        attempt: impl Fn(&Lookup) -> Result<T, CacheError>,
+        mut attempt: impl FnMut(&Lookup) -> Result<T, CacheError>,
     ) -> Result<T, CacheError> {
         let (start, mut pauses) = (Instant::now(), Backoff::new(RETRY.0, RETRY.1));
         loop {
@@ -293,34 +342,6 @@ impl CacheClient {
         }
     }
 
-    fn write(&self, key: &[u8], write: Write<'_>) -> Result<(), CacheError> {
-        check_key(key)?;
-        self.retry(key, true, |lookup| {
-            let owner = lookup.route(key).map_err(LookupError::from)?.owner().handle;
-            let mut others = lookup.sets(lookup.slot(key)).write_set();
-            others.retain(|node| *node != owner && !is_down(lookup, *node));
-            let send = |node, order: &str| {
-                let server = self.server(lookup, node)?;
-                let result = stamped(&server, lookup, node).write(key, write, order);
-                result.map_err(|rejected| explain(lookup, node, rejected))
-            };
-            let version = send(owner, if others.is_empty() { "only" } else { "first" })?;
-            let mut errors =
-                Vec::from_iter(others.iter().filter_map(|node| send(*node, &version).err()));
-            let of = others.len() + 1;
-            let done = of - errors.len();
-            // An unanswered write rules out a retry, whatever the other servers said.
-            errors.sort_by_key(
-                |error| matches!(error, CacheError::Server(source) if source.is_unanswered()),
-            );
-            match errors.pop() {
-                None => Ok(()),
-                Some(CacheError::Server(source)) => Err(CacheError::Partial { done, of, source }),
-                Some(error) => Err(error),
-            }
-        })
-    }
-
     fn server(&self, lookup: &Lookup, handle: Handle) -> Result<Arc<Server>, CacheError> {
         let node = &member(lookup, handle).node_id;
         if let Some(server) = self.servers.get(node) {
@@ -349,7 +370,7 @@ impl CacheClient {
 }
 
 fn stamped<'a>(server: &'a Server, lookup: &'a Lookup, node: Handle) -> Stamped<'a> {
-    server.at(lookup).of(&member(lookup, node).node_id)
+    server.at(lookup).of(member(lookup, node))
 }
 
 fn copy_missing(from: Stamped<'_>, to: Stamped<'_>, keys: &[&[u8]]) -> Result<(), Rejected> {
@@ -359,6 +380,12 @@ fn copy_missing(from: Stamped<'_>, to: Stamped<'_>, keys: &[&[u8]]) -> Result<()
         }
     }
     Ok(())
+}
+
+fn ttl_ms(ttl: Option<Duration>) -> u64 {
+    ttl.map_or(0, |ttl| {
+        u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+    })
 }
 
 fn check_key(key: &[u8]) -> Result<(), CacheError> {

@@ -1,0 +1,394 @@
+//! Requests that are checked against the fence: the Rust side of `lua/fence.lua` and
+//! `lua/transfer.lua`.
+
+use std::sync::LazyLock;
+
+use annulus_ring::{Lookup, Member};
+use bytes::Bytes;
+use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, Script, ToRedisArgs, Value, cmd};
+
+use crate::{
+    entry::{Entry, Recency},
+    fence::{COPY_KEY, FENCE_KEY},
+    server::{Server, ServerError},
+    session::{Identity, Session},
+};
+
+mod read;
+
+/// The largest key and dump that fit in one message between agents.
+pub(crate) const MAX_ENTRY_BYTES: usize = annulus_proto::MAX_MESSAGE_BYTES - (1 << 20);
+/// A dump call ends its reply early after this many bytes.
+const DUMP_BYTES: usize = 1 << 20;
+
+static SCRIPT: LazyLock<Script> = LazyLock::new(|| {
+    Script::new(concat!(
+        include_str!("../../lua/fence.lua"),
+        include_str!("../../lua/transfer.lua")
+    ))
+});
+
+/// Why a request did not run.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Rejected {
+    #[error("the request's epoch is outdated")]
+    Stale,
+    #[error("the agent has not opened the slot in Redis")]
+    Unready,
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Dumped {
+    Entry(Entry),
+    Absent,
+    TooLarge,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Restored {
+    Stored,
+    /// Not stored, because a client wrote or deleted the key during the copy.
+    Superseded,
+    Full,
+    /// Not stored, because the server no longer knows which keys clients wrote during the copy.
+    Closed,
+    /// Not stored, because the server does not know the dump's format.
+    Unreadable,
+}
+
+/// A `ttl_ms` of 0 means no TTL.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Write<'a> {
+    Set {
+        value: &'a [u8],
+        ttl_ms: u64,
+    },
+    Delete,
+    /// For the owner only. `granted` is whether an earlier attempt of the same call stored the value.
+    Add {
+        value: &'a [u8],
+        ttl_ms: u64,
+        granted: bool,
+    },
+    /// For the owner only.
+    Touch {
+        ttl_ms: u64,
+    },
+}
+
+/// One write to one server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request<'a> {
+    pub key: &'a [u8],
+    pub write: Write<'a>,
+    /// For the owner, `first`, or `only` if there are no other replicas. For the others, the version
+    /// that the owner returned.
+    pub order: &'a str,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Written {
+    /// Empty if the owner declined an `add` or a `touch`.
+    pub version: String,
+    /// The value of a touched key that has other replicas.
+    pub value: Vec<u8>,
+}
+
+/// A server, and the snapshot whose epoch the requests carry.
+#[derive(Clone, Copy)]
+pub(crate) struct Stamped<'a> {
+    server: &'a Server,
+    lookup: &'a Lookup,
+    node: Option<&'a Member>,
+}
+
+impl Server {
+    pub(crate) fn at<'a>(&'a self, lookup: &'a Lookup) -> Stamped<'a> {
+        Stamped {
+            server: self,
+            lookup,
+            node: None,
+        }
+    }
+}
+
+impl<'a> Stamped<'a> {
+    /// Names the node that the requests are for. Another node's server rejects them as unready.
+    pub(crate) fn of(self, node: &'a Member) -> Self {
+        Self {
+            node: Some(node),
+            ..self
+        }
+    }
+
+    /// Whether the keys exist on an incoming replica. Counts toward the hit ratio, which shows how warm
+    /// that replica is.
+    pub(crate) fn probe(self, keys: &[&[u8]]) -> Result<Vec<bool>, Rejected> {
+        self.run("look up a key", "probe", keys, None::<u8>)
+    }
+
+    /// Sends the writes once, in one pipeline. `down` is whether the snapshot marks this server's node as
+    /// down.
+    pub(crate) fn write(
+        self,
+        requests: &[Request<'_>],
+        down: bool,
+    ) -> Result<Vec<Result<Written, Rejected>>, Rejected> {
+        let command = |identity: &Identity, request: &Request<'_>| {
+            let head = |operation| self.command(identity, operation, &[request.key], request.order);
+            match request.write {
+                Write::Set { value, ttl_ms } => head("set").arg((value, ttl_ms)).take(),
+                Write::Delete => head("del"),
+                Write::Add {
+                    value,
+                    ttl_ms,
+                    granted,
+                } => head("add").arg((value, ttl_ms, down, granted)).take(),
+                Write::Touch { ttl_ms } => head("touch").arg(("", ttl_ms, down)).take(),
+            }
+        };
+        let doing = match requests.first().map(|request| request.write) {
+            Some(Write::Delete) => "delete a key",
+            _ => "set a key",
+        };
+        let replies = self.server.once(doing, |session| {
+            scripted(session, |identity| {
+                Vec::from_iter(requests.iter().map(|request| command(identity, request)))
+            })
+        })?;
+        let written = |reply| {
+            let mut results = self.results::<Vec<u8>>(doing, reply)?.into_iter();
+            Ok(Written {
+                version: String::from_utf8(results.next().unwrap_or_default()).unwrap_or_default(),
+                value: results.next().unwrap_or_default(),
+            })
+        };
+        let replies = replies.ok_or_else(|| self.reject(Refusal::Unfenced))?;
+        Ok(replies.into_iter().map(written).collect())
+    }
+
+    /// Dumps the first key, and as many more as fit in one reply.
+    pub(crate) fn dump(self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Dumped>, Rejected> {
+        const DOING: &str = "dump entries";
+        // Otherwise every dumped entry would look recently used. Redis 7.0 rejects the command.
+        let no_touch = |state| cmd("CLIENT").arg(("NO-TOUCH", state)).take();
+        let mut replies = self.send(DOING, |identity| {
+            let dump = self.command(identity, "dump", keys, (MAX_ENTRY_BYTES, DUMP_BYTES));
+            vec![no_touch("ON"), dump, no_touch("OFF")]
+        })?;
+        let dumps = self.results(DOING, replies.swap_remove(1))?;
+        Ok(dumps.into_iter().map(dumped).collect())
+    }
+
+    /// Restores the entries. A string in a dump format that the server rejects is sent again in an older
+    /// one.
+    pub(crate) fn restore(self, entries: &[(Bytes, Entry)]) -> Result<Vec<Restored>, Rejected> {
+        let mut outcomes = self.restore_as_dumped(entries)?;
+        let (again, portable): (Vec<_>, Vec<_>) = outcomes
+            .iter_mut()
+            .zip(entries)
+            .filter(|(outcome, _)| **outcome == Restored::Unreadable)
+            .filter_map(|(outcome, (key, entry))| Some((outcome, (key.clone(), entry.portable()?))))
+            .unzip();
+        if !portable.is_empty() {
+            for (outcome, second) in again.into_iter().zip(self.restore_as_dumped(&portable)?) {
+                *outcome = second;
+            }
+        }
+        Ok(outcomes)
+    }
+
+    fn restore_as_dumped(self, entries: &[(Bytes, Entry)]) -> Result<Vec<Restored>, Rejected> {
+        const DOING: &str = "restore entries";
+        let command = |identity: &Identity, (key, entry): &(Bytes, Entry)| {
+            let (gone, slot) = (
+                [b"annulus:gone:", &key[..]].concat(),
+                self.lookup.slot(key).0,
+            );
+            let mut command = self.start(identity, "restore", &[&key[..], &gone]);
+            command.arg((slot, slot, entry.ttl_ms, &entry.dump[..]));
+            command.arg(entry.recency.map(Recency::option));
+            command
+        };
+        let replies = self.send(DOING, |identity| {
+            Vec::from_iter(entries.iter().map(|entry| command(identity, entry)))
+        })?;
+        let outcome = |reply| {
+            Ok(
+                match self.results::<String>(DOING, reply)?.concat().as_str() {
+                    "restored" => Restored::Stored,
+                    "superseded" => Restored::Superseded,
+                    "full" => Restored::Full,
+                    "unreadable" => Restored::Unreadable,
+                    _ => Restored::Closed,
+                },
+            )
+        };
+        replies.into_iter().map(outcome).collect()
+    }
+
+    /// The node that the requests are for, as the fence names it.
+    fn addressee(self) -> Option<String> {
+        let (snapshot, node) = (self.lookup.snapshot(), self.node?);
+        Some(format!(
+            "{}/{} {} {}",
+            snapshot.ring, node.node_id, snapshot.cluster_id, node.incarnation.0
+        ))
+    }
+
+    /// A script call up to the slots.
+    fn start(self, identity: &Identity, operation: &str, keys: &[impl AsRef<[u8]>]) -> Cmd {
+        let mut command = cmd("EVALSHA");
+        command.arg((SCRIPT.get_hash(), keys.len() + 2, FENCE_KEY, COPY_KEY));
+        for key in keys {
+            command.arg(key.as_ref());
+        }
+        let (snapshot, addressee) = (self.lookup.snapshot(), self.addressee().unwrap_or_default());
+        let operation = format!(
+            "{operation} {} {} {addressee}",
+            identity.run, identity.promoted
+        );
+        command.arg((operation, snapshot.generation.0, snapshot.epoch.0));
+        command
+    }
+
+    fn command(
+        self,
+        identity: &Identity,
+        operation: &str,
+        keys: &[impl AsRef<[u8]>],
+        args: impl ToRedisArgs,
+    ) -> Cmd {
+        let mut command = self.start(identity, operation, keys);
+        for key in keys {
+            command.arg(self.lookup.slot(key.as_ref()).0);
+        }
+        command.arg(args);
+        command
+    }
+
+    /// Runs one operation that is safe to repeat.
+    fn run<T: FromRedisValue>(
+        self,
+        doing: &'static str,
+        operation: &str,
+        keys: &[&[u8]],
+        args: impl ToRedisArgs,
+    ) -> Result<Vec<T>, Rejected> {
+        let build = |identity: &Identity| vec![self.command(identity, operation, keys, &args)];
+        self.results(doing, self.send(doing, build)?.swap_remove(0))
+    }
+
+    /// Returns one reply for each command.
+    fn send(
+        self,
+        doing: &'static str,
+        build: impl Fn(&Identity) -> Vec<Cmd>,
+    ) -> Result<Vec<Value>, Rejected> {
+        self.server
+            .with_session(doing, |session| scripted(session, &build))?
+            .ok_or_else(|| self.reject(Refusal::Unfenced))
+    }
+
+    fn results<T: FromRedisValue>(
+        self,
+        doing: &'static str,
+        reply: Value,
+    ) -> Result<Vec<T>, Rejected> {
+        let decoded = decode(reply).map_err(|source| self.server.error(doing, source))?;
+        self.admit(decoded)
+    }
+
+    fn admit<T>(self, reply: Result<T, Refusal>) -> Result<T, Rejected> {
+        let results = reply.map_err(|refusal| self.reject(refusal))?;
+        self.server.note_fence(true);
+        Ok(results)
+    }
+
+    fn reject(self, refusal: Refusal) -> Rejected {
+        self.server.note_fence(refusal != Refusal::Unfenced);
+        match refusal {
+            Refusal::Stale => Rejected::Stale,
+            Refusal::Unready | Refusal::Unfenced => Rejected::Unready,
+        }
+    }
+}
+
+/// Sends the commands that `build` makes, and loads the script if the server lacks it. `None` if the
+/// server is or has been a replica.
+fn scripted(
+    session: &mut Session,
+    build: impl Fn(&Identity) -> Vec<Cmd>,
+) -> RedisResult<Option<Vec<Value>>> {
+    let is_missing =
+        |reply: &Value| matches!(reply, Value::ServerError(error) if error.code() == "NOSCRIPT");
+    let mut replies = session.identified(&build)?;
+    if replies
+        .as_ref()
+        .is_some_and(|(_, replies)| replies.iter().any(is_missing))
+    {
+        SCRIPT.load(&mut session.connection)?;
+        replies = session.identified(&build)?;
+    }
+    Ok(replies.map(|(_, replies)| replies))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Refusal {
+    Stale,
+    Unready,
+    /// The server holds no slot list for this node, so the connection may lead to the wrong server.
+    Unfenced,
+}
+
+fn decode<T: FromRedisValue>(reply: Value) -> RedisResult<Result<Vec<T>, Refusal>> {
+    let reply = match reply.extract_error() {
+        Err(error) if error.code() == Some("READONLY") => return Ok(Err(Refusal::Unfenced)),
+        reply => Vec::<Value>::from_redis_value(reply?)?,
+    };
+    match reply[..] {
+        [Value::Int(0), _, _, ..] => {}
+        [Value::Int(1), _] => return Ok(Err(Refusal::Stale)),
+        [Value::Int(2), Value::Int(0)] => return Ok(Err(Refusal::Unfenced)),
+        [Value::Int(2), _] => return Ok(Err(Refusal::Unready)),
+        _ => return Err((ErrorKind::UnexpectedReturnType, "unexpected script reply").into()),
+    }
+    let results = reply.into_iter().skip(2).map(T::from_redis_value);
+    Ok(Ok(results.collect::<Result<_, _>>()?))
+}
+
+fn dumped((ttl, dump, measure, value): (i64, Vec<u8>, String, u64)) -> Dumped {
+    let ttl_ms = match ttl {
+        -3 => return Dumped::TooLarge,
+        -2 => return Dumped::Absent,
+        -1 => 0,
+        // RESTORE takes 0 to mean no TTL.
+        _ => ttl.unsigned_abs().max(1),
+    };
+    let recency = match measure.as_str() {
+        "IDLETIME" => Some(Recency::IdleSeconds(value)),
+        "FREQ" => Some(Recency::Frequency(value)),
+        _ => None,
+    };
+    Dumped::Entry(Entry {
+        ttl_ms,
+        dump: dump.into(),
+        recency,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dump_keeps_the_remaining_ttl_or_its_absence() {
+        let with_ttl = |ttl| dumped((ttl, Vec::new(), String::new(), 0));
+        for (ttl, ttl_ms) in [(1_500, 1_500), (0, 1), (-1, 0)] {
+            assert!(matches!(with_ttl(ttl), Dumped::Entry(entry) if entry.ttl_ms == ttl_ms));
+        }
+        assert_eq!(with_ttl(-2), Dumped::Absent);
+    }
+}

@@ -1,0 +1,113 @@
+//! One connection, and the identity of the server behind it. See `docs/internals/redis.md`.
+
+use std::time::{Duration, Instant};
+
+use redis::{Cmd, Connection, ErrorKind, FromRedisValue as _, InfoDict, RedisResult, Value, cmd};
+
+/// A request on a connection whose last check is this old also checks the server's role.
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What changes when a server restarts or is promoted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    /// The `run_id`.
+    pub run: String,
+    /// The `master_replid2`.
+    pub promoted: String,
+}
+
+impl Identity {
+    /// `None` for a replica.
+    pub(crate) fn of(run: String, replication: &InfoDict) -> Option<Self> {
+        let promoted = replication
+            .get("master_replid2")
+            .unwrap_or_else(|| "0".to_owned());
+        (replication.get::<String>("role")? == "master").then_some(Self { run, promoted })
+    }
+
+    /// Whether the server shows no promotion. Redis forgets one when it frees its replication backlog.
+    pub(crate) fn is_unpromoted(&self) -> bool {
+        self.promoted.bytes().all(|digit| digit == b'0')
+    }
+
+    /// Whether the server has been the same primary since it had the identity `run` and `promoted`.
+    pub(crate) fn continues(&self, run: &str, promoted: &str) -> bool {
+        self.run == run && (self.promoted == promoted || self.is_unpromoted())
+    }
+}
+
+pub(crate) struct Session {
+    pub connection: Connection,
+    /// With the time of its last check.
+    identity: Option<(Identity, Instant)>,
+}
+
+impl Session {
+    pub(crate) fn new(connection: Connection) -> Self {
+        Self {
+            connection,
+            identity: None,
+        }
+    }
+
+    /// Sends `commands` at once, and returns their replies, including errors. Unlike
+    /// [`redis::Pipeline`], it does not wait out the timeout again for each missing reply.
+    pub(crate) fn pipeline(&mut self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
+        let mut packed = Vec::new();
+        for command in commands {
+            command.write_packed_command(&mut packed);
+        }
+        self.connection.send_packed_command(&packed)?;
+        let mut replies = Vec::with_capacity(commands.len());
+        while replies.len() < commands.len() {
+            match self.connection.recv_response()? {
+                Value::Push { .. } => {}
+                reply => replies.push(reply),
+            }
+        }
+        Ok(replies)
+    }
+
+    /// Asks the server unless its identity is known. `None` for a replica.
+    pub(crate) fn identify(&mut self) -> RedisResult<Option<(Identity, Instant)>> {
+        if self.identity.is_none() {
+            let asked = Instant::now();
+            let mut replies = self.pipeline(&[info("server"), info("replication")])?;
+            let (replication, server) = (parse(replies.pop())?, parse(replies.pop())?);
+            let run = server.get("run_id").unwrap_or_default();
+            self.identity = Identity::of(run, &replication).map(|identity| (identity, asked));
+        }
+        Ok(self.identity.clone())
+    }
+
+    /// Sends the commands that `build` makes for the server's identity, and returns both. `None` if the
+    /// server is a replica, or has been one since it was identified.
+    pub(crate) fn identified(
+        &mut self,
+        build: impl FnOnce(&Identity) -> Vec<Cmd>,
+    ) -> RedisResult<Option<(Identity, Vec<Value>)>> {
+        let Some((identity, checked)) = self.identify()? else {
+            return Ok(None);
+        };
+        let (mut commands, sent) = (build(&identity), Instant::now());
+        if sent - checked < RECHECK_INTERVAL {
+            return Ok(Some((identity, self.pipeline(&commands)?)));
+        }
+        commands.push(info("replication"));
+        let mut replies = self.pipeline(&commands)?;
+        let replication = parse(replies.pop())?;
+        self.identity = Identity::of(identity.run.clone(), &replication)
+            .filter(|now| now.continues(&identity.run, &identity.promoted))
+            .map(|now| (now, sent));
+        Ok(self.identity.is_some().then_some((identity, replies)))
+    }
+}
+
+fn info(section: &str) -> Cmd {
+    cmd("INFO").arg(section).take()
+}
+
+fn parse(reply: Option<Value>) -> RedisResult<InfoDict> {
+    let reply = reply.ok_or((ErrorKind::UnexpectedReturnType, "no reply to INFO"))?;
+    Ok(InfoDict::from_redis_value(reply.extract_error()?)?)
+}

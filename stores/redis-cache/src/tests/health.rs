@@ -1,0 +1,67 @@
+//! What a node reports about a server that answers but cannot do its job.
+
+use std::fs;
+
+use annulus_agent::{Health, RangeStore as _};
+
+use super::{
+    node::{A, B, Node, Ring},
+    wait_for,
+};
+
+fn health(node: &Node) -> Health {
+    // The health holds the error.
+    let _ = node.store.check();
+    node.store.health()
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_server_that_refuses_writes_is_down_and_serves_only_unshared_slots() {
+    for (replicas, read) in [(&[A][..], "v"), (&[A, B], "unready")] {
+        let (a, ring) = (Node::start(A), Ring::new(replicas));
+        a.adopt(&ring);
+        a.write(&ring, "k", "v", "only").unwrap();
+        // A directory in place of the file makes the snapshot fail.
+        fs::create_dir(a.redis.dir.path().join("dump.rdb")).unwrap();
+        let enable = redis::cmd("CONFIG").arg(("SET", "save", "3600 1")).take();
+        a.server
+            .with("enable snapshots", |to| enable.exec(to))
+            .unwrap();
+        a.redis.run("BGSAVE");
+        wait_for("the failure", || {
+            a.redis.info("rdb_last_bgsave_status") == "err"
+        });
+        assert!(matches!(health(&a), Health::Down(text) if text.contains("MISCONF")));
+        assert_eq!(a.get(&ring, "k"), read);
+
+        a.redis.run("CONFIG SET stop-writes-on-bgsave-error no");
+        assert_eq!(health(&a), Health::Healthy);
+        assert_eq!(a.get(&ring, "k"), "v");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_policy_that_evicts_the_fence_is_a_warning_from_the_start() {
+    let a = Node::start(A);
+    a.redis.run("CONFIG SET maxmemory-policy allkeys-random");
+    a.store.preflight().unwrap();
+    assert!(matches!(a.store.health(), Health::Warning(text) if text.contains("allkeys-random")));
+    for policy in ["allkeys-lru", "allkeys-lfu", "volatile-random"] {
+        a.redis
+            .run(&format!("CONFIG SET maxmemory-policy {policy}"));
+        assert_eq!(health(&a), Health::Healthy);
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn writes_refused_for_lack_of_memory_are_a_warning() {
+    let (a, ring) = (Node::start(A), Ring::new(&[A]));
+    a.adopt(&ring);
+    a.redis.run("CONFIG SET maxmemory 1");
+    assert_eq!(health(&a), Health::Healthy);
+    a.write(&ring, "k", "v", "only").unwrap_err();
+    assert!(matches!(health(&a), Health::Warning(text) if text.contains("maxmemory")));
+}
