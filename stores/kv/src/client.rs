@@ -16,7 +16,7 @@ use annulus_client::{
 };
 use annulus_ring::{Endpoint, Epoch, NodeId, Position};
 use bytes::Bytes;
-use tonic::Status;
+use tonic::{Code, Status};
 
 pub(crate) use self::batch::Progress;
 use crate::{
@@ -341,7 +341,22 @@ impl KvClient {
         }
     }
 
+    /// The reason not to call `target`, if it publishes a service address. Redis agents and sidecars
+    /// do, and key-value nodes never do.
+    fn not_a_kv_node(&self, target: &Target) -> Option<Cause> {
+        let ring = self.ring().current()?;
+        let service = ring.service(&target.node_id)?;
+        let message = format!(
+            "the node is a Redis agent or a sidecar, and stores no keys itself; send the request \
+             to its service at {service}"
+        );
+        Some(Cause::invalid("NotKvNode", message))
+    }
+
     fn stub(&self, target: &Target) -> Result<Stub<KeptChannel>, CallError> {
+        if let Some(cause) = self.not_a_kv_node(target) {
+            return Err(CallError::Failed(cause.into()));
+        }
         let addressee = Addressee::of(self.ring(), target);
         let channel = self.channels.addressed(&target.endpoint, addressee);
         let channel = channel.map_err(|error| CallError::Unavailable(error.into()))?;
@@ -378,6 +393,10 @@ fn classify_status(status: &Status) -> CallError {
         Some(denied) => return CallError::Failed(denied.into()),
         None => {}
     }
+    if status.code() == Code::Unimplemented {
+        // Worth a retry, because a stale DNS record can lead to another program.
+        return CallError::Unavailable("the address does not serve the key-value API".into());
+    }
     let text = explain::status(status).into();
     if explain::never_sent(status) {
         CallError::Unavailable(text)
@@ -401,5 +420,16 @@ fn call_error(refused: Refused) -> CallError {
         Cause::Unavailable(text) => CallError::Unavailable(text.into()),
         Cause::Unknown(text) => CallError::Unknown(text.into()),
         invalid @ Cause::Invalid { .. } => CallError::Failed(invalid.at(epoch).into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_to_another_grpc_service_had_no_effect() {
+        let error = classify_status(&Status::unimplemented(""));
+        assert!(matches!(error, CallError::Unavailable(_)), "{error}");
     }
 }

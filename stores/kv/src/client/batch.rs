@@ -254,6 +254,10 @@ impl KvClient {
 
     async fn send_group(&self, items: &[BatchItem], group: &OwnerBatch) -> Vec<Outcome> {
         let count = group.indexes.len();
+        if let Some(cause) = self.not_a_kv_node(&group.target) {
+            let refused = cause.at(group.target.stamp.epoch);
+            return all(count, || rejected(group, refused.clone()));
+        }
         let (stamp, timeout_ms) = stamp_and_timeout(&group.target);
         let items = group.indexes.iter().map(|index| &items[*index]);
         let items = items.map(|item| pb::BatchItem {
