@@ -95,8 +95,8 @@ impl Outlook {
     fn summary(&self, out: &mut dyn Write, changed_ranges: u32) -> io::Result<()> {
         writeln!(
             out,
-            "  copies      {} of {changed_ranges} slot(s), about {} and {} keys (estimated from \
-             node reports)",
+            "  copies      {} replica(s) for {changed_ranges} changed slot(s), about {} and {} keys \
+             (estimated from node reports)",
             self.copies,
             amount(self.copied),
             keys(self.copied)
@@ -286,7 +286,7 @@ mod tests {
             }],
             outlook: Some(v1::PlanOutlook {
                 changed_ranges: 5,
-                copies: 5,
+                copies: 8,
                 copied: amount(u64::MAX, 50),
                 pairs: vec![v1::PlanPair {
                     source: "a".to_owned(),
@@ -334,7 +334,7 @@ mod tests {
         for part in [
             "plan 3 of ring users: join x",
             "open, on layout epoch 9007199254740993",
-            "copies      5 of 5 slot(s), about 15.9 EiB and 50 keys",
+            "copies      8 replica(s) for 5 changed slot(s), about 15.9 EiB and 50 keys",
             "at least 1 min 1 s of copying, then a soak of 1.0 s",
             "a     x   5      5.0 MiB  50    across",
             "0.00 % -> 10.41 %",

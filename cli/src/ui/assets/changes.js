@@ -52,11 +52,11 @@ function transitionPanel(view, ring, transition) {
       stat(
         'Rate',
         progress?.bytes_per_second == null ? UNKNOWN : `${bytes(progress.bytes_per_second)}/s`,
-        progress?.copies_per_second != null && `${rate(progress.copies_per_second)} slots/s`,
+        progress?.copies_per_second != null && `${rate(progress.copies_per_second)} replicas/s`,
       ),
       stat('Time left', duration(progress?.eta_ms), progress && 'until copying ends'),
     ),
-    copies > 0 && h('progress', { value: copied, max: copies, 'aria-label': 'Slots copied' }),
+    copies > 0 && h('progress', { value: copied, max: copies, 'aria-label': 'Replicas copied' }),
     blockers(view, 'blockers', 'Waiting for', transition.waiting_for),
   );
 }
