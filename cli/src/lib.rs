@@ -45,7 +45,7 @@ use crate::{
     admin::survey,
     commands::{Cli, Command},
     exit::{Failure, Kind, Result},
-    output::{hints, redact::redact, render::Output},
+    output::{hints, redact::redact, render::Output, shorten::shorten_lines},
 };
 
 /// Parses the command line, runs the command and returns the exit code.
@@ -89,14 +89,14 @@ fn run_command() -> ExitCode {
     end(result, ring_of(&matches), cli.global.output)
 }
 
-/// Prints clap's message, without any secret that it quotes.
+/// Prints clap's message, without any secret or huge argument that it quotes.
 fn usage_error(error: &clap::Error) -> ExitCode {
     let text = error.to_string();
-    let redacted = redact(&text);
-    if !error.use_stderr() || redacted == text {
+    let shown = shorten_lines(&redact(&text));
+    if !error.use_stderr() || shown == text {
         error.exit();
     }
-    eprintln!("{}", redacted.trim_end());
+    eprintln!("{}", shown.trim_end());
     ExitCode::from(Kind::Usage.code())
 }
 

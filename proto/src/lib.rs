@@ -37,3 +37,6 @@ pub mod v1 {
 /// The largest valid snapshot (2^20 slots, rf 7, every slot changing, 10,000 members) is about 38 MB, and
 /// a node's view adds two numbers per slot.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
+
+/// The largest backup, in bytes. It is twice the state that one server can send to another.
+pub const MAX_BACKUP_BYTES: u64 = 2 << 30;

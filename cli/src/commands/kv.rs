@@ -28,6 +28,7 @@ use crate::{
     input::{
         Global,
         key::{self, KeyArgs},
+        key_list,
         values::{from_one, parse_duration, parse_size},
     },
     output::render::{self, Output, Render, Wide, grouped, span},
@@ -100,7 +101,7 @@ pub struct KvLoadArgs {
     )]
     pub count: usize,
     /// Size of each value, such as 100 or 4KiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_size::<usize>, default_value_t = 100)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_value_size, default_value_t = 100)]
     pub value_bytes: usize,
     /// After loading, run reads, writes and deletes for this long and check every response
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
@@ -108,6 +109,13 @@ pub struct KvLoadArgs {
     /// Target operations per second for --run [default: unlimited]
     #[arg(long, value_name = "N", requires = "run", value_parser = from_one::<u32>)]
     pub rate: Option<u32>,
+}
+
+fn parse_value_size(text: &str) -> Result<usize, String> {
+    match parse_size::<usize>(text)? {
+        bytes if bytes <= MAX_VALUE_BYTES => Ok(bytes),
+        _ => Err(format!("expected at most {MAX_VALUE_BYTES} bytes")),
+    }
 }
 
 /// The limit on a whole bulk load or read-back. `--timeout` ends one that stops making progress.
@@ -470,7 +478,7 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
 }
 
 fn read_keys(path: &Path, raw: bool) -> Result<Vec<Bytes>> {
-    let file = key::read_file(path, raw)?;
+    let file = key_list::read_file(path, raw)?;
     if file.empty_lines + file.repeated_lines > 0 {
         let (empty, repeated) = (file.empty_lines, file.repeated_lines);
         eprintln!("note: skipped {empty} empty line(s) and {repeated} duplicate key(s)");

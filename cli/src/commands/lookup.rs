@@ -2,8 +2,7 @@
 
 use std::{
     error::Error,
-    fs::File,
-    io::{self, Read as _, Write},
+    io::{self, Write},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -24,12 +23,16 @@ use crate::{
     input::{
         Global,
         key::{self, KeyArgs},
+        key_list::Pages,
     },
     output::{
-        render::{self, Hex64, Render, Wide},
+        render::{self, Hex64, Output, Render, Wide},
         token::TokenView,
     },
 };
+
+/// A longer key does not widen the table's column for the other keys.
+const MAX_ALIGNED_KEY_BYTES: usize = 1_024;
 
 /// `annulus lookup`.
 #[derive(Clone, Debug, Args)]
@@ -148,45 +151,64 @@ impl Render for Found {
     }
 }
 
-/// The results for many keys from one snapshot, in input order.
-#[derive(Debug, Serialize)]
-#[serde(transparent)]
-struct FoundAll(Vec<Found>);
-
-impl Render for FoundAll {
-    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut header = vec!["KEY", "HASH", "SLOT", "OWNER", "REPLICAS"];
-        if self.0.iter().any(|found| found.token.is_some()) {
-            header.push("TOKEN");
-        }
-        let mut table = render::columns(&header);
-        for found in &self.0 {
-            let mut nodes = found.replicas.iter().map(|replica| replica.node.as_str());
-            let owner = nodes.next().unwrap_or_default();
-            let others = nodes.collect::<Vec<_>>().join(",");
-            let (hash, slot) = (found.hash.to_string(), found.slot.to_string());
-            let mut row = vec![
-                found.shown_key.clone(),
-                hash,
-                slot,
-                owner.to_owned(),
-                others,
-            ];
-            row.extend(found.token.as_ref().map(|view| view.token.to_string()));
-            table.add_row(row);
-        }
-        render::write_table(out, &table)
+/// Writes one row per key, after the header if `first` is set.
+fn write_rows(out: &mut dyn Write, found: &[Found], first: bool) -> io::Result<()> {
+    let mut header = vec!["KEY", "HASH", "SLOT", "OWNER", "REPLICAS"];
+    if found.iter().any(|found| found.token.is_some()) {
+        header.push("TOKEN");
     }
+    let mut table = render::columns(&header);
+    for found in found {
+        let mut nodes = found.replicas.iter().map(|replica| replica.node.as_str());
+        let owner = nodes.next().unwrap_or_default();
+        let others = nodes.collect::<Vec<_>>().join(",");
+        let (hash, slot) = (found.hash.to_string(), found.slot.to_string());
+        let mut row = vec![
+            found.shown_key.clone(),
+            hash,
+            slot,
+            owner.to_owned(),
+            others,
+        ];
+        row.extend(found.token.as_ref().map(|view| view.token.to_string()));
+        table.add_row(row);
+    }
+    let mut lines = table.lines().skip(usize::from(!first));
+    lines.try_for_each(|line| writeln!(out, "{}", line.trim_end()))
+}
+
+/// Formats a page of results as a part of one table or one JSON array. Only a sole page may be empty.
+fn format_page(output: Output, found: &[Found], first: bool, last: bool) -> Result<Vec<u8>> {
+    let mut out = Vec::new();
+    match output {
+        Output::Table if found.is_empty() => write_rows(&mut out, found, first)?,
+        Output::Table => {
+            let aligned = |found: &Found| found.shown_key.len() <= MAX_ALIGNED_KEY_BYTES;
+            for (at, rows) in found.chunk_by(|a, b| aligned(a) && aligned(b)).enumerate() {
+                write_rows(&mut out, rows, first && at == 0)?;
+            }
+        }
+        Output::Json => {
+            let array = serde_json::to_string_pretty(found).map_err(io::Error::from)?;
+            let items = array.trim_start_matches('[').trim_end_matches(['\n', ']']);
+            let before = if first { "[" } else { "," };
+            let after = match (last, found.is_empty()) {
+                (false, _) => "",
+                (true, false) => "\n]\n",
+                (true, true) => "]\n",
+            };
+            write!(out, "{before}{items}{after}")?;
+        }
+        Output::Csv => return Err(render::no_csv()),
+    }
+    Ok(out)
 }
 
 fn read_snapshot(
     path: &Path,
     ring: &RingName,
 ) -> Result<(Arc<Snapshot>, v1::SnapshotBytes), Box<dyn Error>> {
-    let mut content = Vec::new();
-    File::open(path)?
-        .take(MAX_MESSAGE_BYTES as u64)
-        .read_to_end(&mut content)?;
+    let content = annulus_util::read_file_limited(path, MAX_MESSAGE_BYTES)?;
     let bytes = v1::SnapshotBytes::decode(content.as_slice())?;
     let expect = Expect {
         cluster_id: None,
@@ -198,10 +220,13 @@ fn read_snapshot(
 
 /// Runs `annulus lookup`.
 pub async fn run(global: &Global, args: &LookupArgs) -> Result {
-    let keys = if args.lines {
-        key::read_stdin_lines(args.key.hex, args.raw_keys)?
+    // Read before connecting, so that bad input is reported at once.
+    let (pages, mut keys) = if args.lines {
+        let mut pages = Pages::from_stdin(args.key.hex, args.raw_keys)?;
+        let keys = pages.next_page()?;
+        (Some(pages), keys)
     } else {
-        vec![key::read(&args.key)?]
+        (None, vec![key::read(&args.key)?])
     };
     let (snapshot, bytes) = match &args.snapshot {
         None => newest_snapshot(global, &args.ring).await?,
@@ -219,8 +244,7 @@ pub async fn run(global: &Global, args: &LookupArgs) -> Result {
             "compare `annulus ring epochs RING --local` on all servers, and report this as a bug",
         )
     })?;
-    let mut found = Vec::with_capacity(keys.len());
-    for key in &keys {
+    let find = |key: &[u8]| -> Result<Found> {
         let route = lookup.route(key).map_err(|error| {
             let ring = &args.ring;
             Failure::refused(
@@ -228,11 +252,21 @@ pub async fn run(global: &Global, args: &LookupArgs) -> Result {
                 format!("run `annulus ring bootstrap {ring} NODE..` with the registered nodes"),
             )
         })?;
-        found.push(Found::new(key, &lookup, &placement, &route));
-    }
-    match found.as_slice() {
-        [only] if !args.lines => render::print(global.output, only),
-        _ => render::print(global.output, &FoundAll(found)),
+        Ok(Found::new(key, &lookup, &placement, &route))
+    };
+    let Some(mut pages) = pages else {
+        return render::print(global.output, &find(&keys[0])?);
+    };
+    let mut first = true;
+    loop {
+        let found: Vec<Found> = keys.iter().map(|key| find(key)).collect::<Result<_>>()?;
+        keys = pages.next_page()?;
+        let last = keys.is_empty();
+        let page = format_page(global.output, &found, first, last)?;
+        if !render::write_part(&page)? || last {
+            return Ok(());
+        }
+        first = false;
     }
 }
 

@@ -55,6 +55,7 @@ pub enum SimulateCommand {
 pub struct TraceArgs {
     /// Number of keys, one per line
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=annulus_simulate::keys::MAX_SYNTHETIC))]
     pub lines: u64,
     /// Output file; .tsv is tab-separated and .gz is compressed
     #[arg(long, value_name = "FILE")]

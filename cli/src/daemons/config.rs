@@ -119,7 +119,9 @@ fn plain_message(error: &toml::de::Error) -> String {
         .to_string()
         .trim_end()
         .replace("a nonzero u64", "a number from 1")
-        .replace("a nonzero u32", "a number from 1")
+        .replace("a nonzero u32", "a number from 1 to 4294967295")
+        .replace("expected u32", "expected a number, at most 4294967295")
+        .replace("expected u64", "expected a number")
         .replace("invalid socket address syntax", "not an address as IP:PORT")
         .replace('\n', "\n    ")
 }

@@ -2,14 +2,13 @@
 
 use std::{num::NonZeroU32, time::Duration};
 
-use annulus_kv::limits::MAX_KEY_BYTES;
 use annulus_ring::Strategy;
 use bytes::Bytes;
 
 use crate::{
     dev::DevArgs,
     exit::{Failure, Result},
-    input::key,
+    input::key_list,
 };
 
 /// Name of the ring.
@@ -64,7 +63,7 @@ impl Plan {
         let mut notes = Vec::new();
         let keys = match &args.keys {
             Some(path) => {
-                let file = key::read_file(path, args.raw_keys)?;
+                let file = key_list::read_file(path, args.raw_keys)?;
                 if file.empty_lines > 0 {
                     notes.push(format!("skipped {} empty line(s)", file.empty_lines));
                 }
@@ -78,13 +77,6 @@ impl Plan {
                 synthetic(args.key_count.unwrap_or(default))
             }
         };
-        if let Some(long) = keys.iter().find(|key| key.len() > MAX_KEY_BYTES) {
-            let (key, bytes) = (key::show(long), long.len());
-            return Err(Failure::usage(
-                format!("key {key:.40}.. has {bytes} bytes, at most {MAX_KEY_BYTES} are allowed"),
-                "shorten or remove the key",
-            ));
-        }
         if keys.len() < 2 * WRITERS {
             return Err(Failure::usage(
                 format!("{} keys are too few for {WRITERS} writers", keys.len()),

@@ -1,6 +1,7 @@
 //! Command-line input that several commands share.
 
 pub mod key;
+pub mod key_list;
 pub mod slots;
 pub mod tls;
 pub mod values;

@@ -14,6 +14,7 @@ use tracing::Level;
 use tracing_subscriber::{EnvFilter, layer::SubscriberExt, util::SubscriberInitExt};
 
 pub use self::format::LogFormat;
+use crate::output::shorten::shorten_lines;
 
 /// Writes a message regardless of the log filter. Only a JSON log shows `level`.
 pub fn message(level: Level, text: &str) {
@@ -55,7 +56,7 @@ pub fn start(daemon: bool, format: LogFormat) -> io::Result<()> {
             "annulus: ignoring ANNULUS_LOG={setting:?}: {error}; use off, error, warn, info, debug, \
              trace or TARGET=LEVEL"
         );
-message(Level::WARN, &text);
+        message(Level::WARN, &shorten_lines(&text));
         EnvFilter::new(default)
     });
     let builder = tracing_subscriber::fmt()

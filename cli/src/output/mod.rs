@@ -8,6 +8,7 @@ pub mod load;
 pub mod progress;
 pub mod redact;
 pub mod render;
+pub mod shorten;
 pub mod tls;
 pub mod token;
 pub mod views;

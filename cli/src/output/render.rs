@@ -114,10 +114,19 @@ pub fn no_csv() -> Failure {
 /// # Errors
 /// See [`print`].
 pub fn write_all(bytes: &[u8]) -> Result {
+    write_part(bytes).map(drop)
+}
+
+/// Like [`write_all`], and returns whether standard output still has a reader.
+///
+/// # Errors
+/// See [`print`].
+pub fn write_part(bytes: &[u8]) -> Result<bool> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => Ok(written?),
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

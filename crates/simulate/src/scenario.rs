@@ -117,10 +117,12 @@ impl Options {
     pub fn read(path: &Path) -> Result<Self, InputError> {
         let shown = path.display().to_string();
         let text = annulus_util::read_toml_text(path).map_err(|error| match error.kind() {
-            std::io::ErrorKind::InvalidData => InputError::Scenario {
-                path: shown.clone(),
-                message: error.to_string(),
-            },
+            std::io::ErrorKind::InvalidData | std::io::ErrorKind::FileTooLarge => {
+                InputError::Scenario {
+                    path: shown.clone(),
+                    message: error.to_string(),
+                }
+            }
             _ => file_error(path, error),
         })?;
         toml::from_str(&text).map_err(|error| InputError::Scenario {

@@ -2,10 +2,12 @@
 
 mod backoff;
 mod file;
+mod limited;
 mod suggest;
 mod text;
 
 pub use backoff::Backoff;
 pub use file::{sync_directory, write_atomically};
+pub use limited::{read_file_limited, read_limited};
 pub use suggest::nearest_key;
 pub use text::{decode_text, read_toml_text, toml_text};

@@ -6,7 +6,9 @@ use std::{
     path::Path,
 };
 
-const MAX_TOML_BYTES: u64 = 4 << 20;
+use crate::read_limited;
+
+const MAX_TOML_BYTES: usize = 4 << 20;
 
 fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
@@ -110,13 +112,7 @@ pub fn read_toml_text(path: &Path) -> io::Result<String> {
 /// # Errors
 /// See [`read_toml_text`].
 pub fn toml_text(input: impl BufRead) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    decode_text(input)?
-        .take(MAX_TOML_BYTES + 1)
-        .read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > MAX_TOML_BYTES {
-        return Err(invalid("larger than the limit of 4 MiB"));
-    }
+    let bytes = read_limited(decode_text(input)?, MAX_TOML_BYTES)?;
     let Some(chunk) = bytes.utf8_chunks().next() else {
         return Ok(String::new());
     };

@@ -42,6 +42,7 @@ use self::{
 };
 use crate::{
     client::{BatchItem, Error, KvClient, Progress, WriteOptions},
+    limits::{LimitError, MAX_VALUE_BYTES, check_key},
     lock,
 };
 
@@ -120,7 +121,7 @@ pub enum LoadError {
         /// The key, with unprintable bytes escaped.
         key: String,
         /// The limit that was exceeded.
-        error: crate::limits::LimitError,
+        error: LimitError,
     },
     /// The number of writers is 0.
     #[error("writers is 0, expected at least 1")]
@@ -526,11 +527,18 @@ fn check(config: &LoadConfig) -> Result<(), LoadError> {
             found: config.value_bytes,
         });
     }
-    let value = vec![0; config.value_bytes];
+    if config.value_bytes > MAX_VALUE_BYTES {
+        return Err(LoadError::Limit {
+            key: config.keys[0].escape_ascii().to_string(),
+            error: LimitError::ValueTooLong {
+                found: config.value_bytes,
+            },
+        });
+    }
     let mut seen = std::collections::HashSet::with_capacity(found);
     for key in &config.keys {
         let shown = || key.escape_ascii().to_string();
-        crate::limits::check_write(key, Some(&value)).map_err(|error| LoadError::Limit {
+        check_key(key).map_err(|error| LoadError::Limit {
             key: shown(),
             error,
         })?;

@@ -7,6 +7,7 @@
 
 use std::io::{BufRead, Read};
 
+use annulus_proto::MAX_BACKUP_BYTES;
 use annulus_ring::FeatureLevel;
 use sha2::{Digest, Sha256};
 
@@ -87,6 +88,11 @@ impl Backup {
         Read::take(&mut *input, MAX_HEADER_BYTES).read_until(b'\n', &mut line)?;
         let header = Header::parse(&line)?;
         let expected = header.length;
+        if expected > MAX_BACKUP_BYTES {
+            return Err(BackupError::Damaged(format!(
+                "the header declares {expected} bytes, but a backup has at most {MAX_BACKUP_BYTES}"
+            )));
+        }
         let found = Read::take(&mut *input, expected).read_to_end(&mut body)? as u64;
         if found < expected {
             return Err(BackupError::Truncated { found, expected });
