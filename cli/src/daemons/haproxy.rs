@@ -3,6 +3,9 @@
 mod files;
 mod routes;
 mod runtime;
+mod socket;
+#[cfg(test)]
+mod tests;
 
 use std::{
     io::{self, Write},
@@ -31,7 +34,7 @@ use crate::{
     output::render::{self, Render},
 };
 
-/// How often names are resolved again and HAProxy is checked for a restart.
+/// How often names are resolved again and HAProxy is compared with the ring.
 const INTERVAL: Duration = Duration::from_secs(1);
 const WATCHER_NAME: &str = "annulus haproxy";
 
@@ -137,7 +140,7 @@ async fn config(global: &Global, args: &ConfigArgs) -> Result {
         eprintln!("warning: {problem}");
     }
     files
-        .write(&routes)
+        .write(&routes.table)
         .map_err(|error| Failure::failed(error, "check --dir"))?;
     let config = files.main_config(args.bind, &args.key);
     render::print(global.output, &ConfigView { config })
@@ -177,23 +180,19 @@ async fn follow(client: &Client, files: &Files, health: &Health) -> Result {
     let mut epochs = client.epochs();
     let mut runtime = Runtime::new(files);
     let mut previous: Option<Routes> = None;
-    let (mut saved, mut reported) = (false, None);
+    let mut reported = None;
     loop {
         epochs.mark_unchanged();
         let routes = Routes::build(client, previous.as_ref()).await?;
         let mut problems = routes.problems.clone();
         routes.check_seed(previous.as_ref()).inspect_err(|_| {
-            if let Err(error) = files.write(&routes) {
+            if let Err(error) = files.write(&routes.table) {
                 warn!("{error}");
             }
         })?;
         // Write the files before updating the running HAProxy, so that a reload never restores older routes.
-        if !saved || previous.is_none_or(|previous| !previous.same(&routes)) {
-            let written = files.write(&routes);
-            saved = written.is_ok();
-            problems.extend(written.err());
-        }
-        problems.extend(runtime.apply(&routes).await.err());
+        problems.extend(files.write(&routes.table).err());
+        problems.extend(runtime.apply(&routes.table).await.err());
         health.set_ready(match problems.is_empty() {
             true => Ok(()),
             false => Err("HAProxy is not up to date; see the log"),

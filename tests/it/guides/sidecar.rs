@@ -141,6 +141,30 @@ async fn haproxy_honors_hash_tags_and_the_seed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs haproxy and python3"]
+async fn haproxy_sync_is_not_ready_until_haproxy_has_the_new_seed() {
+    let cluster = Cluster::start(crate::BINARY).await;
+    let create = format!("ring create {RING} --kind cache --rf 1 --slot-bits 4 --seed");
+    let _ = run(&cluster, &format!("{create} 1")).await.done();
+    let mut proxy = Proxy::start(&cluster).await;
+    assert!(proxy.is_ready());
+
+    assert!(proxy.sync.stop().await.success());
+    let delete = format!("ring delete {RING} --yes --force");
+    let _ = run(&cluster, &delete).await.done();
+    let _ = run(&cluster, &format!("{create} 7")).await.done();
+    proxy.sync.start();
+    until_true(STARTUP_TIMEOUT, "a warning about the seed", || {
+        proxy.sync.log().contains("seed=7")
+    })
+    .await;
+    assert!(!proxy.is_ready());
+
+    proxy.restart().await;
+    until_true(STARTUP_TIMEOUT, "readiness", || proxy.is_ready()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python3"]
 async fn sidecar_failures_show_in_status_and_hooks_are_called_again_after_a_restart() {
     let (cluster, [mut n1, mut n2]) = bootstrap("--warm-up 10m --slot-bits 6").await;

@@ -1,13 +1,14 @@
 //! The map and servers that HAProxy should have at one epoch.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
 };
 
 use annulus_client::Client;
-use annulus_ring::{Availability, HashName, Lookup, MemberState, NodeId};
+use annulus_ring::{Availability, Endpoint, HashName, Lookup, MemberState, NodeId};
 use futures::future::join_all;
 
 use crate::{
@@ -15,11 +16,33 @@ use crate::{
     exit::{Failure, Result},
 };
 
-pub(super) struct Routes {
-    pub lookup: Arc<Lookup>,
+/// The settings that place a key. They are part of HAProxy's configuration, so only a reload changes them.
+#[derive(Clone, Copy)]
+pub(super) struct Hashing {
+    pub seed: u64,
+    pub hash_tags: bool,
+}
+
+/// HAProxy holds this text in a variable. A change of its format makes every running HAProxy need a reload.
+impl fmt::Display for Hashing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "xxh3-64/seed={}/hash-tags={}", self.seed, self.hash_tags)
+    }
+}
+
+/// What HAProxy should run.
+pub(super) struct Table {
+    pub hashing: Hashing,
     /// The lines of HAProxy's map file, one per slot.
     pub map: Arc<Vec<String>>,
     pub servers: BTreeMap<NodeId, SocketAddr>,
+    /// Members whose address is unknown. HAProxy keeps the one it has.
+    pub unresolved: BTreeSet<NodeId>,
+}
+
+pub(super) struct Routes {
+    pub lookup: Arc<Lookup>,
+    pub table: Table,
     pub problems: Vec<String>,
 }
 
@@ -45,29 +68,41 @@ impl Routes {
             .filter(|member| member.state != MemberState::Removed);
         let resolved = members.map(async |member| {
             let address = match lookup.service(&member.node_id) {
-                Some(service) => resolve(service).await,
+                Some(service) => server_address(service).await,
                 None => Err("no service address is published, so its requests fail; this needs a sidecar and feature level 2".to_owned()),
             };
             (&member.node_id, address)
         });
         let (mut servers, mut problems) = (BTreeMap::new(), Vec::new());
+        let mut unresolved = BTreeSet::new();
         for (node, address) in join_all(resolved).await {
             let address = address.map_err(|error| problems.push(format!("node {node}: {error}")));
             if let Some(address) = address
                 .ok()
-                .or_else(|| previous?.servers.get(node).copied())
+                .or_else(|| previous?.table.servers.get(node).copied())
             {
                 servers.insert(node.clone(), address);
+            } else if lookup.service(node).is_some() {
+                unresolved.insert(node.clone());
             }
         }
         let map = match previous {
-            Some(previous) if Arc::ptr_eq(&previous.lookup, &lookup) => previous.map.clone(),
+            Some(previous) if Arc::ptr_eq(&previous.lookup, &lookup) => previous.table.map.clone(),
             _ => Arc::new(map(&lookup)),
+        };
+        let hashing = Hashing {
+            seed: snapshot.layout.seed,
+            hash_tags: snapshot.layout.hash_tags(),
+        };
+        let table = Table {
+            hashing,
+            map,
+            servers,
+            unresolved,
         };
         Ok(Self {
             lookup,
-            map,
-            servers,
+            table,
             problems,
         })
     }
@@ -75,7 +110,7 @@ impl Routes {
     /// Fails if the ring's hash seed has changed. The seed is part of HAProxy's configuration, which its
     /// runtime API cannot change.
     pub fn check_seed(&self, previous: Option<&Self>) -> Result {
-        let seed = |routes: &Self| routes.lookup.snapshot().layout.seed;
+        let seed = |routes: &Self| routes.table.hashing.seed;
         if previous.is_none_or(|previous| seed(previous) == seed(self)) {
             return Ok(());
         }
@@ -84,9 +119,15 @@ impl Routes {
             "reload HAProxy, then restart this process",
         ))
     }
+}
 
-    pub fn same(&self, other: &Self) -> bool {
-        self.map == other.map && self.servers == other.servers
+/// Resolves a service's address. One that HAProxy cannot parse would stop it from starting.
+pub(super) async fn server_address(service: &Endpoint) -> Result<SocketAddr, String> {
+    match resolve(service).await? {
+        SocketAddr::V6(address) if address.scope_id() != 0 => Err(format!(
+            "HAProxy cannot connect to {address}; publish a service address without an IPv6 zone"
+        )),
+        address => Ok(address),
     }
 }
 

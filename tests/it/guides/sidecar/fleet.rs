@@ -95,6 +95,7 @@ impl Node {
 pub struct Proxy {
     pub port: u16,
     pub sync: Process,
+    probes: String,
     command: Command,
     haproxy: Child,
     _dir: tempfile::TempDir,
@@ -125,6 +126,8 @@ impl Proxy {
             .kill_on_drop(true);
         let haproxy = command.spawn().expect("this test needs haproxy");
         let mut sync = daemon(cluster, "sync", &format!("haproxy sync {target}"));
+        let probes = ports::free_endpoint();
+        sync.set_option("--probes", &probes);
         sync.start();
         until_true(STARTUP_TIMEOUT, "the first sync", || {
             sync.log().contains("is up to date")
@@ -133,10 +136,16 @@ impl Proxy {
         Self {
             port,
             sync,
+            probes,
             command,
             haproxy,
             _dir: dir,
         }
+    }
+
+    pub fn is_ready(&self) -> bool {
+        let page = crate::cli::daemons::get(&self.probes, "/readyz");
+        page.is_ok_and(|page| page.split(' ').nth(1) == Some("200"))
     }
 
     pub async fn restart(&mut self) {
