@@ -5,7 +5,11 @@ use std::{fmt, sync::Arc};
 use annulus_client::AdminError;
 use annulus_control_plane::hints::EARLIER;
 
-use crate::output::{hints, redact::redact};
+use crate::output::{
+    hints,
+    redact::redact,
+    shorten::{shorten, shorten_lines},
+};
 
 /// The kind of failure. Its number is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,11 +64,16 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Creates a failure from what happened and what the user should do next. Secrets are redacted.
+    /// Creates a failure from what happened and what the user should do next. Secrets are redacted,
+    /// and a huge message is shortened.
     pub fn new(kind: Kind, message: impl fmt::Display, next: impl fmt::Display) -> Self {
+        let message = redact(&message.to_string());
         Self {
             kind,
-            message: redact(&message.to_string()),
+            message: match kind {
+                Kind::Usage => shorten_lines(&message),
+                _ => shorten(&message),
+            },
             next: redact(&next.to_string()),
             reason: None,
             conflicts: false,

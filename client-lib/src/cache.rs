@@ -6,7 +6,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read as _, Write as _},
+    io::{self, Write as _},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -186,7 +186,7 @@ pub(crate) fn load(
         path: path.into(),
         source,
     };
-    let mut file = match File::open(path) {
+    let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(unreadable)?,
     };
@@ -198,8 +198,7 @@ pub(crate) fn load(
             limit: MAX_MESSAGE_BYTES,
         });
     }
-    let mut bytes = Vec::with_capacity(metadata.len() as usize);
-    file.read_to_end(&mut bytes).map_err(unreadable)?;
+    let bytes = annulus_util::read_limited(file, MAX_MESSAGE_BYTES).map_err(unreadable)?;
     let written = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
     let decoded = v1::SnapshotBytes::decode(bytes::Bytes::from(bytes));
     let message = decoded.map_err(|source| LoadError::Torn {

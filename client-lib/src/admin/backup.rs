@@ -1,6 +1,6 @@
 //! Downloads a backup of the control plane.
 
-use annulus_proto::v1;
+use annulus_proto::{MAX_BACKUP_BYTES, v1};
 use tokio::time::timeout;
 
 use super::{AdminClient, AdminError, CallMode, Read};
@@ -22,6 +22,9 @@ impl AdminClient {
         let mut bytes = Vec::new();
         let reason = loop {
             match timeout(self.config.deadline, chunks.message()).await {
+                Ok(Ok(Some(_))) if bytes.len() as u64 > MAX_BACKUP_BYTES => {
+                    break format!("a backup has at most {MAX_BACKUP_BYTES} bytes");
+                }
                 Ok(Ok(Some(chunk))) => bytes.extend_from_slice(&chunk.data),
                 Ok(Ok(None)) => return Ok(bytes),
                 Ok(Err(status)) => break explain::status(&status),

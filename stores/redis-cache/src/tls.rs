@@ -1,7 +1,7 @@
 //! Certificates for `rediss://` connections.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -36,5 +36,8 @@ impl RedisTls {
 
 /// The error omits the path, which may be a private key passed by mistake.
 fn read(what: &str, path: &Path) -> io::Result<Vec<u8>> {
-    fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("{what} file: {error}")))
+    // Room for a system's whole bundle of roots.
+    const MAX_BYTES: usize = 4 << 20;
+    annulus_util::read_file_limited(path, MAX_BYTES)
+        .map_err(|error| io::Error::new(error.kind(), format!("{what} file: {error}")))
 }
