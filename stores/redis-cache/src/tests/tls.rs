@@ -56,7 +56,7 @@ fn rediss_verifies_the_server_and_presents_a_certificate() {
             &format!("rediss://127.0.0.1:{port}"),
             &RedisTls { ca, identity },
         )?
-        .run_id()
+        .inspect()
     };
     let (ca, identity) = (Some(files.ca), Some((files.cert, files.key)));
     connect(ca.clone(), identity.clone()).unwrap();
