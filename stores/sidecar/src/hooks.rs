@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use annulus_agent::NodeView;
 use annulus_ring::{Availability, Epoch, Handle, Lookup, RangeSets, SessionId, Slot};
 use annulus_util::Backoff;
+use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::{
@@ -177,23 +178,33 @@ impl<S: Service> Hooks<S> {
         for slot in &batch.slots {
             self.delivered.remove(slot);
         }
-        match hook {
-            Hook::Gained => self.service.gained(batch).await?,
-            Hook::Lost => self.service.lost(batch).await?,
+        self.shared.calls.send_modify(|calls| calls.running = true);
+        let result = match hook {
+            Hook::Gained => Some(self.service.gained(batch).await),
+            Hook::Lost => Some(self.service.lost(batch).await),
             Hook::Prepare(session) => {
                 let mut inputs = self.shared.input.subscribe();
                 tokio::select! {
                     biased;
-                    _ = inputs.wait_for(|input| input.warming() != Some(session)) => {
-                        return Err("the warm-up ended first".into());
-                    }
-                    result = self.service.prepare(batch, source) => result?,
+                    _ = inputs.wait_for(|input| input.warming() != Some(session)) => None,
+                    result = self.service.prepare(batch, source) => Some(result),
                 }
-                let slots = batch.slots.iter().map(|slot| (session, *slot));
-                self.shared
-                    .prepared
-                    .send_modify(|prepared| prepared.extend(slots));
             }
+        };
+        self.shared.calls.send_modify(|calls| {
+            (calls.running, calls.ended) = (false, Some(Instant::now()));
+            match &result {
+                Some(Ok(())) => calls.succeeded = calls.ended,
+                Some(Err(_)) => calls.failed = calls.ended,
+                None => {}
+            }
+        });
+        result.unwrap_or_else(|| Err("the warm-up ended first".into()))?;
+        if let Hook::Prepare(session) = hook {
+            let slots = batch.slots.iter().map(|slot| (session, *slot));
+            self.shared
+                .prepared
+                .send_modify(|prepared| prepared.extend(slots));
         }
         debug!(hook = hook.name(), epoch = %batch.epoch(), slots = batch.slots.len(), "called a hook");
         self.delivered

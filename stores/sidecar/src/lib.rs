@@ -32,6 +32,7 @@
 mod hooks;
 mod monitor;
 mod node;
+mod probe;
 mod remote;
 mod service;
 mod shared;

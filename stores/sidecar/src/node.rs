@@ -1,4 +1,4 @@
-//! Starts and supervises the agent, its listener, the health monitor and the hooks.
+//! Starts and supervises the agent, its listener, the health monitor, the address probe and the hooks.
 
 use std::{future::ready, sync::Arc};
 
@@ -7,7 +7,7 @@ use annulus_security::Limits;
 use futures::FutureExt;
 use tokio::net::TcpListener;
 
-use crate::{Service, hooks::Hooks, monitor, shared::Shared};
+use crate::{Service, hooks::Hooks, monitor, probe, shared::Shared};
 
 /// Why a sidecar did not start.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +56,10 @@ impl Sidecar {
         let service = Arc::new(service);
         let checks = monitor::run(service.clone(), shared.clone());
         server.spawn("health check", checks.boxed());
+        if service.needs_probe() {
+            let probes = probe::run(service.address(), shared.clone());
+            server.spawn("address probe", probes.boxed());
+        }
         server.spawn("hook", Hooks::new(service, shared.clone()).run().boxed());
         Ok(Self { server, shared })
     }

@@ -4,7 +4,7 @@ use std::{str::FromStr, time::Duration};
 
 use annulus_ring::Endpoint;
 use bytes::Bytes;
-use http::{HeaderMap, Request, Uri, header::CONTENT_TYPE};
+use http::{HeaderMap, Request, Uri, header::CONTENT_TYPE, uri::Authority};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
@@ -112,7 +112,9 @@ impl Remote {
     }
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<HeaderMap, Error> {
-        let call = format!("{} {}", request.method(), request.uri().path());
+        let uri = request.uri();
+        let host = uri.authority().map_or("", Authority::as_str);
+        let call = format!("{} {} at {host}", request.method(), uri.path());
         let response = self.http.request(request).await;
         let (head, mut body) = response
             .map_err(|error| explain(&call, &error))?
@@ -179,6 +181,20 @@ impl Remote {
 impl Service for Remote {
     fn address(&self) -> Endpoint {
         self.address.clone()
+    }
+
+    fn needs_probe(&self) -> bool {
+        let Check::Http(target) = &self.check else {
+            return false;
+        };
+        let checked = url(&self.address, target).ok();
+        let checked = checked.as_ref().and_then(Uri::authority);
+        checked.map(Authority::as_str) != Some(self.address.as_str())
+    }
+
+    fn max_busy_time(&self) -> Duration {
+        let hooks = self.hooks.as_ref();
+        hooks.map_or(Duration::ZERO, |(_, timeout)| *timeout)
     }
 
     async fn check(&self) -> Result<Option<String>, Error> {
@@ -258,6 +274,22 @@ mod tests {
     use tonic::transport::{Server, server::TcpIncoming};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_check_of_the_published_address_names_it_and_needs_no_probe() {
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = closed.local_addr().unwrap().to_string();
+        let remote = |check: &str| {
+            Remote::new(Endpoint::new(&address).unwrap(), check.parse().unwrap()).unwrap()
+        };
+        for check in ["tcp", "grpc", "/up", &format!("http://{address}/up")] {
+            let error = remote(check).check().await.unwrap_err().to_string();
+            assert!(error.contains(&address), "{error}");
+            assert!(!remote(check).needs_probe(), "{check}");
+        }
+        assert!(remote("http://127.0.0.1:1/up").needs_probe());
+    }
 
     #[test]
     fn unusable_urls_are_rejected() {

@@ -1,6 +1,6 @@
 //! The trait that a service implements.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use annulus_agent::Usage;
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot, Snapshot};
@@ -17,10 +17,21 @@ pub trait Service: Send + Sync + 'static {
     /// The address that callers connect to. It is read once and published in snapshots.
     fn address(&self) -> Endpoint;
 
+    /// Whether the sidecar opens a TCP connection to [`Self::address`] every 30 s, and warns if that
+    /// fails. Return false if [`Self::check`] connects to it, or the service does not use TCP.
+    fn needs_probe(&self) -> bool {
+        true
+    }
+
+    /// How long a hook may make checks time out before they count as failures. Default 1 minute.
+    fn max_busy_time(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+
     /// Called twice a second, with a timeout of 2 s. The node is marked down after failing for the
     /// ring's down time. May return an ID of the running instance; hooks are replayed when it
     /// changes, and whenever the service recovers. A timeout causes no replay if the ID stays the same
-    /// and the node was not marked down.
+    /// and the node was not marked down. For timeouts during a hook, see [`Self::max_busy_time`].
     fn check(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send {
         async { Ok(None) }
     }

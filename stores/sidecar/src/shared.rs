@@ -7,7 +7,7 @@ use std::{
 
 use annulus_agent::{EpochGuard, NodeView, Usage, cache::Catalog};
 use annulus_ring::{Endpoint, SessionId, Slot, Step};
-use tokio::sync::watch::Sender;
+use tokio::{sync::watch::Sender, time::Instant};
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
@@ -20,10 +20,24 @@ pub(crate) struct Shared {
     /// Incoming slots whose `prepare` has succeeded.
     pub prepared: Sender<BTreeSet<(SessionId, Slot)>>,
     pub check_error: Sender<Option<String>>,
+    /// Health checks time out behind a hook, and do not count as failures yet.
+    pub busy: Sender<bool>,
+    pub probe_error: Sender<Option<String>>,
     pub usage: Sender<Usage>,
+    pub calls: Sender<Calls>,
     pub hook_error: Sender<Option<String>>,
     /// The node has left the ring, and the service has acknowledged the loss of every slot.
     pub released: Sender<bool>,
+}
+
+/// Whether a hook is running, and when the latest calls ended.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Calls {
+    pub running: bool,
+    /// Includes abandoned calls, which neither succeed nor fail.
+    pub ended: Option<Instant>,
+    pub succeeded: Option<Instant>,
+    pub failed: Option<Instant>,
 }
 
 /// The state that determines which hooks must be called.

@@ -50,9 +50,21 @@ impl CacheStore for Shared {
     }
 
     fn health(&self) -> Health {
-        let down = self.check_error.borrow().clone().map(Health::Down);
-        down.or_else(|| self.hook_error.borrow().clone().map(Health::Warning))
-            .unwrap_or_default()
+        if let Some(error) = self.check_error.borrow().clone() {
+            return Health::Down(error);
+        }
+        let busy = *self.busy.borrow();
+        let warnings = [
+            self.probe_error.borrow().clone(),
+            self.hook_error.borrow().clone(),
+            busy.then(|| "health checks time out while a hook is running".to_owned()),
+        ];
+        let warnings = Vec::from_iter(warnings.into_iter().flatten());
+        if warnings.is_empty() {
+            Health::Healthy
+        } else {
+            Health::Warning(warnings.join("; "))
+        }
     }
 
     fn commit_epoch(&self, view: &NodeView) -> Result {
