@@ -281,4 +281,8 @@ impl<C: CacheStore> RangeStore for C {
     fn usage(&self) -> Option<Usage> {
         CacheStore::usage(self)
     }
+
+    fn foreign_keys(&self) -> Result<u64> {
+        CacheStore::foreign_keys(self)
+    }
 }

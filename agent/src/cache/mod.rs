@@ -91,4 +91,9 @@ pub trait CacheStore: Send + Sync + 'static {
     fn usage(&self) -> Option<Usage> {
         None
     }
+
+    /// See [`RangeStore::foreign_keys`](crate::RangeStore::foreign_keys).
+    fn foreign_keys(&self) -> Result<u64, StoreError> {
+        Ok(0)
+    }
 }

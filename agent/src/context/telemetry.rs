@@ -33,8 +33,10 @@ pub(crate) struct Telemetry {
 
 impl Default for Telemetry {
     fn default() -> Self {
+        let mut sample = Sample::default();
+        sample.load.foreign_keys_unknown = true;
         Self {
-            sample: watch::Sender::default(),
+            sample: watch::Sender::new(sample),
             leader_contact: watch::Sender::default(),
             adoption_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 16)),
         }

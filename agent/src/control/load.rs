@@ -29,9 +29,16 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
     let mut window = Window::default();
     loop {
         let store = shared.store.inner();
-        let (usage, held) = simulated::blocking(move || (store.usage(), store.held()))
-            .await
-            .unwrap_or_default();
+        let is_member = shared.guard.view().own.is_some();
+        let measure = move || {
+            let foreign_keys = if is_member {
+                Some(0)
+            } else {
+                store.foreign_keys().ok()
+            };
+            (store.usage(), store.held(), foreign_keys)
+        };
+        let (usage, held, foreign_keys) = simulated::blocking(measure).await.unwrap_or_default();
         let uses_guard = usage.is_none();
         let (admitted, stale) = shared.guard.request_totals();
         let usage = usage.unwrap_or(Usage {
@@ -58,6 +65,8 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
                 bytes: usage.bytes,
                 requests_per_second,
                 hot_ranges,
+                foreign_keys: foreign_keys.unwrap_or(0),
+                foreign_keys_unknown: foreign_keys.is_none(),
                 ..v1::Load::default()
             },
             requests: usage.requests,

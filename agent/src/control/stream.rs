@@ -385,7 +385,9 @@ impl ControlStream {
                 .lineage(&self.shared, std::mem::take(&mut self.send_view))
         };
         let service = self.shared.store.inner().service();
+        let load = self.shared.telemetry.sample.borrow().load.clone();
         Ok(v1::Hello {
+            load: Some(load),
             lineage: Some(lineage),
             service: service.map(String::from).unwrap_or_default(),
             problem: problem::current(&self.shared),

@@ -467,6 +467,16 @@ pub trait RangeStore: Send + Sync + 'static {
         None
     }
 
+    /// For a cache: how many of its keys the ring did not write, if receiving slots would delete some of
+    /// them. The leader then refuses the node's join unless the operator accepts that. Called every 2 s
+    /// while the node is not a member.
+    ///
+    /// # Errors
+    /// [`StoreError::Backend`] if the store cannot tell now. The join is refused then too.
+    fn foreign_keys(&self) -> Result<u64, StoreError> {
+        Ok(0)
+    }
+
     /// For a cache: the hits per 1,000 lookups in this session's staging replicas. With `None`, the hit
     /// rate never ends the warm-up early.
     ///

@@ -119,6 +119,8 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         "CarriesAll" | "ZoneLost" | "TooManyAway" | "RestoresDeadNode" => {
             "to proceed anyway, retry with --accept"
         }
+        "ForeignKeys" => "empty the store or use another; to delete the keys, retry with --accept",
+        "KeysUnknown" => "start the node and its store; to join it unchecked, retry with --accept",
         "EndpointTaken" => "restart the node with a different --advertise",
         "NotRegistered" => {
             "start the node first; `annulus node list RING` lists \

@@ -71,7 +71,8 @@ pub struct ApplyArgs {
     /// Allow these members to lose their slots, if the file omits them or gives them weight 0
     #[arg(long, value_name = "NODE,..", value_delimiter = ',', value_parser = trimmed::<NodeId>)]
     pub allow_drain: Vec<NodeId>,
-    /// Allow a lower rf, unsafe quorums, too few initial nodes or zones, or a node that holds every slot
+    /// Allow a lower rf, unsafe quorums, too few initial nodes or zones, a node that holds every slot, or a
+    /// join that deletes existing keys
     #[arg(long)]
     pub accept: bool,
     /// Create a missing ring even if another ring has a similar name or a node of the same name
@@ -156,12 +157,13 @@ async fn reconcile(
 
     // The plan goes before the times, because only a server can tell whether it is valid.
     let mut difference = Difference::default();
-    let Submitted { ring, accepted } = submit(global, admin, name, args.detach, |ring| {
-        difference = compare(file, ring, args.accept)?;
-        check(&difference)?;
-        Ok(difference.changes.clone())
-    })
-    .await?;
+    let Submitted { ring, accepted } =
+        submit(global, admin, name, args.detach, args.accept, |ring| {
+            difference = compare(file, ring, args.accept)?;
+            check(&difference)?;
+            Ok(difference.changes.clone())
+        })
+        .await?;
     set_times(admin, name, &difference.times).await?;
     lines.extend(difference.lines);
     notes.extend(hints::notes(&accepted, name));

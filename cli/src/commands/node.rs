@@ -135,7 +135,7 @@ pub struct JoinArgs {
     /// Fail unless the node registered with this weight
     #[arg(long)]
     pub weight: Option<u32>,
-    /// Allow the node to get a replica of every slot, as the only node in a zone may
+    /// Allow the node to get a replica of every slot, or to delete keys that its store already holds
     #[arg(long)]
     pub accept: bool,
     /// Whether to wait, and the expected layout epoch.
@@ -176,6 +176,9 @@ pub struct ReplaceArgs {
     /// The replaced node is permanently lost; do not wait for it
     #[arg(long)]
     pub dead: bool,
+    /// Allow the replacement to delete keys that its store already holds
+    #[arg(long)]
+    pub accept: bool,
     /// Confirmations for the forced removal.
     #[command(flatten)]
     pub removal: ForcedRemovalArgs,
@@ -374,6 +377,7 @@ async fn replace(global: &Global, admin: &AdminClient, args: ReplaceArgs) -> Res
         by: args.by.to_string(),
         burial,
         expected_layout_epoch: args.change.expect_layout,
+        accept: args.accept,
     };
     let accepted = admin.replace_node(request).await?;
     let mut asked = RequestedChange::new(args.ring, format!("replace {}", args.node));

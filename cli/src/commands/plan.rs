@@ -110,6 +110,9 @@ pub enum PlanCommand {
         /// Commit even if a node seems to lack the disk space; its copies pause at its reserve
         #[arg(long)]
         ignore_space: bool,
+        /// Allow new members to delete keys that their stores already hold
+        #[arg(long)]
+        accept: bool,
     },
     /// Delete a saved plan
     Drop {
@@ -203,7 +206,8 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
             plan,
             detach,
             ignore_space,
-        } => commit(global, &admin, &ring, plan, detach, ignore_space).await,
+            accept,
+        } => commit(global, &admin, &ring, plan, detach, ignore_space, accept).await,
         PlanCommand::Drop { ring, plan } => drop_plan(global, &admin, ring, plan).await,
     }
 }
@@ -262,7 +266,7 @@ async fn drop_plan(global: &Global, admin: &AdminClient, ring: RingName, plan: u
         request_id: admin.request_id(),
         ring: ring.to_string(),
         plan_id: plan,
-        ignore_space: false,
+        ..Default::default()
     };
     let dropped = admin.drop_plan(request).await?;
     let done = Done::new(&ring, plan, "is dropped".to_owned(), &dropped);
@@ -334,6 +338,7 @@ async fn commit(
     plan: u64,
     detach: bool,
     ignore_space: bool,
+    accept: bool,
 ) -> Result {
     // Fetch the plan first. The final note names the leaving nodes, and the plan may be deleted by then.
     let planned = fetch(admin, ring, plan, None, false, Read::Linearizable).await?;
@@ -342,6 +347,7 @@ async fn commit(
         ring: ring.to_string(),
         plan_id: plan,
         ignore_space,
+        accept,
     };
     let mut accepted = admin.commit_plan(request).await?;
     let changes = format!("change {}", render::commas(&accepted.change_ids));

@@ -176,6 +176,12 @@ pub(crate) enum ApiError {
     /// A change or a repartition would not fit on a node's disk.
     #[error("{0}")]
     NotEnoughSpace(String),
+    /// A new member's store would delete keys that the ring did not write.
+    #[error("{0}")]
+    ForeignKeys(String),
+    /// A new member of a cache ring has not reported whether its store already holds keys.
+    #[error("{0}")]
+    KeysUnknown(String),
     /// The ring is in recovery, because the servers' layout may be outdated.
     #[error("ring {ring} is in recovery ({reason}); run `annulus ring recover {ring}`")]
     Recovering { ring: RingName, reason: String },
@@ -260,6 +266,8 @@ impl ApiError {
             | Self::UpgradeBlocked(_)
             | Self::NodeUnreachable(_)
             | Self::NotEnoughSpace(_)
+            | Self::ForeignKeys(_)
+            | Self::KeysUnknown(_)
             | Self::ReplicasRunning { .. }
             | Self::WrongCluster { .. }
             | Self::AgentTooOld { .. } => Code::FailedPrecondition,
@@ -317,6 +325,8 @@ impl ApiError {
             Self::AgentTooOld { .. } => "AgentTooOld",
             Self::NodeUnreachable(_) => "NodeUnreachable",
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
+            Self::ForeignKeys(_) => "ForeignKeys",
+            Self::KeysUnknown(_) => "KeysUnknown",
             Self::ReplicasRunning { .. } => "ReplicasRunning",
             Self::Servers(error) => error.name(),
             Self::Recovering { .. } => "Recovering",

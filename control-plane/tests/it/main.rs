@@ -15,6 +15,7 @@ mod damage;
 mod deltas;
 mod divergence;
 mod earlier;
+mod foreign_keys;
 mod health;
 mod largest_ring;
 mod lineage;

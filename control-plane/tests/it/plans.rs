@@ -49,7 +49,7 @@ fn plan(plan_id: u64) -> v1::PlanRequest {
         request_id: fresh_id(),
         ring: "r".to_owned(),
         plan_id,
-        ignore_space: false,
+        ..Default::default()
     }
 }
 

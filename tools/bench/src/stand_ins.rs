@@ -51,6 +51,6 @@ pub fn plan(plan_id: u64) -> v1::PlanRequest {
         request_id: support::fresh_id(),
         ring: RING.to_owned(),
         plan_id,
-        ignore_space: false,
+        ..Default::default()
     }
 }

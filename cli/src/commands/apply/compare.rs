@@ -353,6 +353,7 @@ fn compare_members(
         let joins = existing.is_none() && founded;
         if joins {
             difference.add("join", &node);
+            difference.risks.extend(ring.deletion(&node));
             moves.adding.push(Change::Join(v1::PlannedJoin {
                 node: node.clone(),
                 ..v1::PlannedJoin::default()

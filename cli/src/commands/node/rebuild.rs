@@ -85,7 +85,7 @@ pub async fn run(global: &Global, admin: &AdminClient, args: RebuildArgs) -> Res
                 stopped: args.stopped.clone(),
                 ..v1::Burial::default()
             }),
-            expected_layout_epoch: None,
+            ..Default::default()
         };
         answer = admin.replace_node(request).await?;
         if is_running || has(&view, Code::RebuildPending, node) {

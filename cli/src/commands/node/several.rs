@@ -80,6 +80,7 @@ struct Request<'a> {
     ring: &'a RingName,
     nodes: Vec<NodeId>,
     change: &'a ChangeArgs,
+    accept: bool,
 }
 
 pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) -> Result {
@@ -88,6 +89,7 @@ pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) 
         ring: &args.ring,
         nodes: distinct(&args.node, &args.more)?,
         change: &args.change,
+        accept: args.accept,
     };
     let ring = Projection::read(admin, &args.ring).await?;
     if ring.view.founded {
@@ -123,6 +125,7 @@ pub(super) async fn drain(global: &Global, admin: &AdminClient, args: &DrainArgs
         ring: &args.ring,
         nodes: distinct(&args.node, &args.more)?,
         change: &args.change,
+        accept: false,
     };
     let derive = |ring: &Projection| drains(&request.nodes, args.if_needed, ring);
     request.run(global, admin, derive).await
@@ -245,14 +248,16 @@ fn joins(args: &JoinArgs, nodes: &[NodeId], ring: &Projection) -> Result<Vec<v1:
             return Err(reject("AlreadyMember", what, SKIP_DONE));
         }
     }
-    let overloaded = ring.overloaded(&after, ring.next.rf);
-    if ring.view.founded && !args.accept && !overloaded.is_empty() {
+    let mut risks = Vec::from_iter(joins.iter().filter_map(|join| ring.deletion(&join.node)));
+    let reason = if risks.is_empty() {
+        "CarriesAll"
+    } else {
+        "ForeignKeys"
+    };
+    risks.extend(ring.overloaded(&after, ring.next.rf));
+    if ring.view.founded && !args.accept && !risks.is_empty() {
         let next = "to proceed anyway, retry with --accept";
-        return Err(Failure::rejected(
-            "CarriesAll",
-            &overloaded.join("; "),
-            next,
-        ));
+        return Err(Failure::rejected(reason, &risks.join("; "), next));
     }
     Ok(joins)
 }
@@ -311,7 +316,7 @@ impl Request<'_> {
         derive: impl Fn(&Projection) -> Result<Vec<Change>>,
     ) -> Result {
         let (name, detach, what) = (self.ring, self.change.detach, self.describe());
-        let submitting = submit(global, admin, name, detach, |ring| {
+        let submitting = submit(global, admin, name, detach, self.accept, |ring| {
             self.check_layout(ring)?;
             derive(ring)
         });

@@ -1,6 +1,6 @@
 //! A ring as it will be once its queued and running changes have ended.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1::{self, ProjectedMember};
@@ -20,6 +20,8 @@ pub struct Projection {
     pub next: v1::ProjectedRing,
     /// The time until a dead member is removed; 0 is never. `None` if the server does not report it.
     pub auto_remove_ms: Option<u64>,
+    /// How many keys that the ring did not write each node holds.
+    foreign_keys: BTreeMap<String, u64>,
 }
 
 impl Projection {
@@ -51,6 +53,15 @@ impl Projection {
         self.view.changes.iter().filter(|change| change.is_open())
     }
 
+    /// Describes the keys that the join of `node` would delete, if there are any.
+    pub fn deletion(&self, node: &str) -> Option<String> {
+        let keys = self.foreign_keys.get(node).filter(|keys| **keys > 0)?;
+        Some(format!(
+            "{node} holds {keys} key(s) that the ring did not write, and would delete those in the \
+             slots that it receives"
+        ))
+    }
+
     /// Names the nodes that would get a replica of every slot as the only node of a zone that is new to
     /// them, if the members became `after`. A plan does not ask for this confirmation of a join.
     pub fn overloaded(&self, after: &[ProjectedMember], rf: u32) -> Vec<String> {
@@ -80,11 +91,15 @@ impl Projection {
 impl From<v1::RingStatus> for Projection {
     fn from(mut status: v1::RingStatus) -> Self {
         let (next, auto_remove_ms) = (status.projected.take(), status.auto_remove_ms);
+        let foreign_keys = (status.node_load.iter())
+            .map(|(node, load)| (node.clone(), load.foreign_keys))
+            .collect();
         let view = RingView::from(status);
         Self {
             next: next.unwrap_or_else(|| estimate(&view)),
             view,
             auto_remove_ms,
+            foreign_keys,
         }
     }
 }

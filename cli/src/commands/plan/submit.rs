@@ -45,12 +45,13 @@ pub struct Submitted {
 ///
 /// A plan needs an idle ring, so this waits for one and calls `derive` again. With `detach` it fails
 /// instead of waiting for a transition. Changes that cannot share the plan's transition are queued
-/// behind it.
+/// behind it. `accept` lets new members delete keys that the ring did not write.
 pub async fn submit(
     global: &Global,
     admin: &AdminClient,
     name: &RingName,
     detach: bool,
+    accept: bool,
     mut derive: impl FnMut(&Projection) -> Result<Vec<Change>>,
 ) -> Result<Submitted> {
     let mut conflicts = 0;
@@ -80,9 +81,9 @@ pub async fn submit(
             wait_until_idle(global, admin, name, ring).await?;
             continue;
         }
-        match commit(admin, name, ring.view.layout_epoch.0, &changes).await {
+        match commit(admin, name, ring.view.layout_epoch.0, &changes, accept).await {
             Ok((mut accepted, planned)) => {
-                queue_rest(admin, name, &changes[planned..], &mut accepted).await?;
+                queue_rest(admin, name, &changes[planned..], accept, &mut accepted).await?;
                 return Ok(Submitted { ring, accepted });
             }
             Err(error) if is_among(&error, CONFLICTS) && conflicts < MAX_CONFLICTS => {
@@ -175,6 +176,7 @@ async fn commit(
     name: &RingName,
     layout_epoch: u64,
     changes: &[Change],
+    accept: bool,
 ) -> Result<(MutationResponse, usize), AdminError> {
     let mut planned: Vec<v1::PlannedChange> = (changes.iter().take(MAX_PLAN_CHANGES))
         .map(message)
@@ -199,9 +201,11 @@ async fn commit(
                 message: format!("the layout of ring {name} keeps changing"),
             });
         }
-        admin
-            .commit_plan(plan_request(admin, name, made.plan_id))
-            .await
+        let request = v1::PlanRequest {
+            accept,
+            ..plan_request(admin, name, made.plan_id)
+        };
+        admin.commit_plan(request).await
     };
     let committed = committed.await;
     // After an outage the servers cannot be reached for this either. The next run drops the plan.
@@ -233,7 +237,7 @@ fn plan_request(admin: &AdminClient, name: &RingName, plan_id: u64) -> v1::PlanR
         request_id: admin.request_id(),
         ring: name.to_string(),
         plan_id,
-        ignore_space: false,
+        ..Default::default()
     }
 }
 
@@ -248,11 +252,12 @@ async fn queue_rest(
     admin: &AdminClient,
     name: &RingName,
     rest: &[Change],
+    accept: bool,
     accepted: &mut MutationResponse,
 ) -> Result {
     for change in rest {
         let text = syntax::show(&message(change));
-        let queued = match queue(admin, name, change.clone()).await {
+        let queued = match queue(admin, name, change.clone(), accept).await {
             Err(error @ AdminError::Refused { .. }) => {
                 let ids = render::commas(&accepted.change_ids);
                 return Err(Failure::failed(
@@ -275,10 +280,22 @@ async fn queue(
     admin: &AdminClient,
     name: &RingName,
     change: Change,
+    accept: bool,
 ) -> Result<MutationResponse, AdminError> {
     let ring = name.to_string();
     match change {
-        Change::Join(join) => admin.join_node(join_request(name, join)).await,
+        Change::Join(join) => {
+            let confirmed = join_request(name, join);
+            let request = v1::JoinNodeRequest {
+                accept,
+                ..confirmed.clone()
+            };
+            match admin.join_node(request).await {
+                // The caller has checked this risk, which the servers report only after foreign keys.
+                Err(error) if is_among(&error, &["CarriesAll"]) => admin.join_node(confirmed).await,
+                joined => joined,
+            }
+        }
         Change::Drain(v1::PlannedDrain { node }) => {
             let request = v1::DrainNodeRequest {
                 ring,

@@ -9,6 +9,7 @@ mod change;
 mod cluster;
 mod earlier;
 mod explain;
+mod foreign_keys;
 mod node;
 mod plan;
 mod recovery;
@@ -52,16 +53,21 @@ pub(crate) struct Admin {
 type Decoded = Result<RingCommand, ApiError>;
 
 impl Admin {
-    /// Validates the request ID and the ring name, and proposes `command` if it fits on the disks.
+    /// Validates the request ID and the ring name, and proposes `command` if it fits on the disks and
+    /// deletes no foreign keys. `accept` allows the deletion.
     async fn change(
         &self,
         call: &Call,
         request_id: &[u8],
         ring: &str,
         command: RingCommand,
+        accept: bool,
     ) -> Result<v1::MutationResponse, ApiError> {
         let request_id = request_id_of(request_id)?;
         let ring = convert::ring_name("ring", ring)?;
+        if !accept {
+            foreign_keys::check(self, call, request_id, &ring, &command).await?;
+        }
         space::check(self, call, request_id, &ring, &command).await?;
         self.propose(call, request_id, ring, command).await
     }

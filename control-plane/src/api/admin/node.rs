@@ -39,7 +39,17 @@ pub(super) fn drain(request: &v1::DrainNodeRequest) -> Decoded {
     Ok(change_command(change, request.steps, expected))
 }
 
-pub(super) fn replace(request: &v1::ReplaceNodeRequest) -> Decoded {
+pub(super) async fn replace(
+    admin: &Admin,
+    call: &Call,
+    request: v1::ReplaceNodeRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let command = replace_command(&request)?;
+    let (id, ring) = (&request.request_id, &request.ring);
+    admin.change(call, id, ring, command, request.accept).await
+}
+
+fn replace_command(request: &v1::ReplaceNodeRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
     let by = convert::node_id("by", &request.by)?;
     let removal = request.burial.clone().map(changes::forced_removal);

@@ -72,6 +72,9 @@ pub(super) async fn commit(
     let ring = convert::ring_name("ring", &request.ring)?;
     let plan = PlanId(request.plan_id);
     let command = RingCommand::CommitPlan { plan };
+    if !request.accept {
+        super::foreign_keys::check(admin, call, request_id, &ring, &command).await?;
+    }
     if !request.ignore_space {
         super::space::check(admin, call, request_id, &ring, &command).await?;
     }
@@ -124,10 +127,15 @@ pub(super) async fn get(
         let kept = outdated.then(|| snapshot_store.get(&name, plan.base_layout_epoch));
         Ok::<_, ApiError>((ring.clone(), kept))
     })?;
-    let facts = admin
+    let mut facts = admin
         .context
         .streams
         .while_leading(&name, |reports| reports.map(Facts::of));
+    if let Some(facts) = &mut facts {
+        for (node, load) in admin.context.streams.loads(&name, 0) {
+            facts.add_usage(&node, load.keys, load.bytes, load.foreign_keys);
+        }
+    }
     let plan = run_blocking(move || {
         let base = kept.map(|bytes| decode_stored(&name, &bytes?));
         status(&ring, id, base.as_ref(), facts.as_ref(), &request)

@@ -12,7 +12,7 @@ use annulus_ring::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::{Admin, Decoded, change_command, request_id_of, respond, unknown_ring};
+use super::{Admin, Decoded, change_command, foreign_keys, request_id_of, respond, unknown_ring};
 use crate::api::{
     changes::checked,
     check_not_recovering,
@@ -196,9 +196,12 @@ pub(super) async fn bootstrap(
             Err(rejection) => return Err(rejection.into()),
         }
     };
+    let notes = foreign_keys::check_bootstrap(admin, &ring, &state, &founders, request.accept)?;
     let command =
         run_blocking(move || bootstrap_command(&state, founders, request.accept)).await??;
-    admin.propose(call, request_id, ring, command).await
+    let mut response = admin.propose(call, request_id, ring, command).await?;
+    response.notes.extend(notes);
+    Ok(response)
 }
 
 pub(super) async fn list(

@@ -63,7 +63,7 @@ macro_rules! service {
                 let call = &audit::call(&self.context, stringify!($command_rpc), &request)?;
                 let request = request.into_inner();
                 let command = $decode(&request)?;
-                match self.change(call, &request.request_id, &request.ring, command).await {
+                match self.change(call, &request.request_id, &request.ring, command, false).await {
                     Ok(response) => Ok(Response::new(response)),
                     Err(error) => Err(super::earlier::failed(&self.context, call, error).await),
                 }
@@ -114,6 +114,7 @@ service! {
         convert_ring(ConvertRequest) -> MutationResponse = ring::convert;
         adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
+        replace_node(ReplaceNodeRequest) -> MutationResponse = node::replace;
         make_plan(MakePlanRequest) -> MutationResponse = plan::make;
         commit_plan(PlanRequest) -> MutationResponse = plan::commit;
         revoke_identity(IdentityRequest) -> MutationResponse = access::revoke;
@@ -135,7 +136,6 @@ service! {
         set_retention(SetRetentionRequest) = ring::set_retention;
         join_node(JoinNodeRequest) = node::join;
         drain_node(DrainNodeRequest) = node::drain;
-        replace_node(ReplaceNodeRequest) = node::replace;
         remove_node(RemoveNodeRequest) = node::remove;
         set_weight(SetWeightRequest) = node::set_weight;
         set_zone(SetZoneRequest) = node::set_zone;

@@ -116,7 +116,8 @@ async fn disks(admin: &Admin, call: &Call, name: &RingName) -> Disks {
     Disks(disks.collect())
 }
 
-async fn ring_status(
+/// The ring's status as `leader` knows it.
+pub(super) async fn ring_status(
     admin: &Admin,
     call: &Call,
     leader: &Leader,

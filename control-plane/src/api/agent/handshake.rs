@@ -76,6 +76,7 @@ pub(super) async fn run_stream(
     }
     let claimed = hello.lineage.take();
     let tls = hello.tls.take();
+    let load = hello.load.take().map(crate::api::load::sanitized);
     let problem = hello.problem.take().map(reports::problem);
     let service = (!hello.service.is_empty()).then(|| convert::endpoint("service", &hello.service));
     let service = match service.transpose() {
@@ -98,6 +99,9 @@ pub(super) async fn run_stream(
                 return End::Leader;
             }
             stream.set_build(build);
+            if let Some(load) = load {
+                stream.set_load(load);
+            }
             if let Some(tls) = tls {
                 stream.set_tls(security::sanitized(tls));
             }

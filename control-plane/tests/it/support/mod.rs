@@ -348,6 +348,8 @@ pub struct Heard {
 
 /// A stub agent with this name reports that its disk has no free space.
 pub const NODE_WITHOUT_SPACE: &str = "no-space";
+/// A stub agent of this name reports no size for its replicas, as a Redis agent does.
+pub const NODE_WITHOUT_SIZES: &str = "cache";
 
 /// A stub agent without data. It adopts every view and reports every directive as done at once, follows
 /// leader redirects, and sends heartbeats.

@@ -137,8 +137,10 @@ impl Work {
         let table = &snapshot.layout.slots;
         let held = table.slots().filter(|slot| table.list(*slot).contains(&me));
         let held = held.count() as u64;
-        report.held_bytes = Some(1_000 * held);
-        report.held_keys = Some(10 * held);
+        if node != super::NODE_WITHOUT_SIZES {
+            report.held_bytes = Some(1_000 * held);
+            report.held_keys = Some(10 * held);
+        }
         let at = |slot: u32| v1::Position {
             reign: reigns[slot as usize],
             seq: 0,

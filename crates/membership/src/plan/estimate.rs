@@ -18,12 +18,27 @@ pub(super) struct Fact {
     incarnation: Incarnation,
     pub linked: bool,
     pub held: Option<Held>,
+    /// The size of a store that measures itself, whatever slots its keys are in. `None` means unknown.
+    pub keys: Option<u64>,
+    pub bytes: Option<u64>,
+    /// Keys that the ring did not write, and that receiving their slots deletes.
+    pub foreign_keys: u64,
     /// Free disk space in bytes. Unknown while the node is not connected.
     pub free_bytes: Option<u64>,
     /// The part of it that incoming copies may use.
     pub room_bytes: Option<u64>,
     /// The node's copy rate limit; 0 if unlimited.
     pub copy_bytes_per_second: u64,
+}
+
+impl Fact {
+    /// The size that the store measured. A figure that it lacks counts as 0.
+    pub fn usage(&self) -> Option<Held> {
+        self.keys.or(self.bytes).map(|_| Held {
+            bytes: self.bytes.unwrap_or(0),
+            keys: self.keys.unwrap_or(0),
+        })
+    }
 }
 
 impl Facts {
@@ -37,11 +52,28 @@ impl Facts {
             free_bytes: report.free().filter(|_| report.linked),
             room_bytes: report.room().filter(|_| report.linked),
             copy_bytes_per_second: report.copy_bytes_per_second,
+            ..Fact::default()
         };
         let facts = reports
             .nodes()
             .map(|(node, report)| (node.clone(), fact(report)));
         Self(facts.collect())
+    }
+
+    /// Adds the totals of a node's store. Its size is used if the node reports none for its replicas.
+    pub fn add_usage(
+        &mut self,
+        node: &NodeId,
+        keys: Option<u64>,
+        bytes: Option<u64>,
+        foreign_keys: u64,
+    ) {
+        if let Some(fact) = self.0.get_mut(node) {
+            fact.foreign_keys = foreign_keys;
+            if fact.held.is_none() {
+                (fact.keys, fact.bytes) = (keys, bytes);
+            }
+        }
     }
 
     /// The facts that this incarnation of the node reported.
@@ -64,7 +96,7 @@ impl Estimate {
         let mut estimate = Self::default();
         for member in base.members.values() {
             let fact = facts.and_then(|facts| facts.get(&member.node_id, member.incarnation));
-            let held = fact.and_then(|fact| fact.held);
+            let held = fact.and_then(|fact| fact.held.or(fact.usage()));
             let count = ranges.get(&member.handle).copied().unwrap_or(0);
             if let (Some(held), 1..) = (held, count) {
                 let node = member.node_id.clone();
@@ -88,10 +120,15 @@ impl Estimate {
             Some((held, of)) => (*held, u64::from(*of)),
             None => self.all?,
         };
-        Some(Held {
-            bytes: part(held.bytes, count, of),
-            keys: part(held.keys, count, of),
-        })
+        Some(share(held, count, of))
+    }
+}
+
+/// The size of `count` slots, if `of` slots hold `whole`.
+pub(super) fn share(whole: Held, count: u32, of: u64) -> Held {
+    Held {
+        bytes: part(whole.bytes, count, of),
+        keys: part(whole.keys, count, of),
     }
 }
 

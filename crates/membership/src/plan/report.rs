@@ -9,7 +9,7 @@ use annulus_ring::{
 
 use super::{
     Base, Plan, Undo,
-    estimate::{Estimate, Facts, minus, sum},
+    estimate::{Estimate, Facts, minus, share, sum},
     lists::{after, each},
     undo, warn,
 };
@@ -370,8 +370,12 @@ fn node(
     };
     let holds = count(&before.ranges);
     let reported = estimate.held(party.node).filter(|_| holds > 0);
-    let held = reported.or_else(|| size(holds));
-    let total = sum([held, gained_estimate].into_iter());
+    // A node without slots may hold keys of any slot. The slots that it receives replace theirs.
+    let unassigned = fact.and_then(|fact| fact.usage()).filter(|_| holds == 0);
+    let slots = ring.slots.slot_count() as u64;
+    let kept = unassigned.map(|all| minus(all, share(all, gained, slots)));
+    let held = reported.or(unassigned).or_else(|| size(holds));
+    let total = sum([kept.or(held), gained_estimate].into_iter());
     let held_after = total.and_then(|total| Some(minus(total, size(lost)?)));
     let retained: usize = ring
         .retained

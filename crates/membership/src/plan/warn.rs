@@ -157,6 +157,28 @@ fn parties(outlook: &Outlook, plan: &Plan, facts: Option<&Facts>, warnings: &mut
             ));
         }
     }
+    let mut partial = Vec::new();
+    for holder in &plan.holders {
+        let Some(fact) = facts.get(&holder.node, holder.incarnation) else {
+            continue;
+        };
+        if fact.foreign_keys > 0 {
+            warnings.push(format!(
+                "{} holds {} key(s) that the ring did not write, and deletes those in the slots that it \
+                 receives; the commit needs --accept",
+                holder.node, fact.foreign_keys
+            ));
+        }
+        if fact.keys.is_some() != fact.bytes.is_some() {
+            partial.push(&holder.node);
+        }
+    }
+    if !partial.is_empty() {
+        warnings.push(format!(
+            "only keys or only bytes are reported by: {}; the estimates count the other figure as 0",
+            names(&partial)
+        ));
+    }
 }
 
 /// Joins the first few node names, followed by a count of the rest.

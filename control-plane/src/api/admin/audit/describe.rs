@@ -204,7 +204,7 @@ requests! {
     UnpinRequest in ring { node, slots or "all" }
     JoinNodeRequest in ring { node, zone, weight, accept }
     DrainNodeRequest in ring { node, steps }
-    ReplaceNodeRequest in ring { node, by, burial }
+    ReplaceNodeRequest in ring { node, by, burial, accept }
     RemoveNodeRequest in ring { node, burial }
     ForgetNodeRequest in ring { node }
     SetWeightRequest in ring { node, weight or "0", steps }
@@ -214,7 +214,7 @@ requests! {
     AbortChangeRequest in ring { change_id, accept }
     SettleRequest in ring {}
     MakePlanRequest in ring { changes }
-    PlanRequest in ring { plan_id, ignore_space }
+    PlanRequest in ring { plan_id, ignore_space, accept }
 }
 
 impl Describe for v1::IdentityRequest {

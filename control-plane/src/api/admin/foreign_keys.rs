@@ -1,0 +1,217 @@
+//! Refuses to add a node to a cache ring if its store would delete keys that the ring did not write.
+//!
+//! The counts come from heartbeats, so this runs before a command is proposed and never in `decide`.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use annulus_membership::{
+    Change, ChangePhase, Command, Founder, Request, RequestId, RingCommand, RingState,
+};
+use annulus_proto::v1;
+use annulus_ring::{NodeId, RingName};
+use tokio::time::{Instant, sleep};
+
+use super::Admin;
+use crate::api::{forwarding::Call, status::ApiError};
+
+/// The longest wait for a node's count. It lets an agent find a new leader.
+const MAX_WAIT: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The most nodes that a message names.
+const NAMED_NODES: usize = 3;
+
+/// Fails if `command` adds a node that holds foreign keys, or may hold some and has not reported yet.
+pub(super) async fn check(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+) -> Result<(), ApiError> {
+    let adds_nodes = match command {
+        RingCommand::Change { change, .. } => {
+            newcomer(change).is_some() && !matches!(change, Change::Join { accept: true, .. })
+        }
+        RingCommand::CommitPlan { .. } => true,
+        _ => false,
+    };
+    let context = &admin.context;
+    let is_cache = |ring: &RingState| ring.config.is_cache();
+    if !adds_nodes || !context.read_state(|state| state.rings.get(name).is_some_and(is_cache)) {
+        return Ok(());
+    }
+    // A follower may lack the node's registration, or the answer to an earlier try.
+    call.linearize(context).await?;
+    let nodes = context.read_state(|state| {
+        let ring = state.rings.get(name).filter(|ring| ring.founded);
+        let ring = ring.filter(|_| state.answer(request_id).is_none());
+        ring.map(|ring| newcomers(ring, command))
+            .unwrap_or_default()
+    });
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    let deadline = Instant::now() + MAX_WAIT.min(call.work_timeout() / 2);
+    let mut connected = BTreeSet::new();
+    let mut is_validated = false;
+    loop {
+        let status = leader_status(admin, call, name).await?;
+        let (mut found, mut unknown) = (Vec::new(), Vec::new());
+        for (node, has_service) in &nodes {
+            let is_own = |one: &v1::NodeStatus| one.node_id == node.as_str();
+            let is_connected =
+                (status.nodes.iter()).any(|one| is_own(one) && one.linked == Some(true));
+            match status.node_load.get(node.as_str()) {
+                Some(load) if load.foreign_keys > 0 => found.push((node, load.foreign_keys)),
+                Some(load) if !load.foreign_keys_unknown => {}
+                // Only a store that clients reach directly can hold other keys.
+                None if !*has_service => {}
+                // Still no load after a whole interval: the agent is too old to send any.
+                None if is_connected && !connected.insert(node) => {}
+                _ => unknown.push(node.to_string()),
+            }
+        }
+        if found.is_empty() && unknown.is_empty() {
+            return Ok(());
+        }
+        // The proposal gives the better response to a request that is invalid.
+        if !is_validated && !is_valid(admin, name, command) {
+            return Ok(());
+        }
+        is_validated = true;
+        if !found.is_empty() {
+            return Err(refusal(&found));
+        }
+        if Instant::now() >= deadline {
+            return Err(ApiError::KeysUnknown(format!(
+                "cannot tell whether {} already holds keys, which joining may delete: its agent is not \
+                 connected or cannot reach its store",
+                first_few(unknown)
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the notes for a bootstrap, which keeps the keys in the slots that each node owns. Fails if the
+/// join of another node, which starts right afterward, would delete keys. Call it on the leader.
+pub(super) fn check_bootstrap(
+    admin: &Admin,
+    name: &RingName,
+    ring: &RingState,
+    founders: &[Founder],
+    accept: bool,
+) -> Result<Vec<String>, ApiError> {
+    if !ring.config.is_cache() {
+        return Ok(Vec::new());
+    }
+    let is_queued = |node: &NodeId| {
+        ring.changes.values().any(|record| {
+            record.phase == ChangePhase::Queued && newcomer(&record.change) == Some(node)
+        })
+    };
+    let loads = admin.context.streams.loads(name, 0);
+    let (mut initial, mut joining) = (Vec::new(), Vec::new());
+    for (node, load) in loads.iter().filter(|(_, load)| load.foreign_keys > 0) {
+        if founders.iter().any(|founder| founder.node == *node) {
+            initial.push((node, load.foreign_keys));
+        } else if is_queued(node) {
+            joining.push((node, load.foreign_keys));
+        }
+    }
+    if !accept && !joining.is_empty() {
+        return Err(refusal(&joining));
+    }
+    if initial.is_empty() || founders.len() == 1 {
+        return Ok(Vec::new());
+    }
+    Ok(vec![format!(
+        "{}; a node keeps those in the slots that it owns now. The others are not served, and are \
+         deleted as soon as it holds a replica of their slot",
+        holdings(&initial)
+    )])
+}
+
+fn newcomer(change: &Change) -> Option<&NodeId> {
+    match change {
+        Change::Join { node, .. } | Change::Replace { by: node, .. } => Some(node),
+        _ => None,
+    }
+}
+
+/// The registered nodes that `command` adds, each with whether it publishes a service address.
+fn newcomers(ring: &RingState, command: &RingCommand) -> Vec<(NodeId, bool)> {
+    let changes: &[Change] = match command {
+        RingCommand::Change { change, .. } => std::slice::from_ref(change),
+        RingCommand::CommitPlan { plan } => match ring.plans.get(plan) {
+            Some(plan) => plan.changes.as_slice(),
+            None => &[],
+        },
+        _ => &[],
+    };
+    let nodes = changes.iter().filter_map(newcomer);
+    nodes
+        .filter_map(|node| Some((node.clone(), ring.registered(node)?.service.is_some())))
+        .collect()
+}
+
+/// Whether the state machine would take `command` with `accept`. That flag covers every risk of a join,
+/// so the deletion must be reported before the others.
+fn is_valid(admin: &Admin, name: &RingName, command: &RingCommand) -> bool {
+    let mut command = command.clone();
+    if let RingCommand::Change {
+        change: Change::Join { accept, .. },
+        ..
+    } = &mut command
+    {
+        *accept = true;
+    }
+    let request = Request {
+        request_id: None,
+        command: Command::Ring {
+            ring: name.clone(),
+            command,
+        },
+    };
+    (admin.context).read_state(|state| state.check(&request).is_ok())
+}
+
+/// The ring's status as the leader knows it. It has no loads while there is no leader.
+async fn leader_status(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+) -> Result<v1::RingStatus, ApiError> {
+    let standing = admin.context.node.standing();
+    if let Some(leader) = standing.leader.as_ref().filter(|_| !standing.is_leader()) {
+        return super::space::ring_status(admin, call, leader, name).await;
+    }
+    let request = v1::GetRingRequest {
+        mode: v1::ReadMode::Local.into(),
+        ring: name.to_string(),
+    };
+    super::ring::get(admin, call, request).await
+}
+
+fn refusal(found: &[(&NodeId, u64)]) -> ApiError {
+    ApiError::ForeignKeys(format!(
+        "{}; joining deletes those in the slots that the node receives",
+        holdings(found)
+    ))
+}
+
+fn holdings(found: &[(&NodeId, u64)]) -> String {
+    let counts = found.iter().map(|(node, keys)| format!("{keys} on {node}"));
+    format!(
+        "found keys that the ring did not write: {}",
+        first_few(counts.collect())
+    )
+}
+
+fn first_few(mut items: Vec<String>) -> String {
+    if let more @ 1.. = items.len().saturating_sub(NAMED_NODES) {
+        items.truncate(NAMED_NODES);
+        items.push(format!("{more} more node(s)"));
+    }
+    items.join(", ")
+}

@@ -1,0 +1,127 @@
+//! Adding a node to a cache ring when its store already holds keys.
+
+use annulus_proto::v1::{self, planned_change::Change};
+
+use crate::support::*;
+
+fn load(keys: u64, foreign_keys: u64) -> v1::Load {
+    v1::Load {
+        keys: Some(keys),
+        bytes: Some(keys * 10),
+        foreign_keys,
+        ..Default::default()
+    }
+}
+
+async fn start(cluster: &Cluster, node: &str, load: v1::Load) -> Agent {
+    let hello = v1::Hello {
+        zone: "z".to_owned(),
+        service: format!("{node}:6379"),
+        load: Some(load),
+        ..hello(node)
+    };
+    let agent = Agent::start(cluster, hello).await;
+    agent.welcomed().await;
+    agent
+}
+
+async fn create_cache(cluster: &Cluster) {
+    let request = v1::CreateRingRequest {
+        kind: "cache".to_owned(),
+        rf: 1,
+        accept: true,
+        ..create("r")
+    };
+    let created = within("create", cluster.admin(1).create_ring(request)).await;
+    created.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_server_refuses_to_add_a_node_with_foreign_keys_unless_that_is_accepted() {
+    let cluster = Cluster::three().await;
+    create_cache(&cluster).await;
+    let _a = start(&cluster, NODE_WITHOUT_SIZES, load(1_600, 0)).await;
+    let _b = start(&cluster, "b", load(900, 900)).await;
+    let mut admin = cluster.admin(1);
+    within("bootstrap", admin.found_ring(found(&[NODE_WITHOUT_SIZES])))
+        .await
+        .unwrap();
+    let change = Change::Join(v1::PlannedJoin {
+        node: "b".to_owned(),
+        ..Default::default()
+    });
+    let request = v1::MakePlanRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        changes: vec![v1::PlannedChange {
+            change: Some(change),
+        }],
+    };
+    let made = within("plan", admin.make_plan(request)).await.unwrap();
+    let plan_id = made.get_ref().plan_id;
+    let commit = |accept| v1::PlanRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        plan_id,
+        accept,
+        ..Default::default()
+    };
+
+    let request = v1::GetPlanRequest {
+        ring: "r".to_owned(),
+        plan_id,
+        ..Default::default()
+    };
+    let shown = within("show", admin.get_plan(request)).await.unwrap();
+    let outlook = shown.into_inner().plan.unwrap().outlook.unwrap();
+    assert!(outlook.warnings.concat().contains("b holds 900 key(s)"));
+    let b = outlook.nodes.iter().find(|node| node.node == "b").unwrap();
+    let keys = |load: &Option<v1::PlanLoad>| load.as_ref().unwrap().held.as_ref().unwrap().keys;
+    assert_eq!((keys(&b.before), keys(&b.after)), (900, 450 + 800));
+    assert_eq!(outlook.copied.unwrap().bytes, 8_000);
+
+    for at in 1..=3 {
+        let mut admin = cluster.admin(at);
+        let replace = v1::ReplaceNodeRequest {
+            ring: "r".to_owned(),
+            node: NODE_WITHOUT_SIZES.to_owned(),
+            by: "b".to_owned(),
+            ..Default::default()
+        };
+        let joined = within("join", admin.join_node(join("b"))).await;
+        let replaced = within("replace", admin.replace_node(replace)).await;
+        let committed = within("commit", admin.commit_plan(commit(false))).await;
+        for refused in [joined, replaced, committed] {
+            assert_eq!(cause(&refused.unwrap_err()).0, "ForeignKeys");
+        }
+    }
+    within("commit", admin.commit_plan(commit(true)))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_needs_the_count_of_foreign_keys_and_a_bootstrap_reports_them() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    create_cache(&cluster).await;
+    let mut admin = cluster.admin(1);
+    let _a = start(&cluster, "a", load(5, 5)).await;
+    let _b = start(&cluster, "b", load(0, 0)).await;
+    let founded = within("bootstrap", admin.found_ring(found(&["a", "b"]))).await;
+    assert!(founded.unwrap().get_ref().notes.concat().contains("5 on a"));
+
+    let uncounted = v1::Load {
+        foreign_keys_unknown: true,
+        ..Default::default()
+    };
+    let c = start(&cluster, "c", uncounted).await;
+    let mut hurried = tonic::Request::new(join("c"));
+    hurried.set_timeout(std::time::Duration::from_secs(2));
+    let refused = within("join", admin.join_node(hurried)).await;
+    assert_eq!(cause(&refused.unwrap_err()).0, "KeysUnknown");
+
+    // Keys that the ring wrote earlier need no confirmation.
+    c.report_load(load(70, 0));
+    within("join", admin.join_node(join("c"))).await.unwrap();
+}
