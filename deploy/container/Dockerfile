@@ -11,6 +11,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
 
 FROM docker.io/library/debian:bookworm-slim
 LABEL org.opencontainers.image.title="Annulus" org.opencontainers.image.licenses="MIT OR Apache-2.0"
+# The system's roots, for rediss:// servers with a public certificate.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 # A new named volume inherits this owner.
 RUN install --directory --owner=65532 --group=65532 /var/lib/annulus
 COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/annulus/

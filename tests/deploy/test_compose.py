@@ -31,6 +31,10 @@ class Compose(unittest.TestCase):
         rust = tomllib.loads((REPOSITORY / "rust-toolchain.toml").read_text())
         self.assertIn(f"rust:{rust['toolchain']['channel']}-", DOCKERFILE)
 
+    def test_the_image_installs_the_system_roots(self) -> None:
+        final_stage = DOCKERFILE.rpartition("\nFROM ")[2]
+        self.assertRegex(final_stage, r"apt-get install .*\bca-certificates\b")
+
     def test_three_servers_bootstrap_and_keep_their_data(self) -> None:
         network = Network(self)
         servers = {name: Sandbox(network) for name in self.services}
