@@ -39,7 +39,14 @@ export function secureContext(files) {
   if (!cert.parsed.checkPrivateKey(key.parsed)) {
     throw new TypeError(`tls.key: ${files.key} does not match ${files.cert}`);
   }
-  return createSecureContext({ ca: ca.pem, cert: cert.pem, key: key.pem, minVersion: 'TLSv1.3' });
+  return createSecureContext({
+    ca: ca.pem,
+    cert: cert.pem,
+    key: key.pem,
+    minVersion: 'TLSv1.3',
+    // Trusts an intermediate in the CA file, as the servers do.
+    allowPartialTrustChain: true,
+  });
 }
 
 /** @param {string} host @param {import('node:tls').PeerCertificate} certificate */

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { execFileSync, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
-import { copyFileSync, readFileSync } from 'node:fs';
+import { appendFileSync, copyFileSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 import { test } from 'node:test';
 import { inspect } from 'node:util';
@@ -37,7 +37,7 @@ async function cluster(t) {
   await until(() => spawnSync(BINARY, init.split(' '), { cwd }).status === 0);
   run(`ring create users --slot-bits 4 ${endpoints} ${flagsOf('root')}`);
   start(`kv serve --ring users --node n1 --zone z --listen ${node} --data-dir n1 ${endpoints} ${flagsOf('n1')}`);
-  return { cwd, issue, server, node };
+  return { cwd, issue, start, server, node };
 }
 
 async function refused(t, endpoint, tls, cause) {
@@ -49,7 +49,7 @@ async function refused(t, endpoint, tls, cause) {
 }
 
 test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
-  const { cwd, issue, server, node } = await cluster(t);
+  const { cwd, issue, start, server, node } = await cluster(t);
   const app = issue('client', 'app');
 
   await t.test('a replaced certificate is used without a restart', async (t) => {
@@ -60,9 +60,29 @@ test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
     assert.ok(await client.waitFor(1, 60_000), client.status().lastError);
   });
 
+  await t.test('the CA file may hold only the issuing intermediate, and keys may be Ed25519', async (t) => {
+    const ours = (file) => join(cwd, 'ours', file);
+    const sign = (name, issuer, rest) => {
+      const files = `-CA ${issuer}.crt -CAkey ${issuer}.key -keyout ${name}.key -out ${name}.crt`;
+      const line = `req -x509 -noenc -newkey ed25519 -config /dev/null ${files} ${rest}`;
+      execFileSync('openssl', line.split(' '), { cwd: ours('.'), stdio: 'pipe' });
+    };
+    sign('issuing', 'ca', '-subj /CN=issuing -addext basicConstraints=critical,CA:TRUE');
+    for (const role of ['relay', 'client']) {
+      sign(role, 'issuing', `-subj / -addext subjectAltName=critical,URI:annulus://${role}/a,IP:127.0.0.1`);
+      appendFileSync(ours(`${role}.crt`), readFileSync(ours('issuing.crt')));
+    }
+    const [relay] = await freeEndpoints(1);
+    start(`relay --listen ${relay} --endpoints ${server} ${flagsOf('relay')}`);
+    const tls = { ca: ours('issuing.crt'), cert: ours('client.crt'), key: ours('client.key') };
+    const client = new Client(relay, 'users', { tls });
+    t.after(() => client.close());
+    assert.ok(await client.waitFor(1, 60_000), client.status().lastError);
+  });
+
   for (const [endpoint, tls, cause] of [
     [server, null, 'plaintext request to a TLS port'],
-    [server, { ...app, ca: join(cwd, 'theirs/ca.crt') }, 'unable to verify'],
+    [server, { ...app, ca: join(cwd, 'theirs/ca.crt') }, 'issuer certificate'],
     [server, issue('client', 'other', '--ring other'), 'may not use ring'],
     [server.replace('127.0.0.1', 'localhost'), app, 'does not match'],
     [node, app, 'wrong role'],

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import os
+import re
 import socket
 import ssl
 from collections.abc import Sequence
@@ -16,6 +18,15 @@ if TYPE_CHECKING:
 # A server that many clients reconnect to at once needs time for their handshakes.
 HANDSHAKE_SECONDS = 5.0
 _SNAPSHOT_SOURCES = ("annulus://server/", "annulus://relay/")
+# Trusts an intermediate in the CA file. Python 3.9 has no name for this OpenSSL flag.
+_PARTIAL_CHAIN = 0x80000
+# The DER prefix of an Ed25519 public key (RFC 8410). The ssl module does not report key types.
+_ED25519_KEY = bytes.fromhex("302a300506032b6570032100")
+_PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END")
+_NO_ED25519 = (
+    "has an Ed25519 key, which grpcio does not support; "
+    "reissue it with an ECDSA (P-256, P-384) or RSA key"
+)
 
 
 @dataclass(frozen=True)
@@ -44,6 +55,7 @@ def _context(tls: Tls) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.hostname_checks_common_name = False
+    context.verify_flags |= _PARTIAL_CHAIN
     context.set_alpn_protocols(["h2"])
     try:
         context.load_verify_locations(tls.ca)
@@ -55,6 +67,9 @@ def _context(tls: Tls) -> ssl.SSLContext:
     except OSError as error:
         expected = "expected a certificate and its unencrypted key"
         raise ValueError(f"{tls.cert}, {tls.key}: {expected}: {error}") from None
+    leaf = _PEM_CERTIFICATE.search(Path(tls.cert).read_bytes())
+    if leaf and _ED25519_KEY in base64.b64decode(leaf[1]):
+        raise ValueError(f"{tls.cert}: the certificate {_NO_ED25519}")
     return context
 
 
@@ -68,6 +83,7 @@ def _check_server(tls: Tls, endpoint: str, timeout: float) -> None:
         try:
             with context.wrap_socket(plain, server_hostname=host) as secure:
                 certificate: dict[str, Any] = secure.getpeercert() or {}
+                der = secure.getpeercert(binary_form=True) or b""
                 # In TLS 1.3, a rejection of our certificate arrives after the handshake.
                 secure.recv(1)
         except OSError as error:
@@ -83,6 +99,8 @@ def _check_server(tls: Tls, endpoint: str, timeout: float) -> None:
             f"wrong role: the certificate is for {', '.join(found) or 'no identity'}, "
             "expected role server or relay"
         )
+    if _ED25519_KEY in der:
+        raise ConnectionError(f"the certificate of {found[0]} {_NO_ED25519}")
 
 
 def open_channel(

@@ -9,6 +9,8 @@ from annulus import Client, Tls
 
 from .test_live import BINARY, free_ports, until
 
+P256 = "ec -pkeyopt ec_paramgen_curve:P-256"
+
 
 @unittest.skipUnless(BINARY, "ANNULUS_BIN is not set")
 class MutualTls(unittest.TestCase):
@@ -60,6 +62,46 @@ class MutualTls(unittest.TestCase):
         cls.command(f"cert issue --dir {ca} --role {role} --name {name} {flags}")
         files = ("ours/ca.crt", f"{ca}/{name}.crt", f"{ca}/{name}.key")
         return Tls(*(cls.folder / file for file in files))
+
+    def openssl(self, name, issuer, role=None, key=P256):
+        """Issues a certificate with an empty subject, or an intermediate if there is no role."""
+        line = f"req -x509 -noenc -newkey {key} -CA ours/{issuer}.crt -CAkey ours/{issuer}.key"
+        line += f" -keyout ours/{name}.key -out ours/{name}.crt -config /dev/null"
+        if role:
+            line += f" -subj / -addext subjectAltName=critical,URI:annulus://{role}/{name},IP:127.0.0.1"
+        else:
+            line += f" -subj /CN={name} -addext basicConstraints=critical,CA:TRUE"
+        arguments = ["openssl", *line.split()]
+        subprocess.run(arguments, cwd=self.folder, capture_output=True, check=True)
+        cert, key = (self.folder / f"ours/{name}.{kind}" for kind in ("crt", "key"))
+        if role:
+            cert.write_text(
+                cert.read_text() + (self.folder / f"ours/{issuer}.crt").read_text()
+            )
+        return cert, key
+
+    def relay(self, name):
+        (address,) = free_ports(1)
+        self.start(f"relay --listen {address} --endpoints {self.server}", name)
+        return address
+
+    def test_the_ca_file_may_hold_only_the_issuing_intermediate(self):
+        # Only the keys of the two ends take part in the handshake, so a CA may use Ed25519.
+        issuing, _ = self.openssl("issuing", "ca", key="ed25519")
+        self.openssl("r1", "issuing", "relay")
+        cert, key = self.openssl("issued", "issuing", "client")
+        combined = self.folder / "combined.pem"
+        combined.write_text(key.read_text() + cert.read_text())
+        tls = Tls(issuing, combined, combined)
+        with Client(self.relay("r1"), "users", tls=tls) as client:
+            self.assertTrue(client.wait_for(1, 60), client.status())
+
+    def test_an_ed25519_key_is_named_at_either_end(self):
+        with self.assertRaisesRegex(ValueError, "Ed25519"):
+            Tls(self.app.ca, *self.openssl("edwards", "ca", "client", "ed25519"))
+        self.openssl("r2", "ca", "relay", "ed25519")
+        with Client(self.relay("r2"), "users", tls=self.app) as client:
+            self.assert_refused(client, "annulus://relay/r2 has an Ed25519 key")
 
     def assert_refused(self, client, cause):
         until(lambda: cause in (client.status().last_error or ""))
