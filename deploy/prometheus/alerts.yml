@@ -209,20 +209,25 @@ groups:
           summary: Prometheus cannot scrape {{ $labels.instance }}
           runbook: docs/operations/alerts.md#annulustargetdown
 
+      # In both rules, the fixed period covers releases that export no deadline.
       - alert: AnnulusCertificateExpiring
-        expr: annulus_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: |
+          (annulus_tls_certificate_renew_by_timestamp_seconds
+            or annulus_tls_certificate_expiry_timestamp_seconds - 14 * 86400) < time()
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The certificate of {{ $labels.instance }} has under 14 days left
+          summary: The certificate of {{ $labels.instance }} is overdue for renewal
           runbook: docs/operations/alerts.md#annuluscertificateexpiring
 
       - alert: AnnulusCaExpiring
-        expr: min by (job) (annulus_tls_ca_expiry_timestamp_seconds) - time() < 30 * 86400
+        expr: |
+          min by (job) (annulus_tls_ca_renew_by_timestamp_seconds
+            or annulus_tls_ca_expiry_timestamp_seconds - 30 * 86400) < time()
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A CA certificate of cluster {{ $labels.job }} has under 30 days left
+          summary: A CA certificate of cluster {{ $labels.job }} is overdue for replacement
           runbook: docs/operations/alerts.md#annuluscaexpiring
 
       - alert: AnnulusTlsReloadFailed

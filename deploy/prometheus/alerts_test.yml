@@ -403,7 +403,7 @@ tests:
               summary: Prometheus cannot scrape n1
               runbook: docs/operations/alerts.md#annulustargetdown
 
-  - name: AnnulusCertificateExpiring starts 14 days ahead
+  - name: AnnulusCertificateExpiring starts 14 days ahead without a deadline
     interval: 1m
     input_series:
       - {series: 'annulus_tls_certificate_expiry_timestamp_seconds{job="annulus", instance="s1"}', values: '1209630x9'}
@@ -414,10 +414,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: annulus, instance: s1}
             exp_annotations:
-              summary: The certificate of s1 has under 14 days left
+              summary: The certificate of s1 is overdue for renewal
               runbook: docs/operations/alerts.md#annuluscertificateexpiring
 
-  - name: AnnulusCaExpiring starts 30 days ahead
+  - name: AnnulusCaExpiring starts 30 days ahead without a deadline
     interval: 1m
     input_series:
       - {series: 'annulus_tls_ca_expiry_timestamp_seconds{job="annulus", instance="s1"}', values: '2592030x9'}
@@ -428,8 +428,28 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: annulus}
             exp_annotations:
-              summary: A CA certificate of cluster annulus has under 30 days left
+              summary: A CA certificate of cluster annulus is overdue for replacement
               runbook: docs/operations/alerts.md#annuluscaexpiring
+
+  - name: AnnulusCertificateExpiring fires for a one-hour certificate only if its renewal stalls
+    interval: 1m
+    input_series:
+      - {series: 'annulus_tls_certificate_expiry_timestamp_seconds{job="annulus", instance="s1"}', values: '3600x60'}
+      - {series: 'annulus_tls_certificate_renew_by_timestamp_seconds{job="annulus", instance="s1"}', values: '2700x60'}
+      - {series: 'annulus_tls_certificate_expiry_timestamp_seconds{job="annulus", instance="s2"}', values: '3600x40 6000x19'}
+      - {series: 'annulus_tls_certificate_renew_by_timestamp_seconds{job="annulus", instance="s2"}', values: '2700x40 5100x19'}
+      - {series: 'annulus_tls_ca_expiry_timestamp_seconds{job="annulus", instance="s1"}', values: '86400x60'}
+      - {series: 'annulus_tls_ca_renew_by_timestamp_seconds{job="annulus", instance="s1"}', values: '64800x60'}
+    alert_rule_test:
+      - {eval_time: 45m, alertname: AnnulusCertificateExpiring, exp_alerts: []}
+      - {eval_time: 51m, alertname: AnnulusCaExpiring, exp_alerts: []}
+      - eval_time: 51m
+        alertname: AnnulusCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: s1}
+            exp_annotations:
+              summary: The certificate of s1 is overdue for renewal
+              runbook: docs/operations/alerts.md#annuluscertificateexpiring
 
   - name: AnnulusTlsReloadFailed ignores a renewal in progress
     interval: 1m

@@ -9,11 +9,16 @@ use crate::context::{Context, clock::whole_ms};
 
 pub(crate) fn status(gate: &Gate) -> Option<v1::TlsStatus> {
     let unix_ms = |time: SystemTime| whole_ms(time.duration_since(UNIX_EPOCH).unwrap_or_default());
-    gate.tls().map(|tls| v1::TlsStatus {
+    let tls = gate.tls()?;
+    let expiry = tls.expiry();
+    Some(v1::TlsStatus {
         mode: tls.mode().to_string(),
         identity: tls.identity().to_string(),
-        expires_at_ms: unix_ms(tls.expires_at()),
-        ca_expires_at_ms: unix_ms(tls.ca_expires_at()),
+        expires_at_ms: unix_ms(expiry.at),
+        ca_expires_at_ms: unix_ms(expiry.ca_at),
+        renew_by_ms: Some(unix_ms(expiry.renew_by)),
+        ca_renew_by_ms: Some(unix_ms(expiry.ca_renew_by)),
+        intermediate_expires_at_ms: expiry.intermediate_at.map(unix_ms),
         reload_error: tls.reload_error(),
         plaintext_connections: gate.plaintext_connections() as u64,
         denied_calls: gate.denied_calls(),

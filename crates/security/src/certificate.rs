@@ -1,16 +1,38 @@
 //! Reads fields of an X.509 certificate. Verification is left to rustls.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use humantime::format_rfc3339_seconds;
 use x509_cert::{
     TbsCertificate,
-    der::Decode as _,
-    ext::pkix::{SubjectAltName, name::GeneralName},
+    der::{Decode as _, oid::ObjectIdentifier},
+    ext::pkix::{
+        AuthorityKeyIdentifier, ExtendedKeyUsage, SubjectAltName, SubjectKeyIdentifier,
+        name::GeneralName,
+    },
 };
 
 use crate::{Identity, identity::SCHEME};
 
+/// An extended key usage.
+#[derive(Clone, Copy)]
+pub(crate) struct Usage {
+    name: &'static str,
+    oid: ObjectIdentifier,
+}
+
+impl Usage {
+    pub const SERVER: Self = Self {
+        name: "serverAuth",
+        oid: ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1"),
+    };
+    pub const CLIENT: Self = Self {
+        name: "clientAuth",
+        oid: ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2"),
+    };
+}
+
+#[derive(Clone)]
 pub(crate) struct Certificate(pub TbsCertificate);
 
 impl Certificate {
@@ -22,6 +44,34 @@ impl Certificate {
 
     pub fn expires_at(&self) -> SystemTime {
         self.0.validity.not_after.to_system_time()
+    }
+
+    pub fn lifetime(&self) -> Duration {
+        let start = self.0.validity.not_before.to_system_time();
+        self.expires_at().duration_since(start).unwrap_or_default()
+    }
+
+    /// Whether `other` names this certificate as its issuer. The signature is not checked.
+    pub fn issued(&self, other: &Self) -> bool {
+        if self.0.subject != other.0.issuer {
+            return false;
+        }
+        // A rotated CA often keeps its name.
+        let own = self.0.get::<SubjectKeyIdentifier>().ok().flatten();
+        let named = other.0.get::<AuthorityKeyIdentifier>().ok().flatten();
+        own.zip(named.and_then(|(_, named)| named.key_identifier))
+            .is_none_or(|((_, own), named)| own.0 == named)
+    }
+
+    /// A certificate without the extension allows every usage.
+    pub fn check_usage(&self, usage: Usage) -> Result<(), String> {
+        match self.0.get::<ExtendedKeyUsage>() {
+            Ok(Some((_, allowed))) if !allowed.0.contains(&usage.oid) => Err(format!(
+                "the certificate lacks the extended key usage {}",
+                usage.name
+            )),
+            _ => Ok(()),
+        }
     }
 
     pub fn check_dates(&self) -> Result<(), String> {

@@ -4,7 +4,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
 };
 
 use tokio_rustls::rustls::{
@@ -15,14 +14,16 @@ use tokio_rustls::rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
-use crate::{Error, Identity, certificate::Certificate, requirement::Requirement};
+use crate::{
+    Error, Expiry, Identity, certificate::Certificate, expiry::Chain, requirement::Requirement,
+};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Paths of the PEM files that a process authenticates with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// One or more trusted root certificates.
+    /// One or more trusted CA certificates: roots or intermediates.
     pub ca: PathBuf,
     /// The process's certificate, followed by any intermediates.
     pub cert: PathBuf,
@@ -105,7 +106,9 @@ pub(crate) struct Credentials {
     pub trust_version: u64,
     pub certificate: Certificate,
     pub identity: Identity,
-    pub ca_expires_at: SystemTime,
+    /// The intermediates that link `certificate` to the CA bundle.
+    intermediates: Vec<Certificate>,
+    pub expiry: Expiry,
     pub key: Arc<CertifiedKey>,
     pub client: Arc<ClientConfig>,
     pub server_verifier: Arc<WebPkiServerVerifier>,
@@ -120,9 +123,20 @@ impl Credentials {
     ) -> Result<Self, Error> {
         let certificate = Certificate::parse(&contents.chain[0])
             .map_err(|error| Error::file(&files.cert, error))?;
-        let identity = certificate
-            .identity()
-            .map_err(|error| Error::file(&files.cert, error))?;
+        // rustls ignores an extra certificate that it cannot parse.
+        let presented: Vec<_> = contents.chain[1..]
+            .iter()
+            .filter_map(|der| Certificate::parse(der).ok())
+            .collect();
+        let identity = certificate.identity().map_err(|error| {
+            if presented.iter().any(|other| other.identity().is_ok()) {
+                return Error::file(
+                    &files.cert,
+                    "wrong order: expected the holder's certificate first, then its intermediates",
+                );
+            }
+            Error::file(&files.cert, error)
+        })?;
         #[allow(
             deprecated,
             reason = "ring lacks post-quantum key exchange, but is a much smaller build than aws-lc"
@@ -133,8 +147,12 @@ impl Credentials {
                 .map(Arc::new)
                 .map_err(|error| key_error(files, &error))?;
 
-        let (roots, ca_expires_at) =
+        let (roots, authorities) =
             root_store(&contents.roots).map_err(|error| Error::file(&files.ca, error))?;
+        let chain = Chain::find(&certificate, &presented, &authorities)
+            .ok_or_else(|| Error::file(&files.ca, "no certificate"))?;
+        let expiry = chain.expiry();
+        let intermediates = chain.intermediates.into_iter().cloned().collect();
         let server_verifier =
             WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
                 .build()
@@ -162,7 +180,8 @@ impl Credentials {
             trust_version,
             certificate,
             identity,
-            ca_expires_at,
+            intermediates,
+            expiry,
             key,
             client: Arc::new(client),
             server_verifier,
@@ -170,9 +189,17 @@ impl Credentials {
         })
     }
 
-    /// Checks the validity period and `requirements`.
+    /// Checks the validity periods and `requirements`.
     pub fn check(&self, requirements: &[Requirement]) -> Result<(), String> {
         self.certificate.check_dates()?;
+        for intermediate in &self.intermediates {
+            // rustls may find another path.
+            if let Err(error) = intermediate.check_dates()
+                && !self.trusts_itself()
+            {
+                return Err(format!("intermediate {}: {error}", intermediate.0.subject));
+            }
+        }
         requirements
             .iter()
             .try_for_each(|requirement| requirement.check(self))
@@ -186,18 +213,17 @@ impl Credentials {
     }
 }
 
-/// The trusted roots and their earliest expiry.
+/// The trusted CAs, for rustls and parsed.
 fn root_store(
     roots: &[CertificateDer<'static>],
-) -> Result<(Arc<RootCertStore>, SystemTime), String> {
+) -> Result<(Arc<RootCertStore>, Vec<Certificate>), String> {
     let mut store = RootCertStore::empty();
-    let mut expiries = Vec::new();
+    let mut parsed = Vec::new();
     for root in roots {
-        expiries.push(Certificate::parse(root)?.expires_at());
+        parsed.push(Certificate::parse(root)?);
         store.add(root.clone()).map_err(|error| error.to_string())?;
     }
-    let earliest = expiries.into_iter().min().ok_or("no certificate")?;
-    Ok((Arc::new(store), earliest))
+    Ok((Arc::new(store), parsed))
 }
 
 fn key_error(files: &TlsFiles, error: &rustls::Error) -> Error {

@@ -55,6 +55,19 @@ pub(crate) struct Peer {
     chain: Vec<CertificateDer<'static>>,
     /// The version of the CA bundle that last verified `chain`.
     trust_version: AtomicU64,
+    /// The next expiry of an intermediate in `chain`, in Unix seconds.
+    verified_until: AtomicU64,
+}
+
+/// The earliest expiry among `intermediates` that is not before `now`, in Unix seconds.
+fn next_expiry(intermediates: &[CertificateDer<'_>], now: UnixTime) -> u64 {
+    intermediates
+        .iter()
+        .filter_map(|der| Certificate::parse(der).ok())
+        .map(|parsed| parsed.0.validity.not_after.to_unix_duration().as_secs())
+        .filter(|&expiry| expiry >= now.as_secs())
+        .min()
+        .unwrap_or(u64::MAX)
 }
 
 impl Peer {
@@ -64,6 +77,9 @@ impl Peer {
         Ok(Self {
             identity: certificate.identity()?.into(),
             expires_at: certificate.expires_at(),
+            // Counts past expiries too, because one may have passed since the handshake verified the chain.
+            verified_until: next_expiry(&chain[1..], UnixTime::since_unix_epoch(Duration::ZERO))
+                .into(),
             chain,
             trust_version: verified_by.trust_version.into(),
         })
@@ -74,8 +90,11 @@ impl Peer {
         tls.check_revocation(&self.identity)?;
         check_expiry(self.expires_at)?;
         let current = tls.current();
-        if self.trust_version.load(Relaxed) != current.trust_version {
-            let (leaf, rest, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
+        let now = UnixTime::now();
+        if self.trust_version.load(Relaxed) != current.trust_version
+            || now.as_secs() > self.verified_until.load(Relaxed)
+        {
+            let (leaf, rest) = (&self.chain[0], &self.chain[1..]);
             let verified = match dialed {
                 Some(name) => current
                     .server_verifier
@@ -88,6 +107,7 @@ impl Peer {
             };
             verified.map_err(|error| Failure::from(&error).message)?;
             self.trust_version.store(current.trust_version, Relaxed);
+            self.verified_until.store(next_expiry(rest, now), Relaxed);
         }
         Ok(())
     }

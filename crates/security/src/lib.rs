@@ -10,6 +10,7 @@ mod certificate;
 mod credentials;
 mod dial;
 mod error;
+mod expiry;
 #[cfg(feature = "server")]
 mod gate;
 mod handshake;
@@ -29,6 +30,7 @@ pub use caller::{CALLER_HEADER, Caller};
 pub use credentials::TlsFiles;
 pub use dial::{Expect, handshake_failure, is_wrong_role};
 pub use error::Error;
+pub use expiry::Expiry;
 #[cfg(feature = "server")]
 pub use gate::{Connection, Gate, Incoming};
 pub use identity::{Identity, Role};

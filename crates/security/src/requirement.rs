@@ -1,4 +1,4 @@
-//! What a listener needs from its certificate, at startup and on every reload.
+//! What a process needs from its certificate, at startup and on every reload.
 
 use tokio_rustls::rustls::{
     client::verify_server_name, pki_types::ServerName, server::ParsedCertificate,
@@ -6,6 +6,7 @@ use tokio_rustls::rustls::{
 
 use crate::{
     Role,
+    certificate::Usage,
     credentials::Credentials,
     handshake::{Failure, check_role},
 };
@@ -14,6 +15,7 @@ pub(crate) enum Requirement {
     Role(Vec<Role>),
     Host(ServerName<'static>),
     Name(String),
+    Usage(Usage),
     #[cfg(feature = "server")]
     Ring(String),
 }
@@ -26,6 +28,7 @@ impl Requirement {
             Self::Host(host) => ParsedCertificate::try_from(&credentials.key.cert[0])
                 .and_then(|parsed| verify_server_name(&parsed, host))
                 .map_err(|error| Failure::from(&error).message),
+            Self::Usage(usage) => credentials.certificate.check_usage(*usage),
             Self::Name(name) if identity.name() != name => Err(format!(
                 "wrong name: the certificate is for {identity}, expected {name}"
             )),

@@ -11,7 +11,8 @@ use std::{
 use tokio::sync::watch;
 
 use crate::{
-    Error, Identity, Role, TlsFiles,
+    Error, Expiry, Identity, Role, TlsFiles,
+    certificate::Usage,
     credentials::{Contents, Credentials},
     handshake, lock,
     requirement::Requirement,
@@ -97,6 +98,8 @@ impl Tls {
     /// As for [`Self::load`].
     pub fn load_with_mode(files: TlsFiles, mode: Mode) -> Result<Self, Error> {
         let credentials = Arc::new(Credentials::new(&files, Contents::read(&files)?, None)?);
+        let can_dial = credentials.certificate.check_usage(Usage::CLIENT).is_ok();
+        let requirements = Vec::from_iter(can_dial.then_some(Requirement::Usage(Usage::CLIENT)));
         Ok(Self(Arc::new(Shared {
             files,
             mode,
@@ -105,7 +108,7 @@ impl Tls {
                 error: None,
                 failures: 0,
             }),
-            requirements: Mutex::default(),
+            requirements: Mutex::new(requirements),
             last_read: Mutex::new(Instant::now()),
             revoked: watch::Sender::default(),
         })))
@@ -129,16 +132,22 @@ impl Tls {
         self.current().identity.clone()
     }
 
-    /// When the current certificate expires.
+    /// When the current certificate expires, or an intermediate that it needs if that is sooner.
     #[must_use]
     pub fn expires_at(&self) -> SystemTime {
-        self.current().certificate.expires_at()
+        self.expiry().at
     }
 
-    /// The earliest expiry in the CA bundle.
+    /// When the trusted CA that the certificate chains to expires. See [`Expiry::ca_at`].
     #[must_use]
     pub fn ca_expires_at(&self) -> SystemTime {
-        self.current().ca_expires_at
+        self.expiry().ca_at
+    }
+
+    /// When the current certificate and its CA expire, and when their renewals are overdue.
+    #[must_use]
+    pub fn expiry(&self) -> Expiry {
+        self.current().expiry
     }
 
     /// Why the files on disk are not in use, if the last reload failed.
@@ -151,8 +160,8 @@ impl Tls {
     /// Reads the files now.
     ///
     /// # Errors
-    /// As for [`Self::load`], or the new certificate is outside its validity period or does not
-    /// suit the listener.
+    /// As for [`Self::load`], or the new certificate is outside its validity period, has lost
+    /// an extended key usage or does not suit the listener.
     pub fn reload(&self) -> Result<(), Error> {
         self.reload_locked(&mut lock(&self.0.last_read))
     }
@@ -173,6 +182,16 @@ impl Tls {
             requirements.push(Requirement::Name(current.identity.name().to_owned()));
         }
         current.check(&requirements).map_err(unusable)?;
+        // Not an error, because a lone server never dials and some nodes are never dialed.
+        for usage in [Usage::SERVER, Usage::CLIENT] {
+            match current.certificate.check_usage(usage) {
+                Ok(()) => requirements.push(Requirement::Usage(usage)),
+                Err(problem) => tracing::warn!(
+                    cert = %self.0.files.cert.display(),
+                    "{problem}; peers will reject it for that usage"
+                ),
+            }
+        }
         lock(&self.0.requirements).extend(requirements);
         Ok(())
     }
@@ -263,7 +282,7 @@ impl Tls {
                 "the certificate does not verify against this process's CA file; peers may reject it"
             );
         }
-        let expires = humantime::format_rfc3339_seconds(new.certificate.expires_at());
+        let expires = humantime::format_rfc3339_seconds(new.expiry.at);
         tracing::info!(identity = %new.identity, %expires, "reloaded the TLS files");
         lock(&self.0.loaded).credentials = Arc::new(new);
         Ok(())

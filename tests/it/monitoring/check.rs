@@ -66,11 +66,17 @@ async fn the_check_command_tracks_a_cluster_from_healthy_to_unreachable_with_onl
     shows(&cluster, &strict, 0, &["3 of 3 voters", "3 of 3 members"]).await;
     let _ = run(&cluster, "check typo").await.refused(&["UnknownRing"]);
 
-    cluster
-        .pki()
-        .renew("viewer/v?ring=r", Duration::from_secs(3_600));
+    // Certificates are backdated by 5 minutes, so 90 s is under a quarter of the lifetime.
+    let renew = |seconds| {
+        cluster
+            .pki()
+            .renew("viewer/v?ring=r", Duration::from_secs(seconds))
+    };
+    renew(90);
     shows(&cluster, &check, 0, &["certificate_expiring"]).await;
     shows(&cluster, &strict, 1, &["certificate_expiring"]).await;
+    renew(3_600);
+    shows(&cluster, &strict, 0, &["3 of 3 voters"]).await;
 
     kill(&mut cluster, "n1").await;
     shows(

@@ -2,14 +2,15 @@
 
 use std::time::SystemTime;
 
-use annulus_security::{Mode, Tls};
+use annulus_security::{Expiry, Mode, Tls};
 
 use super::report::{
     Check,
     Status::{Critical, Warning},
 };
 use crate::output::{
-    tls::{date, expiry_warning, time},
+    expiry::{ca_warning, certificate_warning},
+    tls::date,
     views::ClusterView,
 };
 
@@ -17,11 +18,9 @@ const NAME: &str = "certificates";
 
 pub fn check(cluster: &ClusterView, own: Option<&Tls>) -> Check {
     let mut check = Check::new(NAME, "");
-    let (mut expiries, mut authorities) = (Vec::new(), Vec::new());
+    let mut chains = Vec::new();
     if let Some(own) = own {
-        expiry(&mut check, None, "your certificate", own.expires_at());
-        expiries.push(own.expires_at());
-        authorities.push((own.ca_expires_at(), "this command".to_owned()));
+        chains.push((None, "your certificate".to_owned(), own.expiry()));
     }
     let servers = cluster.servers.iter().map(|server| {
         let reached = cluster.freshness.linearizable && server.trouble.is_none();
@@ -50,23 +49,20 @@ pub fn check(cluster: &ClusterView, own: Option<&Tls>) -> Check {
                 "correct the files before the process restarts; it still uses the previous ones";
             check.warn("tls_reload_failed", ring, message, remedy);
         }
-        let expires = time(tls.expires_at_ms);
-        expiry(
-            &mut check,
-            ring,
-            &format!("the certificate of {name}"),
-            expires,
-        );
-        expiries.push(expires);
-        authorities.push((time(tls.ca_expires_at_ms), name));
+        chains.push((ring, format!("the certificate of {name}"), tls.expiry()));
     }
     // Plaintext is a finding only in a cluster that has begun to use TLS.
-    let Some(first) = expiries.iter().min() else {
+    let Some(first) = chains.iter().map(|(_, _, expiry)| expiry.at).min() else {
         return Check::skipped(NAME, "TLS is not in use");
     };
-    // An expired CA is not critical by itself, because the bundle may also hold its successor.
-    if let Some((expires, name)) = authorities.into_iter().min()
-        && let Some(message) = expiry_warning(&format!("a CA that {name} trusts"), expires)
+    for (ring, what, expiry) in &chains {
+        check_chain(&mut check, *ring, what, expiry);
+    }
+    // An expired CA is not critical, because only the Python and Node.js clients check its dates.
+    if let Some((_, what, expiry)) = chains
+        .iter()
+        .min_by_key(|(_, _, expiry)| expiry.ca_renew_by)
+        && let Some(message) = ca_warning(what, expiry)
     {
         let remedy =
             "add a new CA to every bundle, reissue the certificates, then remove the old CA";
@@ -74,22 +70,27 @@ pub fn check(cluster: &ClusterView, own: Option<&Tls>) -> Check {
     }
     check.summary = format!(
         "{} checked; the first expires {}",
-        expiries.len(),
-        date(*first)
+        chains.len(),
+        date(first)
     );
     check
 }
 
-fn expiry(check: &mut Check, ring: Option<&str>, what: &str, expires: SystemTime) {
-    let Some(message) = expiry_warning(what, expires) else {
+fn check_chain(check: &mut Check, ring: Option<&str>, what: &str, expiry: &Expiry) {
+    let Some(message) = certificate_warning(what, expiry) else {
         return;
     };
-    let (severity, code) = if expires <= SystemTime::now() {
+    let (severity, code) = if expiry.at <= SystemTime::now() {
         (Critical, "certificate_expired")
     } else {
         (Warning, "certificate_expiring")
     };
-    let remedy = "replace its files, which needs no restart; see `annulus cert issue --help`";
+    let remedy = match expiry.intermediate_at {
+        Some(_) => {
+            "renew the intermediate CA, then replace the certificate file, which needs no restart"
+        }
+        None => "replace its files, which needs no restart; see `annulus cert issue --help`",
+    };
     check.add(severity, code, ring, message, remedy);
 }
 
@@ -123,5 +124,35 @@ mod tests {
                 "ca_expiring"
             ]
         );
+    }
+
+    #[test]
+    fn a_short_lived_certificate_is_a_finding_only_once_its_renewal_is_overdue() {
+        let now = SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
+        let hours = |count: i64| (now.as_secs() * 1_000).saturating_add_signed(count * 3_600_000);
+        for (renew_by_ms, codes) in [
+            (Some(hours(1)), &[][..]),
+            (Some(hours(-1)), &["certificate_expiring"][..]),
+            // An older release reports no deadline.
+            (None, &["certificate_expiring"][..]),
+        ] {
+            let tls = TlsStatus {
+                mode: "require".to_owned(),
+                expires_at_ms: hours(5),
+                renew_by_ms,
+                ca_expires_at_ms: hours(48),
+                ca_renew_by_ms: Some(hours(24)),
+                ..TlsStatus::default()
+            };
+            let server = ServerView {
+                tls: Some(tls.into()),
+                ..ServerView::default()
+            };
+            let cluster = ClusterView {
+                servers: vec![server],
+                ..ClusterView::default()
+            };
+            assert_eq!(check(&cluster, None).codes(), codes);
+        }
     }
 }

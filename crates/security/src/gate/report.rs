@@ -112,16 +112,27 @@ impl Collector for Gauges {
                 .unwrap_or_default()
                 .as_secs()
         };
+        let expiry = tls.expiry();
         for (name, help, value) in [
             (
                 "tls_certificate_expiry_timestamp_seconds",
-                "When the certificate in use expires.",
-                unix(tls.expires_at()),
+                "When the certificate in use or one of its intermediates expires.",
+                unix(expiry.at),
+            ),
+            (
+                "tls_certificate_renew_by_timestamp_seconds",
+                "When the renewal of the certificate or an intermediate is overdue.",
+                unix(expiry.renew_by),
             ),
             (
                 "tls_ca_expiry_timestamp_seconds",
-                "The earliest expiry in the CA bundle.",
-                unix(tls.ca_expires_at()),
+                "When the trusted CA that the certificate chains to expires.",
+                unix(expiry.ca_at),
+            ),
+            (
+                "tls_ca_renew_by_timestamp_seconds",
+                "When the replacement of the certificate's CA is overdue.",
+                unix(expiry.ca_renew_by),
             ),
             (
                 "tls_reload_failed",

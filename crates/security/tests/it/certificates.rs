@@ -5,9 +5,9 @@ use tempfile::TempDir;
 
 use crate::support::*;
 
-const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
+pub const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
 
-fn openssl(dir: &Path, args: &str) {
+pub fn openssl(dir: &Path, args: &str) {
     let output = Command::new("openssl")
         .current_dir(dir)
         .args(args.split_whitespace())
@@ -20,7 +20,7 @@ fn openssl(dir: &Path, args: &str) {
     );
 }
 
-fn request(dir: &Path, key: &str, name: &str, extra: &str) {
+pub fn request(dir: &Path, key: &str, name: &str, extra: &str) {
     openssl(
         dir,
         &format!(
@@ -29,7 +29,7 @@ fn request(dir: &Path, key: &str, name: &str, extra: &str) {
     );
 }
 
-fn leaf(dir: &Path, key: &str, name: &str, names: &str) -> TlsFiles {
+pub fn leaf(dir: &Path, key: &str, name: &str, names: &str) -> TlsFiles {
     let extra = format!(
         "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName={names}"
     );
@@ -147,7 +147,8 @@ fn errors_never_contain_a_private_key() {
 #[test]
 fn all_roots_of_a_ca_bundle_load_in_any_text_encoding() {
     let pki = Pki::new();
-    let files = pki.files(&pki.issue("viewer/v"));
+    // For a certificate from neither root, the earliest expiry in the bundle is reported.
+    let files = pki.files(&Pki::new().issue("viewer/v"));
     let sooner = Authority::generate(CA_VALIDITY / 2).unwrap();
     let (first, second) = (pki.ca.certificate_pem(), sooner.certificate_pem());
     let marked = format!("\u{feff}{first}\u{feff}{second}");

@@ -4,6 +4,7 @@
 mod access;
 mod certificates;
 mod handshakes;
+mod issuers;
 mod limits;
 mod rotation;
 mod support;
