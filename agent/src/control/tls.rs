@@ -9,11 +9,15 @@ use annulus_security::Gate;
 /// The TLS status to report to the leader, or `None` without TLS.
 pub(super) fn status(dial: &Dial, gate: &Gate) -> Option<v1::TlsStatus> {
     let tls = dial.credentials()?;
+    let expiry = tls.expiry();
     Some(v1::TlsStatus {
         mode: tls.mode().to_string(),
         identity: tls.identity().to_string(),
-        expires_at_ms: unix_ms(tls.expires_at()),
-        ca_expires_at_ms: unix_ms(tls.ca_expires_at()),
+        expires_at_ms: unix_ms(expiry.at),
+        ca_expires_at_ms: unix_ms(expiry.ca_at),
+        renew_by_ms: Some(unix_ms(expiry.renew_by)),
+        ca_renew_by_ms: Some(unix_ms(expiry.ca_renew_by)),
+        intermediate_expires_at_ms: expiry.intermediate_at.map(unix_ms),
         reload_error: tls.reload_error(),
         plaintext_connections: gate.plaintext_connections() as u64,
         denied_calls: gate.denied_calls(),

@@ -7,7 +7,7 @@ use crate::{
     admin::{read_mode, survey},
     exit::{Failure, Kind, Result},
     input::Global,
-    output::{render, tls::expiry_warning, views::ClusterView},
+    output::{expiry::certificate_warning, render, views::ClusterView},
 };
 
 /// `annulus status`.
@@ -27,7 +27,7 @@ pub struct StatusArgs {
 pub async fn run(global: &Global, args: &StatusArgs) -> Result {
     let admin = global.admin()?;
     if let Some(tls) = global.tls.load(None)?
-        && let Some(warning) = expiry_warning("your certificate", tls.expires_at())
+        && let Some(warning) = certificate_warning("your certificate", &tls.expiry())
     {
         eprintln!("WARNING: {warning}");
     }

@@ -3,6 +3,7 @@
 pub mod changes;
 mod conditions;
 mod convert;
+pub mod expiry;
 pub mod hints;
 pub mod load;
 pub mod progress;

@@ -6,15 +6,17 @@ use std::{
 };
 
 use annulus_proto::v1;
-use annulus_security::Mode;
+use annulus_security::{Expiry, Mode};
 use serde::Serialize;
 
 use super::{
+    expiry::{ca_warning, certificate_warning},
     render::Wide,
     views::{NodeView, ServerView},
 };
 
-const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
+/// The warning period for a release that reports no renewal deadline.
+const DEFAULT_NOTICE_MS: u64 = 14 * 86_400_000;
 const NODE_WARNINGS: usize = 5;
 /// The end of the year 9999, the last time that RFC 3339 can express.
 const LAST_MS: u64 = 253_402_300_799_000;
@@ -26,10 +28,16 @@ pub struct TlsView {
     pub mode: String,
     /// `ROLE/NAME` from its certificate.
     pub identity: String,
-    /// When the certificate expires, in Unix milliseconds.
+    /// When the certificate or one of its intermediates expires, in Unix milliseconds.
     pub expires_at_ms: Wide,
-    /// The earliest expiry in its CA bundle.
+    /// When the trusted CA that the certificate chains to expires.
     pub ca_expires_at_ms: Wide,
+    /// When the renewal of the certificate or an intermediate is overdue.
+    pub renew_by_ms: Option<Wide>,
+    /// When the replacement of the CA is overdue.
+    pub ca_renew_by_ms: Option<Wide>,
+    /// The expiry of the intermediate that determines `renew_by_ms`, if one does.
+    pub intermediate_expires_at_ms: Option<Wide>,
     /// The error from the last reload, if the files on disk could not be loaded.
     pub reload_error: Option<String>,
     /// Open inbound connections without TLS.
@@ -45,6 +53,9 @@ impl From<v1::TlsStatus> for TlsView {
             identity: tls.identity,
             expires_at_ms: tls.expires_at_ms.into(),
             ca_expires_at_ms: tls.ca_expires_at_ms.into(),
+            renew_by_ms: tls.renew_by_ms.map(Wide),
+            ca_renew_by_ms: tls.ca_renew_by_ms.map(Wide),
+            intermediate_expires_at_ms: tls.intermediate_expires_at_ms.map(Wide),
             reload_error: tls.reload_error,
             plaintext_connections: tls.plaintext_connections.into(),
             denied_calls: tls.denied_calls.into(),
@@ -53,10 +64,23 @@ impl From<v1::TlsStatus> for TlsView {
 }
 
 impl TlsView {
+    pub(crate) fn expiry(&self) -> Expiry {
+        let renew_by = |reported: Option<Wide>, at: Wide| {
+            time(reported.unwrap_or(Wide(at.0.saturating_sub(DEFAULT_NOTICE_MS))))
+        };
+        Expiry {
+            at: time(self.expires_at_ms),
+            renew_by: renew_by(self.renew_by_ms, self.expires_at_ms),
+            intermediate_at: self.intermediate_expires_at_ms.map(time),
+            ca_at: time(self.ca_expires_at_ms),
+            ca_renew_by: renew_by(self.ca_renew_by_ms, self.ca_expires_at_ms),
+        }
+    }
+
     fn warnings(&self) -> impl Iterator<Item = String> {
         [
-            expiry_warning("the certificate", time(self.expires_at_ms)),
-            expiry_warning("a trusted CA", time(self.ca_expires_at_ms)),
+            certificate_warning("the certificate", &self.expiry()),
+            ca_warning("the certificate", &self.expiry()),
             self.reload_error
                 .as_ref()
                 .map(|error| format!("cannot reload the TLS files: {error}")),
@@ -78,16 +102,6 @@ pub fn time(unix_ms: Wide) -> SystemTime {
 
 pub fn date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
-}
-
-/// Returns a warning if `what` has expired or expires within 14 days.
-pub fn expiry_warning(what: &str, expires_at: SystemTime) -> Option<String> {
-    let verb = match expires_at.duration_since(SystemTime::now()) {
-        Ok(left) if left > WARN_BEFORE => return None,
-        Ok(_) => "expires soon,",
-        Err(_) => "expired",
-    };
-    Some(format!("{what} {verb} at {}", date(expires_at)))
 }
 
 /// Writes a line and any warnings for each server that reports TLS.
@@ -162,6 +176,5 @@ mod tests {
         for part in ["expired at 1970", "no key", "plaintext"] {
             assert!(text.contains(part), "{text}");
         }
-        assert!(expiry_warning("it", SystemTime::now() + WARN_BEFORE / 2).is_some());
     }
 }
