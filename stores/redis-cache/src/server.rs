@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use redis::{
-    Client, Connection, ConnectionAddr, ConnectionLike as _, ErrorKind, InfoDict,
+    Client, Connection, ConnectionAddr, ConnectionInfo, ConnectionLike as _, ErrorKind, InfoDict,
     IntoConnectionInfo as _, RedisError, RedisResult, cmd, io::tcp::TcpSettings,
 };
 
@@ -75,7 +75,10 @@ impl ServerError {
 pub(crate) struct Server {
     /// The URL for messages, without credentials.
     url: String,
-    client: Client,
+    info: ConnectionInfo,
+    tls: RedisTls,
+    /// Has the last certificates that worked.
+    client: Mutex<Client>,
     /// Connections with the time of their last use.
     idle: Mutex<Vec<(Session, Instant)>>,
     history: Mutex<History>,
@@ -123,24 +126,34 @@ impl Server {
         let unparsed = |source| error("parse its address", source);
         let info = url.into_connection_info().map_err(unparsed)?;
         let info = info.set_tcp_settings(TcpSettings::default().set_nodelay(true));
-        let client = if *tls == RedisTls::default() {
-            Client::open(info).map_err(unparsed)?
-        } else {
-            tls.load()
-                .map_err(RedisError::from)
-                .and_then(|certificates| Client::build_with_tls(info, certificates))
-                .map_err(|source| error("set up TLS", source))?
-        };
+        let client = tls
+            .client(info)
+            .map_err(|source| error("set up TLS", source))?;
         Ok(Self {
             url: shown,
-            client,
+            info: client.get_connection_info().clone(),
+            tls: tls.clone(),
+            client: Mutex::new(client),
             idle: Mutex::default(),
             history: Mutex::default(),
         })
     }
 
     fn connect(&self) -> RedisResult<Session> {
-        let connection = self.client.get_connection_with_timeout(TIMEOUT)?;
+        let connect = |client: &Client| client.get_connection_with_timeout(TIMEOUT);
+        let renewed = self.tls.client(self.info.clone()).and_then(|client| {
+            let connection = connect(&client)?;
+            *lock(&self.client) = client;
+            Ok(connection)
+        });
+        let connection = match renewed {
+            // An issuer may be halfway through replacing the files.
+            Err(error) if self.tls != RedisTls::default() && !error.is_timeout() => {
+                let last = lock(&self.client).clone();
+                connect(&last).map_err(|_| error)?
+            }
+            result => result?,
+        };
         connection.set_read_timeout(Some(TIMEOUT))?;
         connection.set_write_timeout(Some(TIMEOUT))?;
         Ok(Session::new(connection))
@@ -185,13 +198,13 @@ impl Server {
     }
 
     pub(crate) fn uses_tls(&self) -> bool {
-        let address = self.client.get_connection_info().addr();
+        let address = self.info.addr();
         matches!(address, ConnectionAddr::TcpTls { .. })
     }
 
     /// The server's TCP address, or `None` for a Unix socket.
     pub(crate) fn host_and_port(&self) -> Option<(&str, u16)> {
-        match self.client.get_connection_info().addr() {
+        match self.info.addr() {
             ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
                 Some((host, *port))
             }

@@ -5,10 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use redis::{ClientTlsConfig, TlsCertificates};
+use redis::{Client, ClientTlsConfig, ConnectionInfo, RedisResult, TlsCertificates};
 
-/// PEM files for `rediss://`, read once. The default trusts the system's roots and presents no
-/// certificate.
+/// PEM files for `rediss://`, read again for each connection. The default trusts the system's roots and
+/// presents no certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RedisTls {
@@ -19,7 +19,15 @@ pub struct RedisTls {
 }
 
 impl RedisTls {
-    pub(crate) fn load(&self) -> io::Result<TlsCertificates> {
+    /// A client with the files' current content.
+    pub(crate) fn client(&self, info: ConnectionInfo) -> RedisResult<Client> {
+        match *self == Self::default() {
+            true => Client::open(info),
+            false => Client::build_with_tls(info, self.load()?),
+        }
+    }
+
+    fn load(&self) -> io::Result<TlsCertificates> {
         let client_tls = match &self.identity {
             Some((cert, key)) => Some(ClientTlsConfig {
                 client_cert: read("certificate", cert)?,

@@ -45,6 +45,18 @@ pub(crate) enum FenceError {
     Taken(String),
 }
 
+/// The node whose fence the server holds, if any.
+pub(crate) fn holder(server: &Server) -> Result<Option<String>, ServerError> {
+    server.with("read the fence", |connection| {
+        cmd("HGET").arg((FENCE_KEY, "holder")).query(connection)
+    })
+}
+
+/// How a fence names the node of `view`.
+pub(crate) fn holder_of(view: &NodeView) -> String {
+    format!("{}/{}", view.ring, view.node)
+}
+
 #[derive(Debug)]
 pub(crate) struct Fence {
     /// A file that exists once this agent has first written [`FENCE_KEY`]. From then on, entries in a

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_agent::NodeView;
 use annulus_ring::{Availability, Lookup, Slot, Step};
 
-use super::HEAD;
+use super::{HEAD, holder_of};
 use crate::server::Inspection;
 
 pub(super) type Fields = BTreeMap<String, String>;
@@ -62,7 +62,7 @@ impl State {
             run: server.identity.run.clone(),
             promoted: server.identity.promoted.clone(),
             replid: Some(server.replid.clone()),
-            holder: format!("{}/{}", view.ring, view.node),
+            holder: holder_of(view),
             lineage: format!(
                 "{} {incarnation} {} {}",
                 snapshot.cluster_id, layout.hash, layout.seed

@@ -18,7 +18,7 @@ use tracing::info;
 
 use crate::{
     entry::Entry,
-    fence::{Fence, FenceError},
+    fence::{self, Fence, FenceError},
     lock,
     problems::Problems,
     request::Rejected,
@@ -256,6 +256,19 @@ impl CacheStore for RedisStore {
     fn usage(&self) -> Option<Usage> {
         // `health` reports an unreachable server.
         Some(self.inner.server.usage().unwrap_or_default())
+    }
+
+    fn foreign_keys(&self) -> Result<u64, StoreError> {
+        let server = &self.inner.server;
+        if let Some(holder) = fence::holder(server).map_err(failed)? {
+            let view = self.catalog().view();
+            let view = view.ok_or_else(|| failed(Rejected::Unready))?;
+            // The keys are left from this node's earlier membership or aborted join.
+            if holder == fence::holder_of(&view) {
+                return Ok(0);
+            }
+        }
+        Ok(server.usage().map_err(failed)?.keys.unwrap_or(0))
     }
 
     fn health(&self) -> Health {

@@ -401,3 +401,23 @@ async fn status_names_what_blocks_a_join_and_what_it_skipped() {
     }
     fleet.control.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn a_server_that_holds_keys_joins_only_if_their_loss_is_accepted() {
+    let mut fleet = Fleet::bootstrap(Redis::start(), Redis::start()).await;
+    let used = Redis::start();
+    used.run("MSET a 1 b 2 c 3");
+    fleet.node("n3", used).await;
+    let mut join = v1::JoinNodeRequest {
+        ring: RING.to_owned(),
+        node: "n3".to_owned(),
+        ..v1::JoinNodeRequest::default()
+    };
+    let refused = fleet.admin.join_node(join.clone()).await.unwrap_err();
+    assert!(refused.to_string().contains("3 key"), "{refused}");
+    assert_eq!(fleet.held()["n3"].len(), 3);
+    join.accept = true;
+    fleet.admin.join_node(join).await.unwrap();
+    fleet.at_rest("n3", true).await;
+}

@@ -67,3 +67,33 @@ fn rediss_verifies_the_server_and_presents_a_certificate() {
         "certificates need rediss://"
     );
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn rediss_uses_renewed_certificates_and_survives_half_written_ones() {
+    let (redis, port) = (Redis::start(), super::free_port());
+    let issue = || {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(dir.path(), CA_VALIDITY).unwrap();
+        let hosts = ["127.0.0.1".to_owned()];
+        let issued = authority.issue(&"node/n1".parse().unwrap(), &hosts, CERT_VALIDITY);
+        issued.unwrap().write(dir.path(), "n1").unwrap();
+        for name in ["ca.crt", "n1.crt", "n1.key"] {
+            std::fs::copy(dir.path().join(name), redis.dir.path().join(name)).unwrap();
+        }
+    };
+    let file = |name| redis.dir.path().join(name);
+    issue();
+    let tls = RedisTls {
+        ca: Some(file("ca.crt")),
+        identity: Some((file("n1.crt"), file("n1.key"))),
+    };
+    let server = Server::new(&format!("rediss://127.0.0.1:{port}"), &tls).unwrap();
+    issue();
+    redis.run("CONFIG SET tls-ca-cert-file ca.crt tls-cert-file n1.crt tls-key-file n1.key");
+    redis.run(&format!("CONFIG SET tls-port {port}"));
+    server.inspect().unwrap();
+    std::fs::write(file("n1.key"), "").unwrap();
+    server.reconnect();
+    server.inspect().unwrap();
+}
