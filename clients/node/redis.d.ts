@@ -13,6 +13,17 @@ export interface RedisCacheOptions {
   addresses?: Readonly<Record<string, string>>;
 }
 
+/** Strings are encoded as UTF-8. */
+export type Value = string | Uint8Array;
+
+/** A `Map`, another iterable of pairs, or a plain object. */
+export type Entries = Iterable<readonly [Key, Value]> | Readonly<Record<string, Value>>;
+
+export interface WriteOptions {
+  /** A positive integer. Without it, the entry does not expire. */
+  ttlMs?: number | null;
+}
+
 /**
  * A cache on the Redis servers of a ring. Calls throw `CacheError`, or what `Client.lookup` throws.
  * A write that throws may have been applied, or may still be.
@@ -23,8 +34,19 @@ export class RedisCache {
   get(key: Key): Promise<Buffer | null>;
   /** Returns values in the order of `keys`. Servers are asked in parallel, for 500 keys at a time. */
   getMany(keys: readonly Key[]): Promise<(Buffer | null)[]>;
-  set(key: Key, value: string | Uint8Array, options?: { ttlMs?: number | null }): Promise<void>;
+  set(key: Key, value: Value, options?: WriteOptions): Promise<void>;
+  /**
+   * Not atomic: if one server fails, the other servers' keys are written before the call throws.
+   * The last value of a repeated key wins. `timeoutMs` covers the whole batch.
+   */
+  setMany(entries: Entries, options?: WriteOptions): Promise<void>;
   delete(key: Key): Promise<void>;
+  /** Fails as `setMany` does. */
+  deleteMany(keys: readonly Key[]): Promise<void>;
+  /** Sets the key if it is absent, and returns whether it did. Not a lock: a cache can lose an entry at any time. */
+  add(key: Key, value: Value, options?: WriteOptions): Promise<boolean>;
+  /** Replaces the key's expiry, or removes it without `ttlMs`. Returns false if the key is absent. */
+  touch(key: Key, options?: WriteOptions): Promise<boolean>;
   /** Closes the Redis connections, but not the client. */
   close(): void;
 }

@@ -1,27 +1,28 @@
-/** One connection to a Redis server, which runs the fence script. */
-
-import { createHash } from 'node:crypto';
-import { readFileSync } from 'node:fs';
+/** One connection to a Redis server. It never reconnects, so it cannot reach a server that it has not identified. */
 
 import { Redis } from 'ioredis';
 
 import { within } from './deadline.js';
+import { Unanswered, isReplyError } from './redis-errors.js';
+import { Identity } from './redis-identity.js';
 
 /** @import { Deadline } from './deadline.js' */
-/** @typedef {string | number | Buffer} Argument */
+/**
+ * @typedef {string | number | Buffer} Argument
+ * @typedef {[name: string, ...args: Argument[]]} Command
+ */
 
-const SCRIPT = readFileSync(new URL('fence.lua', import.meta.url));
-const SHA = createHash('sha1').update(SCRIPT).digest('hex');
 /** The least age at which a connection is replaced, so that stale DNS does not cost one per request. */
 const REDIAL_MS = 1_000;
-
-/** A write was sent and got no reply. */
-export class Unanswered extends Error {}
 
 export class Connection {
   #redis;
   #ready;
   #options;
+  /** Unset until a request needs it, and again after a fault. @type {Promise<Identity> | undefined} */
+  #identity;
+  /** The latest check of the identity. */
+  #check = Promise.resolve();
   /** The first connection error. ioredis rejects commands with a generic one. @type {Error | undefined} */
   #error;
   /** Commands that have timed out and are still unanswered. */
@@ -45,6 +46,8 @@ export class Connection {
       // A queued or replayed write could overwrite a later one.
       enableOfflineQueue: false,
       retryStrategy: null,
+      // A maintenance handoff would swap the socket for one to another server.
+      maintNotifications: 'disabled',
     });
     this.#redis.on('error', (error) => {
       this.#error ??= error;
@@ -78,59 +81,93 @@ export class Connection {
   }
 
   /**
-   * Runs the script. Nothing is sent after the deadline.
+   * Sends one pipeline, but nothing after the deadline. A write waits for its replies until then.
    *
-   * A write waits for its reply until the deadline and must not be repeated without one: the first request
-   * could still be in the network, and would then undo a later write.
+   * Returns a reply or an error for each command. With a `fault`, the commands ran, but possibly on a server whose
+   * role has changed. Throws `Unanswered` if writes were sent and timed out; after other errors nothing was written.
    *
-   * @param {Argument[]} args @param {Deadline} deadline @param {boolean} isWrite
+   * @param {(identity: Identity) => Command[]} build @param {Deadline} deadline @param {boolean} isWrite
    */
-  async run(args, deadline, isWrite) {
-    let unanswered = false;
-    /** @param {string} command @param {Argument} script */
-    const send = (command, script) => {
-      const sent = this.#send(command, [script, ...args], deadline);
-      const bounded = this.#bounded(sent);
-      if (!isWrite) return bounded;
+  async send(build, deadline, isWrite) {
+    let sent = false;
+    const exchange = async () => {
+      const identity = await (this.#identity ??= this.#identify());
+      if (identity.fault) throw identity.fault;
+      const commands = build(identity);
+      if (deadline.leftMs === 0) throw new Error('the deadline has passed');
+      const pending = this.#pipeline(commands, identity, isWrite);
+      sent = true;
+      const bounded = this.#bounded(pending);
       bounded.catch(() => {});
-      unanswered = true;
-      return sent.catch((error) => {
-        unanswered = error.name !== 'ReplyError';
-        throw error;
-      });
+      return { replies: await (isWrite ? pending : bounded), identity, fault: identity.fault };
     };
-    const reply = this.#ready
-      .then(() => send('evalsha', SHA))
-      .catch((error) => {
-        if (error.message.startsWith('NOSCRIPT')) return send('eval', SCRIPT);
-        throw this.#error ?? error;
-      });
-    // One more millisecond, because a timer can fire just before the deadline.
-    const result = within(deadline.leftMs + 1, reply, () => new Error('no reply before the deadline'));
+    const expired = () => new (isWrite && sent ? Unanswered : Error)('no reply before the deadline');
     this.#running += 1;
     try {
-      return /** @type {[status: number, epoch: number, ...results: (Buffer | null)[]]} */ (await result);
-    } catch (error) {
-      throw unanswered ? new Unanswered(/** @type {Error} */ (error).message) : error;
+      // One more millisecond, because a timer can fire just before the deadline.
+      return await within(deadline.leftMs + 1, exchange(), expired);
     } finally {
       this.#running -= 1;
       if (this.#retired && this.#running === 0) this.close();
     }
   }
 
-  /** @param {string} command @param {Argument[]} args @param {Deadline} deadline */
-  #send(command, args, deadline) {
-    if (deadline.leftMs === 0) throw new Error('the deadline has passed');
+  async #identify() {
+    try {
+      await this.#ready;
+      this.#needOpen();
+      const askedAt = performance.now();
+      const sections = Promise.all([this.#redis.info('server'), this.#redis.info('replication')]);
+      const [server, replication] = await this.#bounded(sections);
+      return new Identity(server, replication, askedAt);
+    } catch (error) {
+      this.#identity = undefined;
+      throw this.#error ?? error;
+    }
+  }
+
+  /**
+   * Writes the commands, and a check of the identity if one is due. The promise never rejects.
+   *
+   * @param {Command[]} commands @param {Identity} identity @param {boolean} isWrite @returns {Promise<unknown[]>}
+   */
+  #pipeline(commands, identity, isWrite) {
+    this.#needOpen();
+    /** @param {Error} error */
+    const explain = (error) => {
+      if (isReplyError(error)) return error;
+      return new (isWrite ? Unanswered : Error)((this.#error ?? error).message);
+    };
+    const { stream } = this.#redis;
+    stream.cork();
+    const replies = commands.map(([name, ...args]) => this.#redis.callBuffer(name, args).catch(explain));
+    if (identity.claimCheck()) this.#check = this.#recheck(identity);
+    stream.uncork();
+    // An earlier check that is still running decides these replies too.
+    return Promise.all([Promise.all(replies), this.#check]).then(([all]) => all);
+  }
+
+  /** @param {Identity} identity */
+  async #recheck(identity) {
+    try {
+      identity.check(await this.#redis.info('replication'));
+    } catch (error) {
+      if (!identity.fault) this.#identity = undefined;
+      identity.fault ??= /** @type {Error} */ (error);
+    }
+  }
+
+  #needOpen() {
     if (this.#overdue > 0) throw new Error(`no reply for more than ${this.#options.attemptTimeoutMs} ms`);
-    if (this.closed || !this.#redis.stream.writable) throw new Error('the connection is closed');
-    return this.#redis.callBuffer(command, args);
+    if (this.closed || !this.#redis.stream.writable) throw this.#error ?? new Error('the connection is closed');
   }
 
   /**
    * Applies the attempt timeout. The connection then stays open until the caller's deadline has passed,
    * so that a late reply to a write still arrives.
    *
-   * @param {Promise<unknown>} reply
+   * @template T
+   * @param {Promise<T>} reply
    */
   #bounded(reply) {
     const { attemptTimeoutMs, timeoutMs } = this.#options;

@@ -1,56 +1,32 @@
 /** A cache on the Redis servers of a ring. `docs/internals/redis.md` describes the protocol. */
 
-import { Deadline } from './deadline.js';
 import { toBytes } from './keys.js';
-import { COPYING } from './messages.js';
 import { needMs, needPositiveInteger, withDefaults } from './options.js';
-import { Connection, Unanswered } from './redis-connection.js';
+import { readAll } from './redis-reads.js';
+import { Ring } from './redis-ring.js';
+import { writeAll } from './redis-writes.js';
 import { endpointIsGood } from './snapshot.js';
 
+export { CacheError } from './redis-errors.js';
+
 /**
- * @import { Client, Key, Member, Table } from '../index.js'
- * @import { RedisCacheOptions } from '../redis.js'
- * @import { Argument } from './redis-connection.js'
- */
-/**
- * @typedef {{ table: Table, deadline: Deadline }} Attempt
- * @typedef {{ key: Buffer, slot: number }} Entry
- * @typedef {Entry & { index: number, candidates: Member[], unready: boolean }} Read
+ * @import { Client, Key } from '../index.js'
+ * @import { Entries, RedisCacheOptions, Value, WriteOptions } from '../redis.js'
+ * @import { Write } from './redis-writes.js'
  */
 
-const OK = 0;
-const STALE = 1;
-const BATCH = 500;
-const FIRST_PAUSE_MS = 5;
-const MAX_PAUSE_MS = 100;
 const RESERVED = 'annulus:';
+const EMPTY = Buffer.alloc(0);
 /** @type {Required<RedisCacheOptions>} */
 const DEFAULTS = { timeoutMs: 5_000, attemptTimeoutMs: 1_000, redis: {}, addresses: {} };
 const REDIS_OPTIONS = ['username', 'password', 'db', 'tls', 'family', 'connectionName'];
 
-export class CacheError extends Error {
-  name = 'CacheError';
-
-  /** @param {import('../redis.js').CacheError['kind']} kind @param {string} message */
-  constructor(kind, message) {
-    super(message);
-    this.kind = kind;
-  }
-}
-
 export class RedisCache {
-  #client;
-  #options;
-  /** By address. @type {Map<string, Connection>} */
-  #connections = new Map();
-  /** @type {Table | undefined} */
-  #lastTable;
-  #closed = false;
+  #ring;
 
   /** @param {Pick<Client, 'table' | 'refresh'>} client @param {RedisCacheOptions} [options] */
   constructor(client, options = {}) {
-    this.#client = client;
-    this.#options = checked(options);
+    this.#ring = new Ring(client, checked(options));
   }
 
   /** @param {Key} key */
@@ -60,204 +36,90 @@ export class RedisCache {
 
   /** @param {readonly Key[]} keys */
   async getMany(keys) {
-    if (!Array.isArray(keys)) throw new TypeError(`keys: an array, not ${typeof keys}`);
-    const encoded = Array.from(keys, cacheKey);
-    /** @type {Map<number, Buffer | null>} */
-    const values = new Map();
-    await this.#retry((attempt) => {
-      const reads = encoded.flatMap((key, index) => {
-        if (values.has(index)) return [];
-        const { slot, owner, toTry } = attempt.table.lookup(key);
-        // Writers skip a replica that is down, but never the owner.
-        return { key, slot, index, candidates: toTry.filter((member) => member.up || member === owner), unready: false };
-      });
-      return this.#read(attempt, reads, values);
-    });
-    return encoded.map((_, index) => values.get(index) ?? null);
+    return readAll(this.#ring, cacheKeys(keys));
   }
 
-  /** @param {Key} key @param {string | Uint8Array} value @param {{ ttlMs?: number | null }} [options] */
+  /** @param {Key} key @param {Value} value @param {WriteOptions} [options] */
   async set(key, value, options = {}) {
-    const { ttlMs } = withDefaults({ ttlMs: /** @type {number | null} */ (null) }, options);
-    if (ttlMs !== null) needPositiveInteger('ttlMs', ttlMs);
-    await this.#write('set', cacheKey(key), [Buffer.from(toBytes(value, 'value')), ttlMs ?? 0]);
+    await this.setMany([[key, value]], options);
+  }
+
+  /** @param {Entries} entries @param {WriteOptions} [options] */
+  async setMany(entries, options = {}) {
+    const ttlMs = ttlOf(options);
+    await this.#write(pairsOf(entries).map(([key, value]) => ({ op: 'set', key: cacheKey(key), value: cacheValue(value), ttlMs })));
   }
 
   /** @param {Key} key */
   async delete(key) {
-    await this.#write('del', cacheKey(key), []);
+    await this.deleteMany([key]);
+  }
+
+  /** @param {readonly Key[]} keys */
+  async deleteMany(keys) {
+    await this.#write(cacheKeys(keys).map((key) => ({ op: 'del', key, value: EMPTY, ttlMs: 0 })));
+  }
+
+  /** @param {Key} key @param {Value} value @param {WriteOptions} [options] */
+  async add(key, value, options = {}) {
+    return this.#writeIf({ op: 'add', key: cacheKey(key), value: cacheValue(value), ttlMs: ttlOf(options) });
+  }
+
+  /** @param {Key} key @param {WriteOptions} [options] */
+  async touch(key, options = {}) {
+    return this.#writeIf({ op: 'touch', key: cacheKey(key), value: EMPTY, ttlMs: ttlOf(options) });
   }
 
   close() {
-    this.#closed = true;
-    for (const connection of this.#connections.values()) connection.close();
-    this.#connections.clear();
+    this.#ring.close();
   }
 
-  /** Repeats `run` on the newest table while it returns an error. @param {(attempt: Attempt) => Promise<unknown>} run */
-  async #retry(run) {
-    const deadline = new Deadline(this.#options.timeoutMs);
-    for (let pause = FIRST_PAUSE_MS; ; pause = Math.min(2 * pause, MAX_PAUSE_MS)) {
-      const table = this.#table();
-      const error = await run({ table, deadline });
-      if (error === undefined) return;
-      // Leave time for another attempt: one that is cut short would hide this error.
-      const isLast = deadline.leftMs <= 2 * pause;
-      const refreshed = await this.#client.refresh(table, isLast ? deadline.leftMs : pause);
-      if (deadline.leftMs === 0 || (isLast && !refreshed)) throw error;
-    }
+  /** Keeps the last write of each key, because a retry could reorder them. @param {Write[]} writes */
+  #write(writes) {
+    const byKey = new Map(writes.map((write) => [write.key.toString('latin1'), write]));
+    return writeAll(this.#ring, [...byKey.values()]);
   }
 
-  /** @param {'set' | 'del'} op @param {Buffer} key @param {Argument[]} args */
-  #write(op, key, args) {
-    return this.#retry(async (attempt) => {
-      const { slot, owner, writeSet } = attempt.table.lookup(key);
-      const others = writeSet.filter((member) => member.up && member !== owner);
-      /** @param {Member} member @param {string} order */
-      const send = (member, order) => this.#call(attempt, member, op, [{ key, slot }], [order, ...args]);
-      const first = await send(owner, others.length > 0 ? 'first' : 'only');
-      if (first instanceof CacheError) return first;
-      const replies = await Promise.all(others.map((member) => send(member, `${first[0]}`)));
-      return replies.find((reply) => reply instanceof CacheError);
-    });
-  }
-
-  /**
-   * Sends each read to its next candidate and fills `values`. Returns an error if some must start over.
-   *
-   * @param {Attempt} attempt @param {Read[]} reads @param {Map<number, Buffer | null>} values
-   * @returns {Promise<CacheError | undefined>}
-   */
-  async #read(attempt, reads, values) {
-    const groups = byMember(reads, (read) => read.candidates.splice(0, 1));
-    const outcomes = groups.map(async ([member, group]) => {
-      for (let start = 0; start < group.length; start += BATCH) {
-        const batch = group.slice(start, start + BATCH);
-        const reply = await this.#call(attempt, member, 'get', batch, [member.up ? 0 : 1]);
-        if (reply instanceof CacheError) {
-          const error = await this.#failOver(attempt, batch, values, reply);
-          if (error) return error;
-        } else {
-          batch.forEach((read, at) => values.set(read.index, reply[at]));
-          this.#probe(attempt, batch.filter((_, at) => reply[at] !== null));
-        }
-      }
-      return undefined;
-    });
-    return (await Promise.all(outcomes)).find(Boolean);
-  }
-
-  /**
-   * Continues `#read` after a server failed. A key without further candidates misses if a server was unready.
-   *
-   * @param {Attempt} attempt @param {Read[]} reads @param {Map<number, Buffer | null>} values @param {CacheError} error
-   */
-  async #failOver(attempt, reads, values, error) {
-    if (error.kind === 'stale') return error;
-    for (const read of reads) read.unready ||= error.kind === 'unready';
-    const exhausted = reads.filter((read) => read.candidates.length === 0);
-    if (exhausted.length > 0) {
-      await this.#client.refresh(attempt.table, 0);
-      if (this.#client.table() !== attempt.table) return error;
-      if (exhausted.some((read) => !read.unready)) throw error;
-    }
-    return this.#read(attempt, reads, values);
-  }
-
-  /** Lets incoming replicas measure their hit ratio, in the background. @param {Attempt} attempt @param {Entry[]} hits */
-  #probe(attempt, hits) {
-    const { table } = attempt;
-    if (table.snapshot.transition?.step !== COPYING) return;
-    const groups = byMember(hits, ({ slot }) =>
-      table.writeSetOf(slot).filter((member) => member.up && !table.nodesOf(slot).includes(member)),
-    );
-    void Promise.allSettled(groups.map(([member, entries]) => this.#call(attempt, member, 'probe', entries, [])));
-  }
-
-  /**
-   * Runs one fenced operation. Returns its results or a transient error, and throws a permanent one.
-   *
-   * @param {Attempt} attempt @param {Member} member @param {string} op @param {Entry[]} entries @param {Argument[]} args
-   */
-  async #call({ table, deadline }, member, op, entries, args) {
-    const connection = this.#connect(member);
-    const { generation, epoch } = table.place;
-    const keys = ['annulus:fence', 'annulus:copy', ...entries.map(({ key }) => key)];
-    const head = [`${op} ${table.snapshot.ring}/${member.nodeId}`, `${generation}`, `${epoch}`];
-    const request = [keys.length, ...keys, ...head, ...entries.map(({ slot }) => slot), ...args];
-    const server = `Redis of ${member.nodeId} at ${this.#address(member)}`;
-    try {
-      const [status, fenced, ...results] = await connection.run(request, deadline, op === 'set' || op === 'del');
-      if (status === OK) return results;
-      if (fenced === 0) {
-        connection.retire();
-        return new CacheError('unready', `${server} has no fence of that node; check its agent and DNS`);
-      }
-      return status === STALE
-        ? new CacheError('stale', `${server} is at epoch ${fenced} and rejected epoch ${epoch}; check this client's watch`)
-        : new CacheError('unready', `${server} is not ready for epoch ${epoch}; check its agent`);
-    } catch (cause) {
-      // The ioredis error is not attached: it holds the command's arguments, which can include the password.
-      const { name, message } = /** @type {Error} */ (cause);
-      const text = `${server}: ${message || /** @type {NodeJS.ErrnoException} */ (cause).code}`;
-      if (cause instanceof Unanswered) throw new CacheError('unavailable', `${text}; the write may still be applied`);
-      if (name !== 'ReplyError' || message.startsWith('BUSY ')) return new CacheError('unavailable', text);
-      if (message.startsWith('LOADING ')) return new CacheError('unready', text);
-      throw new CacheError('failed', text);
-    }
-  }
-
-  /** The newest table. Closes the connections to servers that have left it. */
-  #table() {
-    const table = this.#client.table();
-    if (table === this.#lastTable) return table;
-    this.#lastTable = table;
-    const addresses = new Set(table.snapshot.members.map((member) => this.#address(member)));
-    for (const [address, connection] of this.#connections) {
-      if (addresses.has(address)) continue;
-      connection.close();
-      this.#connections.delete(address);
-    }
-    return table;
-  }
-
-  /** @param {Member} member */
-  #address({ nodeId, service }) {
-    const { addresses } = this.#options;
-    return Object.hasOwn(addresses, nodeId) ? addresses[nodeId] : service;
-  }
-
-  /** @param {Member} member */
-  #connect(member) {
-    if (this.#closed) throw new CacheError('failed', 'the cache is closed');
-    const address = this.#address(member);
-    if (address === null) {
-      throw new CacheError('failed', `${member.nodeId} has no service address; add it to the addresses option`);
-    }
-    let connection = this.#connections.get(address);
-    if (connection === undefined || connection.spent) {
-      connection = new Connection(address, this.#options);
-      this.#connections.set(address, connection);
-    }
-    return connection;
+  /** @param {Write} write */
+  async #writeIf(write) {
+    await writeAll(this.#ring, [write]);
+    return !write.declined;
   }
 }
 
-/**
- * @template T
- * @param {T[]} items @param {(item: T) => Member[]} membersOf
- */
-function byMember(items, membersOf) {
-  /** @type {Map<Member, T[]>} */
-  const groups = new Map();
-  for (const item of items) {
-    for (const member of membersOf(item)) {
-      const group = groups.get(member);
-      if (group) group.push(item);
-      else groups.set(member, [item]);
+/** In ms, or 0 for no expiry. @param {WriteOptions} options */
+function ttlOf(options) {
+  const { ttlMs } = withDefaults({ ttlMs: /** @type {number | null} */ (null) }, options);
+  if (ttlMs !== null) needPositiveInteger('ttlMs', ttlMs);
+  return ttlMs ?? 0;
+}
+
+/** @param {Entries} entries @returns {(readonly [Key, Value])[]} */
+function pairsOf(entries) {
+  if (typeof entries === 'object' && entries !== null) {
+    if (Symbol.iterator in entries) {
+      return Array.from(entries, (pair, at) => {
+        if (!Array.isArray(pair) || pair.length !== 2) throw new TypeError(`entries: item ${at} is not a [key, value] pair`);
+        return pair;
+      });
     }
+    // Object.entries would find nothing in a promise or an async iterable, and the call would succeed.
+    const prototype = Object.getPrototypeOf(entries);
+    if (prototype === null || Object.getPrototypeOf(prototype) === null) return Object.entries(entries);
   }
-  return [...groups];
+  const found = Object.prototype.toString.call(entries).slice('[object '.length, -1);
+  throw new TypeError(`entries: a Map, an iterable of pairs or a plain object, not this ${found}`);
+}
+
+/** Copies, so that the caller may reuse its buffer. @param {Value} value */
+function cacheValue(value) {
+  return Buffer.from(toBytes(value, 'value'));
+}
+
+/** @param {readonly Key[]} keys */
+function cacheKeys(keys) {
+  if (!Array.isArray(keys)) throw new TypeError(`keys: an array, not ${typeof keys}`);
+  return Array.from(keys, cacheKey);
 }
 
 /** @param {Key} key */

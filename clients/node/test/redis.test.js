@@ -1,67 +1,13 @@
 /** The cache helper against real Redis servers, with fences that the tests write in place of agents. */
 
 import assert from 'node:assert/strict';
-import { spawn, spawnSync } from 'node:child_process';
-import { once } from 'node:events';
-import { connect, createServer } from 'node:net';
 import { describe, test } from 'node:test';
 import { inspect } from 'node:util';
 
-import { Redis } from 'ioredis';
-
 import { RedisCache } from '../src/redis.js';
-import { NOBODY, folderOf, freeEndpoints, until } from './common.js';
+import { NOBODY, until } from './common.js';
+import { COPY, FENCE, VALUE, fleet, proxyOf, skip } from './redis-fleet.js';
 import { MOVING, REPLICATED, scriptedClient, tableOf } from './rings.js';
-
-const FENCE = 'annulus:fence';
-const COPY = 'annulus:copy';
-const VALUE = Buffer.from([0, 0xff, 13, 10]);
-const skip = spawnSync('redis-server', ['--version']).error ? 'redis-server is not installed' : false;
-
-async function startRedis(t, address) {
-  const [host, port] = address.split(':');
-  const cwd = await folderOf(t);
-  const server = spawn('redis-server', ['--bind', host, '--port', port, '--save', ''], { cwd, stdio: 'ignore' });
-  const exited = once(server, 'exit');
-  const redis = new Redis({ host, port, retryStrategy: () => 10, maxRetriesPerRequest: 3_000 }).on('error', () => {});
-  t.after(() => {
-    redis.disconnect();
-    server.kill('SIGKILL');
-    return exited;
-  });
-  const [, run] = /run_id:(\w+)/.exec(await redis.info('server'));
-  await redis.hset(FENCE, { run, generation: 1, epoch: 7, down: 0, converting: 0, ...Array(4).fill('7 1') });
-  return Object.assign(redis, { server });
-}
-
-/** Forwards to `redis`, but gives the socket to `hold` in place of a request with the value `held`. */
-async function proxyOf(t, redis, hold) {
-  const proxy = { held: 0 };
-  const listener = createServer((client) => {
-    const server = connect(Number(redis.options.port), redis.options.host).on('error', () => {});
-    server.pipe(client);
-    client.on('error', () => {}).on('close', () => server.destroy());
-    client.on('data', (data) => {
-      if (!data.includes('\nheld\r')) return server.write(data);
-      proxy.held += 1;
-      return hold(client);
-    });
-  });
-  await once(listener.listen(0, '127.0.0.1'), 'listening');
-  t.after(() => listener.close());
-  return Object.assign(proxy, { address: `127.0.0.1:${listener.address().port}` });
-}
-
-async function fleet(t) {
-  const services = await freeEndpoints(3);
-  const [a, b, c] = await Promise.all(services.map((address) => startRedis(t, address)));
-  function open(options = {}, rings = [{}]) {
-    const cache = new RedisCache(scriptedClient(...rings.map((ring) => tableOf({ services, ...ring }))), options);
-    t.after(() => cache.close());
-    return cache;
-  }
-  return { a, b, c, open, copies: (key) => Promise.all([a, b, c].map((redis) => redis.get(key))) };
-}
 
 describe('RedisCache', { skip }, () => {
   test('sets, gets and deletes binary values on every replica', async (t) => {
@@ -84,7 +30,7 @@ describe('RedisCache', { skip }, () => {
 
   test('a lagging client refreshes before it writes or reads a moving slot', async (t) => {
     const { a, c, open, copies } = await fleet(t);
-    await a.hset(FENCE, { epoch: 8, 3: '8 1' });
+    await a.fence({ epoch: 8, 3: '8 1' });
     await open({}, [{}, { epoch: 8n, step: 3 }]).set(MOVING, 'v');
     assert.deepEqual(await copies(MOVING), ['v', null, 'v']);
     await c.set(MOVING, VALUE);
@@ -131,10 +77,9 @@ describe('RedisCache', { skip }, () => {
     const { a, open } = await fleet(t);
     const { ring } = tableOf().snapshot;
     const cache = open({ redis: { connectionName: 'cache' } });
-    await a.hset(FENCE, { holder: `${ring}/a` });
     await cache.set(MOVING, VALUE);
     const [first] = /id=\d+ (?=.* name=cache )/.exec(await a.client('LIST'));
-    await a.hset(FENCE, { holder: `${ring}/b` });
+    await a.fence({ holder: `${ring}/b` });
     await until(async () => {
       assert.equal(await cache.get(MOVING), null);
       return !(await a.client('LIST')).includes(first);
@@ -197,6 +142,16 @@ test('the cache rejects bad input before it connects', async () => {
   await assert.rejects(cache.set('k', 'v', 60), /an object/);
   await assert.rejects(cache.set('k', 'v', { ttlMs: 0 }), /ttlMs/);
   await assert.rejects(cache.getMany('k'), /an array/);
+  await assert.rejects(cache.deleteMany('k'), /an array/);
+  await assert.rejects(cache.deleteMany(['k', FENCE]), /reserved/);
+  await assert.rejects(cache.setMany({ k: 'v', last: 1 }), /a value is/);
+  await assert.rejects(cache.setMany(['kv']), /item 0 is not a \[key, value\] pair/);
+  for (const entries of ['kv', null, Promise.resolve({})]) await assert.rejects(cache.setMany(entries), /a plain object/);
+  await assert.rejects(cache.add(FENCE, 'v'), /reserved/);
+  await assert.rejects(cache.touch('k', { ttlMs: 0 }), /ttlMs/);
+  await cache.setMany([]);
+  await cache.deleteMany([]);
+  await assert.rejects(cache.set('k', 'v'), /no service address/);
   await assert.rejects(cache.get('k'), /no service address/);
   cache.close();
   await assert.rejects(cache.get('k'), /closed/);

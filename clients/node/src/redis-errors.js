@@ -1,0 +1,33 @@
+/** The errors of the Redis cache. */
+
+export class CacheError extends Error {
+  name = 'CacheError';
+
+  /** @param {import('../redis.js').CacheError['kind']} kind @param {string} message @param {ErrorOptions} [options] */
+  constructor(kind, message, options) {
+    super(message, options);
+    this.kind = kind;
+  }
+}
+
+/** A write was sent and got no reply. It could still arrive, and would then undo a later write. */
+export class Unanswered extends Error {}
+
+/** The server is a replica, or has no valid fence of the node. */
+export class Unfenced extends Error {}
+
+/** Whether Redis itself returned the error. @param {unknown} error @param {string[]} codes Any code, if empty. */
+export function isReplyError(error, ...codes) {
+  if (!(error instanceof Error) || error.name !== 'ReplyError') return false;
+  return codes.length === 0 || codes.some((code) => error.message.startsWith(`${code} `));
+}
+
+/** Whether the error is that of an unanswered write. @param {CacheError} error */
+export function mayStillApply(error) {
+  return error.cause instanceof Unanswered;
+}
+
+/** Whether the request must not be repeated. @param {CacheError} error */
+export function isFinal(error) {
+  return error.kind === 'failed' || mayStillApply(error);
+}

@@ -1,0 +1,148 @@
+/** One node's Redis server: runs fenced requests, and turns their failures into `CacheError`s. */
+
+import { Connection } from './redis-connection.js';
+import { CacheError, Unanswered, Unfenced, isReplyError } from './redis-errors.js';
+import { OK, STALE, checkRead, readTransaction, scriptCalls } from './redis-fence.js';
+
+/**
+ * @import { Member } from '../index.js'
+ * @import { RedisCacheOptions } from '../redis.js'
+ * @import { Entry, Reply, Request, Results } from './redis-fence.js'
+ * @import { Attempt } from './redis-ring.js'
+ */
+/**
+ * A request that ran just as the server's role changed has both results and an error.
+ *
+ * @typedef {{ results: Results, error?: CacheError }} Outcome
+ */
+
+/** How long reads use the script after the transaction was of no use. */
+const FALLBACK_MS = 5_000;
+const UNFENCED_WARNING_MS = 5_000;
+
+export class Server {
+  #name;
+  #address;
+  #options;
+  /** @type {Connection | undefined} */
+  #connection;
+  #closed = false;
+  #scriptUntil = -Infinity;
+  /** Unset while the server has the node's fence. @type {{ since: number, warned: boolean } | undefined} */
+  #unfenced;
+
+  /** @param {string} nodeId @param {string} address @param {Required<RedisCacheOptions>} options */
+  constructor(nodeId, address, options) {
+    this.#name = `Redis of ${nodeId} at ${address}`;
+    this.#address = address;
+    this.#options = options;
+  }
+
+  close() {
+    this.#closed = true;
+    this.#connection?.close();
+  }
+
+  /** @param {Attempt} attempt @param {Member} member @param {Entry[]} entries @returns {Promise<Outcome>} */
+  async read(attempt, member, entries) {
+    let outcome = performance.now() < this.#scriptUntil ? undefined : await this.#transact(attempt, member, entries);
+    outcome ??= (await this.run(attempt, member, [{ op: 'get', entries, args: [member.up ? 0 : 1] }], false))[0];
+    if (outcome.error?.cause instanceof Unfenced) this.#warnOfMisses(outcome.error);
+    return outcome;
+  }
+
+  /**
+   * Runs the script for each request, in one pipeline. Requests that found the script missing are sent again with `load`.
+   *
+   * @param {Attempt} attempt @param {Member} member @param {Request[]} requests @param {boolean} isWrite
+   * @returns {Promise<Outcome[]>}
+   */
+  async run(attempt, member, requests, isWrite, load = false) {
+    const { table, deadline } = attempt;
+    let sent;
+    try {
+      const connection = this.#connect();
+      sent = await connection.send((identity) => scriptCalls(table, member, identity, requests, load), deadline, isWrite);
+    } catch (cause) {
+      return Array(requests.length).fill(this.#failure(cause));
+    }
+    const { replies, fault } = sent;
+    const outcomes = replies.map((reply) =>
+      isReplyError(reply, 'NOSCRIPT') && !load ? undefined : this.#outcome(attempt, reply, fault),
+    );
+    const skipped = requests.filter((_, at) => outcomes[at] === undefined);
+    const repeated = skipped.length > 0 ? await this.run(attempt, member, skipped, isWrite, true) : [];
+    let next = 0;
+    return outcomes.map((outcome) => outcome ?? repeated[next++]);
+  }
+
+  /** Reads without the script, if it can. @param {Attempt} attempt @param {Member} member @param {Entry[]} entries */
+  async #transact(attempt, member, entries) {
+    let sent;
+    try {
+      sent = await this.#connect().send(() => readTransaction(entries), attempt.deadline, false);
+    } catch (cause) {
+      return this.#failure(cause);
+    }
+    const executed = sent.replies.at(-1);
+    if (executed instanceof Error && !isReplyError(executed)) return this.#failure(executed);
+    const reply = checkRead(attempt.table, member, sent.identity, executed);
+    if (reply) return this.#outcome(attempt, reply, sent.fault);
+    this.#scriptUntil = performance.now() + FALLBACK_MS;
+    return undefined;
+  }
+
+  /** @param {Attempt} attempt @param {unknown} reply @param {Error | undefined} fault @returns {Outcome} */
+  #outcome({ table }, reply, fault) {
+    if (reply instanceof Error) return this.#failure(reply);
+    const [status, fenced, ...results] = /** @type {Reply} */ (reply);
+    if (fault) return { ...this.#failure(fault), results };
+    if (status !== OK && fenced === 0) return this.#failure(new Unfenced('has no fence of that node'));
+    this.#unfenced = undefined;
+    if (status === OK) return { results };
+    const { epoch } = table.place;
+    const error =
+      status === STALE
+        ? new CacheError('stale', `${this.#name} is at epoch ${fenced} and rejected epoch ${epoch}; check this client's watch`)
+        : new CacheError('unready', `${this.#name} is not ready for epoch ${epoch}; check its agent`);
+    return { results, error };
+  }
+
+  /** @param {unknown} cause @returns {Outcome} */
+  #failure(cause) {
+    if (isReplyError(cause, 'READONLY', 'MASTERDOWN')) cause = new Unfenced('is a replica');
+    if (cause instanceof Unfenced) {
+      this.#unfenced ??= { since: performance.now(), warned: false };
+      this.#connection?.retire();
+    }
+    return { results: [], error: this.#describe(/** @type {NodeJS.ErrnoException} */ (cause)) };
+  }
+
+  /** @param {NodeJS.ErrnoException} cause */
+  #describe(cause) {
+    // An ioredis error is never attached: it holds the command's arguments, which can include the password.
+    const text = `${this.#name}: ${cause.message || cause.code}`;
+    if (cause instanceof Unanswered) return new CacheError('unavailable', `${text}; the write may still be applied`, { cause });
+    if (cause instanceof Unfenced) {
+      const database = this.#options.redis.db ?? 0;
+      const advice = `check that its agent runs and uses this address and database ${database}, and that the server's role is master`;
+      return new CacheError('unready', `${this.#name} ${cause.message}; ${advice}`, { cause });
+    }
+    if (!isReplyError(cause) || isReplyError(cause, 'BUSY', 'NOSCRIPT')) return new CacheError('unavailable', text);
+    return new CacheError(isReplyError(cause, 'LOADING') ? 'unready' : 'failed', text);
+  }
+
+  /** Reads of an unfenced server miss without an error, which would hide a wrong address. @param {CacheError} error */
+  #warnOfMisses(error) {
+    const unfenced = this.#unfenced;
+    if (!unfenced || unfenced.warned || performance.now() - unfenced.since <= UNFENCED_WARNING_MS) return;
+    unfenced.warned = true;
+    process.emitWarning(`reads have been refused for over ${UNFENCED_WARNING_MS / 1_000} s: ${error.message}`, 'AnnulusWarning');
+  }
+
+  #connect() {
+    if (this.#closed) throw new Error('the connection is closed');
+    if (!this.#connection || this.#connection.spent) this.#connection = new Connection(this.#address, this.#options);
+    return this.#connection;
+  }
+}
