@@ -1,34 +1,41 @@
-"""The connections to one Redis server, which run the fence script."""
+"""Fenced requests to one Redis server, over a pool of connections."""
 
 from __future__ import annotations
 
-import hashlib
+import contextlib
+import logging
 import math
 import os
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from importlib.resources import files
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Union
 
 import redis
-from redis.exceptions import NoScriptError
+from redis.exceptions import ExecAbortError, MasterDownError, NoScriptError
 
+from . import redis_fence as fence
 from .deadline import Deadline
+from .redis_fence import Entry, Request, Target
+from .redis_link import Link, Unanswered
 
-_SCRIPT = files("annulus").joinpath("fence.lua").read_bytes()
-_SHA = hashlib.sha1(_SCRIPT, usedforsecurity=False).hexdigest()
+# A request's results, or its failure.
+Outcome = Union[Sequence[Any], Exception]  # noqa: UP007 (evaluated on Python 3.9)
+
 _REDIAL_SECONDS = 1.0
 # After this wait for a free connection, a read tries the next replica.
 _QUEUE_SECONDS = 1.0
+# Reads use the script for this long after a transaction failed.
+_FALLBACK_SECONDS = 5.0
+_UNFENCED_WARNING_SECONDS = 5.0
 
 
-class PoolFull(Exception):
-    """Every connection is in use. Nothing was sent."""
+class WriteTimeout(redis.TimeoutError):
+    """A write may still be applied.
 
-
-class Unanswered(Exception):
-    """A write was sent and got no reply."""
+    It is never repeated: the repeat could succeed while the first request is still in
+    the network, and that request would then undo a later write.
+    """
 
 
 class Server:
@@ -39,7 +46,10 @@ class Server:
         self._redis: Any = redis.Redis(host.strip("[]"), int(port), **options)
         self._pool: Any = self._redis.connection_pool
         self._socket_timeout: float = options["socket_timeout"] or 0.0
-        self._reconnected = -math.inf
+        self._database = options.get("db") or 0
+        self._reconnected = self._fell_back = -math.inf
+        # When reads began to find a node unfenced; infinity after the warning.
+        self._unfenced_since: dict[str, float] = {}
         # By process ID, because a child has none of its parent's other threads.
         self._free: dict[int, threading.Semaphore] = {}
 
@@ -51,53 +61,172 @@ class Server:
         """Closes the connections that are not in use."""
         self._pool.disconnect(inuse_connections=False)
 
-    def reconnect(self) -> None:
-        """Resolves the name again, since the connections may lead to another server."""
-        now = time.monotonic()
-        if now - self._reconnected >= _REDIAL_SECONDS:
-            self._reconnected = now
-            self.close_idle()
+    def read(
+        self, target: Target, entries: Sequence[Entry], deadline: Deadline
+    ) -> Sequence[Any]:
+        """The entries' values; raises ``Retryable`` or one of redis-py's errors."""
+        request = Request(b"get", entries, [int(target.down)])
+        with self._link(target, deadline) as link:
+            outcome = self._transact(link, target, request)
+            if outcome is None:
+                (outcome,) = self._evaluate(link, target, [request], None)
+        self._track_fence(target, [outcome])
+        if isinstance(outcome, fence.Unfenced):
+            self._warn_if_lasting(target, outcome)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
-    def run(self, words: Sequence[object], deadline: Deadline, is_write: bool) -> Any:
-        """Runs the script and returns its reply."""
+    def run(
+        self, target: Target, requests: Sequence[Request], deadline: Deadline
+    ) -> list[Outcome]:
+        """Runs the script for each request, in one pipeline. Raises if that fails as a whole."""
+        is_write = requests[0].op != b"probe"
+        with self._link(target, deadline) as link:
+            outcomes = self._evaluate(
+                link, target, requests, deadline if is_write else None
+            )
+        self._track_fence(target, outcomes)
+        return outcomes
 
-        def call(*command: object) -> Any:
-            if is_write:
-                return self._write(command, deadline)
-            return self._redis.execute_command(*command)
-
+    @contextlib.contextmanager
+    def _link(self, target: Target, deadline: Deadline) -> Iterator[Link]:
+        limit = self._pool.max_connections
         free = self._free.get(os.getpid()) or self._free.setdefault(
-            os.getpid(), threading.Semaphore(self._pool.max_connections)
+            os.getpid(), threading.Semaphore(limit)
         )
         if not free.acquire(timeout=min(deadline.left(), _QUEUE_SECONDS)):
-            raise PoolFull(f"all {self._pool.max_connections} connections are in use")
+            raise fence.Queued(f"{target}: all {limit} connections are in use")
         try:
-            return call("EVALSHA", _SHA, *words)
-        except NoScriptError:
-            return call("EVAL", _SCRIPT, *words)
+            # The pool connects, or replaces a connection that the server has closed.
+            names = () if tuple(redis.VERSION[:2]) >= (5, 3) else ("EVALSHA",)
+            connection = self._pool.get_connection(*names)
+            try:
+                if not hasattr(connection, "annulus_link"):
+                    connection.annulus_link = Link(connection, self._socket_timeout)
+                yield connection.annulus_link
+            finally:
+                self._pool.release(connection)
+        except Unanswered as error:
+            raise WriteTimeout(
+                f"{target} did not reply, and the write may still be applied: {error}"
+            ) from error.__cause__
+        except redis.RedisError as error:
+            if (failure := self._classify(target, error)) is error:
+                raise
+            raise failure from error
         finally:
             free.release()
 
-    def _write(self, command: Sequence[object], deadline: Deadline) -> Any:
-        """Sends a command once, and waits for its reply until the deadline.
+    def _transact(self, link: Link, target: Target, request: Request) -> Outcome | None:
+        """Reads without the script; None if the script is needed."""
+        if time.monotonic() - self._fell_back < _FALLBACK_SECONDS:
+            return None
+        if (identity := link.identify()) is None:
+            return self._unfenced(target)
+        replies, verified = link.exchange(fence.transaction(request.entries))
+        began, executed = replies[0] == b"OK", replies[-1]
+        if began and not isinstance(executed, (list, ExecAbortError)):
+            # The transaction may still be open, as when EXEC was renamed.
+            link.close()
+        reply = fence.check_read(identity, target, request.entries[0].route, executed)
+        if reply is None:
+            self._fell_back = time.monotonic()
+            return None
+        return self._outcome(target, request, reply, verified)
 
-        A repeat could succeed while the first request is still in the network, and
-        that request would then undo a later write.
-        """
-        # The pool connects, or replaces a connection that the server has closed.
-        names = () if tuple(redis.VERSION[:2]) >= (5, 3) else command[:1]
-        connection = self._pool.get_connection(*names)
-        try:
-            connection.send_command(*command)
-            connection.can_read(max(0.0, deadline.left() - self._socket_timeout))
-            return connection.read_response()
-        except (redis.ResponseError, redis.BusyLoadingError, redis.AuthenticationError):
-            raise
-        except BaseException as error:
-            # The next caller must not read this command's reply.
-            connection.disconnect()
-            if isinstance(error, (redis.ConnectionError, redis.TimeoutError)):
-                raise Unanswered(error) from error
-            raise
-        finally:
-            self._pool.release(connection)
+    def _evaluate(
+        self,
+        link: Link,
+        target: Target,
+        requests: Sequence[Request],
+        write_deadline: Deadline | None,
+    ) -> list[Outcome]:
+        if (identity := link.identify()) is None:
+            return [self._unfenced(target)] * len(requests)
+        calls = [fence.script_call(identity, target, request) for request in requests]
+        replies, verified = link.exchange(calls, write_deadline)
+        unknown = [at for at, r in enumerate(replies) if isinstance(r, NoScriptError)]
+        if unknown and verified:
+            first, *rest = (calls[at] for at in unknown)
+            again, verified = link.exchange(
+                [("EVAL", fence.SCRIPT, *first[2:]), *rest], write_deadline
+            )
+            for at, reply in zip(unknown, again):
+                replies[at] = reply
+        return [
+            self._outcome(target, request, reply, verified)
+            for request, reply in zip(requests, replies)
+        ]
+
+    def _outcome(
+        self, target: Target, request: Request, reply: Any, verified: bool
+    ) -> Outcome:
+        if isinstance(reply, Exception):
+            return self._classify(target, reply)
+        status, epoch, *results = reply
+        if not verified and status == fence.OK and request.op == b"add" and results[0]:
+            return self._unfenced(target, fence.Discarded)
+        if not verified or (status, epoch) == fence.UNFENCED:
+            return self._unfenced(target)
+        sent = request.entries[0].route.epoch
+        if status == fence.STALE:
+            return fence.Stale(
+                f"{target} is at epoch {epoch} and rejected epoch {sent}"
+            )
+        if status == fence.UNREADY:
+            return fence.Unready(
+                f"{target} is not ready for epoch {sent}; check its agent"
+            )
+        return list(results)
+
+    def _classify(self, target: Target, error: Exception) -> Exception:
+        """The ``Retryable`` that stands for an error of redis-py, or else that error."""
+        # redis-py leaves a code in the message if it has no class for it.
+        code = str(error).partition(" ")[0]
+        failure: Exception
+        if isinstance(error, redis.AuthenticationError):
+            return error
+        if isinstance(error, (redis.ReadOnlyError, MasterDownError)) or (
+            code == "MASTERDOWN"
+        ):
+            failure = self._unfenced(target)
+        elif isinstance(error, (redis.BusyLoadingError, NoScriptError)):
+            failure = fence.Unready(f"{target}: {error}")
+        elif isinstance(error, (redis.ConnectionError, redis.TimeoutError)) or (
+            code == "BUSY"
+        ):
+            failure = fence.Unreachable(f"{target}: {error}")
+        else:
+            return error
+        failure.__cause__ = error
+        return failure
+
+    def _unfenced(
+        self, target: Target, kind: type[fence.Unfenced] = fence.Unfenced
+    ) -> Exception:
+        return kind(
+            f"{target} has no valid fence of that node in database {self._database}; "
+            "check that its agent runs, that the address and database are the agent's, "
+            "and that the server's role is master"
+        )
+
+    def _track_fence(self, target: Target, outcomes: Sequence[Outcome]) -> None:
+        now = time.monotonic()
+        if not any(isinstance(outcome, fence.Unfenced) for outcome in outcomes):
+            self._unfenced_since.pop(target.node_id, None)
+            return
+        self._unfenced_since.setdefault(target.node_id, now)
+        if now - self._reconnected >= _REDIAL_SECONDS:
+            # A stale DNS record may have led the connections to another server.
+            self._reconnected = now
+            self.close_idle()
+
+    def _warn_if_lasting(self, target: Target, error: Exception) -> None:
+        """Reads report an unfenced server only as misses, which would hide the cause."""
+        lasted = time.monotonic() - self._unfenced_since.get(target.node_id, math.inf)
+        if lasted > _UNFENCED_WARNING_SECONDS:
+            self._unfenced_since[target.node_id] = math.inf
+            logging.getLogger("annulus").warning(
+                "Redis has served no reads for %.0f s: %s", lasted, error
+            )

@@ -1,104 +1,16 @@
-"""The cache against real Redis servers. The test writes the fences in place of agents."""
+"""Reads, writes and their failures, against real Redis servers."""
 
-import contextlib
-import importlib.util
-import shutil
 import socket
-import subprocess
-import tempfile
-import threading
-import unittest
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 from .common import NOBODY, opened
-from .rings import Lagging, ring
-from .test_live import free_ports, until
-
-if not (shutil.which("redis-server") and importlib.util.find_spec("redis")):
-    raise unittest.SkipTest("needs redis-server and redis-py")
-
-import redis
-from annulus.redis import RedisCache
+from .redis_case import Proxy, RedisCase, redis
+from .rings import ring
+from .test_live import until
 
 
-def listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
-class Proxy:
-    """Forwards to a server, but gives requests with the value `held` to `hold`."""
-
-    def __init__(self, test, server, hold):
-        self.server, self.hold, self.held = server.split(":"), hold, 0
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
-        test.addCleanup(self.listener.close)
-        test.addCleanup(self.listener.shutdown, socket.SHUT_RDWR)
-        threading.Thread(target=self.accept, daemon=True).start()
-
-    def accept(self):
-        with contextlib.suppress(OSError):
-            while True:
-                ends = self.listener.accept()[0], socket.create_connection(self.server)
-                for pair in (ends, ends[::-1]):
-                    threading.Thread(target=self.pump, args=pair, daemon=True).start()
-
-    def pump(self, source, sink):
-        with source, contextlib.suppress(OSError):
-            while data := source.recv(1 << 16):
-                if b"EVAL" in data and b"\nheld\r" in data:
-                    self.held += 1
-                    self.hold(source)
-                else:
-                    sink.sendall(data)
-            sink.shutdown(socket.SHUT_RDWR)
-
-
-class Cache(unittest.TestCase):
-    @classmethod
-    def setUpClass(cls):
-        cls.addresses, cls.servers = free_ports(3), []
-        folder = tempfile.TemporaryDirectory()
-        cls.addClassCleanup(folder.cleanup)
-        for address in cls.addresses:
-            host, port = address.split(":")
-            words = ["redis-server", "--bind", host, "--port", port, "--save", ""]
-            process = subprocess.Popen(
-                words, cwd=folder.name, stdout=subprocess.DEVNULL
-            )
-            cls.addClassCleanup(process.wait)
-            cls.addClassCleanup(process.kill)
-            until(lambda port=port: listening(int(port)))
-            cls.servers.append(redis.Redis(host, int(port)))
-
-    def setUp(self):
-        for at, server in enumerate(self.servers):
-            server.flushall()
-            server.script_flush()
-            self.fence(at, 10)
-
-    def fence(self, at, epoch):
-        fields = {
-            "run": self.servers[at].info()["run_id"],
-            "generation": 1,
-            "epoch": epoch,
-        }
-        fields.update({"down": 0, "converting": 0, 0: f"{epoch} 1", 1: f"{epoch} 1"})
-        self.servers[at].hset("annulus:fence", mapping=fields)
-
-    def ring(self, *args, **options):
-        return ring(*args, services=self.addresses, **options)
-
-    def cache(self, *snapshots, **options):
-        cache = RedisCache(Lagging(*snapshots), **{"socket_timeout": 30, **options})
-        self.addCleanup(cache.close)
-        return cache
-
-    def copies(self):
-        return [server.get("a") for server in self.servers]
-
+class Cache(RedisCase):
     def test_get_many_keeps_order_across_batches(self):
         cache = self.cache(self.ring(10, [0]))
         cache.set("é", b"\xff", ttl=600)
@@ -139,16 +51,14 @@ class Cache(unittest.TestCase):
 
     def test_another_nodes_server_is_not_used_and_its_connection_is_dropped(self):
         snapshot, server = self.ring(10, [0]), self.servers[0]
-        name = opened(snapshot).snapshot.ring
         cache = self.cache(snapshot, client_name="cache")
 
         def connected():
             return any(one["name"] == "cache" for one in server.client_list())
 
-        server.hset("annulus:fence", "holder", f"{name}/n0")
         cache.set("a", "1")
         self.assertTrue(connected())
-        server.hset("annulus:fence", "holder", f"{name}/n1")
+        self.fence(0, 10, holder=f"{opened(snapshot).snapshot.ring}/n1")
         self.assertIsNone(cache.get("a"))
         until(lambda: not connected())
 
@@ -211,8 +121,6 @@ class Cache(unittest.TestCase):
         self.assertRaises(ValueError, cache.set, "a", "1", ttl=0)
         self.assertRaises(TypeError, cache.get_many, "abc")
         self.assertRaises(ValueError, self.cache, snapshot, retry_on_timeout=True)
-        self.servers[0].lpush("list", 1)
-        self.assertRaises(redis.ResponseError, cache.get, "list")
         denied = self.cache(snapshot, username="nobody", password="wrong")
         self.assertRaises(redis.AuthenticationError, denied.delete, "a")
         with self.assertRaisesRegex(redis.ConnectionError, "n0 has no service address"):

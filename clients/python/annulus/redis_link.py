@@ -1,0 +1,123 @@
+"""One connection to Redis, and the identity of the server at its other end."""
+
+from __future__ import annotations
+
+import re
+import time
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import redis
+
+from .deadline import Deadline
+from .redis_fence import FENCE, Command, Identity
+
+ROLE_CHECK = ("INFO", "replication")
+# REPLICAOF keeps connections open, so the role is checked again after this time.
+_RECHECK_SECONDS = 0.1
+
+
+class Unanswered(Exception):
+    """A write was sent and got no reply."""
+
+
+class Link:
+    """Sends pipelines over a redis-py connection. Used by one thread at a time."""
+
+    def __init__(self, connection: Any, socket_timeout: float) -> None:
+        self._connection = weakref.proxy(connection)
+        self._socket_timeout = socket_timeout
+        self._identity: Identity | None = None
+        self._checked = 0.0
+        # redis-py reconnects silently. Its release 5.0.1 made this hook private.
+        register = getattr(connection, "register_connect_callback", None)
+        (register or connection._register_connect_callback)(self._forget)
+
+    def _forget(self, _connection: object) -> None:
+        self._identity = None
+
+    def close(self) -> None:
+        """Disconnects. The next call connects again."""
+        self._identity = None
+        self._connection.disconnect()
+
+    def identify(self) -> Identity | None:
+        """The server's identity, or None for a replica. Asks once per connection."""
+        self._connection.check_health()
+        if self._identity is None:
+            self._checked = time.monotonic()
+            # EXISTS raises while the server loads its data. A pipeline of writes must not
+            # be the first to learn that, because redis-py then drops the other replies.
+            commands = [("INFO", "server"), ROLE_CHECK, ("EXISTS", FENCE)]
+            server, replication, _ = self._send(commands, None)
+            for reply in (server, replication):
+                if isinstance(reply, Exception):
+                    raise reply
+            self._identity = _primary(_field(server, b"run_id"), replication)
+        return self._identity
+
+    def exchange(
+        self, commands: Sequence[Command], write_deadline: Deadline | None = None
+    ) -> tuple[list[Any], bool]:
+        """The replies, and whether the identity from ``identify`` still holds.
+
+        An error reply is returned as an exception. Writes pass their deadline, and raise
+        ``Unanswered`` if a reply does not arrive by then.
+        """
+        known, now = self._identity, time.monotonic()
+        recheck = now - self._checked > _RECHECK_SECONDS
+        try:
+            replies = self._send(
+                [*commands, ROLE_CHECK] if recheck else commands, write_deadline
+            )
+        except (redis.ConnectionError, redis.TimeoutError) as error:
+            refused = isinstance(error, redis.AuthenticationError) or (
+                isinstance(error, redis.BusyLoadingError) and len(commands) == 1
+            )
+            if write_deadline is None or refused:
+                raise
+            raise Unanswered(error) from error
+        replication = replies.pop() if recheck else None
+        if known is None or known is not self._identity:
+            return replies, False
+        if recheck:
+            found = _primary(known.run, replication)
+            if found is None or found.promoted_since(known.promoted):
+                found = None
+            self._identity, self._checked = found, now
+        return replies, self._identity is not None
+
+    def _send(
+        self, commands: Sequence[Command], deadline: Deadline | None
+    ) -> list[Any]:
+        connection = self._connection
+        packed = connection.pack_commands(commands)
+        replies = []
+        try:
+            connection.send_packed_command(packed, check_health=False)
+            for _ in commands:
+                if deadline is not None:
+                    # A write cannot be repeated, so it outwaits the socket's timeout.
+                    wait = deadline.left() - self._socket_timeout
+                    connection.can_read(max(0.0, wait))
+                try:
+                    replies.append(connection.read_response())
+                except redis.ResponseError as error:
+                    replies.append(error)
+        except BaseException:
+            # The next caller must not read these commands' replies.
+            self.close()
+            raise
+        return replies
+
+
+def _primary(run: bytes, replication: object) -> Identity | None:
+    if not isinstance(replication, bytes) or _field(replication, b"role") != b"master":
+        return None
+    return Identity(run, _field(replication, b"master_replid2"))
+
+
+def _field(info: bytes, name: bytes) -> bytes:
+    found = re.search(rb"\n%s:(\w+)" % name, info)
+    return found[1] if found else b"0"

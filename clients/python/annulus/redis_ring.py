@@ -1,0 +1,87 @@
+"""Maps the nodes of a ring to their Redis servers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import redis
+
+from .client import Client
+from .deadline import Deadline
+from .redis_fence import Target
+from .redis_server import Server
+from .snapshot import Member
+from .table import Table
+
+
+class View:
+    """One snapshot, with the addresses that the application overrides."""
+
+    def __init__(self, table: Table, addresses: Mapping[str, str]) -> None:
+        self.table = table
+        self.addresses = {**table.services, **addresses}
+        self._targets: dict[int, Target] = {}
+
+    def target(self, node: Member) -> Target:
+        """Where a node of this snapshot is, and which fence it must have."""
+        if (target := self._targets.get(node.handle)) is None:
+            snapshot, name = self.table.snapshot, node.node_id
+            holder = f"{snapshot.ring}/{name} {snapshot.cluster_id} {node.incarnation}"
+            target = Target(
+                name, self.addresses.get(name), holder.encode(), not node.up
+            )
+            self._targets[node.handle] = target
+        return target
+
+
+class Ring:
+    """A client's snapshots and the connections to their servers. Thread-safe."""
+
+    def __init__(
+        self,
+        client: Client,
+        timeout: float,
+        addresses: Mapping[str, str],
+        options: Mapping[str, Any],
+    ) -> None:
+        self.client, self._timeout = client, timeout
+        self._addresses, self._options = addresses, options
+        self._servers: dict[str, Server] = {}
+        self._view: View | None = None
+
+    def close(self) -> None:
+        """Closes all connections."""
+        while self._servers:
+            self._servers.popitem()[1].close()
+
+    def start(self) -> Deadline:
+        """Starts an operation's deadline, and waits for the first snapshot."""
+        deadline = Deadline(self._timeout, 0.005, 0.1)
+        self.client.wait_for(1, self._timeout)
+        return deadline
+
+    def timed_out(self, reason: object) -> Exception:
+        """The error of an operation that reached its deadline."""
+        return redis.TimeoutError(f"gave up after {self._timeout} s: {reason}")
+
+    def view(self) -> View:
+        """The latest snapshot. Disconnects from servers that have left the ring."""
+        table, view = self.client.table(), self._view
+        if view is None or view.table is not table:
+            self._view = view = View(table, self._addresses)
+            for address in self._servers.copy().keys() - view.addresses.values():
+                if server := self._servers.pop(address, None):
+                    server.close_idle()
+        return view
+
+    def server(self, target: Target) -> Server:
+        """The connections to a node's server."""
+        if (address := target.address) is None:
+            raise redis.ConnectionError(
+                f"{target.node_id} has no service address; finalize the cluster's upgrade, "
+                "or pass addresses to RedisCache"
+            )
+        return self._servers.get(address) or self._servers.setdefault(
+            address, Server(address, self._options)
+        )
