@@ -139,10 +139,11 @@ export class Connection {
       return new (isWrite ? Unanswered : Error)((this.#error ?? error).message);
     };
     const { stream } = this.#redis;
+    // Concurrent requests share one system call, here and in Redis.
     stream.cork();
+    process.nextTick(() => stream.uncork());
     const replies = commands.map(([name, ...args]) => this.#redis.callBuffer(name, args).catch(explain));
     if (identity.claimCheck()) this.#check = this.#recheck(identity);
-    stream.uncork();
     // An earlier check that is still running decides these replies too.
     return Promise.all([Promise.all(replies), this.#check]).then(([all]) => all);
   }
