@@ -28,7 +28,7 @@ const cache = new RedisCache(
 );
 
 for await (const line of createInterface({ input: process.stdin })) {
-  const [operation, keys, value, lag] = JSON.parse(line);
+  const [operation, keys, values, lag, ttl] = JSON.parse(line);
   if (client.table() !== tables[0]) tables.unshift(client.table());
   held = tables[Math.min(lag, tables.length - 1)];
   refreshed = false;
@@ -37,9 +37,14 @@ for await (const line of createInterface({ input: process.stdin })) {
   let found = [];
   if (operation === 'get') found = [await cache.get(keys[0])];
   if (operation === 'get_many') found = await cache.getMany(keys);
-  if (operation === 'set') await cache.set(keys[0], value);
+  if (operation === 'set') await cache.set(keys[0], values[0]);
+  if (operation === 'set_many') await cache.setMany(Array.from(keys, (key, at) => [key, values[at]]));
   if (operation === 'delete') await cache.delete(keys[0]);
-  console.log(JSON.stringify([found.map((entry) => entry?.toString() ?? null), refreshed]));
+  if (operation === 'delete_many') await cache.deleteMany(keys);
+  let applied = true;
+  if (operation === 'add') applied = await cache.add(keys[0], values[0]);
+  if (operation === 'touch') applied = await cache.touch(keys[0], { ttlMs: ttl * 1_000 });
+  console.log(JSON.stringify([found.map((entry) => entry?.toString() ?? null), applied, refreshed]));
 }
 await cache.close();
 await client.close();

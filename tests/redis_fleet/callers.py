@@ -6,6 +6,7 @@ It gets the current table only if the helper asks for a refresh.
 
 import json
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -18,12 +19,14 @@ from fleet import RING, TIMEOUT
 class Request(NamedTuple):
     operation: str
     keys: list[str]
-    value: str = ""
+    values: Sequence[str] = ()
     lag: int = 0
+    ttl: int = 3_600  # Seconds, for `touch`. Longer than any test.
 
 
 class Reply(NamedTuple):
     values: list[str | None]
+    applied: bool  # False if `add` or `touch` declined.
     refreshed: bool
 
 
@@ -60,18 +63,27 @@ class PythonCaller:
 
     def call(self, request: Request) -> Reply:
         self._client.rewind(request.lag)
-        key, found = request.keys[0], []
+        key, found, applied = request.keys[0], [], True
+        written = [value.encode() for value in request.values]
         match request.operation:
             case "get":
                 found = [self._cache.get(key)]
             case "get_many":
                 found = self._cache.get_many(request.keys)
             case "set":
-                self._cache.set(key, request.value.encode())
+                self._cache.set(key, written[0])
+            case "set_many":
+                self._cache.set_many(list(zip(request.keys, written, strict=True)))
             case "delete":
                 self._cache.delete(key)
+            case "delete_many":
+                self._cache.delete_many(request.keys)
+            case "add":
+                applied = self._cache.add(key, written[0])
+            case "touch":
+                applied = self._cache.touch(key, request.ttl)
         values = [None if value is None else value.decode() for value in found]
-        return Reply(values, self._client.refreshed)
+        return Reply(values, applied, self._client.refreshed)
 
     def close(self) -> None:
         self._cache.close()

@@ -7,7 +7,7 @@ from contextlib import closing
 
 from annulus.redis import RedisCache
 from fleet import RING, TIMEOUT, running_fleet, wait_until
-from workload import Writer, repeating
+from workload import WRITES, Writer, repeating
 
 REDIS, VALKEY = "redis-server", "valkey-server"
 
@@ -26,28 +26,29 @@ class FleetTest(unittest.TestCase):
     def test_200_000_keys_stay_fresh_through_a_join_from_3_to_4(self) -> None:
         self.resize(REDIS, 3, 4, 200_000, ["join"])
 
-    def test_an_unreadable_dump_format_blocks_the_join_and_loses_nothing(self) -> None:
+    def test_valkey_drains_into_older_redis_and_skips_only_other_types(self) -> None:
         stored = entries("a", 2_000)
         with running_fleet() as fleet:
             fleet.bootstrap(fleet.add(VALKEY, 1), stored)
             fleet.add(REDIS, 1)
-            change = fleet.run(f"node join {RING} n2 --detach")["change_id"]
+            valkey, redis = fleet.servers["n1"], fleet.servers["n2"]
+            valkey.expire("a:0", 3_600)
+            valkey.rpush("list", "item")
 
-            def blocked() -> bool:
-                transition = fleet.run(f"ring show {RING}")["transition"]
-                return "cannot restore" in json.dumps(transition)
-
-            wait_until("the transition to name the cause", blocked)
-            self.assertIn("cannot restore", json.dumps(fleet.run("status")))
-            self.assertEqual(fleet.owners(), {"n1"})
-
-            fleet.run(f"node abort {RING} {change}")
+            plan = fleet.run(f"plan make {RING} join n2 drain n1")["plan"]
+            fleet.run(f"plan commit {RING} {plan}")
             fleet.wait_for_adoption()
+            self.assertEqual(fleet.owners(), {"n2"})
+
+            report = "skipped 1 entry: the incoming server cannot read its format"
+            wait_until(report, lambda: report in json.dumps(fleet.run("status")))
             with closing(
                 RedisCache(fleet.client, timeout=TIMEOUT, socket_timeout=TIMEOUT)
             ) as cache:
                 found = cache.get_many(list(stored))
             self.assertEqual(found, [value.encode() for value in stored.values()])
+            self.assertIn(redis.ttl("a:0"), range(3_000, 3_700))
+            self.assertEqual((redis.ttl("a:1"), redis.exists("list")), (-1, 0))
 
     def resize(
         self, program: str, small: int, large: int, keys: int, verbs: list[str]
@@ -61,6 +62,7 @@ class FleetTest(unittest.TestCase):
                 closing(Writer(fleet, shares[0])) as first,
                 closing(Writer(fleet, shares[1])) as second,
             ):
+                total: Counter[str] = Counter()
                 for verb in verbs:
                     with repeating([first.step, second.step]):
                         fleet.change(verb, nodes[small:])
@@ -68,8 +70,10 @@ class FleetTest(unittest.TestCase):
                     self.assertEqual(fleet.owners(), set(nodes[:size]))
                     counts = first.counts + second.counts
                     print(f"\n{verb}: {dict(sorted(counts.items()))}", flush=True)
-                    self.assert_exercised(counts)
+                    self.assert_exercised(counts, ["fenced", "write during copy"])
+                    total += counts
                     self.read_all(first, second)
+                self.assert_exercised(total, [f"{name} during copy" for name in WRITES])
 
     def read_all(self, *writers: Writer) -> None:
         """An empty cache is never stale, so this also requires 99% hits."""
@@ -79,7 +83,7 @@ class FleetTest(unittest.TestCase):
             self.assertLessEqual(writer.counts["misses"] * 99, writer.counts["hits"])
             writer.counts.clear()
 
-    def assert_exercised(self, counts: Counter[str]) -> None:
+    def assert_exercised(self, counts: Counter[str], events: list[str]) -> None:
         for language in ("Python", "Node.js"):
-            for event in ("fenced", "set during copy", "delete during copy"):
+            for event in events:
                 self.assertIn(f"{language} {event}", counts)

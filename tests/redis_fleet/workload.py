@@ -1,5 +1,6 @@
 """Random cache traffic, checked against the last acknowledged write of each key."""
 
+import itertools
 import random
 import threading
 from collections import Counter, deque
@@ -12,6 +13,9 @@ from fleet import Fleet
 
 COPYING = 3
 BATCH = 2_000
+WRITES = ("set", "delete", "set_many", "delete_many", "add", "touch")
+
+Caller = PythonCaller | NodeCaller
 
 
 @contextmanager
@@ -41,8 +45,14 @@ class Writer:
         self._expected: dict[str, str | None] = dict(entries)
         self._keys = list(entries)
         self._recent = deque(self._keys[:1], maxlen=50)
-        self._version = 0
-        self._callers = (PythonCaller(fleet.client), NodeCaller(fleet.endpoint))
+        self._versions = itertools.count(1)
+        self._callers: list[Caller] = [
+            PythonCaller(fleet.client),
+            NodeCaller(fleet.endpoint),
+        ]
+        # In turns, so that even a short copy meets every write in both languages.
+        turns = list(itertools.product(self._callers, WRITES))
+        self._turns = itertools.cycle(random.sample(turns, len(turns)))
         self.counts: Counter[str] = Counter()
 
     def close(self) -> None:
@@ -55,40 +65,59 @@ class Writer:
         key = random.choice(random.choice((self._keys, self._recent)))
         keys.append(key)
         self._recent.extend(keys)
-        for operation, batch in (
-            *((random.choice(("set", "delete")), [written]) for written in keys),
-            ("get", [key]),
-            ("get_many", [random.choice(self._recent), *random.sample(self._keys, 2)]),
-        ):
-            lag = random.choice((0, 0, 0, 0, 1, 1, random.randint(2, 10)))
-            self._version += 1
-            request = Request(operation, batch, f"{batch[0]}={self._version}", lag)
-            self._call(random.choice(self._callers), request)
+        for written in keys:
+            caller, operation = next(self._turns)
+            # A batch also takes recent keys, so it can span servers and repeat a key.
+            others = random.choices(self._recent, k=2) if "many" in operation else []
+            self._send(caller, operation, [written, *others])
+        self._send(random.choice(self._callers), "get", [key])
+        batch = [random.choice(self._recent), *random.sample(self._keys, 2)]
+        self._send(random.choice(self._callers), "get_many", batch)
 
     def read_all(self) -> None:
         for index, start in enumerate(range(0, len(self._keys), BATCH)):
             request = Request("get_many", self._keys[start : start + BATCH])
             self._call(self._callers[index % 2], request)
 
-    def _call(self, caller: PythonCaller | NodeCaller, request: Request) -> None:
+    def _send(self, caller: Caller, operation: str, keys: list[str]) -> None:
+        lag = random.choice((0, 0, 0, 0, 1, 1, random.randint(2, 10)))
+        values = [f"{key}={next(self._versions)}" for key in keys]
+        self._call(caller, Request(operation, keys, values, lag))
+
+    def _call(self, caller: Caller, request: Request) -> None:
         reply = caller.call(request)
+        operation, first = request.operation, request.keys[0]
         if request.lag and reply.refreshed:
             self.counts[f"{caller.language} fenced"] += 1
-        if request.operation in ("set", "delete"):
-            key = request.keys[0]
-            self._expected[key] = request.value if request.operation == "set" else None
-            if self._is_copying(key):
-                self.counts[f"{caller.language} {request.operation} during copy"] += 1
-            return
-        for key, found in zip(request.keys, reply.values, strict=True):
-            expected = self._expected[key]
-            if found not in (None, expected):
-                raise AssertionError(
-                    f"{caller.language} read {found} for {key}, expected {expected} "
-                    f"(epoch {self._client.table().place.epoch}, lag {request.lag})"
-                )
-            if expected is not None:
-                self.counts["misses" if found is None else "hits"] += 1
+        if operation in WRITES and self._is_copying(first):
+            for name in (operation, "write"):
+                self.counts[f"{caller.language} {name} during copy"] += 1
+
+        def stale(key: str, found: str) -> AssertionError:
+            return AssertionError(
+                f"{caller.language} {operation} found {found} for {key}, "
+                f"expected {self._expected[key]} "
+                f"(epoch {self._client.table().place.epoch}, lag {request.lag})"
+            )
+
+        if operation in ("add", "touch"):
+            exists = reply.applied == (operation == "touch")
+            if exists and self._expected[first] is None:
+                raise stale(first, "an entry")
+            self._count_read(first, exists)
+        if operation in ("set", "set_many", "add") and reply.applied:
+            self._expected.update(zip(request.keys, request.values, strict=True))
+        elif operation in ("delete", "delete_many"):
+            self._expected.update(dict.fromkeys(request.keys))
+        elif operation in ("get", "get_many"):
+            for key, found in zip(request.keys, reply.values, strict=True):
+                if found is not None and found != self._expected[key]:
+                    raise stale(key, found)
+                self._count_read(key, found is not None)
+
+    def _count_read(self, key: str, hit: bool) -> None:
+        if self._expected[key] is not None:
+            self.counts["hits" if hit else "misses"] += 1
 
     def _is_copying(self, key: str) -> bool:
         table = self._client.table()
