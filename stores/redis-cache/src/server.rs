@@ -16,7 +16,7 @@ use tracing::warn;
 use crate::{
     fence::COPY_KEY,
     lock,
-    session::{Identity, RECHECK_INTERVAL, Session},
+    session::{Identity, Session},
     tls::RedisTls,
     usage,
 };
@@ -79,8 +79,7 @@ pub(crate) struct Server {
     tls: RedisTls,
     /// Has the last certificates that worked.
     client: Mutex<Client>,
-    /// Connections with the time of their last use.
-    idle: Mutex<Vec<(Session, Instant)>>,
+    idle: Mutex<Vec<Session>>,
     history: Mutex<History>,
 }
 
@@ -229,7 +228,7 @@ impl Server {
     ) -> Result<T, ServerError> {
         let kept = lock(&self.idle).pop();
         // A restart or the server's idle timeout closes pooled connections unnoticed.
-        kept.map(|(session, _)| self.run(session, &call))
+        kept.map(|session| self.run(session, &call))
             .filter(|result| !result.as_ref().is_err_and(is_closed))
             .unwrap_or_else(|| self.run(self.connect()?, &call))
             .map_err(|source| self.error(doing, source))
@@ -254,19 +253,13 @@ impl Server {
         })
     }
 
-    /// An identified connection that is new or has just responded.
+    /// A connection that is new or was checked just now.
     fn live(&self) -> RedisResult<Session> {
+        let refresh = |mut session: Session| session.refresh().map(|()| session);
         let kept = lock(&self.idle).pop();
-        let mut session = match kept {
-            Some((session, used)) if used.elapsed() < RECHECK_INTERVAL => session,
-            Some((mut session, _)) => match session.identified(|_| Vec::new()) {
-                Err(error) if is_closed(&error) => self.connect()?,
-                result => result.map(|_| session)?,
-            },
-            None => self.connect()?,
-        };
-        session.identify()?;
-        Ok(session)
+        kept.map(refresh)
+            .filter(|result| !result.as_ref().is_err_and(is_closed))
+            .unwrap_or_else(|| refresh(self.connect()?))
     }
 
     /// Drops the connection after an error, or the next call could read this call's responses.
@@ -278,7 +271,7 @@ impl Server {
         let done = call(&mut session)?;
         let mut idle = lock(&self.idle);
         if idle.len() < MAX_IDLE_CONNECTIONS && session.connection.is_open() {
-            idle.push((session, Instant::now()));
+            idle.push(session);
         }
         Ok(done)
     }

@@ -36,6 +36,11 @@ impl Identity {
     }
 }
 
+pub(crate) type Build<'a> = dyn Fn(&Identity) -> Vec<Cmd> + 'a;
+/// The identity that commands were made for, and their replies. `None` if the server is a replica, or
+/// has been one since it was identified.
+pub(crate) type Replies = Option<(Identity, Vec<Value>)>;
+
 pub(crate) struct Session {
     pub connection: Connection,
     /// With the time of its last check.
@@ -69,7 +74,7 @@ impl Session {
     }
 
     /// Asks the server unless its identity is known. `None` for a replica.
-    pub(crate) fn identify(&mut self) -> RedisResult<Option<(Identity, Instant)>> {
+    fn identify(&mut self) -> RedisResult<Option<(Identity, Instant)>> {
         if self.identity.is_none() {
             let asked = Instant::now();
             let mut replies = self.pipeline(&[info("server"), info("replication")])?;
@@ -80,12 +85,24 @@ impl Session {
         Ok(self.identity.clone())
     }
 
-    /// Sends the commands that `build` makes for the server's identity, and returns both. `None` if the
-    /// server is a replica, or has been one since it was identified.
-    pub(crate) fn identified(
-        &mut self,
-        build: impl FnOnce(&Identity) -> Vec<Cmd>,
-    ) -> RedisResult<Option<(Identity, Vec<Value>)>> {
+    /// Checks the server's role if that is due, and identifies it again if it has changed.
+    pub(crate) fn refresh(&mut self) -> RedisResult<()> {
+        self.identified(&|_| Vec::new())?;
+        self.identify().map(drop)
+    }
+
+    /// As [`Self::identified`], for a caller that has just called [`Self::refresh`]. It never discards
+    /// a reply, which would hide that a write was applied.
+    pub(crate) fn refreshed(&mut self, build: &Build<'_>) -> RedisResult<Replies> {
+        let Some((identity, _)) = self.identity.clone() else {
+            return Ok(None);
+        };
+        let replies = self.pipeline(&build(&identity))?;
+        Ok(Some((identity, replies)))
+    }
+
+    /// Sends the commands that `build` makes for the server's identity.
+    pub(crate) fn identified(&mut self, build: &Build<'_>) -> RedisResult<Replies> {
         let Some((identity, checked)) = self.identify()? else {
             return Ok(None);
         };

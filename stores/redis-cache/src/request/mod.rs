@@ -11,7 +11,7 @@ use crate::{
     entry::{Entry, Recency},
     fence::{COPY_KEY, FENCE_KEY},
     server::{Server, ServerError},
-    session::{Identity, Session},
+    session::{Build, Identity, Replies, Session},
 };
 
 mod read;
@@ -154,7 +154,7 @@ impl<'a> Stamped<'a> {
             _ => "set a key",
         };
         let replies = self.server.once(doing, |session| {
-            scripted(session, |identity| {
+            scripted(session, Session::refreshed, &|identity| {
                 Vec::from_iter(requests.iter().map(|request| command(identity, request)))
             })
         })?;
@@ -288,7 +288,9 @@ impl<'a> Stamped<'a> {
         build: impl Fn(&Identity) -> Vec<Cmd>,
     ) -> Result<Vec<Value>, Rejected> {
         self.server
-            .with_session(doing, |session| scripted(session, &build))?
+            .with_session(doing, |session| {
+                scripted(session, Session::identified, &build)
+            })?
             .ok_or_else(|| self.reject(Refusal::Unfenced))
     }
 
@@ -320,17 +322,18 @@ impl<'a> Stamped<'a> {
 /// server is or has been a replica.
 fn scripted(
     session: &mut Session,
-    build: impl Fn(&Identity) -> Vec<Cmd>,
+    send: fn(&mut Session, &Build<'_>) -> RedisResult<Replies>,
+    build: &Build<'_>,
 ) -> RedisResult<Option<Vec<Value>>> {
     let is_missing =
         |reply: &Value| matches!(reply, Value::ServerError(error) if error.code() == "NOSCRIPT");
-    let mut replies = session.identified(&build)?;
+    let mut replies = send(session, build)?;
     if replies
         .as_ref()
         .is_some_and(|(_, replies)| replies.iter().any(is_missing))
     {
         SCRIPT.load(&mut session.connection)?;
-        replies = session.identified(&build)?;
+        replies = send(session, build)?;
     }
     Ok(replies.map(|(_, replies)| replies))
 }
@@ -345,7 +348,9 @@ enum Refusal {
 
 fn decode<T: FromRedisValue>(reply: Value) -> RedisResult<Result<Vec<T>, Refusal>> {
     let reply = match reply.extract_error() {
-        Err(error) if error.code() == Some("READONLY") => return Ok(Err(Refusal::Unfenced)),
+        Err(error) if matches!(error.code(), Some("READONLY" | "MASTERDOWN")) => {
+            return Ok(Err(Refusal::Unfenced));
+        }
         reply => Vec::<Value>::from_redis_value(reply?)?,
     };
     match reply[..] {

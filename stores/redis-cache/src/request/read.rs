@@ -77,7 +77,7 @@ impl Stamped<'_> {
         };
         let replies = self
             .server
-            .with_session(DOING, |session| session.identified(transaction))?;
+            .with_session(DOING, |session| session.identified(&transaction))?;
         let (identity, mut replies) = replies.ok_or_else(|| self.reject(Refusal::Unfenced))?;
         let executed = replies.pop().and_then(|reply| {
             <(i64, Vec<Option<String>>, Values)>::from_redis_value(reply.extract_error().ok()?).ok()

@@ -415,7 +415,7 @@ async fn a_server_that_holds_keys_joins_only_if_their_loss_is_accepted() {
         ..v1::JoinNodeRequest::default()
     };
     let refused = fleet.admin.join_node(join.clone()).await.unwrap_err();
-    assert!(refused.to_string().contains("3 key"), "{refused}");
+    assert!(refused.to_string().contains("3 on n3"), "{refused}");
     assert_eq!(fleet.held()["n3"].len(), 3);
     join.accept = true;
     fleet.admin.join_node(join).await.unwrap();
