@@ -24,13 +24,22 @@ pub(super) fn rejected(command: &str, reply: &str) -> String {
     format!("HAProxy did not apply {command:?}: it replied {reply:?}")
 }
 
+/// Room for the listing of the largest map.
+const MAX_REPLY_BYTES: u64 = 512 << 20;
+
 async fn exchange(socket: &str, command: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(format!("{command}\n").as_bytes()).await?;
     let mut reply = Vec::new();
     // HAProxy sends at least a newline on success, so an empty reply is a failure.
-    if stream.read_to_end(&mut reply).await? == 0 {
-        return Err(io::ErrorKind::UnexpectedEof.into());
+    match stream
+        .take(MAX_REPLY_BYTES + 1)
+        .read_to_end(&mut reply)
+        .await? as u64
+    {
+        0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+        1..=MAX_REPLY_BYTES => {}
+        _ => return Err(io::Error::other("the reply exceeds 512 MiB")),
     }
     Ok(String::from_utf8_lossy(&reply).trim().to_owned())
 }
