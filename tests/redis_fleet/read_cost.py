@@ -35,22 +35,22 @@ Reads = Sequence[Sequence[fence.Command]]
 
 def write_fence(server: Any) -> tuple[fence.Identity, fence.Target]:
     """Writes what an agent that serves every slot would."""
-    run, promoted = server.info("server")["run_id"], "0" * 40
+    run, replid = server.info()["run_id"], server.info()["master_replid"]
     fields = {
         "run": run,
-        "promoted": promoted,
+        "replid": replid,
         "holder": f"{RING}/n1",
         "lineage": f"{CLUSTER} 1 xxh3 0",
         "generation": GENERATION,
         "epoch": EPOCH,
         "down": 0,
         "converting": 0,
-        "head": f"{run} {promoted} {RING}/n1 {CLUSTER} 1 {GENERATION} {EPOCH} 0 0",
+        "head": f"{run} {replid} {RING}/n1 {CLUSTER} 1 {GENERATION} {EPOCH} 0 0",
         **{str(slot): "1 0" for slot in range(SLOTS)},
     }
     server.hset(fence.FENCE, mapping=fields)
     target = fence.Target("n1", HOST, f"{RING}/n1 {CLUSTER} 1".encode(), False)
-    return fence.Identity(run.encode(), promoted.encode()), target
+    return fence.Identity(run.encode(), replid.encode()), target
 
 
 def prepare(server: Any) -> dict[str, Reads]:

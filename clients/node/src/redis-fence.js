@@ -3,7 +3,6 @@
 import { createHash } from 'node:crypto';
 import { readFileSync } from 'node:fs';
 
-import { isSamePromotion } from './redis-identity.js';
 
 /**
  * @import { Member, Table } from '../index.js'
@@ -40,7 +39,7 @@ function holderOf({ snapshot }, member) {
  * @param {boolean} load @returns {Command[]}
  */
 export function scriptCalls(table, member, identity, requests, load) {
-  const caller = `${identity.run} ${identity.promoted} ${holderOf(table, member)}`;
+  const caller = `${identity.run} ${identity.replid} ${holderOf(table, member)}`;
   const place = [`${table.place.generation}`, `${table.place.epoch}`];
   return requests.map(({ op, entries, args }, at) => {
     /** @type {Command} */
@@ -73,8 +72,8 @@ export function checkRead(table, member, identity, executed) {
   const [, [head, ...slots], values] = /** @type {[number, Results, Results]} */ (executed);
   const fields = HEAD.exec(`${head}`);
   if (!fields) return undefined;
-  const [, run, promoted, holder, generation, fenced, down, converting] = fields;
-  const isOwn = run === identity.run && isSamePromotion(identity.promoted, promoted) && holder === holderOf(table, member);
+  const [, run, replid, holder, generation, fenced, down, converting] = fields;
+  const isOwn = run === identity.run && replid === identity.replid && holder === holderOf(table, member);
   if (!isOwn) return [UNREADY, 0];
 
   const { place } = table;

@@ -16,7 +16,7 @@ export class Identity {
    */
   constructor(server, replication, askedAt) {
     this.run = field(server, 'run_id') ?? '0';
-    this.promoted = promotionOf(replication);
+    this.replid = replidOf(replication);
     this.#checkedAt = askedAt;
   }
 
@@ -28,23 +28,16 @@ export class Identity {
     return true;
   }
 
-  /** Throws `Unfenced` if the server is a replica or was promoted since. @param {string} replication */
+  /** Throws `Unfenced` if the server is a replica or has a new replication ID. @param {string} replication */
   check(replication) {
-    const promoted = promotionOf(replication);
-    if (!isSamePromotion(promoted, this.promoted)) throw new Unfenced('has just been promoted');
-    this.promoted = promoted;
+    if (replidOf(replication) !== this.replid) throw new Unfenced('has a new replication ID');
   }
 }
 
-/** Redis zeroes `master_replid2` when it frees the replication backlog. @param {string} now @param {string} before */
-export function isSamePromotion(now, before) {
-  return now === before || /^0+$/.test(now);
-}
-
 /** @param {string} replication */
-function promotionOf(replication) {
+function replidOf(replication) {
   if (field(replication, 'role') !== 'master') throw new Unfenced('is a replica');
-  return field(replication, 'master_replid2') ?? '0';
+  return field(replication, 'master_replid') ?? '0';
 }
 
 /** @param {string} info @param {string} name */

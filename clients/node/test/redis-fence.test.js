@@ -44,7 +44,7 @@ describe('RedisCache and the fence', { skip, timeout: 120_000 }, () => {
     for (const [fence, ring, expected] of [
       [{}, {}],
       [{ run: 'another' }, {}, unfenced],
-      [{ promoted: '0'.repeat(40) }, {}, unfenced],
+      [{ replid: '0'.repeat(40) }, {}, unfenced],
       [{ holder: 'another/a' }, {}, unfenced],
       [{ clusterId: 'f'.repeat(32) }, {}, unfenced],
       [{ incarnation: 999 }, {}, unfenced],
@@ -119,7 +119,7 @@ describe('RedisCache and the fence', { skip, timeout: 120_000 }, () => {
     await cache.delete(MOVING);
     await demote(a);
     await promote(a);
-    await a.fence();
+    cache.client.refresh = () => a.fence().then(() => true);
     await a.config('RESETSTAT');
     advance(101);
     assert.equal(await cache.add(MOVING, 'v'), true);
@@ -193,7 +193,7 @@ describe('RedisCache and the fence', { skip, timeout: 120_000 }, () => {
   test("reads use the script for a released agent's fence, and try the transaction again after 5 s", async (t) => {
     const { a, open } = await fleet(t);
     const advance = stopClock(t);
-    await Promise.all([a.hdel(FENCE, 'head', 'promoted'), a.set(MOVING, VALUE), a.config('RESETSTAT')]);
+    await Promise.all([a.hdel(FENCE, 'head', 'replid'), a.set(MOVING, VALUE), a.config('RESETSTAT')]);
     const cache = open();
     for (const [ms, transactions] of [[0, 1], [4_900, 1], [200, 2]]) {
       advance(ms);

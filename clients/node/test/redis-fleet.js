@@ -36,7 +36,7 @@ async function startRedis(t, address, node) {
   async function fence(changes = {}) {
     const info = await redis.info();
     const fields = {
-      ...{ run: /run_id:(\w+)/.exec(info)[1], promoted: /master_replid2:(\w+)/.exec(info)[1] },
+      ...{ run: /run_id:(\w+)/.exec(info)[1], replid: /master_replid:(\w+)/.exec(info)[1] },
       ...{ holder: `${ring}/${node}`, clusterId, incarnation, generation: 1, epoch: 7, down: 0, converting: 0 },
     };
     const head = Object.keys(fields).map((name) => changes[name] ?? fields[name]);

@@ -1,13 +1,13 @@
 -- Checks a request against the agent's fence and runs it. See docs/internals/redis.md.
 -- KEYS: annulus:fence, annulus:copy, then the entries.
 -- ARGV: operation, generation, epoch, one slot per entry, then the operation's arguments.
--- The operation may be followed, after a space, by RUN PROMOTED [RING/NODE CLUSTER INCARNATION].
+-- The operation may be followed, after a space, by RUN REPLID [RING/NODE CLUSTER INCARNATION].
 -- Reply: status, the fence's epoch, then the results.
 local OK, STALE, UNREADY = 0, 1, 2
 -- Epoch 0 tells the client that the node has no fence here, so that it connects again.
 local UNFENCED = {UNREADY, 0}
 local fence, copy, count = KEYS[1], KEYS[2], #KEYS - 2
-local op, run, promoted, holder, lineage = string.match(ARGV[1], '(%S*) ?(%S*) ?(%S*) ?(%S*) ?(.*)')
+local op, run, replid, holder, lineage = string.match(ARGV[1], '(%S*) ?(%S*) ?(%S*) ?(%S*) ?(.*)')
 local generation, epoch = tonumber(ARGV[2]), tonumber(ARGV[3])
 
 local function failed(reply)
@@ -31,7 +31,7 @@ local function value_of(key)
 end
 
 local head = redis.call('HMGET', fence,
-  'run', 'generation', 'epoch', 'down', 'converting', 'holder', 'lineage', 'promoted')
+  'run', 'generation', 'epoch', 'down', 'converting', 'holder', 'lineage', 'replid')
 if not head[1] then return UNFENCED end
 
 -- This deletion changes nothing, but fails wherever writes do.
@@ -42,14 +42,14 @@ local frozen = starts(refusal, 'MISCONF') or starts(refusal, 'NOREPLICAS')
 if run == '' or (refusal ~= '' and not frozen) then
   local replication = redis.call('INFO', 'replication')
   if not string.find(replication, 'role:master', 1, true) then return UNFENCED end
-  promoted = string.match(replication, 'master_replid2:(%w+)') or '0'
+  replid = string.match(replication, 'master_replid:(%w+)') or '0'
   if run == '' then run = string.match(redis.call('INFO', 'server'), 'run_id:(%w+)') end
 end
 
 -- A fence that came from a file or from another server has another run ID.
 if run ~= head[1] then return UNFENCED end
 -- As a replica, the server may have received an old copy of its own fence and entries.
-if head[8] and promoted ~= head[8] and string.find(promoted, '[^0]') then return UNFENCED end
+if head[8] and replid ~= head[8] then return UNFENCED end
 if holder ~= '' and (holder ~= head[6] or not starts(head[7], lineage .. ' ')) then return UNFENCED end
 local fenced = tonumber(head[3])
 if generation < tonumber(head[2]) then return {STALE, fenced} end

@@ -52,14 +52,10 @@ class Queued(Unreachable):
 
 
 class Identity(NamedTuple):
-    """A server's ``run_id`` and ``master_replid2``."""
+    """A server's ``run_id`` and ``master_replid``."""
 
     run: bytes
-    promoted: bytes
-
-    def promoted_since(self, earlier: bytes) -> bool:
-        """Zeros are no promotion: Redis clears the value when it frees its backlog."""
-        return self.promoted != earlier and bool(self.promoted.strip(b"0"))
+    replid: bytes
 
 
 class Target(NamedTuple):
@@ -122,13 +118,9 @@ def check_read(
     _, (head, *slots), values = reply
     if not (fields := _HEAD.fullmatch(head or b"")):
         return None
-    run, promoted, holder, *numbers = fields.groups()
+    run, replid, holder, *numbers = fields.groups()
     generation, epoch, down, converting = map(int, numbers)
-    if (
-        run != identity.run
-        or identity.promoted_since(promoted)
-        or holder != target.holder
-    ):
+    if (run, replid) != identity or holder != target.holder:
         return UNFENCED
     if route.generation < generation:
         return STALE, epoch

@@ -82,10 +82,8 @@ class Link:
         if known is None or known is not self._identity:
             return replies, False
         if recheck:
-            found = _primary(known.run, replication)
-            if found is None or found.promoted_since(known.promoted):
-                found = None
-            self._identity, self._checked = found, now
+            same = _primary(known.run, replication) == known
+            self._identity, self._checked = known if same else None, now
         return replies, self._identity is not None
 
     def _send(
@@ -115,7 +113,7 @@ class Link:
 def _primary(run: bytes, replication: object) -> Identity | None:
     if not isinstance(replication, bytes) or _field(replication, b"role") != b"master":
         return None
-    return Identity(run, _field(replication, b"master_replid2"))
+    return Identity(run, _field(replication, b"master_replid"))
 
 
 def _field(info: bytes, name: bytes) -> bytes:

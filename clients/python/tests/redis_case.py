@@ -111,7 +111,7 @@ class RedisCase(unittest.TestCase):
         info = server.info()
         fields = {
             "run": info["run_id"],
-            "promoted": info["master_replid2"] or "0" * 40,
+            "replid": info["master_replid"],
             "holder": f"{SNAPSHOT.ring}/n{at}",
             "lineage": f"{SNAPSHOT.cluster_id} 0",
             "generation": 1,

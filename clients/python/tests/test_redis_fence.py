@@ -152,7 +152,7 @@ class Reads(RedisCase):
     def test_reads_use_the_script_until_an_older_agent_is_upgraded(self):
         server = self.servers[0]
         server.mset({"a": 1, "b": 2})
-        server.hdel("annulus:fence", "head", "promoted")
+        server.hdel("annulus:fence", "head", "replid")
         cache = self.assert_falls_back()
         self.fence(0, 10)
         with mock.patch("annulus.redis_server._FALLBACK_SECONDS", 0):
@@ -194,7 +194,7 @@ class Reads(RedisCase):
         heads = [
             {},
             {"run": "a" * 40},
-            {"promoted": "b" * 40},
+            {"replid": "b" * 40},
             {"holder": f"{ring}/n1"},
             {"holder": "other/n0"},
             {"lineage": f"{'f' * 32} 0"},
@@ -215,13 +215,14 @@ class Reads(RedisCase):
             for command in fence.transaction(entries)[1:-1]:
                 steps.execute_command(*command)
             executed = steps.execute()
-            for promoted, down in ((b"0", 0), (b"0", 1), (b"b" * 40, 0)):
-                identity = fence.Identity(run.encode(), promoted)
+            own = server.info()["master_replid"].encode()
+            for replid, down in ((own, 0), (own, 1), (b"b" * 40, 0)):
+                identity = fence.Identity(run.encode(), replid)
                 target = fence.Target("n0", "", f"{ring}/n0 {cluster} 0".encode(), down)
                 request = fence.Request(b"get", entries, [down])
                 call = fence.script_call(identity, target, request)
                 found = fence.check_read(identity, target, entries[0].route, executed)
-                case = head, epoch, slots, promoted, down
+                case = head, epoch, slots, replid, down
                 self.assertEqual(list(found), server.execute_command(*call), case)
                 seen.add((found[0], found[1] > 0))
         self.assertEqual(seen, {(0, True), (1, True), (2, True), (2, False)})

@@ -121,7 +121,7 @@ class AddAndTouch(RedisCase):
         with server.pipeline(transaction=False) as steps:
             steps.replicaof(*self.refusing_address().split(":"))
             steps.replicaof("NO", "ONE").execute()
-        self.fence(0, 10)
+        cache._client.refresh = lambda *_: self.fence(0, 10)
         with recheck_after(0):
             self.assertTrue(cache.add("a", "1"))
         self.assertEqual(calls(server, "set"), 2)

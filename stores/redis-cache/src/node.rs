@@ -17,7 +17,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
     server::{Server, redact},
-    service::Probe,
+    service::{self, Probe},
     store::{OpenError, RedisStore},
     tls::RedisTls,
 };
@@ -211,9 +211,7 @@ impl RedisNode {
         let server = NodeServer::start(agent, gate, Arc::new(store.clone()))?;
         store.follow(server.agent().guard());
         let mut probing = JoinSet::new();
-        if let Some(probe) = probe {
-            probing.spawn(probe.run(store.clone()));
-        }
+        probing.spawn(service::watch(store.clone(), probe));
         server.serve(listener, Services::default(), move || {
             readiness(store.clone())
         });

@@ -41,7 +41,7 @@ pub(crate) struct Problems {
     /// A command that transfers need but the server rejects, and its error.
     pub forbidden: Option<(String, String)>,
     down: Option<String>,
-    /// Why clients cannot use the published address.
+    /// Why new clients cannot connect.
     unreachable: Option<String>,
     last: Option<Inspection>,
     /// When Redis last refused a command for lack of memory.
@@ -90,7 +90,7 @@ impl Problems {
         match &problem {
             _ if problem == self.unreachable => {}
             Some(problem) => warn!("{problem}"),
-            None => info!("the service address accepts connections again"),
+            None => info!("the Redis server accepts new connections again"),
         }
         self.unreachable = problem;
     }

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use redis::{
-    Client, Connection, ConnectionAddr, ConnectionInfo, ConnectionLike as _, ErrorKind, InfoDict,
+    Client, Connection, ConnectionAddr, ConnectionInfo, ConnectionLike as _, InfoDict,
     IntoConnectionInfo as _, RedisError, RedisResult, cmd, io::tcp::TcpSettings,
 };
 
@@ -95,8 +95,8 @@ struct History {
 #[derive(Clone, Debug)]
 pub(crate) struct Inspection {
     pub identity: Identity,
-    /// The `master_replid`.
-    pub replid: String,
+    /// Whether the server remembers a promotion. It forgets that when it frees its replication backlog.
+    pub promoted: bool,
     pub eviction_policy: String,
     /// Commands refused for lack of memory since the server started.
     pub oom_errors: u64,
@@ -158,6 +158,12 @@ impl Server {
         Ok(Session::new(connection))
     }
 
+    /// Opens and closes a connection. That fails if a certificate has expired or `maxclients` is reached.
+    pub(crate) fn dial(&self) -> Result<(), ServerError> {
+        let dialed = self.connect().and_then(|mut session| session.refresh());
+        dialed.map_err(|source| self.error("open a new connection", source))
+    }
+
     /// Drops the idle connections, which may lead to another server, so that the name is resolved again.
     pub(crate) fn reconnect(&self) {
         let last = &mut lock(&self.history).reconnected;
@@ -194,6 +200,15 @@ impl Server {
     pub(crate) fn has_fallen_back(&self) -> bool {
         let fell_back = lock(&self.history).fell_back;
         fell_back.is_some_and(|at| at.elapsed() < FALLBACK_DURATION)
+    }
+
+    /// The URL, without credentials.
+    pub(crate) fn url(&self) -> &str {
+        &self.url
+    }
+
+    pub(crate) fn database(&self) -> i64 {
+        self.info.redis_settings().db()
     }
 
     pub(crate) fn uses_tls(&self) -> bool {
@@ -295,17 +310,18 @@ impl Server {
             } else if field("run_id").is_empty() {
                 "INFO has no run_id, so restarts cannot be detected"
             } else if let Some(identity) = Identity::of(field("run_id"), &info) {
-                return Ok(Inspection {
+                return Ok(Ok(Inspection {
                     identity,
-                    replid: field("master_replid"),
+                    promoted: field("master_replid2").bytes().any(|digit| digit != b'0'),
                     eviction_policy: field("maxmemory_policy"),
                     oom_errors: usage::count(&info, "errorstat_OOM", "count=").unwrap_or(0),
-                });
+                }));
             } else {
-                "it is not a primary"
+                "it is not a primary; promote it with REPLICAOF NO ONE, or remove its node"
             };
-            Err((ErrorKind::InvalidClientConfig, problem).into())
-        })
+            Ok(Err(problem))
+        })?
+        .map_err(|problem| self.error("use it", std::io::Error::other(problem).into()))
     }
 
     /// Tries the commands that moving entries needs. Returns the first one that the server rejects, and

@@ -12,33 +12,23 @@ pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Identity {
     /// The `run_id`.
     pub run: String,
-    /// The `master_replid2`.
-    pub promoted: String,
+    /// The `master_replid`.
+    pub replid: String,
 }
 
 impl Identity {
     /// `None` for a replica.
     pub(crate) fn of(run: String, replication: &InfoDict) -> Option<Self> {
-        let promoted = replication
-            .get("master_replid2")
+        let replid = replication
+            .get("master_replid")
             .unwrap_or_else(|| "0".to_owned());
-        (replication.get::<String>("role")? == "master").then_some(Self { run, promoted })
-    }
-
-    /// Whether the server shows no promotion. Redis forgets one when it frees its replication backlog.
-    pub(crate) fn is_unpromoted(&self) -> bool {
-        self.promoted.bytes().all(|digit| digit == b'0')
-    }
-
-    /// Whether the server has been the same primary since it had the identity `run` and `promoted`.
-    pub(crate) fn continues(&self, run: &str, promoted: &str) -> bool {
-        self.run == run && (self.promoted == promoted || self.is_unpromoted())
+        (replication.get::<String>("role")? == "master").then_some(Self { run, replid })
     }
 }
 
 pub(crate) type Build<'a> = dyn Fn(&Identity) -> Vec<Cmd> + 'a;
 /// The identity that commands were made for, and their replies. `None` if the server is a replica, or
-/// has been one since it was identified.
+/// may have been one since it was identified.
 pub(crate) type Replies = Option<(Identity, Vec<Value>)>;
 
 pub(crate) struct Session {
@@ -114,7 +104,7 @@ impl Session {
         let mut replies = self.pipeline(&commands)?;
         let replication = parse(replies.pop())?;
         self.identity = Identity::of(identity.run.clone(), &replication)
-            .filter(|now| now.continues(&identity.run, &identity.promoted))
+            .filter(|now| *now == identity)
             .map(|now| (now, sent));
         Ok(self.identity.is_some().then_some((identity, replies)))
     }

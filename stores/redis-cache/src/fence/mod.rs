@@ -3,19 +3,22 @@
 
 use std::{
     io,
-    path::{Path, PathBuf},
+    path::Path,
     time::{Duration, Instant},
 };
 
 use annulus_agent::NodeView;
 use annulus_ring::{Slot, Step};
-use annulus_util::write_atomically;
 use redis::{FromRedisValue as _, Value, cmd};
 use tracing::{info, warn};
 
-use self::state::{Fields, State};
+use self::{
+    marker::{Marker, Place},
+    state::{Fields, State},
+};
 use crate::server::{Inspection, Server, ServerError};
 
+mod marker;
 mod state;
 
 /// The key of the Redis hash that lists the served slots and the oldest epoch that each accepts.
@@ -43,25 +46,37 @@ pub(crate) enum FenceError {
          {FENCE_KEY} if that node is gone for good"
     )]
     Taken(String),
+    #[error(
+        "the Redis server {now} holds {keys} key(s) that this node did not write, and serving would \
+         delete them; go back to {before}, or empty that database"
+    )]
+    Foreign {
+        now: String,
+        before: String,
+        keys: u64,
+    },
 }
 
-/// The node whose fence the server holds, if any.
-pub(crate) fn holder(server: &Server) -> Result<Option<String>, ServerError> {
+/// Whether the server's fence lists slots for the node of `view`.
+pub(crate) fn serves_slots(server: &Server, view: &NodeView) -> Result<bool, ServerError> {
+    let fence = State::decode(&read(server)?);
+    Ok(fence.is_some_and(|fence| fence.holder == holder_of(view) && !fence.slots.is_empty()))
+}
+
+fn read(server: &Server) -> Result<Fields, ServerError> {
     server.with("read the fence", |connection| {
-        cmd("HGET").arg((FENCE_KEY, "holder")).query(connection)
+        cmd("HGETALL").arg(FENCE_KEY).query(connection)
     })
 }
 
 /// How a fence names the node of `view`.
-pub(crate) fn holder_of(view: &NodeView) -> String {
+fn holder_of(view: &NodeView) -> String {
     format!("{}/{}", view.ring, view.node)
 }
 
 #[derive(Debug)]
 pub(crate) struct Fence {
-    /// A file that exists once this agent has first written [`FENCE_KEY`]. From then on, entries in a
-    /// server without that key may have missed writes.
-    marker: PathBuf,
+    marker: Marker,
     view: Option<NodeView>,
     /// The last state written, in case Redis evicts it.
     written: Option<State>,
@@ -74,7 +89,7 @@ pub(crate) struct Fence {
 impl Fence {
     pub(crate) fn new(dir: &Path) -> Self {
         Self {
-            marker: dir.join("fenced"),
+            marker: Marker::new(dir),
             view: None,
             written: None,
             checked: None,
@@ -106,27 +121,25 @@ impl Fence {
         if let Some((last, at)) = &self.checked {
             if last.identity.run != now.identity.run {
                 warn!("the Redis server restarted, discarding its entries");
-            } else if last.replid == now.replid {
+            } else if last.identity == now.identity {
                 if revision.is_some() && revision == self.synced {
                     self.checked = Some((now.clone(), Instant::now()));
                     return Ok(());
                 }
-            } else if now.identity.is_unpromoted() && at.elapsed() < MAX_CHECK_GAP {
+            } else if !now.promoted && at.elapsed() < MAX_CHECK_GAP {
                 // Redis also takes a new ID when it creates or frees its replication backlog.
-                same_role = Some(last.replid.clone());
+                same_role = Some(last.identity.replid.clone());
             } else {
                 warn!("the Redis server may have been a replica, discarding its entries");
             }
         }
         self.synced = None;
-        let mut stored: Fields = server.with("read the fence", |connection| {
-            cmd("HGETALL").arg(FENCE_KEY).query(connection)
-        })?;
+        let mut stored = read(server)?;
         if let Some(view) = self.view.clone() {
             let mut found = State::decode(&stored).filter(|found| found.run == now.identity.run);
             for state in found.iter_mut().chain(&mut self.written) {
                 if same_role.is_some() && state.replid == same_role {
-                    state.replid = Some(now.replid.clone());
+                    state.replid = Some(now.identity.replid.clone());
                 }
             }
             self.install(server, &view, now, found, &mut stored)?;
@@ -157,14 +170,29 @@ impl Fence {
             server.reconnect();
             return Err(FenceError::Taken(other.holder.clone()));
         }
-        if view.own.is_none()
-            && found
-                .as_ref()
-                .is_none_or(|found| found.holder != state.holder)
-        {
+        let (here, before) = (Place::of(server, inspection), self.marker.read()?);
+        let (marked, before) = (before.is_some(), before.flatten());
+        let is_own = found
+            .as_ref()
+            .is_some_and(|found| found.holder == state.holder);
+        if view.own.is_none() && !is_own {
+            if marked && before.as_ref() != Some(&here) {
+                self.marker.write(&here)?;
+            }
             return Ok(());
         }
-        let found = found.filter(|found| state.continues(found));
+        let moved = before
+            .as_ref()
+            .filter(|before| !before.holds_same_data(&here));
+        if let Some(before) = moved {
+            leave(server, before, &here, &state.holder, stored)?;
+        }
+        // What remains of a removed node whose directory is gone. Left alone, it would count as foreign.
+        let leftovers = found
+            .clone()
+            .filter(|found| view.own.is_none() && state.hashes_like(found));
+        // The fence of a server that the node has left and come back to predates the writes made since.
+        let found = found.filter(|found| moved.is_none() && state.continues(found));
         if found
             .as_ref()
             .is_some_and(|found| found.epoch > state.epoch)
@@ -187,11 +215,13 @@ impl Fence {
             true => self.evicted(&state),
             false => found,
         };
-        let marked = self.marker.try_exists()?;
         let plan = state.carry_over(view, earlier.as_ref(), !marked && stored.is_empty());
         self.write(server, stored, &state, &clear, &[])?;
-        if !marked {
-            write_atomically(&self.marker, &self.marker.with_extension("new"), |_| Ok(()))?;
+        if before.as_ref() != Some(&here) {
+            self.marker.write(&here)?;
+        }
+        if let Some(old) = leftovers.filter(|old| !marked && !old.slots.is_empty()) {
+            server.purge(|key| old.serves(lookup, key))?;
         }
         if !plan.purge.is_empty() {
             let count = server.purge(|key| plan.purge.contains(&lookup.slot(key)))?;
@@ -264,4 +294,32 @@ impl Fence {
         (*stored, self.written) = (fields, Some(state.clone()));
         Ok(())
     }
+}
+
+/// Checks that the node may move from the server `before` to `here`, whose fence is `stored`.
+fn leave(
+    server: &Server,
+    before: &Place,
+    here: &Place,
+    holder: &str,
+    stored: &Fields,
+) -> Result<(), FenceError> {
+    if before.url != here.url && stored.get("holder").is_none_or(|found| found != holder) {
+        let keys = server.usage()?.keys.unwrap_or(0);
+        if keys > 0 {
+            let (now, before) = (here.url.clone(), before.url.clone());
+            return Err(FenceError::Foreign { now, before, keys });
+        }
+    }
+    if before.run == here.run {
+        // The published address stays the same, so clients would go on using the former database.
+        let script = include_str!("../../lua/retire.lua");
+        let retire = cmd("EVAL")
+            .arg((script, 1, FENCE_KEY, before.database, holder))
+            .take();
+        server.with("delete the fence in the former database", |connection| {
+            retire.exec(connection)
+        })?;
+    }
+    Ok(())
 }

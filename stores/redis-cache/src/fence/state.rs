@@ -24,8 +24,6 @@ pub(super) struct Open {
 pub(super) struct State {
     /// The server's `run_id`.
     pub run: String,
-    /// The server's `master_replid2`, which clients compare.
-    promoted: String,
     /// The server's `master_replid`. Released agents do not record it.
     pub replid: Option<String>,
     /// The ring and node, for messages and to detect a second agent.
@@ -60,8 +58,7 @@ impl State {
         let layout = &snapshot.layout;
         Self {
             run: server.identity.run.clone(),
-            promoted: server.identity.promoted.clone(),
-            replid: Some(server.replid.clone()),
+            replid: Some(server.identity.replid.clone()),
             holder: holder_of(view),
             lineage: format!(
                 "{} {incarnation} {} {}",
@@ -88,6 +85,21 @@ impl State {
                     &earlier.lineage,
                     earlier.generation,
                 )
+    }
+
+    /// Whether `key` is in a slot that this state serves.
+    pub(super) fn serves(&self, lookup: &Lookup, key: &[u8]) -> bool {
+        self.slots
+            .contains_key(&Slot::of(lookup.hash(key), self.bits))
+    }
+
+    /// Whether both states belong to one cluster and map keys alike.
+    pub(super) fn hashes_like(&self, other: &Self) -> bool {
+        let without_incarnation = |state: &Self| {
+            let mut words = state.lineage.split(' ').map(str::to_owned);
+            (words.next(), Vec::from_iter(words.skip(1)))
+        };
+        without_incarnation(self) == without_incarnation(other)
     }
 
     /// Adds the slots that cannot have missed a write, and returns the work needed for the others.
@@ -147,15 +159,15 @@ impl State {
     pub(super) fn encode(&self) -> Fields {
         let (down, converting) = (u8::from(self.down), u8::from(self.converting));
         let cluster_and_incarnation = Vec::from_iter(self.lineage.split(' ').take(2)).join(" ");
+        let replid = self.replid.clone().unwrap_or_default();
         let head = format!(
             "{} {} {} {cluster_and_incarnation} {} {} {down} {converting}",
-            self.run, self.promoted, self.holder, self.generation, self.epoch
+            self.run, replid, self.holder, self.generation, self.epoch
         );
         let header = [
             (HEAD, head),
             ("run", self.run.clone()),
-            ("promoted", self.promoted.clone()),
-            ("replid", self.replid.clone().unwrap_or_default()),
+            ("replid", replid),
             ("holder", self.holder.clone()),
             ("lineage", self.lineage.clone()),
             ("generation", self.generation.to_string()),
@@ -186,7 +198,6 @@ impl State {
         });
         Some(Self {
             run: fields.get("run")?.clone(),
-            promoted: fields.get("promoted").cloned().unwrap_or_default(),
             replid: fields.get("replid").cloned(),
             holder: fields.get("holder")?.clone(),
             lineage: fields.get("lineage")?.clone(),

@@ -248,7 +248,7 @@ impl<'a> Stamped<'a> {
         let (snapshot, addressee) = (self.lookup.snapshot(), self.addressee().unwrap_or_default());
         let operation = format!(
             "{operation} {} {} {addressee}",
-            identity.run, identity.promoted
+            identity.run, identity.replid
         );
         command.arg((operation, snapshot.generation.0, snapshot.epoch.0));
         command

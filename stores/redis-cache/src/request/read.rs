@@ -16,7 +16,7 @@ type Values = Vec<Option<Vec<u8>>>;
 /// The fence's `head` field.
 struct Head<'a> {
     run: &'a str,
-    promoted: &'a str,
+    replid: &'a str,
     addressee: String,
     generation: u64,
     epoch: u64,
@@ -27,12 +27,12 @@ struct Head<'a> {
 impl<'a> Head<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let words = Vec::from_iter(text.split(' '));
-        let [run, promoted, _, _, _, generation, epoch, down, converting] = words[..] else {
+        let [run, replid, _, _, _, generation, epoch, down, converting] = words[..] else {
             return None;
         };
         Some(Self {
             run,
-            promoted,
+            replid,
             addressee: words[2..5].join(" "),
             generation: generation.parse().ok()?,
             epoch: epoch.parse().ok()?,
@@ -104,7 +104,7 @@ impl Stamped<'_> {
         let is_foreign = self
             .addressee()
             .is_some_and(|addressee| addressee != head.addressee);
-        if is_foreign || !identity.continues(head.run, head.promoted) {
+        if is_foreign || head.run != identity.run || head.replid != identity.replid {
             return Err(Refusal::Unfenced);
         }
         if generation < head.generation {

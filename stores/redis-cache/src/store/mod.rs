@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeSet, HashMap},
     io,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, RwLock},
     time::{Duration, Instant},
 };
 
@@ -62,6 +62,8 @@ struct Inner {
     catalog: Catalog,
     pass: Mutex<Option<Arc<Pass>>>,
     fence: Mutex<Fence>,
+    /// Read-locked while the entries of unassigned slots are deleted.
+    purging: RwLock<()>,
     problems: Mutex<Problems>,
     service: Option<Endpoint>,
 }
@@ -108,6 +110,7 @@ impl RedisStore {
             catalog,
             pass: Mutex::default(),
             fence: Mutex::new(Fence::new(dir)),
+            purging: RwLock::default(),
             problems: Mutex::default(),
             service,
         });
@@ -151,6 +154,10 @@ impl RedisStore {
         self.problems()
             .set_down(result.as_ref().err().map(ToString::to_string));
         result.map_err(failed)
+    }
+
+    pub(crate) fn server(&self) -> &Server {
+        &self.inner.server
     }
 
     pub(crate) fn problems(&self) -> MutexGuard<'_, Problems> {
@@ -225,6 +232,7 @@ impl CacheStore for RedisStore {
     }
 
     fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
+        let _purging = self.inner.purging.read();
         let matches = |key: &[u8]| view.slot(key).is_some_and(|slot| slots.contains(&slot));
         let count = self.inner.server.purge(matches).map_err(failed)?;
         info!(
@@ -259,14 +267,17 @@ impl CacheStore for RedisStore {
     }
 
     fn foreign_keys(&self) -> Result<u64, StoreError> {
-        let server = &self.inner.server;
-        if let Some(holder) = fence::holder(server).map_err(failed)? {
-            let view = self.catalog().view();
-            let view = view.ok_or_else(|| failed(Rejected::Unready))?;
-            // The keys are left from this node's earlier membership or aborted join.
-            if holder == fence::holder_of(&view) {
-                return Ok(0);
-            }
+        // While any of these holds, the keys may be left from this node's membership or aborted join.
+        let (_fence, server) = (lock(&self.inner.fence), &self.inner.server);
+        let view = self
+            .catalog()
+            .view()
+            .ok_or_else(|| failed(Rejected::Unready))?;
+        if !annulus_agent::RangeStore::holdings(self)?.is_empty()
+            || self.inner.purging.try_write().is_err()
+            || fence::serves_slots(server, &view).map_err(failed)?
+        {
+            return Ok(0);
         }
         Ok(server.usage().map_err(failed)?.keys.unwrap_or(0))
     }

@@ -9,7 +9,7 @@ use annulus_ring::{
 };
 
 use super::node::{A, B, Node, Ring, copying};
-use crate::{problems::Problems, request::Rejected};
+use crate::{RedisStore, problems::Problems, request::Rejected};
 
 #[test]
 fn the_python_and_node_clients_ship_the_same_lua_script_as_the_rust_client() {
@@ -198,4 +198,59 @@ fn a_request_to_the_wrong_server_is_rejected_and_the_client_reconnects() {
     assert_eq!(connection(), first);
     assert!(matches!(get(B), Err(Rejected::Unready)));
     assert_ne!(connection(), first);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_server_that_a_node_left_and_came_back_to_is_purged() {
+    let (mut a, other, ring) = (Node::start(A), super::Redis::start(), Ring::new(&[A]));
+    a.adopt(&ring);
+    for elsewhere in [other.address.clone(), format!("{}/1", a.redis.address)] {
+        a.write(&ring, "k", "old", "only").unwrap();
+        a.store = RedisStore::open(a.redis.dir.path(), &elsewhere).unwrap();
+        a.adopt(&ring);
+        if elsewhere.ends_with("/1") {
+            assert_eq!(a.get(&ring, "k"), "unready");
+            a.redis.run("DEL k");
+        }
+        a.restart_agent();
+        a.adopt(&ring);
+        assert_eq!(a.get(&ring, "k"), "miss");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_member_that_is_pointed_at_a_server_with_other_keys_deletes_none() {
+    let (mut a, other, ring) = (Node::start(A), super::Redis::start(), Ring::new(&[A]));
+    a.adopt(&ring);
+    a.write(&ring, "k", "v", "only").unwrap();
+    other.run("SET precious 1");
+    a.store = RedisStore::open(a.redis.dir.path(), &other.address).unwrap();
+    let error = a.store.begin_epoch(&ring.view(A)).unwrap_err().to_string();
+    assert!(
+        error.contains("1 key(s)") && error.contains(&a.redis.address),
+        "{error}"
+    );
+    assert_eq!(other.query::<u64>("DBSIZE"), 1);
+    a.restart_agent();
+    a.adopt(&ring);
+    assert_eq!(a.get(&ring, "k"), "v");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_removed_node_with_a_new_directory_deletes_its_old_entries() {
+    let (a, ring) = (Node::start(A), Ring::new(&[A]));
+    a.adopt(&ring);
+    a.write(&ring, "k", "v", "only").unwrap();
+    let (dir, removed) = (tempfile::tempdir().unwrap(), ring.assign(&[B]).view(A));
+    let store = RedisStore::open(dir.path(), &a.redis.address).unwrap();
+    store
+        .begin_epoch(&annulus_agent::NodeView {
+            own: None,
+            ..removed
+        })
+        .unwrap();
+    assert_eq!(store.usage().unwrap().keys, Some(0));
 }

@@ -22,7 +22,7 @@ fn a_read_uses_the_script_only_if_the_transaction_cannot_serve_it() {
         ("ACL SETUSER default -hdel", 2),
         ("CONFIG SET maxmemory 1", 2),
         ("CONFIG SET min-replicas-to-write 1", 2),
-        ("HDEL annulus:fence head promoted replid", 2),
+        ("HDEL annulus:fence head replid", 2),
     ] {
         let (a, ring) = with_entry();
         a.redis.run("CONFIG RESETSTAT");
@@ -46,7 +46,7 @@ fn a_read_uses_the_script_only_if_the_transaction_cannot_serve_it() {
 #[ignore = "needs redis-server"]
 fn an_upgraded_agent_keeps_the_entries_under_a_released_fence() {
     let (mut a, ring) = with_entry();
-    a.redis.run("HDEL annulus:fence head promoted replid");
+    a.redis.run("HDEL annulus:fence head replid");
     a.restart_agent();
     a.adopt(&ring);
     let values = a.server.at(&ring.lookup).get_by_transaction(&[b"k"], false);

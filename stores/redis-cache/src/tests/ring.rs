@@ -418,6 +418,23 @@ async fn a_server_that_holds_keys_joins_only_if_their_loss_is_accepted() {
     assert!(refused.to_string().contains("3 on n3"), "{refused}");
     assert_eq!(fleet.held()["n3"].len(), 3);
     join.accept = true;
-    fleet.admin.join_node(join).await.unwrap();
+    fleet.admin.join_node(join.clone()).await.unwrap();
     fleet.at_rest("n3", true).await;
+
+    // The fence that a drain leaves behind does not vouch for keys that are written later.
+    let drain = v1::DrainNodeRequest {
+        ring: RING.to_owned(),
+        node: "n3".to_owned(),
+        ..v1::DrainNodeRequest::default()
+    };
+    fleet.admin.drain_node(drain).await.unwrap();
+    fleet.at_rest("n3", false).await;
+    let (used, node) = fleet.nodes.remove("n3").unwrap();
+    node.shutdown().await;
+    std::fs::remove_dir_all(fleet.dir.path().join("n3")).unwrap();
+    used.run("MSET a 1 b 2 c 3 d 4");
+    fleet.node("n3", used).await;
+    join.accept = false;
+    let refused = fleet.admin.join_node(join).await.unwrap_err();
+    assert!(refused.to_string().contains("4 on n3"), "{refused}");
 }

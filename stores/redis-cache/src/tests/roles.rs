@@ -84,9 +84,26 @@ fn attaching_a_replica_keeps_the_entries() {
     wait_for("a new replication ID", || {
         a.redis.info("master_replid") != before
     });
-    assert_eq!(a.get(&ring, "k"), "v");
     a.store.check().unwrap();
     a.restart_agent();
     a.adopt(&ring);
+    a.server = a.redis.server();
     assert_eq!(a.get(&ring, "k"), "v");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_promotion_still_counts_after_redis_has_forgotten_it() {
+    let (mut a, standby, ring) = diverged();
+    a.redis.follow(&standby);
+    a.redis.run("REPLICAOF NO ONE");
+    a.redis.run("CONFIG SET repl-backlog-ttl 1");
+    wait_for("the backlog to be freed", || {
+        a.redis.info("repl_backlog_active") == "0"
+    });
+    a.server = a.redis.server();
+    assert_eq!(a.get(&ring, "k"), "unready");
+    a.restart_agent();
+    a.adopt(&ring);
+    assert_eq!(a.get(&ring, "k"), "miss");
 }
