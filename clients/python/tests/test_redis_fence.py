@@ -30,9 +30,11 @@ class Identity(RedisCase):
         reader, writer, idle, idle_writer = caches = [
             self.cache(snapshot, timeout=0.2) for _ in range(4)
         ]
+        self.follow(1, 0)
+        self.fence(0, 10)
         for cache in caches:
             cache.set("a", "old")
-        self.follow(1, 0)
+        until(lambda: standby.get("a") == b"old")
         standby.replicaof("NO", "ONE")
         writer.set("a", "new")
         self.follow(0, 1)

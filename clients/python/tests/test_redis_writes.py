@@ -8,7 +8,7 @@ from annulus.packing import pack
 from annulus.snapshot import checksum
 
 from .common import opened
-from .redis_case import Proxy, RedisCase, calls, redis
+from .redis_case import Lagging, Proxy, RedisCase, calls, redis
 from .test_redis_fence import recheck_after
 
 KEYS = [f"k{index}" for index in range(1200)]
@@ -121,8 +121,8 @@ class AddAndTouch(RedisCase):
         with server.pipeline(transaction=False) as steps:
             steps.replicaof(*self.refusing_address().split(":"))
             steps.replicaof("NO", "ONE").execute()
-        cache._client.refresh = lambda *_: self.fence(0, 10)
-        with recheck_after(0):
+        renew = mock.patch.object(Lagging, "refresh", lambda *_: self.fence(0, 10))
+        with recheck_after(0), renew:
             self.assertTrue(cache.add("a", "1"))
         self.assertEqual(calls(server, "set"), 2)
         self.assertEqual(self.copies(), [b"1", b"1", None])

@@ -52,7 +52,9 @@ impl Session {
         for command in commands {
             command.write_packed_command(&mut packed);
         }
-        self.connection.send_packed_command(&packed)?;
+        if !packed.is_empty() {
+            self.connection.send_packed_command(&packed)?;
+        }
         let mut replies = Vec::with_capacity(commands.len());
         while replies.len() < commands.len() {
             match self.connection.recv_response()? {

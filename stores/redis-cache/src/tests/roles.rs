@@ -9,12 +9,16 @@ use crate::{request::Rejected, session::RECHECK_INTERVAL};
 
 /// A node whose `k` is "new", and a former replica that holds its fence and "old".
 fn diverged() -> (Node, Redis, Ring) {
-    let (a, standby, ring) = (Node::start(A), Redis::start(), Ring::new(&[A]));
+    let (mut a, standby, ring) = (Node::start(A), Redis::start(), Ring::new(&[A]));
     a.adopt(&ring);
     a.write(&ring, "k", "old", "only").unwrap();
     standby.follow(&a.redis);
-    standby.run("REPLICAOF NO ONE");
+    // The first replica changes the server's replication ID, and the standby must get the renewed fence.
     a.store.check().unwrap();
+    a.server = a.redis.server();
+    let replid = |redis: &Redis| redis.query::<String>("HGET annulus:fence replid");
+    wait_for("the renewed fence", || replid(&standby) == replid(&a.redis));
+    standby.run("REPLICAOF NO ONE");
     a.write(&ring, "k", "new", "only").unwrap();
     (a, standby, ring)
 }
