@@ -35,8 +35,11 @@ export class Connection {
   /** @param {string} address @param {Required<import('../redis.js').RedisCacheOptions>} options */
   constructor(address, options) {
     this.#options = options;
+    const { tls } = options.redis;
     this.#redis = new Redis({
       ...options.redis,
+      // Trusts an intermediate in the CA file, as the agents do.
+      tls: tls && typeof tls !== 'string' ? { allowPartialTrustChain: true, ...tls } : tls,
       host: address.replace(/^\[|\]?:[^:]*$/g, ''),
       port: Number(address.split(':').at(-1)),
       lazyConnect: true,

@@ -39,6 +39,9 @@ export function secureContext(files) {
   if (!cert.parsed.checkPrivateKey(key.parsed)) {
     throw new TypeError(`tls.key: ${files.key} does not match ${files.cert}`);
   }
+  if (key.parsed.asymmetricKeyDetails?.namedCurve === 'secp521r1') {
+    throw new TypeError('tls.key: the servers do not support P-521; use an ECDSA (P-256, P-384), RSA or Ed25519 key');
+  }
   return createSecureContext({
     ca: ca.pem,
     cert: cert.pem,

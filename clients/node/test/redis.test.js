@@ -2,8 +2,10 @@
 
 import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
+import tls from 'node:tls';
 import { inspect } from 'node:util';
 
+import { Connection } from '../src/redis-connection.js';
 import { RedisCache } from '../src/redis.js';
 import { NOBODY, until } from './common.js';
 import { COPY, FENCE, VALUE, fleet, proxyOf, skip } from './redis-fleet.js';
@@ -155,4 +157,14 @@ test('the cache rejects bad input before it connects', async () => {
   await assert.rejects(cache.get('k'), /no service address/);
   cache.close();
   await assert.rejects(cache.get('k'), /closed/);
+});
+
+test('a partial chain is trusted unless overridden', async (t) => {
+  const connect = t.mock.method(tls, 'connect', () => assert.fail('not dialed'));
+  for (const [index, given] of [{}, { allowPartialTrustChain: false }].entries()) {
+    const connection = new Connection(NOBODY[0], { redis: { tls: given }, timeoutMs: 100, attemptTimeoutMs: 100 });
+    await until(() => connect.mock.callCount() > index);
+    connection.close();
+    assert.equal(connect.mock.calls[index].arguments[0].allowPartialTrustChain, index === 0);
+  }
 });

@@ -90,6 +90,13 @@ test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
     await t.test(`a refusal names its cause: ${cause}`, (t) => refused(t, endpoint, tls, cause));
   }
 
+  await t.test('a P-521 key fails at once', () => {
+    const line = 'req -x509 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-521 -subj /CN=a -keyout p.key -out p.crt';
+    execFileSync('openssl', line.split(' '), { cwd, stdio: 'pipe' });
+    const tls = { ...app, cert: join(cwd, 'p.crt'), key: join(cwd, 'p.key') };
+    assert.throws(() => new Client(server, 'users', { tls }), /P-521/);
+  });
+
   await t.test('bad files fail at once without showing the key', () => {
     for (const [change, cause] of [
       [{ ca: app.key }, 'tls.ca'],

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import math
+import ssl
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -33,6 +35,14 @@ _MANAGED_OPTIONS = {
 }
 
 
+def _supports_partial_chains() -> bool:
+    """Python 3.9 lacks the flag, and older versions of redis-py lack the option."""
+    return (
+        hasattr(ssl, "VERIFY_X509_PARTIAL_CHAIN")
+        and "ssl_include_verify_flags" in inspect.signature(redis.Redis).parameters
+    )
+
+
 class RedisCache:
     """Reads and writes through the fence of ``annulus redis serve``. Thread-safe.
 
@@ -60,6 +70,10 @@ class RedisCache:
             raise ValueError(f"RedisCache manages {', '.join(managed)} itself")
         options.setdefault("socket_timeout", min(1.0, timeout))
         options.setdefault("socket_connect_timeout", options["socket_timeout"])
+        if options.get("ssl") and _supports_partial_chains():
+            # Trusts an intermediate in the CA file, as the agents do.
+            flags = [ssl.VerifyFlags["VERIFY_X509_PARTIAL_CHAIN"]]
+            options.setdefault("ssl_include_verify_flags", flags)
         self._encoder: Any = redis.ConnectionPool(
             # redis-py 5 also has the names charset and errors.
             encoding=options.get("charset") or options.get("encoding", "utf-8"),

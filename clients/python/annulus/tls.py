@@ -22,6 +22,8 @@ _SNAPSHOT_SOURCES = ("annulus://server/", "annulus://relay/")
 _PARTIAL_CHAIN = 0x80000
 # The DER prefix of an Ed25519 public key (RFC 8410). The ssl module does not report key types.
 _ED25519_KEY = bytes.fromhex("302a300506032b6570032100")
+# The DER algorithm identifier of a P-521 public key (RFC 5480).
+_P521_KEY = bytes.fromhex("06072a8648ce3d020106052b81040023")
 _PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END")
 _NO_ED25519 = (
     "has an Ed25519 key, which grpcio does not support; "
@@ -68,7 +70,13 @@ def _context(tls: Tls) -> ssl.SSLContext:
         expected = "expected a certificate and its unencrypted key"
         raise ValueError(f"{tls.cert}, {tls.key}: {expected}: {error}") from None
     leaf = _PEM_CERTIFICATE.search(Path(tls.cert).read_bytes())
-    if leaf and _ED25519_KEY in base64.b64decode(leaf[1]):
+    der = base64.b64decode(leaf[1]) if leaf else b""
+    if _P521_KEY in der:
+        raise ValueError(
+            f"{tls.cert}: the certificate has a P-521 key, which the servers do not "
+            "support; reissue it with an ECDSA (P-256, P-384) or RSA key"
+        )
+    if _ED25519_KEY in der:
         raise ValueError(f"{tls.cert}: the certificate {_NO_ED25519}")
     return context
 

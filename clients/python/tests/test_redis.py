@@ -1,6 +1,8 @@
 """Reads, writes and their failures, against real Redis servers."""
 
+import inspect
 import socket
+import ssl
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -125,3 +127,15 @@ class Cache(RedisCase):
         self.assertRaises(redis.AuthenticationError, denied.delete, "a")
         with self.assertRaisesRegex(redis.ConnectionError, "n0 has no service address"):
             self.cache(ring(10, [0])).get("a")
+
+
+class Intermediates(RedisCase):
+    def test_a_partial_chain_is_trusted_unless_overridden(self):
+        name = "ssl_include_verify_flags"
+        if name not in inspect.signature(redis.Redis).parameters:
+            self.cache(self.ring(10, [0]), ssl=True)
+            return
+        flag = getattr(ssl, "VERIFY_X509_PARTIAL_CHAIN", None)
+        for given, expected in [({}, flag and [flag]), ({name: []}, [])]:
+            cache = self.cache(self.ring(10, [0]), ssl=True, **given)
+            self.assertEqual(cache._ring._options.get(name), expected)

@@ -103,6 +103,11 @@ class MutualTls(unittest.TestCase):
         with Client(self.relay("r2"), "users", tls=self.app) as client:
             self.assert_refused(client, "annulus://relay/r2 has an Ed25519 key")
 
+    def test_a_p521_key_fails_at_once(self):
+        key = "ec -pkeyopt ec_paramgen_curve:P-521"
+        with self.assertRaisesRegex(ValueError, "P-521"):
+            Tls(self.app.ca, *self.openssl("large", "ca", "client", key))
+
     def assert_refused(self, client, cause):
         until(lambda: cause in (client.status().last_error or ""))
         self.assertIsNone(client.status().place)
