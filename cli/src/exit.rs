@@ -164,6 +164,12 @@ impl Failure {
         self
     }
 
+    /// Names the flag `new` instead of `old` in the next step.
+    pub(crate) fn with_flag(mut self, old: &str, new: &str) -> Self {
+        self.next = self.next.replace(old, new);
+        self
+    }
+
     /// What kind of failure it is.
     #[must_use]
     pub fn kind(&self) -> Kind {

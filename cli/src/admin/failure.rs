@@ -15,7 +15,8 @@ use crate::exit::{Failure, Kind};
 pub const REPORT_BUG: &str = "try another server with --endpoints, and report this as a bug";
 
 /// The advice to print after a failed TLS handshake.
-pub const CHECK_TLS: &str = "check --tls-ca, --tls-cert and --tls-key, and that each server has a \
+pub const CHECK_TLS: &str = "if the peer's certificate has expired, renew it on that server; otherwise \
+                             check --tls-ca, --tls-cert and --tls-key, and that each server has a \
                              certificate for its address in --endpoints";
 
 /// The advice to print if the endpoints belong to different clusters.

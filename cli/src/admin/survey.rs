@@ -131,6 +131,16 @@ async fn probe(global: &Global, endpoints: &[Endpoint]) -> Vec<(Endpoint, Option
     .await
 }
 
+/// Probes `endpoints`, and returns the error of each one with which the TLS handshake fails.
+pub async fn failed_handshakes(global: &Global, endpoints: Vec<String>) -> Vec<String> {
+    let probes = endpoints.into_iter().map(|endpoint| async move {
+        let admin = global.at(vec![endpoint], PROBE_LIMIT).admin().ok()?;
+        let error = admin.cluster_status(Read::Local).await.err()?;
+        is_handshake(&error).then(|| server_errors(&error))
+    });
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
 /// The result of probing every server.
 #[derive(Debug, Default)]
 pub struct Survey {

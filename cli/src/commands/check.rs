@@ -112,7 +112,19 @@ pub async fn examine(
             cluster.rings.push(ring_view(admin, ring).await?);
         }
     }
-    let certificates = certificates::check(&cluster, own.as_ref());
+    // A server whose certificate has expired cannot report that, so only a handshake shows it.
+    let suspects = match (&own, &outage) {
+        (None, _) => Vec::new(),
+        (Some(_), Some(_)) => global.endpoints.clone(),
+        (Some(_), None) => (cluster.servers.iter())
+            .filter(|server| server.trouble.is_some())
+            .map(|server| server.endpoint.clone())
+            .collect(),
+    };
+    let certificates = certificates::with_failed_handshakes(
+        certificates::check(&cluster, own.as_ref()),
+        &survey::failed_handshakes(global, suspects).await,
+    );
     let reachability = reachability::check(&cluster, !options.no_probe);
     let skipped = |name| Check::skipped(name, "needs a leader");
     if let Some(outage) = outage {

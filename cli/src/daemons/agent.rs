@@ -266,6 +266,8 @@ async fn serve(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use super::*;
     use crate::daemons::tests::parse;
 
@@ -297,7 +299,10 @@ mod tests {
         let found = settings("--timeout 500ms", &text).expect("complete");
         let sidecar = found.start().await.expect("started");
         let membership = Membership::new(&found).expect("no TLS");
+        let mutations = &found.daemon.global.mutations;
+        mutations.store(1, Ordering::Relaxed);
         let failure = membership.drain(&sidecar).await.expect_err("no response");
+        assert_eq!(mutations.load(Ordering::Relaxed), 0, "the join counts");
         sidecar.shutdown().await;
         assert!(failure.unanswered.is_none(), "not diagnosed: {failure}");
         let text = failure.to_string();

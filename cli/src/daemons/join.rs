@@ -1,12 +1,15 @@
 //! `--join`: a node requests its own join, with an operator's credentials.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_kv::AgentStatus;
 use annulus_proto::v1::{self, ChangeState};
 use annulus_ring::{NodeId, RingKind, RingName};
-use annulus_security::policy;
+use annulus_security::{Expiry, policy};
 use annulus_util::Backoff;
 use clap::Args;
 use serde::Deserialize;
@@ -16,7 +19,7 @@ use super::config::{self, File};
 use crate::{
     exit::{Failure, Kind, Result},
     input::Global,
-    output::hints,
+    output::{expiry::certificate_warning, hints},
 };
 
 /// How often a data node checks whether the leader has accepted it. This makes no call.
@@ -25,6 +28,8 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
 /// The longest delay after a refusal, which usually lasts until an operator acts.
 const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(5 * 60);
+/// The longest delay between two checks of the operator's certificate.
+const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(60 * 60);
 
 /// Flags with which a node joins its ring.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -60,6 +65,45 @@ impl JoinArgs {
         }
         global
     }
+
+    /// Logs a warning, now and until the process ends, while the operator's certificate is overdue. It may
+    /// stay unused for months, so no handshake would reveal that.
+    pub fn watch_certificate(&self, global: &Global) {
+        if self.operator_cert.is_none() {
+            return;
+        }
+        let files = self.as_operator(global).tls;
+        tokio::spawn(async move {
+            loop {
+                let expiry = files.load(None).ok().flatten().map(|tls| tls.expiry());
+                if let Some(expiry) = &expiry
+                    && let Some(warning) = certificate_warning("--operator-cert", expiry)
+                {
+                    warn!("{warning}; replace its files, or this node cannot join or drain itself");
+                }
+                let delay = expiry.map(|expiry| next_check(&expiry, SystemTime::now()));
+                tokio::time::sleep(delay.unwrap_or(MAX_EXPIRY_DELAY)).await;
+            }
+        });
+    }
+
+    /// Makes the next step of `failure` name the flags of the credentials that were used.
+    pub fn name_flags(&self, failure: Failure) -> Failure {
+        if self.operator_cert.is_none() {
+            return failure;
+        }
+        failure
+            .with_flag("--tls-cert", "--operator-cert")
+            .with_flag("--tls-key", "--operator-key")
+    }
+}
+
+/// The time until a certificate becomes overdue or expires, but at most [`MAX_EXPIRY_DELAY`].
+fn next_check(expiry: &Expiry, now: SystemTime) -> Duration {
+    [expiry.renew_by, expiry.at]
+        .into_iter()
+        .filter_map(|at| at.duration_since(now).ok())
+        .fold(MAX_EXPIRY_DELAY, Duration::min)
 }
 
 /// Fails if the certificate in `global` may not change the members of `ring`.
@@ -124,7 +168,7 @@ pub async fn request(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Res
 /// The `--join` of a key-value or Redis node. Unlike the sidecar's, it logs every failure and tries again:
 /// the flag stays on across restarts, and must never stop a node that holds data.
 pub struct Joiner {
-    enabled: bool,
+    args: JoinArgs,
     global: Global,
     ring: RingName,
     node: NodeId,
@@ -157,8 +201,11 @@ impl Joiner {
         node: &NodeId,
         store: RingKind,
     ) -> Self {
+        if args.join {
+            args.watch_certificate(global);
+        }
         Self {
-            enabled: args.join,
+            args: args.clone(),
             global: args.as_operator(global),
             ring: ring.clone(),
             node: node.clone(),
@@ -171,7 +218,7 @@ impl Joiner {
     /// Runs until the node has become a member, or an operator has aborted its join. It joins at most once,
     /// so it does not undo a later drain.
     pub async fn run(mut self, status: impl Fn() -> AgentStatus) {
-        if !self.enabled {
+        if !self.args.join {
             return;
         }
         let mut polls = Backoff::new(Duration::from_secs(1), MAX_POLL_DELAY);
@@ -195,6 +242,7 @@ impl Joiner {
                 Ok(true) => return,
                 Ok(false) => polls.next_delay(),
                 Err(failure) => {
+                    let failure = self.args.name_flags(failure);
                     let reason = hints::fill(&failure.to_string(), self.ring.as_str());
                     warn!(%reason, "cannot join yet, retrying");
                     match failure.kind() {
@@ -312,5 +360,34 @@ mod tests {
             Step::End(_)
         ));
         assert_eq!(next_step(&aborted, "n1", 2, None), Step::Request);
+    }
+
+    #[test]
+    fn the_operator_certificate_is_checked_when_it_becomes_overdue_and_when_it_expires() {
+        let (start, minute) = (SystemTime::UNIX_EPOCH, Duration::from_secs(60));
+        let expiry = Expiry {
+            at: start + 8 * minute,
+            renew_by: start + 6 * minute,
+            intermediate_at: None,
+            ca_at: start,
+            ca_renew_by: start,
+        };
+        assert_eq!(next_check(&expiry, start), 6 * minute);
+        assert_eq!(next_check(&expiry, start + 7 * minute), minute);
+        assert_eq!(next_check(&expiry, start + 9 * minute), MAX_EXPIRY_DELAY);
+    }
+
+    #[test]
+    fn advice_names_the_operator_flags_if_they_were_used() {
+        let args = JoinArgs {
+            operator_cert: Some("op.crt".into()),
+            ..JoinArgs::default()
+        };
+        let failure = Failure::unavailable("", "check --tls-cert and --tls-key");
+        let text = args.name_flags(failure).to_string();
+        assert!(
+            text.ends_with("--operator-cert and --operator-key"),
+            "{text}"
+        );
     }
 }

@@ -88,6 +88,7 @@ pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Re
         Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
         None => None,
     };
+    check_tls_files(&options)?;
     let started = RedisNode::start_with(config, options).await;
     let node = started.map_err(cannot_start)?;
     if let Some(listener) = metrics {
@@ -100,6 +101,21 @@ pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Re
         reason = node.ended() => return Err(Failure::failed(reason, "restart the process")),
     }
     node.shutdown().await;
+    Ok(())
+}
+
+/// Names the flag of a missing file. The path is omitted, because it may be a key passed by mistake.
+fn check_tls_files(options: &RedisNodeOptions) -> Result {
+    let identity = options.server_tls.identity.as_ref();
+    for (flag, path) in [
+        ("--server-ca", options.server_tls.ca.as_ref()),
+        ("--server-cert", identity.map(|(cert, _)| cert)),
+        ("--server-key", identity.map(|(_, key)| key)),
+    ] {
+        if let Some(Err(error)) = path.map(std::fs::metadata) {
+            return Err(cannot_start(format!("{flag}: {error}")));
+        }
+    }
     Ok(())
 }
 
@@ -162,5 +178,13 @@ mod tests {
     fn a_syntax_error_does_not_print_the_redis_password() {
         let failure = settings("", "server = redis://user:secret@host").expect_err("no quotes");
         assert!(!failure.to_string().contains("secret"), "{failure}");
+    }
+
+    #[test]
+    fn a_missing_certificate_file_is_named_by_its_flag() {
+        let mut options = RedisNodeOptions::default();
+        options.server_tls.ca = Some("no-such-file".into());
+        let failure = check_tls_files(&options).expect_err("missing");
+        assert!(failure.to_string().contains("--server-ca: "), "{failure}");
     }
 }

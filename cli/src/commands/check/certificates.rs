@@ -8,10 +8,13 @@ use super::report::{
     Check,
     Status::{Critical, Warning},
 };
-use crate::output::{
-    expiry::{ca_warning, certificate_warning},
-    tls::date,
-    views::ClusterView,
+use crate::{
+    admin::failure::CHECK_TLS,
+    output::{
+        expiry::{ca_warning, certificate_warning},
+        tls::date,
+        views::ClusterView,
+    },
 };
 
 const NAME: &str = "certificates";
@@ -51,28 +54,51 @@ pub fn check(cluster: &ClusterView, own: Option<&Tls>) -> Check {
         }
         chains.push((ring, format!("the certificate of {name}"), tls.expiry()));
     }
+    let ends = chains
+        .iter()
+        .map(|(_, _, expiry)| expiry.at.min(expiry.ca_at));
     // Plaintext is a finding only in a cluster that has begun to use TLS.
-    let Some(first) = chains.iter().map(|(_, _, expiry)| expiry.at).min() else {
+    let Some(first) = ends.min() else {
         return Check::skipped(NAME, "TLS is not in use");
     };
     for (ring, what, expiry) in &chains {
         check_chain(&mut check, *ring, what, expiry);
     }
-    // An expired CA is not critical, because only the Python and Node.js clients check its dates.
+    let now = SystemTime::now();
     if let Some((_, what, expiry)) = chains
         .iter()
-        .min_by_key(|(_, _, expiry)| expiry.ca_renew_by)
+        .min_by_key(|(_, _, expiry)| (now < expiry.ca_at, expiry.ca_renew_by))
         && let Some(message) = ca_warning(what, expiry)
     {
         let remedy =
             "add a new CA to every bundle, reissue the certificates, then remove the old CA";
-        check.warn("ca_expiring", None, message, remedy);
+        if expiry.ca_at <= now {
+            let message = format!(
+                "{message}; Python and Node.js clients that rely on it cannot open new \
+                 connections, while daemons and Rust clients still can"
+            );
+            check.add(Critical, "ca_expiring", None, message, remedy);
+        } else {
+            check.warn("ca_expiring", None, message, remedy);
+        }
     }
+    let verb = if now < first { "expires" } else { "expired" };
     check.summary = format!(
-        "{} checked; the first expires {}",
+        "{} checked, with their CAs; the first {verb} {}",
         chains.len(),
         date(first)
     );
+    check
+}
+
+/// Adds a finding for each server with which this host's TLS handshake failed, given their `errors`.
+pub fn with_failed_handshakes(mut check: Check, errors: &[String]) -> Check {
+    for error in errors {
+        check.warn("tls_handshake_failed", None, error, CHECK_TLS);
+    }
+    if !errors.is_empty() {
+        check.summary = format!("the handshake fails with {} server(s)", errors.len());
+    }
     check
 }
 
@@ -154,5 +180,38 @@ mod tests {
             };
             assert_eq!(check(&cluster, None).codes(), codes);
         }
+    }
+
+    #[test]
+    fn an_expired_ca_is_critical_and_shows_in_the_summary() {
+        let tls = TlsStatus {
+            mode: "require".to_owned(),
+            expires_at_ms: 4_000_000_000_000,
+            ca_expires_at_ms: 1_000,
+            ..TlsStatus::default()
+        };
+        let server = ServerView {
+            tls: Some(tls.into()),
+            ..ServerView::default()
+        };
+        let cluster = ClusterView {
+            servers: vec![server],
+            ..ClusterView::default()
+        };
+        let found = check(&cluster, None);
+        assert_eq!(found.codes(), ["ca_expiring"]);
+        assert!(found.summary.contains("expired 1970"), "{}", found.summary);
+        assert!(matches!(
+            super::super::Report::new([found]).status,
+            Critical
+        ));
+    }
+
+    #[test]
+    fn a_server_that_fails_the_handshake_is_a_finding() {
+        let errors = ["a:1: the peer's certificate expired".to_owned()];
+        let found = with_failed_handshakes(Check::new(NAME, "1 checked"), &errors);
+        assert_eq!(found.codes(), ["tls_handshake_failed"]);
+        assert_eq!(found.summary, "the handshake fails with 1 server(s)");
     }
 }

@@ -1,6 +1,6 @@
 //! `--join` and `--drain-on-exit`.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1::{self, ChangeState, MemberState};
@@ -47,6 +47,7 @@ pub(super) struct Membership<'a> {
     admin: AdminClient,
     /// The endpoints and credentials of `admin`, including those from the configuration file.
     global: Global,
+    joining: &'a JoinArgs,
     ring: &'a RingName,
     node: &'a NodeId,
 }
@@ -56,11 +57,13 @@ impl<'a> Membership<'a> {
         let (flags, ring, node) = (&args.membership, &args.node.ring, &args.node.id);
         let global = flags.joining.as_operator(&args.daemon.global);
         if flags.joining.join || flags.drain_on_exit {
-            join::check_role(&global, ring)?;
+            join::check_role(&global, ring).map_err(|failure| flags.joining.name_flags(failure))?;
+            flags.joining.watch_certificate(&args.daemon.global);
         }
         Ok(Self {
             admin: global.admin()?,
             global,
+            joining: &flags.joining,
             ring,
             node,
         })
@@ -90,9 +93,14 @@ impl<'a> Membership<'a> {
     /// Drains `sidecar`, but never another process with the same name. Returns false if this
     /// cluster does not know or accept it, in which case its identity must be kept.
     pub async fn drain(&self, sidecar: &Sidecar) -> Result<bool> {
+        // The join is no part of the drain, so it must not make the drain's outcome unknown.
+        self.global.mutations.store(0, Ordering::Relaxed);
         match self.try_drain(sidecar).await {
             // Diagnose here, because the top level knows only the endpoints of the command line.
-            Err(failure) => Err(survey::diagnose(&self.global, failure).await),
+            Err(failure) => {
+                let failure = survey::diagnose(&self.global, failure).await;
+                Err(self.joining.name_flags(failure))
+            }
             drained => drained,
         }
     }
