@@ -8,6 +8,7 @@ use std::{
 };
 
 use annulus_client::{AdminClient, AdminError};
+use annulus_membership::condition::Code;
 use annulus_ring::RingName;
 use indicatif::ProgressBar;
 
@@ -193,7 +194,13 @@ impl Meter {
             if state == "running" && ring.transitions_left.is_some() {
                 message.push_str(&ring.chain_suffix());
                 // Between two transitions, the last warning says what delays the next one.
-                message.extend(ring.warnings.last().map(|warning| format!("; {warning}")));
+                let is_drained = |warning: &String| {
+                    (ring.conditions.iter()).any(|one| {
+                        one.code() == Some(Code::DrainedNodeDown) && one.message == *warning
+                    })
+                };
+                let last = ring.warnings.last().filter(|warning| !is_drained(warning));
+                message.extend(last.map(|warning| format!("; {warning}")));
             }
             self.line(prefix, (0, 0), message);
             return;

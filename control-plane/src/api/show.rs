@@ -39,9 +39,15 @@ pub(super) fn ring(
         let replication = ring.config.replication;
         let affected = AffectedSlots::of(ring, reports, now_ms);
         let found = reports.map(|reports| condition::conditions(state, ring, reports, now_ms));
-        let waiting = (found.as_ref())
-            .map(|found| hints::fill_all(&condition::sentences(found), name.as_str()));
+        // A drained node that is down blocks no change, so it is only a warning.
+        let (drained, blockers): (Vec<_>, Vec<_>) = (found.iter().flatten().cloned())
+            .partition(|one| one.code() == condition::Code::DrainedNodeDown);
+        let waiting = hints::fill_all(&condition::sentences(&blockers), name.as_str());
         let mut warnings = hints::fill_all(&ring.warnings(), name.as_str());
+        warnings.extend(hints::fill_all(
+            &condition::sentences(&drained),
+            name.as_str(),
+        ));
         warnings.extend(
             ring.roster.keys().filter_map(|node| {
                 Some(format!("node {node}: {}", reports?.problem(node)?.message))
@@ -49,7 +55,7 @@ pub(super) fn ring(
         );
         if ring.transition.is_none() && recovery.is_none() {
             // Primary rebalancing runs without a transition, so its wait reasons are shown as warnings.
-            warnings.extend(waiting.clone().unwrap_or_default());
+            warnings.extend(waiting.clone());
             let computed = ring.founded && ring.chain.is_none() && !ring.config.strategy.is_slots();
             if computed && reports.is_some_and(|reports| !reports.is_tidy(ring)) {
                 warnings.push("handovers to the layout's owners are still pending".to_owned());
@@ -78,7 +84,7 @@ pub(super) fn ring(
             transition: ring
                 .transition
                 .as_ref()
-                .map(|running| transition(ring, running, reports, waiting.unwrap_or_default())),
+                .map(|running| transition(ring, running, reports, waiting)),
             wave: ring.batches.first().map(|batch| v1::WaveStatus {
                 id: batch.id.0,
                 owner: batch.owner.to_string(),
