@@ -287,6 +287,21 @@ mod tests {
     }
 
     #[test]
+    fn a_number_that_is_too_large_is_refused_with_the_upper_limit() {
+        for (line, limit) in [
+            (
+                "kv load users --run 1s --rate 5000000000",
+                "at most 4294967295",
+            ),
+            ("compare --hashes --rings 99999999999", "1..=100000"),
+        ] {
+            let words = ["annulus"].into_iter().chain(line.split(' '));
+            let error = Cli::try_parse_from(words).expect_err(line).to_string();
+            assert!(error.contains(limit), "{error}");
+        }
+    }
+
+    #[test]
     fn every_command_is_in_exactly_one_help_group() {
         let command = command();
         let mut all: Vec<_> = command

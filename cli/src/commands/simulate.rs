@@ -140,7 +140,7 @@ pub struct CompareArgs {
     #[arg(long)]
     pub hash: Option<String>,
     /// Number of random rings to sample [default: 100 for --hashes, 1000 for --claims]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rings: Option<u32>,
     /// The source of the keys.
     #[command(flatten)]
@@ -307,22 +307,16 @@ fn simulate(global: &Global, args: &SimulateRun) -> Result {
 pub fn compare(global: &Global, args: &CompareArgs) -> Result {
     let charts = args.out.charts.as_deref();
     let timing = !args.out.no_timing;
-    let rings = |usual: u32| match args.rings.unwrap_or(usual) {
-        rings @ 1..=100_000 => Ok(rings),
-        rings => Err(Failure::usage(
-            format!("--rings is {rings}, expected 1 to 100,000"),
-            "correct --rings",
-        )),
-    };
+    let rings = |usual: u32| args.rings.unwrap_or(usual);
     if args.claims {
         let keys = args.source.key_count.unwrap_or(500_000);
-        let report = claims::check(keys, rings(1_000)?, &Bar::default())?;
+        let report = claims::check(keys, rings(1_000), &Bar::default())?;
         return finish(global, &report, charts);
     }
     let plan = args.options().plan()?;
     if args.hashes {
         let (nodes, source) = (&plan.nodes, &plan.source);
-        let report = hashes::compare(nodes, source, rings(100)?, timing, &Bar::default())?;
+        let report = hashes::compare(nodes, source, rings(100), timing, &Bar::default())?;
         return finish(global, &report, charts);
     }
     let config = compare::ComparisonConfig {

@@ -9,9 +9,11 @@ use crate::exit::{Failure, Result};
 
 /// Parses a number of at least 1. The API would silently treat 0 as the default.
 pub fn from_one<T: FromStr + PartialEq + From<u8>>(text: &str) -> Result<T, String> {
+    // `T` is an unsigned integer of at most 64 bits.
+    let max = u64::MAX >> (64 - 8 * size_of::<T>());
     match text.parse::<T>() {
         Ok(number) if number != T::from(0) => Ok(number),
-        Ok(_) | Err(_) => Err("expected a number, 1 or more".to_owned()),
+        Ok(_) | Err(_) => Err(format!("expected a number, 1 or more and at most {max}")),
     }
 }
 

@@ -380,11 +380,11 @@ impl Options {
                 None => Ok(None),
             };
         };
-        if !reads_per_second.is_finite() || reads_per_second <= 0.0 {
+        if !(f64::MIN_POSITIVE..=1e12).contains(&reads_per_second) {
             return Err(setting(
                 "--reads-per-second",
-                reads_per_second,
-                "more than 0",
+                format!("{reads_per_second:?}"),
+                "more than 0 and at most 10^12",
             ));
         }
         Ok(Some(Cache {

@@ -238,3 +238,13 @@ fn the_redis_layout_moves_only_the_slots_of_a_removed_node() {
     // 16,384 = 5 x 3,276 + 4, so four nodes have 3,277 slots and the removed fifth has 3,276.
     assert_eq!(moved, 3_276);
 }
+
+#[test]
+fn an_absurd_read_rate_is_refused() {
+    let options = Options {
+        reads_per_second: Some(1e308),
+        ..Options::default()
+    };
+    let error = options.plan().map(drop).expect_err("too large");
+    assert!(error.to_string().contains("at most 10^12"), "{error}");
+}

@@ -1,6 +1,13 @@
 //! The files that HAProxy reads when it starts or reloads.
 
-use std::{fs, io::Write, net::SocketAddr, path::Path};
+use std::{
+    fs,
+    io::{self, Write},
+    net::SocketAddr,
+    path::Path,
+};
+
+use annulus_util::read_file_limited;
 
 use super::{
     Target,
@@ -12,6 +19,8 @@ use crate::exit::{Failure, Result};
 pub(super) const SERVER_OPTIONS: &str = "weight 0";
 /// HAProxy's limit for the path of a Unix socket.
 const MAX_SOCKET_BYTES: usize = 97;
+/// Room for a backend of 10,000 servers with the longest names.
+const MAX_BACKEND_BYTES: usize = 4 << 20;
 /// Starts the line that tells a running HAProxy's hash settings. Files from older versions lack it.
 const LABEL: &str = "set-var proc.annulus_";
 
@@ -136,10 +145,12 @@ backend {backend}
         let (dir, backend, map) = (&self.dir, &self.backend, &self.map);
         fs::create_dir_all(dir).map_err(|error| format!("cannot create {dir}: {error}"))?;
         let path = format!("{dir}/{backend}.cfg");
-        if let Ok(found) = fs::read_to_string(&path)
-            && !found.contains(LABEL)
-        {
-            replace(&self.unlabeled, &found)?;
+        match read_backend(&path) {
+            Ok(found) if !found.contains(LABEL) => replace(&self.unlabeled, &found)?,
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+                return Err(format!("cannot read {path}: {error}; move it away"));
+            }
+            Ok(_) | Err(_) => {}
         }
         replace(&path, &self.backend_config(table))?;
         replace(map, &table.map.concat())
@@ -147,7 +158,7 @@ backend {backend}
 
     /// The hash settings of the last backend file without a [`LABEL`]. HAProxy cannot report them.
     pub fn unlabeled_hashing(&self) -> Option<Hashing> {
-        let text = fs::read_to_string(&self.unlabeled).ok()?;
+        let text = read_backend(&self.unlabeled).ok()?;
         let (seed, _) = text.split_once(",xxh3(")?.1.split_once(')')?;
         Some(Hashing {
             seed: seed.parse::<i64>().ok()?.cast_unsigned(),
@@ -161,8 +172,13 @@ backend {backend}
     }
 }
 
+fn read_backend(path: &str) -> io::Result<String> {
+    String::from_utf8(read_file_limited(path.as_ref(), MAX_BACKEND_BYTES)?)
+        .map_err(io::Error::other)
+}
+
 fn replace(path: &str, text: &str) -> Result<(), String> {
-    if fs::read(path).is_ok_and(|found| found == text.as_bytes()) {
+    if read_file_limited(path.as_ref(), text.len()).is_ok_and(|found| found == text.as_bytes()) {
         return Ok(());
     }
     let temporary = format!("{path}.{}.tmp", std::process::id());

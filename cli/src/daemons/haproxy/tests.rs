@@ -228,3 +228,19 @@ async fn an_address_with_an_ipv6_zone_is_refused() {
     let error = server_address(&service).await.unwrap_err();
     assert!(error.contains("IPv6 zone"), "{error}");
 }
+
+#[test]
+fn an_endless_map_is_replaced_and_an_endless_backend_file_is_refused() {
+    let table = table(2, 2);
+    let Proxy { files, dir } = Proxy::new(&table, ADMIN);
+    let make_endless = |path: &std::path::Path| {
+        fs::remove_file(path).unwrap();
+        std::os::unix::fs::symlink("/dev/zero", path).unwrap();
+    };
+    make_endless(files.map.as_ref());
+    files.write(&table).unwrap();
+    assert!(fs::symlink_metadata(&files.map).unwrap().is_file());
+    make_endless(&dir.path().join("annulus-a-b.cfg"));
+    let error = files.write(&table).unwrap_err();
+    assert!(error.contains("4 MiB"), "{error}");
+}
