@@ -17,7 +17,7 @@ use bytes::Bytes;
 use tracing::info;
 
 use crate::{
-    entry::Entry,
+    entry::{Entry, Recency},
     fence::{self, Fence, FenceError},
     lock,
     problems::Problems,
@@ -61,6 +61,9 @@ struct Inner {
     server: Server,
     catalog: Catalog,
     pass: Mutex<Option<Arc<Pass>>>,
+    /// The recency that the first entries of each moving slot had before their first dump. The agent reads
+    /// them twice if the slot exceeds one chunk, and Redis 7.0 counts a dump as a use.
+    first_dumps: Mutex<HashMap<Slot, HashMap<Bytes, Option<Recency>>>>,
     fence: Mutex<Fence>,
     /// Read-locked while the entries of unassigned slots are deleted.
     purging: RwLock<()>,
@@ -110,6 +113,7 @@ impl RedisStore {
             catalog,
             pass: Mutex::default(),
             fence: Mutex::new(Fence::new(dir)),
+            first_dumps: Mutex::default(),
             purging: RwLock::default(),
             problems: Mutex::default(),
             service,
@@ -257,6 +261,9 @@ impl CacheStore for RedisStore {
 
     fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
         self.problems().adopt(view);
+        if view.step() != Some(Step::Copying) {
+            lock(&self.inner.first_dumps).clear();
+        }
         let preflight = matches!(view.step(), Some(Step::Prepared | Step::Writing));
         self.update_fence(preflight, Some(view))
     }

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
-use annulus_agent::StoreError;
+use annulus_agent::{
+    StoreError,
+    peer::{CHUNK_BYTES, CHUNK_RECORDS},
+};
 use annulus_ring::{Lookup, Slot};
 use bytes::Bytes;
 
 use super::{RedisStore, failed};
 use crate::{
     entry::Entry,
+    lock,
     problems::Skip,
     request::{Dumped, Rejected, Restored},
 };
@@ -26,10 +30,11 @@ impl RedisStore {
         slot: Slot,
         mut keys: Vec<Bytes>,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> {
-        let mut next = 0;
+        let (mut next, mut records_read, mut bytes) = (0, 0, 0);
         let chunks = std::iter::from_fn(move || {
             let Some(chunk) = keys[next..].chunks(CHUNK).next() else {
                 self.problems().succeed(slot);
+                lock(&self.inner.first_dumps).remove(&slot);
                 return None;
             };
             let dumps = match self.inner.server.at(&lookup).dump(chunk) {
@@ -37,15 +42,25 @@ impl RedisStore {
                 Err(error) => return Some(vec![Err(self.rejected(slot, error))]),
             };
             let mut records = Vec::new();
+            let is_first = records_read <= CHUNK_RECORDS && bytes <= CHUNK_BYTES;
             for dump in dumps {
                 let key = std::mem::take(&mut keys[next]);
                 next += 1;
                 match dump {
-                    Dumped::Entry(entry) => records.push(Ok((key, entry.to_bytes()))),
+                    Dumped::Entry(mut entry) => {
+                        if is_first {
+                            let mut first_dumps = lock(&self.inner.first_dumps);
+                            let known = first_dumps.entry(slot).or_default().entry(key.clone());
+                            entry.recency = *known.or_insert(entry.recency);
+                        }
+                        bytes += key.len() + entry.dump.len();
+                        records.push(Ok((key, entry.to_bytes())));
+                    }
                     Dumped::TooLarge => self.problems().skip(Skip::TooLarge, &key),
                     Dumped::Absent => {}
                 }
             }
+            records_read += records.len();
             Some(records)
         });
         let (mut records, mut ended) = (chunks.flatten(), false);

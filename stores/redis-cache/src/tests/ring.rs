@@ -438,3 +438,38 @@ async fn a_server_that_holds_keys_joins_only_if_their_loss_is_accepted() {
     let refused = fleet.admin.join_node(join).await.unwrap_err();
     assert!(refused.to_string().contains("4 on n3"), "{refused}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn entries_of_slots_larger_than_a_chunk_stay_idle_through_a_drain() {
+    let fleet = Fleet::bootstrap(Redis::start(), Redis::start()).await;
+    let client = Client::builder(RING).endpoints([fleet.endpoint()]);
+    let client = client.connect_lazy().unwrap();
+    client.ready(DEADLINE).await.unwrap();
+    let cache = CacheClient::new(client.clone(), [])
+        .unwrap()
+        .retry_for(DEADLINE);
+    let [(one, _), (two, _)] = ["n1", "n2"].map(|name| &fleet.nodes[name]);
+    let on_two = |key: &Bytes| client.lookup(key).unwrap().owner().node_id.as_str() == "n2";
+    let keys = Vec::from_iter((0..).map(key).filter(on_two).take(100));
+    two.run("CONFIG SET rdbcompression no");
+    cache.set(&keys[0], &vec![0; 100_000], None).unwrap();
+    let dump: Vec<u8> = two.query(&format!("DUMP {}", keys[0].escape_ascii()));
+    for key in &keys {
+        let restore = redis::cmd("RESTORE")
+            .arg((&key[..], 0, &dump, "REPLACE", "IDLETIME", 500))
+            .take();
+        two.server().with("restore", |to| restore.exec(to)).unwrap();
+    }
+    let drain = v1::DrainNodeRequest {
+        ring: RING.to_owned(),
+        node: "n2".to_owned(),
+        ..v1::DrainNodeRequest::default()
+    };
+    fleet.admin.drain_node(drain).await.unwrap();
+    fleet.at_rest("n2", false).await;
+    for key in &keys {
+        let idle: u64 = one.query(&format!("OBJECT IDLETIME {}", key.escape_ascii()));
+        assert!(idle >= 499, "{key:?} has been idle for {idle} s");
+    }
+}
