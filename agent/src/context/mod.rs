@@ -18,12 +18,13 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, faults::Faults, intake::Intake, reachability::Detours, restart::Restart,
-        space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
+        board::Board, faults::Faults, intake::Intake, reachability::Detours, read_back::ReadBacks,
+        restart::Restart, space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry,
+        throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
-    store::{Copy, DigestAt, Finish, RangeStore, Record, StoreError, Watermark},
+    store::{Copy, Finish, RangeStore, Record, StoreError, Watermark},
     types::{
         config::AgentConfig, directive::Directive, metrics::Metrics, simulated, slot_set::SlotSet,
         status::AgentStatus, sync::lock,
@@ -34,6 +35,7 @@ pub(crate) mod board;
 mod faults;
 pub(crate) mod intake;
 mod reachability;
+pub(crate) mod read_back;
 mod restart;
 pub(crate) mod space;
 mod suspect;
@@ -84,6 +86,7 @@ pub(crate) struct Shared {
     pub channels: Channels,
     pub serving: Arc<Semaphore>,
     pub scans: Semaphore,
+    pub read_backs: ReadBacks,
     /// The newest directive whose epoch this node has adopted.
     pub directive: watch::Sender<Arc<Directive>>,
     pub leader: watch::Sender<Option<Leader>>,
@@ -149,6 +152,7 @@ impl Shared {
             channels: Channels::new(config.dial.for_nodes(&config.ring)),
             serving: Arc::new(Semaphore::new(SERVED_AT_ONCE)),
             scans: Semaphore::new(SCANS_AT_ONCE),
+            read_backs: ReadBacks::default(),
             directive: watch::Sender::default(),
             leader: watch::Sender::new(None),
             repair_requests: Mutex::default(),
@@ -328,11 +332,6 @@ impl StoreHandle {
 
     pub(crate) async fn watermark(&self, slot: Slot, copy: Copy) -> Result<Watermark, StoreError> {
         self.call(move |store| store.watermark(slot, copy)).await
-    }
-
-    /// The replica's digest at its own watermark.
-    pub(crate) async fn digest(&self, slot: Slot, copy: Copy) -> Result<DigestAt, StoreError> {
-        self.call(move |store| store.digest(slot, copy, None)).await
     }
 
     /// Runs [`RangeStore::finish`] and waits until it is durable. `turn` is released as soon as the

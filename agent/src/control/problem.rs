@@ -13,10 +13,15 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
     let mut health = shared.store.inner().health();
     let mut failure = shared.adoption_error.borrow().clone();
     let (view, trust) = (shared.guard.view(), shared.guard.trust());
+    let damage = shared.read_backs.damaged().map(|slot| {
+        format!("the records of slot {slot} differed from their digest; check the disk")
+    });
+    failure = failure.or_else(|| damage.clone());
     if !trust.old.slots.is_empty() {
+        let restored = "its data directory was restored from an older copy or replaced";
         let text = format!(
-            "its data directory was restored from an older copy or replaced; {} replica(s) wait to be \
-             verified",
+            "{}; {} replica(s) wait to be verified",
+            damage.as_deref().unwrap_or(restored),
             shared.untrusted().len()
         );
         let owns_old =

@@ -22,8 +22,8 @@ use crate::{
         space::{Claim, Margin},
     },
     guard::NodeView,
-    peer::{CHUNK_BYTES, CHUNK_RECORDS, rebuild::Rebuild},
-    store::{Copy, DigestAt, Finish, Record, StoreError, Stray},
+    peer::{CHUNK_BYTES, CHUNK_RECORDS, pages, rebuild::Rebuild},
+    store::{Copy, CopyCursor, DigestAt, Finish, Record, StoreError, Stray},
 };
 
 /// Why a fetch failed. Every error can be retried, though some only under a newer view.
@@ -101,6 +101,16 @@ enum Purpose {
     Repair(Option<Position>),
     /// A sealed replica's tail from this position, in a failover. It may have gaps.
     Fenced(Option<Position>),
+}
+
+/// What has been stored of one attempt's copy.
+#[derive(Debug, Default)]
+pub(crate) enum Progress {
+    #[default]
+    Nothing,
+    /// Some records, from a source that cannot continue after them.
+    Unordered,
+    UpTo(CopyCursor),
 }
 
 /// How a stream of records ended.
@@ -297,15 +307,15 @@ impl Shared {
     }
 
     /// Copies the whole slot into the session's staging replica, marks it complete and returns the cut.
-    /// Subject to the copy limits. Sets `begun` once the owner starts to respond.
+    /// Subject to the copy limits. Continues from `progress`, and keeps it current.
     pub(crate) async fn pull(
         self: &Arc<Self>,
         slot: Slot,
         session: SessionId,
         attempt: u32,
-        begun: &mut bool,
+        progress: &mut Progress,
     ) -> Result<Position, FetchError> {
-        let copied = self.pull_from_owner(slot, session, attempt, begun);
+        let copied = self.pull_from_owner(slot, session, attempt, progress);
         self.until_owner_changes(slot, pin!(copied)).await
     }
 
@@ -314,13 +324,18 @@ impl Shared {
         slot: Slot,
         session: SessionId,
         attempt: u32,
-        begun: &mut bool,
+        progress: &mut Progress,
     ) -> Result<Position, FetchError> {
+        let cursor = match progress {
+            Progress::UpTo(cursor) => Some(pages::cursor_message(cursor.clone())),
+            Progress::Nothing | Progress::Unordered => None,
+        };
         let request = |source: &Source| v1::PullRequest {
             stamp: Some(source.stamp.clone()),
             session: session.0,
             attempt,
             slot: slot.0,
+            cursor: cursor.clone(),
         };
         let mut source = self.source(slot)?;
         let (stream, turn) = match self.batched(&source, Read::Pull(request(&source))).await? {
@@ -333,10 +348,9 @@ impl Shared {
                 (source.chunks(response)?, Some(turn))
             }
         };
-        *begun = true;
         let copy = Copy::Staging(session);
         let mut end = self
-            .merge_stream(&source, stream, slot, copy, Purpose::Copy)
+            .merge_stream(&source, stream, slot, copy, Purpose::Copy, progress)
             .await?;
         let (cut, _claim) = (end.cut, end.claim.take());
         let finish = end.finish(slot, copy, true);
@@ -377,7 +391,14 @@ impl Shared {
         }
         let stream = self.tail(&source, slot, copy, start).await?;
         let end = self
-            .merge_stream(&source, stream, slot, copy, Purpose::Repair(start))
+            .merge_stream(
+                &source,
+                stream,
+                slot,
+                copy,
+                Purpose::Repair(start),
+                &mut Progress::Nothing,
+            )
             .await?;
         let (cut, fork) = (end.cut, end.fork);
         if from.is_none_or(|held| held.reign < cut.reign) {
@@ -547,7 +568,14 @@ impl Shared {
             None => source.chunks(self.asked(&source)?.fenced_tail(request).await)?,
         };
         let End { collected, .. } = self
-            .merge_stream(&source, stream, slot, Copy::Live, Purpose::Fenced(from))
+            .merge_stream(
+                &source,
+                stream,
+                slot,
+                Copy::Live,
+                Purpose::Fenced(from),
+                &mut Progress::Nothing,
+            )
             .await?;
         if let Some(floor) = collected.filter(|_| collected > from) {
             // The replica was rebuilt, so it now holds everything up to the floor.
@@ -572,6 +600,7 @@ impl Shared {
         slot: Slot,
         copy: Copy,
         purpose: Purpose,
+        progress: &mut Progress,
     ) -> Result<End, FetchError> {
         let wrong = |error| source.invalid_message(error);
         let mut rebuild = None;
@@ -615,7 +644,16 @@ impl Shared {
             let mut last = Vec::new();
             if purpose == Purpose::Copy && cut.is_some() {
                 last = records;
+            } else if let (Some(cursor), Copy::Staging(session)) = (chunk.cursor, copy) {
+                let cursor = pages::cursor(cursor).map_err(wrong)?;
+                source.check_term(cursor.cut)?;
+                let saved = cursor.clone();
+                self.store
+                    .call(move |store| store.merge_page(slot, session, records, saved))
+                    .await?;
+                *progress = Progress::UpTo(cursor);
             } else if !records.is_empty() {
+                *progress = Progress::Unordered;
                 self.store
                     .call(move |store| store.merge(slot, copy, records, None))
                     .await?;

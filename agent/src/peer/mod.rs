@@ -10,12 +10,15 @@ use annulus_proto::{
     v1::{self, peer_server},
 };
 use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot};
+use futures::{StreamExt as _, stream::BoxStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
-    context::{CatchUp, NumberingGuard, Shared, board::LIVE, throttle::StreamPermit},
+    context::{
+        CatchUp, NumberingGuard, Shared, board::LIVE, read_back::Subject, throttle::StreamPermit,
+    },
     guard::{NodeView, Refusal, SourceStamp},
     store::{
         Copy, Cut, DigestAt, RangeStore, Record, StoreError,
@@ -27,6 +30,7 @@ use crate::{
 mod batch;
 pub(crate) mod detour;
 pub(crate) mod fetch;
+mod pages;
 pub(crate) mod probe;
 mod rebuild;
 mod sender;
@@ -48,7 +52,7 @@ pub struct PeerService {
     shared: Arc<Shared>,
 }
 
-type Chunks = ReceiverStream<Result<v1::RecordChunk, Status>>;
+type Chunks = BoxStream<'static, Result<v1::RecordChunk, Status>>;
 
 impl PeerService {
     /// Admits a peer's read from this node as the slot's owner, waiting for the peer's epoch if needed.
@@ -141,6 +145,7 @@ impl PeerService {
             })
         })
         .await
+        .map(|response| response.map(|chunks| chunks.boxed()))
     }
 
     fn meter(&self, copy: Option<StreamPermit>) -> Meter {
@@ -456,6 +461,18 @@ impl peer_server::Peer for PeerService {
         let session = checked_session(request.session)?;
         // Wait for the stream permit first, because an admission could become outdated during the wait.
         let turn = self.shared.throttles.stream_permit_out().await;
+        let from = request.cursor.map(pages::cursor).transpose();
+        let from = from.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        drop(self.admit_read(stamp.clone(), slot, session, true).await?);
+        let pages = pages::Pages {
+            shared: self.shared.clone(),
+            slot: Slot(slot),
+            term: Epoch(stamp.as_ref().map_or(0, |stamp| stamp.reign)),
+            turn: turn.clone(),
+        };
+        if let Some(chunks) = pages.open(from).await? {
+            return Ok(Response::new(chunks));
+        }
         let (_, held) = self.admit_read(stamp, slot, session, true).await?;
         self.stream(held, Some(turn), move |store| {
             source::whole(store, Slot(slot))
@@ -604,10 +621,9 @@ impl peer_server::Peer for PeerService {
         let (asker, _held) = self.admit_read(stamp, slot, session, false).await?;
         let (slot, cut) = (Slot(slot), required_cut(request.cut)?);
         let adopted = self.shared.board.adopted_epoch();
-        let scan = self.shared.scans.acquire().await;
-        let _scan = scan.map_err(|_| Status::unavailable("this node is shutting down"))?;
-        let digest = move |store: &dyn RangeStore| store.digest(slot, Copy::Live, Some(cut));
-        let at = self.shared.store.call(digest).await;
+        let subject = Subject::live(slot, SessionId(session));
+        let _scan = self.shared.scan_permit(subject).await;
+        let at = self.shared.digest(subject, Some(cut)).await;
         let at = at.map_err(|error| broken(&error))?;
         report_digest(&self.shared, session, slot, asker, adopted, at).map(Response::new)
     }

@@ -21,6 +21,7 @@ impl Header {
             cut: cut.map(Into::into),
             fork: cut.and(self.fork).map(Into::into),
             collected: self.collected.map(Into::into),
+            cursor: None,
         }
     }
 }

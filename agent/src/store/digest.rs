@@ -31,12 +31,15 @@ pub fn hash_parts(key: &[u8], version: Position, value: Option<&[u8]>) -> Record
     let value = value.unwrap_or_default();
     hasher.update((value.len() as u64).to_be_bytes());
     hasher.update(value);
-    let bytes: [u8; 32] = hasher.finalize().into();
+    RecordHash(lanes(hasher.finalize().into()))
+}
+
+fn lanes(bytes: [u8; 32]) -> [u64; 4] {
     let mut lanes = [0; 4];
     for (lane, chunk) in lanes.iter_mut().zip(bytes.chunks_exact(8)) {
         *lane = u64::from_be_bytes(chunk.try_into().expect("chunks of 8 bytes"));
     }
-    RecordHash(lanes)
+    lanes
 }
 
 /// Hashes one record.
@@ -82,6 +85,23 @@ impl Sum {
             *lane = lane.wrapping_add(one);
         }
         self.records = self.records.wrapping_add(other.records);
+    }
+
+    /// Subtracts all records of another sum.
+    pub fn subtract(&mut self, other: Self) {
+        for (lane, one) in self.lanes.iter_mut().zip(other.lanes) {
+            *lane = lane.wrapping_sub(one);
+        }
+        self.records = self.records.wrapping_sub(other.records);
+    }
+
+    /// The inverse of [`Self::to_bytes`], for a store that keeps a sum on disk.
+    #[must_use]
+    pub fn from_bytes(bytes: [u8; 32], records: u64) -> Self {
+        Self {
+            lanes: lanes(bytes),
+            records,
+        }
     }
 
     /// The 32 bytes that are compared and reported.

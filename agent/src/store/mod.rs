@@ -22,11 +22,13 @@ use bytes::Bytes;
 pub mod conformance;
 pub mod digest;
 mod health;
+mod page;
 mod space;
 pub(crate) mod tree;
 mod usage;
 
 pub use health::Health;
+pub use page::{CopyCursor, Page};
 pub use space::Space;
 pub use usage::Usage;
 
@@ -622,6 +624,89 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`StoreError::Missing`] if there is no such replica.
     fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
         self.merge(slot, copy, records, None)
+    }
+
+    /// Reads the live replica's records from the cursor `after`, or from the start. The page holds at
+    /// least one record if any is left, and otherwise stays within both limits. With `None`, the agent
+    /// copies the slot through one [`RangeStore::read_cut`], which stays open as long as the copy takes.
+    ///
+    /// The order of keys must not change with writes or restarts, and must be the same on all nodes that
+    /// accept the cursor.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] without a live replica, and [`StoreError::Backend`] for a cursor that
+    /// this store does not understand.
+    fn read_page(
+        &self,
+        slot: Slot,
+        after: Option<&[u8]>,
+        max_records: usize,
+        max_bytes: usize,
+    ) -> Result<Option<Page>, StoreError> {
+        let _ = (slot, after, max_records, max_bytes);
+        Ok(None)
+    }
+
+    /// Merges a page into the session's staging replica. A store that also saves `cursor`, no sooner than
+    /// the records, lets the copy continue after a restart.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if there is no such staging replica.
+    fn merge_page(
+        &self,
+        slot: Slot,
+        session: SessionId,
+        records: Vec<Record>,
+        cursor: CopyCursor,
+    ) -> Result<(), StoreError> {
+        let _ = cursor;
+        self.merge(slot, Copy::Staging(session), records, None)
+    }
+
+    /// The last cursor that [`RangeStore::merge_page`] saved in the staging replica's current attempt.
+    ///
+    /// # Errors
+    /// [`StoreError::Backend`].
+    fn copy_cursor(
+        &self,
+        slot: Slot,
+        session: SessionId,
+    ) -> Result<Option<CopyCursor>, StoreError> {
+        let _ = (slot, session);
+        Ok(None)
+    }
+
+    /// As [`RangeStore::digest`], from a sum that the store updates with every record, so without a scan.
+    /// With `None`, the agent calls [`RangeStore::digest`]. An owner must then remember its writes for as
+    /// long as a replica takes to scan the slot.
+    ///
+    /// # Errors
+    /// As [`RangeStore::digest`].
+    fn running_digest(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        cut: Option<Position>,
+    ) -> Result<Option<DigestAt>, StoreError> {
+        let _ = (slot, copy, cut);
+        Ok(None)
+    }
+
+    /// Scans a replica and compares its records with its running digest. If they differ, calls
+    /// `on_damage`, and only after that succeeds sets the digest from the records, so that a comparison with
+    /// a peer finds what to repair. A digest that is not known yet is set without that call. Returns false
+    /// if the store keeps no running digests.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if there is no such replica, and the error of `on_damage`.
+    fn read_back(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        on_damage: &mut dyn FnMut() -> Result<(), StoreError>,
+    ) -> Result<bool, StoreError> {
+        let _ = (slot, copy, on_damage);
+        Ok(false)
     }
 }
 

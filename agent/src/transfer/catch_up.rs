@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
 use crate::{
-    context::{Shared, board::LIVE},
+    context::{Shared, board::LIVE, read_back::Subject},
     peer::fetch::FetchError,
     store::{Copy, StoreError, Watermark},
 };
@@ -216,8 +216,9 @@ pub(super) async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool
     // its own watermark while lacking acknowledged writes.
     catch_up(shared, slot).await?;
     let floor = shared.store.inner().collected(slot, Copy::Live);
-    let scan = shared.scans.acquire().await;
-    let here = shared.store.digest(slot, Copy::Live).await;
+    let subject = Subject::live(slot, LIVE);
+    let scan = shared.scan_permit(subject).await;
+    let here = shared.digest(subject, None).await;
     drop(scan);
     let here = match here {
         Ok(here) => here,

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
 use crate::{
-    context::{Shared, board::ReplicaProgress, space::Margin},
-    peer::fetch::FetchError,
+    context::{Shared, board::ReplicaProgress, read_back::Subject, space::Margin},
+    peer::fetch::{FetchError, Progress},
     store::{Copy, Holding, StoreError},
     transfer::repair::RepairOutcome,
     types::sync::wait_until,
@@ -46,8 +46,8 @@ pub(super) struct IncomingReplica {
     /// records may include a deposed owner's divergent writes.
     term: Option<Epoch>,
     complete: bool,
-    /// Whether part of the copy has arrived, so that an interrupted transfer fetches only the rest.
-    begun: bool,
+    /// Lets an interrupted transfer fetch only the rest.
+    progress: Progress,
     /// The session of a retained replica to seed from, until seeding was tried.
     kept: Option<SessionId>,
     /// Whether this attempt has already used its one repair after a digest mismatch.
@@ -111,7 +111,7 @@ impl IncomingReplica {
             attempt,
             term,
             complete,
-            begun: false,
+            progress: Progress::Nothing,
             kept,
             repaired: false,
             verified: complete,
@@ -200,6 +200,17 @@ impl IncomingReplica {
 
     /// Copies the whole slot. A failure may start a new attempt, but a pause keeps the progress.
     async fn pull(&mut self) -> Result<Next, FetchError> {
+        if self.term.is_none() && !self.shared.guard.terms().is_cache() {
+            let (slot, session) = (self.slot, self.session);
+            let saved = self
+                .shared
+                .store
+                .call(move |store| store.copy_cursor(slot, session));
+            if let Some(cursor) = saved.await? {
+                (self.term, self.kept) = (Some(cursor.cut.reign), None);
+                self.progress = Progress::UpTo(cursor);
+            }
+        }
         if self.term != Some(self.shared.guard.view().reign(self.slot)) {
             self.start_next_attempt().await?;
         }
@@ -261,13 +272,17 @@ impl IncomingReplica {
                 return Ok(cut);
             }
         }
-        if self.begun && compares {
+        if !compares {
+            // A cache fetches no tail, so only a whole copy replaces the writes that it missed meanwhile.
+            self.progress = Progress::Nothing;
+        }
+        if matches!(self.progress, Progress::Unordered) {
             if let Some(cut) = Box::pin(self.shared.resume_copy(self.slot, self.session)).await? {
                 return Ok(cut);
             }
             self.start_next_attempt().await?;
         }
-        let pull = self.shared.pull(slot, session, attempt, &mut self.begun);
+        let pull = self.shared.pull(slot, session, attempt, &mut self.progress);
         pull.await
     }
 
@@ -306,7 +321,7 @@ impl IncomingReplica {
             .ranges_left
             .inc_by(i64::from(self.complete));
         self.complete = false;
-        self.begun = false;
+        self.progress = Progress::Nothing;
         self.repaired = false;
         self.verified = false;
         self.reported = None;
@@ -416,12 +431,18 @@ impl IncomingReplica {
     /// Compares this replica's digest with the owner's, at this replica's watermark.
     async fn verify(&mut self) -> Result<Next, FetchError> {
         let (slot, copy) = (self.slot, self.copy());
-        let scan = self.shared.scans.acquire().await;
+        let subject = Subject {
+            slot,
+            copy,
+            session: self.session,
+            attempt: self.attempt,
+        };
+        let scan = self.shared.scan_permit(subject).await;
         if self.verified && self.shared.guard.view().step() > Some(Step::CatchingUp) {
             // The step ended while this repeated comparison was queued.
             return Ok(Next::Now);
         }
-        let here = self.shared.store.digest(slot, copy).await;
+        let here = self.shared.digest(subject, None).await;
         drop(scan);
         let here = match here {
             Ok(here) => here,

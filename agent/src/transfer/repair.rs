@@ -118,6 +118,7 @@ impl Shared {
                 .call(move |store| store.collect(copy, &[(slot, floor)]));
             collect.await?;
         }
+        self.read_backs.forget(slot);
         self.metrics
             .mended
             .inc_by(outcome.fetched + outcome.given_up);

@@ -8,7 +8,7 @@ use std::sync::{
 use annulus_agent::{
     Copy, Cut, DigestAt, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray, Versions,
     Watermark, digest,
-    store::{Finish, Finished},
+    store::{CopyCursor, Finish, Finished, Page},
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
@@ -160,6 +160,52 @@ pub fn off() -> StoreError {
 }
 
 impl RangeStore for Broken {
+    fn read_page(
+        &self,
+        slot: Slot,
+        after: Option<&[u8]>,
+        max_records: usize,
+        max_bytes: usize,
+    ) -> Result<Option<Page>, StoreError> {
+        if !self.has(Bug::SkipsARecordBetweenPages) {
+            return Ok(None);
+        }
+        let mut page = self.store().page(slot, after, max_records, max_bytes)?;
+        page.records.drain(..usize::from(after.is_some()));
+        Ok(Some(page))
+    }
+
+    fn copy_cursor(&self, _: Slot, _: SessionId) -> Result<Option<CopyCursor>, StoreError> {
+        let cursor = CopyCursor {
+            cut: Position::new(Epoch(1), 9),
+            after: Bytes::from_static(b"\0any bytes"),
+        };
+        Ok(self
+            .has(Bug::KeepsTheCursorOfAnEarlierAttempt)
+            .then_some(cursor))
+    }
+
+    fn running_digest(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        cut: Option<Position>,
+    ) -> Result<Option<DigestAt>, StoreError> {
+        Ok(Some(DigestAt {
+            records: 0,
+            ..self.store().digest(slot, copy, cut)?
+        }))
+    }
+
+    fn read_back(
+        &self,
+        _: Slot,
+        _: Copy,
+        _: &mut dyn FnMut() -> Result<(), StoreError>,
+    ) -> Result<bool, StoreError> {
+        Ok(self.has(Bug::KeepsAnEmptyRunningDigest))
+    }
+
     fn holdings(&self) -> Result<Vec<Holding>, StoreError> {
         let mut holdings = self.store().holdings()?;
         let distortions = self.distortions();

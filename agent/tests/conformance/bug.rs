@@ -3,6 +3,9 @@
 /// One violation of the store contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
+    SkipsARecordBetweenPages,
+    KeepsTheCursorOfAnEarlierAttempt,
+    KeepsAnEmptyRunningDigest,
     TrimsKeys,
     ReadsEmptyAsNothing,
     FindsKeysInAnySlot,

@@ -22,6 +22,9 @@ use lab::MemoryLab;
 /// Which check catches which bug.
 #[rustfmt::skip] // Keep one bug per line.
 const TABLE: &[(Bug, &str)] = &[
+    (Bug::SkipsARecordBetweenPages, "pages_cover_the_replica"),
+    (Bug::KeepsTheCursorOfAnEarlierAttempt, "cursor_goes_with_its_records"),
+    (Bug::KeepsAnEmptyRunningDigest, "running_digest_follows_the_records"),
     (Bug::TrimsKeys, "bytes_are_bytes"),
     (Bug::ReadsEmptyAsNothing, "bytes_are_bytes"),
     (Bug::FindsKeysInAnySlot, "slots_are_apart"),

@@ -16,6 +16,7 @@ mod failover;
 mod failover_steps;
 mod handover;
 mod hooks;
+mod large_slots;
 mod layers;
 mod leader;
 mod load;

@@ -11,6 +11,7 @@ use std::{
 use annulus_agent::{
     Copy, Cut, DigestAt, Health, Holding, NodeView, RangeStore, Record, Records, SlotOf,
     StoreError, Stray, Versions, WarmUp, Watermark, digest,
+    store::{CopyCursor, Page},
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
@@ -26,6 +27,7 @@ struct Area {
     fork: Option<Position>,
     attempt: u32,
     complete: bool,
+    cursor: Option<CopyCursor>,
 }
 
 impl Area {
@@ -91,8 +93,26 @@ impl Hooks {
     }
 }
 
+/// The optional methods for large slots, and what they were asked to do.
+#[derive(Default)]
+pub struct Large {
+    pub enabled: bool,
+    /// The cursor of each page that was read.
+    pub pages: Vec<Option<Vec<u8>>>,
+    /// Runs before each page that continues at a cursor.
+    pub between_pages: Option<Box<dyn FnMut() + Send>>,
+    /// How many more pages are stored before the disk counts as full.
+    pub room: Option<usize>,
+    pub read_backs: Vec<(Slot, Copy)>,
+    /// Runs during each read-back.
+    pub scanning: Option<Box<dyn FnMut() + Send>>,
+    /// Whether the next read-back finds damage.
+    pub is_damaged: bool,
+}
+
 #[derive(Default)]
 pub struct MemoryStore {
+    pub large: Mutex<Large>,
     pub hooks: Mutex<Hooks>,
     areas: Mutex<BTreeMap<(Slot, Copy), Area>>,
     broken: Mutex<Option<Slot>>,
@@ -121,6 +141,33 @@ impl MemoryStore {
         run(areas
             .get_mut(&(slot, copy))
             .ok_or(StoreError::Missing { slot, copy })?)
+    }
+
+    pub fn page(
+        &self,
+        slot: Slot,
+        after: Option<&[u8]>,
+        max_records: usize,
+        max_bytes: usize,
+    ) -> Result<Page, StoreError> {
+        let cut = self.read_cut(slot)?;
+        let rest = cut
+            .records
+            .flatten()
+            .filter(|record| Some(&record.key[..]) > after);
+        let (mut records, mut bytes) = (Vec::<Record>::new(), 0);
+        for record in rest {
+            bytes += record.payload_bytes();
+            if let Some(last) = records
+                .last()
+                .filter(|_| records.len() >= max_records || bytes > max_bytes)
+            {
+                let next = Some(last.key.clone());
+                return Ok(Page::new(cut.position, records, next));
+            }
+            records.push(record);
+        }
+        Ok(Page::new(cut.position, records, None))
     }
 
     /// Stores a write as owner, at the next position of the term, and returns that position.
@@ -241,6 +288,76 @@ fn cut_of(area: &Area, from: Option<Position>) -> Cut {
 }
 
 impl RangeStore for MemoryStore {
+    fn read_page(
+        &self,
+        slot: Slot,
+        after: Option<&[u8]>,
+        max_records: usize,
+        max_bytes: usize,
+    ) -> Result<Option<Page>, StoreError> {
+        let mut large = self.large.lock().unwrap();
+        if !large.enabled {
+            return Ok(None);
+        }
+        large.pages.push(after.map(<[u8]>::to_vec));
+        if let Some(run) = large.between_pages.as_mut().filter(|_| after.is_some()) {
+            run();
+        }
+        self.page(slot, after, max_records, max_bytes).map(Some)
+    }
+
+    fn merge_page(
+        &self,
+        slot: Slot,
+        session: SessionId,
+        records: Vec<Record>,
+        cursor: CopyCursor,
+    ) -> Result<(), StoreError> {
+        if let Some(room) = &mut self.large.lock().unwrap().room {
+            *room = room
+                .checked_sub(1)
+                .ok_or(StoreError::NoSpace { free_bytes: 0 })?;
+        }
+        self.merge(slot, Copy::Staging(session), records, None)?;
+        self.with(slot, Copy::Staging(session), |area| {
+            area.cursor = Some(cursor);
+            Ok(())
+        })
+    }
+
+    fn copy_cursor(
+        &self,
+        slot: Slot,
+        session: SessionId,
+    ) -> Result<Option<CopyCursor>, StoreError> {
+        self.with(slot, Copy::Staging(session), |area| Ok(area.cursor.clone()))
+    }
+
+    fn running_digest(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        cut: Option<Position>,
+    ) -> Result<Option<DigestAt>, StoreError> {
+        let enabled = self.large.lock().unwrap().enabled;
+        enabled.then(|| self.digest(slot, copy, cut)).transpose()
+    }
+
+    fn read_back(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        on_damage: &mut dyn FnMut() -> Result<(), StoreError>,
+    ) -> Result<bool, StoreError> {
+        let mut large = self.large.lock().unwrap();
+        large.read_backs.push((slot, copy));
+        large.scanning.iter_mut().for_each(|run| run());
+        if std::mem::take(&mut large.is_damaged) {
+            on_damage()?;
+        }
+        Ok(large.enabled)
+    }
+
     fn space(&self) -> Option<annulus_agent::Space> {
         self.hooks.lock().unwrap().space
     }

@@ -17,6 +17,7 @@ mod disk;
 mod in_place;
 mod merge;
 mod ranges;
+mod running;
 mod scan;
 mod tables;
 mod undo;
@@ -573,6 +574,7 @@ impl Store {
             completes: false,
             acknowledged,
             collected: None,
+            cursor: None,
         };
         self.inner.writer.submit(Work::Merge(merge), done)
     }

@@ -62,6 +62,7 @@ impl IncomingReplica {
             session: self.session,
             attempt: 1,
             slot,
+            cursor: None,
         };
         let mut chunks = peer.pull(request).await.expect("a pull").into_inner();
         let (mut cut, mut records) = (None, 0);

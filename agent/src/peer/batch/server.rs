@@ -1,23 +1,28 @@
 //! Answers a batch of reads with one call to the store.
 
-use annulus_proto::v1::{self, slot_read::Read, slot_result::Outcome};
+use std::time::Duration;
+
+use annulus_proto::v1::{self, PullRequest, slot_read::Read, slot_result::Outcome};
 use annulus_ring::{Epoch, Slot};
 use futures::future::join_all;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::{MAX_READS, kind};
 use crate::{
-    context::{Shared, throttle::reads::Kind},
+    context::{Shared, board::LIVE, read_back::Subject, throttle::reads::Kind},
     guard::SourceStamp,
     peer::{
         CHUNK_BYTES, PeerService, broken, checked_session, refused, report_digest, required_cut,
         send_chunks, source,
     },
-    store::{Copy, Cut, RangeStore, Record, StoreError},
+    store::{Cut, RangeStore, Record, StoreError},
 };
 
 /// Upper bound on a record's encoded size beyond its key and value.
 const RECORD_OVERHEAD: usize = 40;
+/// A batch ends early after this time, so that results do not wait for the scans of large slots.
+const MAX_BATCH_TIME: Duration = Duration::from_secs(1);
 
 struct Admitted {
     slot: Slot,
@@ -50,9 +55,14 @@ impl PeerService {
         // Lock the slot numbering only now, because admission may wait for an epoch that changes it.
         let numbering = shared.numbering.hold().await;
         let adopted = shared.board.adopted_epoch();
+        let scans = kind == Kind::Digest
+            && reads
+                .iter()
+                .flatten()
+                .any(|read| !shared.is_read_back(read.subject()));
         let permit = match kind {
-            Kind::Digest => shared.scans.acquire().await,
-            Kind::Copy | Kind::Tail => shared.serving.acquire().await,
+            Kind::Digest if scans => shared.scans.acquire().await,
+            Kind::Copy | Kind::Tail | Kind::Digest => shared.serving.acquire().await,
         };
         let permit = permit.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let max_bytes = shared.throttles.batch_bytes(turn.is_some());
@@ -61,6 +71,7 @@ impl PeerService {
         let served = shared.store.call(move |store| {
             let _numbering = numbering;
             let (mut results, mut tally) = (Vec::new(), Tally::default());
+            let began = Instant::now();
             for read in reads {
                 let outcome = read.and_then(|read| read.run(&agent, store, adopted, &mut tally));
                 let outcome = outcome.unwrap_or_else(|status| {
@@ -70,7 +81,7 @@ impl PeerService {
                     }))
                 });
                 results.push(v1::SlotResult { outcome });
-                if tally.read > max_bytes {
+                if tally.read > max_bytes || began.elapsed() > MAX_BATCH_TIME {
                     break;
                 }
             }
@@ -123,6 +134,10 @@ fn checked_reads(reads: Vec<v1::SlotRead>) -> Result<(Kind, Vec<Read>), Status> 
 }
 
 impl Admitted {
+    fn subject(&self) -> Subject {
+        Subject::live(self.slot, self.caller.session.unwrap_or(LIVE))
+    }
+
     /// Runs the read. `None` tells the caller to use the per-slot RPC.
     fn run(
         self,
@@ -131,17 +146,21 @@ impl Admitted {
         adopted: Epoch,
         tally: &mut Tally,
     ) -> Result<Option<Outcome>, Status> {
+        let subject = self.subject();
         let Self { slot, caller, read } = self;
         if !shared.guard.serves_reign(slot, caller.reign) {
             return Ok(None);
         }
         let failed = |error| broken(&error);
         let opened = match read {
+            Read::Pull(PullRequest {
+                cursor: Some(_), ..
+            }) => return Ok(None),
             Read::Pull(_) => source::whole(store, slot),
             Read::Tail(request) => source::tail(store, &request),
             Read::FencedTail(request) => source::above(store, slot, request.from),
             Read::Digest(request) => {
-                let at = store.digest(slot, Copy::Live, Some(required_cut(request.cut)?));
+                let at = shared.digest_now(store, subject, Some(required_cut(request.cut)?));
                 let at = at.map_err(failed)?;
                 let digest =
                     report_digest(shared, request.session, slot, caller.node, adopted, at)?;

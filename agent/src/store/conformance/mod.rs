@@ -27,6 +27,7 @@ mod divergent;
 mod finish;
 mod hidden;
 mod idempotence;
+mod large;
 mod order;
 mod repartition;
 mod scenario;
@@ -216,6 +217,9 @@ pub const CHECKS: &[Check] = &[
     check("collect_ignores_late_puts", "merge ignores records up to the floor, and restore stores them", collection::ignores_late_puts),
     check("floor_stops_at_the_watermark", "the floor never exceeds the watermark and never decreases", collection::stops_at_the_watermark),
     check("floor_is_kept", "the floor survives a crash, promotion, retention and a split", collection::floor_is_kept),
+    check("pages_cover_the_replica", "pages stay within their limits, and together hold each record once", large::pages_cover_the_replica),
+    check("cursor_goes_with_its_records", "a saved copy cursor never outlives its records or its attempt", large::cursor_goes_with_its_records),
+    check("running_digest_follows_the_records", "a running digest equals a scanned one, and intact records are not reported as damaged", large::running_digest_follows_the_records),
 ];
 
 /// A failed check.

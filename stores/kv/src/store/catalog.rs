@@ -2,8 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use annulus_agent::store::{Copy, Held, Holding, Record, Watermark};
+use annulus_agent::store::{Copy, CopyCursor, Held, Holding, Record, Watermark};
 use annulus_ring::{Position, SessionId, Slot};
+
+use super::running::Running;
+
+/// The most ranges of positions that a replica tracks above its watermark. A copy delivers positions in
+/// no order. Forgetting the lowest ones only leaves a gap, which the copy's end or a repair closes.
+const MAX_RANGES_ABOVE: usize = 1_024;
 
 /// The number that prefixes a replica's rows on disk. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,6 +58,9 @@ pub(super) struct Area {
     pub collected: Option<Position>,
     /// Whether tombstones below the collection floor may still be on disk.
     pub unswept: bool,
+    pub running: Running,
+    /// Where the copy into this staging replica continues.
+    pub cursor: Option<CopyCursor>,
     /// The newest tombstone stored since the file was opened.
     pub newest_tombstone: Option<Position>,
     /// The positions received above the watermark, as ranges of consecutive ones. Each entry maps the
@@ -73,6 +82,8 @@ impl Area {
             size: Some(Held::default()),
             collected: None,
             unswept: false,
+            running: Running::empty(),
+            cursor: None,
             newest_tombstone: None,
             above: BTreeMap::new(),
         }
@@ -105,6 +116,9 @@ impl Area {
             }
         }
         self.absorb();
+        if self.above.len() > MAX_RANGES_ABOVE {
+            self.above.pop_first();
+        }
     }
 
     /// Raises the watermark to at least `through`.
@@ -363,6 +377,20 @@ mod tests {
         assert_eq!((area.held, area.pending()), (None, true));
         area.took_through(at(1, 4));
         assert_eq!((area.held, area.pending()), (Some(at(1, 4)), false));
+    }
+
+    #[test]
+    fn scattered_positions_take_bounded_memory_and_never_move_the_watermark_too_far() {
+        let mut area = Area::new(Slot(0), Role::Staging(SessionId(1)), 1);
+        (1..=5_000).for_each(|seq| area.took(at(1, 2 * seq)));
+        assert_eq!(
+            (area.above.len(), area.highest()),
+            (MAX_RANGES_ABOVE, at(1, 10_000))
+        );
+        area.took_through(at(1, 101));
+        assert_eq!((area.held, area.pending()), (Some(at(1, 101)), true));
+        area.took_through(at(1, 9_999));
+        assert_eq!((area.held, area.pending()), (Some(at(1, 10_000)), false));
     }
 
     #[test]

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use annulus_agent::{
-    digest,
-    store::{Copy, Held, Record, StoreError, Stray},
+    digest::{self, Sum},
+    store::{Copy, CopyCursor, Held, Record, StoreError, Stray},
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use redb::{ReadableTable, Table, WriteTransaction};
@@ -12,6 +12,7 @@ use redb::{ReadableTable, Table, WriteTransaction};
 use super::{
     catalog::{Area, AreaId, Catalog, Role},
     changes::{Changes, Tracked},
+    running::Running,
     tables::{self, AREAS, META, NEXT_AREA_KEY, RECORDS, SLOT_BITS_KEY, VERSIONS},
     undo::{Delta, Noted},
 };
@@ -80,6 +81,8 @@ pub(super) struct Merge {
     pub acknowledged: Option<Position>,
     /// A new collection floor, applied after the records and the watermark.
     pub collected: Option<Position>,
+    /// Where the copy continues after these records.
+    pub cursor: Option<CopyCursor>,
 }
 
 impl<'txn> Batch<'txn> {
@@ -178,7 +181,9 @@ impl<'txn> Batch<'txn> {
             .records
             .retain(|record| Some(record.version) > collected);
         self.take_in(id, &merge.records)?;
-        self.touch(id).complete |= merge.completes;
+        let area = self.touch(id);
+        area.complete |= merge.completes;
+        area.cursor = (merge.cursor.or(area.cursor.take())).filter(|_| !area.complete);
         if let Some(through) = merge.through {
             self.jump(id, through);
         }
@@ -231,10 +236,10 @@ impl<'txn> Batch<'txn> {
         let is_hidden =
             |version, value: Option<&[u8]>| value.is_none() && Some(version) <= area.collected;
         let row_key = tables::record_key(id, &record.key);
-        let mut delta = Delta::default();
-        if live && !is_hidden(record.version, record.value.as_deref()) {
-            delta.added = Some(digest::hash(record));
-        }
+        let (mut delta, hidden) = (
+            Delta::default(),
+            is_hidden(record.version, record.value.as_deref()),
+        );
         if let Some(row) = self.records.get(row_key.as_slice())? {
             let Some((version, value)) = tables::parse_row(row.value()) else {
                 return Err(Fault::Refused(damaged(area.slot, &record.key)));
@@ -242,18 +247,38 @@ impl<'txn> Batch<'txn> {
             if version >= record.version {
                 return Ok(None);
             }
-            if live && !is_hidden(version, value) {
-                delta.removed = Some(digest::hash_parts(&record.key, version, value));
-            }
+            let removed = digest::hash_parts(&record.key, version, value);
+            delta.removed = (live && !is_hidden(version, value)).then_some(removed);
+            area.running.sum.remove(removed);
             area.discount(&record.key, value);
             self.versions.remove(&tables::version_key(id, version))?;
         }
         self.records.insert(&row_key, &tables::record_row(record))?;
+        let added = digest::hash(record);
+        delta.added = (live && !hidden).then_some(added);
+        area.running.sum.add(added);
         area.count(&record.key, record.value.as_deref());
         if record.value.is_none() {
             area.newest_tombstone = area.newest_tombstone.max(Some(record.version));
         }
+        if hidden {
+            self.sweep_again(id);
+        }
         Ok(Some(delta))
+    }
+
+    /// Adds `difference` to a replica's running digest, unless that has been corrected since it had `basis`.
+    pub fn correct_digest(&mut self, id: AreaId, basis: u64, difference: Sum, has_collected: bool) {
+        let is_current = |area: &Area| area.role != Role::Dropped && area.running.basis == basis;
+        if !self.catalog.area(id).is_some_and(is_current) {
+            return;
+        }
+        let running = &mut self.touch(id).running;
+        running.sum.append(difference);
+        running.basis += 1;
+        if has_collected {
+            self.sweep_again(id);
+        }
     }
 
     /// Deletes the record of `key` if it has this version. Returns whether it did.
@@ -266,7 +291,12 @@ impl<'txn> Batch<'txn> {
             Some(row) => match tables::parse_row(row.value()) {
                 None => return Err(Fault::Refused(damaged(area.slot, key))),
                 Some((held, _)) if held != version => return Ok(false),
-                Some((_, value)) => area.discount(key, value),
+                Some((_, value)) => {
+                    area.running
+                        .sum
+                        .remove(digest::hash_parts(key, version, value));
+                    area.discount(key, value);
+                }
             },
         }
         self.records.remove(&row_key)?;
@@ -329,7 +359,8 @@ impl<'txn> Batch<'txn> {
         cut: Position,
     ) -> Result<(), Fault> {
         let id = self.find(slot, Copy::Staging(session))?;
-        self.touch(id).complete = true;
+        let area = self.touch(id);
+        (area.complete, area.cursor) = (true, None);
         self.jump(id, cut);
         Ok(())
     }
@@ -434,7 +465,7 @@ impl<'txn> Batch<'txn> {
     fn half(&mut self, whole: &Area, slot: Slot) -> Result<AreaId, Fault> {
         let id = self.create(slot, whole.role, whole.attempt)?;
         let mut area = whole.clone();
-        (area.slot, area.size) = (slot, Some(Held::default()));
+        (area.slot, area.size, area.running) = (slot, Some(Held::default()), Running::empty());
         self.catalog.put(id, area);
         Ok(id)
     }

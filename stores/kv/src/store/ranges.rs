@@ -1,8 +1,8 @@
 //! The store's implementation of the agent's [`RangeStore`] trait.
 
 use annulus_agent::store::{
-    Copy, Cut, DigestAt, Finish, Finished, Held, Holding, RangeStore, Record, Records, SlotOf,
-    Space, StoreError, Stray, Versions, Watermark,
+    Copy, CopyCursor, Cut, DigestAt, Finish, Finished, Held, Holding, Page, RangeStore, Record,
+    Records, SlotOf, Space, StoreError, Stray, Versions, Watermark,
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 
@@ -87,6 +87,7 @@ impl RangeStore for Store {
             completes: false,
             acknowledged: None,
             collected: None,
+            cursor: None,
         };
         self.writer().wait(Work::Merge(merge))
     }
@@ -101,6 +102,7 @@ impl RangeStore for Store {
             completes: finish.completes,
             acknowledged: None,
             collected: finish.collected,
+            cursor: None,
         };
         self.writer().queue(Work::Merge(merge), done);
     }
@@ -259,6 +261,65 @@ impl RangeStore for Store {
     fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
         self.delay_repair(slot, copy);
         self.execute(move |batch| batch.restore(slot, copy, &records))
+    }
+
+    fn read_page(
+        &self,
+        slot: Slot,
+        after: Option<&[u8]>,
+        max_records: usize,
+        max_bytes: usize,
+    ) -> Result<Option<Page>, StoreError> {
+        self.reading(slot, Copy::Live)?
+            .page(after, max_records, max_bytes)
+            .map(Some)
+    }
+
+    fn merge_page(
+        &self,
+        slot: Slot,
+        session: SessionId,
+        records: Vec<Record>,
+        cursor: CopyCursor,
+    ) -> Result<(), StoreError> {
+        self.writer().wait(Work::Merge(Merge {
+            slot,
+            copy: Copy::Staging(session),
+            records,
+            through: None,
+            completes: false,
+            acknowledged: None,
+            collected: None,
+            cursor: Some(cursor),
+        }))
+    }
+
+    fn copy_cursor(
+        &self,
+        slot: Slot,
+        session: SessionId,
+    ) -> Result<Option<CopyCursor>, StoreError> {
+        let catalog = self.shared().catalog();
+        let id = catalog.find(slot, Copy::Staging(session));
+        Ok(id.and_then(|id| catalog.area(id)?.cursor.clone()))
+    }
+
+    fn running_digest(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        cut: Option<Position>,
+    ) -> Result<Option<DigestAt>, StoreError> {
+        self.digest_without_scan(slot, copy, cut)
+    }
+
+    fn read_back(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        on_damage: &mut dyn FnMut() -> Result<(), StoreError>,
+    ) -> Result<bool, StoreError> {
+        self.check_rows(slot, copy, on_damage).map(|()| true)
     }
 
     fn last_position(&self, slot: Slot) -> Result<Position, StoreError> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use annulus_agent::{
     digest::{self, Sum},
-    store::{Copy, Cut, DigestAt, Record, StoreError, Versions},
+    store::{Copy, Cut, DigestAt, Page, Record, StoreError, Versions},
 };
 use annulus_ring::{Position, Slot};
 use redb::{ReadOnlyTable, ReadableDatabase};
@@ -19,6 +19,9 @@ use super::{
 
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 type RowRange = redb::Range<'static, &'static [u8], &'static [u8]>;
+
+/// The first byte of a page's cursor, which names the order of rows. The last key follows.
+const KEY_ORDER: u8 = 1;
 
 /// A consistent, point-in-time view of one replica.
 pub(super) struct ReplicaReader {
@@ -89,18 +92,69 @@ impl ReplicaReader {
     pub fn records(
         &self,
     ) -> Result<impl Iterator<Item = Result<Record, StoreError>> + Send + use<>, StoreError> {
-        let (first, end) = tables::area_bounds(self.id);
+        Ok(self.rows()?.filter(uncollected(self.area.collected)))
+    }
+
+    /// See [`annulus_agent::RangeStore::read_page`].
+    pub fn page(
+        &self,
+        after: Option<&[u8]>,
+        max_records: usize,
+        max_bytes: usize,
+    ) -> Result<Page, StoreError> {
+        let first = match after {
+            None => Vec::new(),
+            Some([KEY_ORDER, key @ ..]) => [key, &[0]].concat(),
+            Some(_) => {
+                return Err(StoreError::Backend {
+                    doing: "continue at a cursor",
+                    source: "it comes from a store that orders its rows differently".into(),
+                });
+            }
+        };
+        let (mut records, mut bytes, mut next) = (Vec::<Record>::new(), 0, None);
+        for record in self
+            .rows_from(&first)?
+            .filter(uncollected(self.area.collected))
+        {
+            let record = record?;
+            bytes += record.payload_bytes();
+            if let Some(last) = records.last()
+                && (records.len() >= max_records || bytes > max_bytes)
+            {
+                next = Some([&[KEY_ORDER], &last.key[..]].concat().into());
+                break;
+            }
+            records.push(record);
+        }
+        Ok(Page::new(self.area.held.unwrap_or_default(), records, next))
+    }
+
+    /// As [`Self::records`], including collected tombstones that are still on disk.
+    pub fn rows(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<Record, StoreError>> + Send + use<>, StoreError> {
+        self.rows_from(&[])
+    }
+
+    fn rows_from(
+        &self,
+        key: &[u8],
+    ) -> Result<impl Iterator<Item = Result<Record, StoreError>> + Send + use<>, StoreError> {
+        let (first, end) = (
+            tables::record_key(self.id, key),
+            tables::area_bounds(self.id).1,
+        );
         let rows = self
             .records
             .range(first.as_slice()..end.as_slice())
             .map_err(fault)?;
         let (slot, reader) = (self.area.slot, self.reader.clone());
-        let records = rows.map(move |row| {
+        Ok(rows.map(move |row| {
             let _open = &reader;
             let (key, row) = row.map_err(fault)?;
             tables::parse_record(key.value(), row.value()).ok_or_else(|| damaged(slot, key.value()))
-        });
-        Ok(records.filter(uncollected(self.area.collected)))
+        }))
     }
 
     /// Records with versions above `from`, in the order of versions.
@@ -167,6 +221,22 @@ impl ReplicaReader {
         copy: Copy,
         cut: Option<Position>,
     ) -> Result<DigestAt, StoreError> {
+        self.digest_from(shared, copy, cut, || {
+            self.records()?.try_fold(Sum::new(), |mut sum, record| {
+                sum.add(digest::hash(&record?));
+                Ok(sum)
+            })
+        })
+    }
+
+    /// As [`Self::digest`], where `current` returns the sum over all records.
+    pub fn digest_from(
+        &self,
+        shared: &Shared,
+        copy: Copy,
+        cut: Option<Position>,
+        current: impl FnOnce() -> Result<Sum, StoreError>,
+    ) -> Result<DigestAt, StoreError> {
         let (slot, held) = (self.area.slot, self.area.held);
         let at = cut.or(held).ok_or(StoreError::Pending { slot, held })?;
         let reached = held.filter(|held| at <= *held && at.reign <= held.reign);
@@ -182,10 +252,8 @@ impl ReplicaReader {
         if self.positions_above(held)?.next().transpose()?.is_some() {
             return Err(StoreError::Pending { slot, held });
         }
+        // Undo the later writes first, because their log may be trimmed during a scan.
         let mut sum = Sum::new();
-        for record in self.records()? {
-            sum.add(digest::hash(&record?));
-        }
         let undone = match copy {
             Copy::Live => shared.undo.take_out(self.id, at, reached, &mut sum),
             Copy::Staging(_) | Copy::Retained(_) if at == reached => Ok(()),
@@ -196,6 +264,7 @@ impl ReplicaReader {
             cut: at,
             oldest,
         })?;
+        sum.append(current()?);
         Ok(DigestAt {
             cut: at,
             digest: sum.to_bytes(),

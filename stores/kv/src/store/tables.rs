@@ -3,7 +3,8 @@
 //! ```text
 //!   records   (area, key)        -> term, seq, tombstone?, value
 //!   versions  (area, term, seq)  -> key          for tails; superseded rows are removed
-//!   areas     area               -> slot, role, watermark, complete, acknowledged, collection floor
+//!   areas     area               -> slot, role, watermark, complete, acknowledged, collection floor,
+//!                                   running digest, copy cursor
 //!   meta      name               -> number
 //! ```
 //!
@@ -12,12 +13,18 @@
 //!
 //! Numbers are big-endian, so that the order of bytes is the order of areas and positions.
 
-use annulus_agent::store::{Held, Record};
+use annulus_agent::{
+    digest::Sum,
+    store::{CopyCursor, Held, Record},
+};
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
 use redb::TableDefinition;
 
-use super::catalog::{Area, AreaId, Role};
+use super::{
+    catalog::{Area, AreaId, Role},
+    running::Running,
+};
 
 /// The newest record of each key in each replica.
 pub(super) const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
@@ -43,7 +50,9 @@ const FORKLESS_ROW_BYTES: usize = 52;
 const UNCOUNTED_ROW_BYTES: usize = 69;
 /// The length of a catalog row without a collection floor.
 const UNCOLLECTED_ROW_BYTES: usize = 85;
-/// The placeholder for an unknown size in a catalog row that has a collection floor.
+/// The length of a catalog row without a running digest.
+const UNDIGESTED_ROW_BYTES: usize = 103;
+/// The placeholder for an unknown size in a catalog row.
 const UNCOUNTED: Held = Held {
     bytes: u64::MAX,
     keys: u64::MAX,
@@ -144,8 +153,10 @@ fn parse_position(row: &[u8], at: usize) -> Option<Option<Position>> {
 }
 
 /// Encodes a catalog row. The fields and their lengths in bytes are: slot 4, role 1, session 8, attempt
-/// 4, complete 1, watermark 17, acknowledged 17 and fork 17. If the size is known, bytes 8 and keys 8
-/// follow. After a tombstone collection, which needs feature level 2, so do floor 17 and unswept 1.
+/// 4, complete 1, watermark 17, acknowledged 17 and fork 17, bytes 8, keys 8, floor 17, unswept 1,
+/// the running digest's basis 8, sum 32 and count 8, and the cursor's cut 17 followed by its bytes.
+///
+/// Released versions ignore the fields after `unswept`, and drop them when they change the replica.
 pub(super) fn area_row(area: &Area) -> Vec<u8> {
     let (role, session) = match area.role {
         Role::Live => (0, 0),
@@ -153,7 +164,7 @@ pub(super) fn area_row(area: &Area) -> Vec<u8> {
         Role::Retained(session) => (2, session.0),
         Role::Dropped => (3, 0),
     };
-    let mut row = Vec::with_capacity(UNCOUNTED_ROW_BYTES + 16);
+    let mut row = Vec::with_capacity(2 * UNDIGESTED_ROW_BYTES);
     row.extend_from_slice(&area.slot.0.to_be_bytes());
     row.push(role);
     row.extend_from_slice(&u64::to_be_bytes(session));
@@ -162,14 +173,16 @@ pub(super) fn area_row(area: &Area) -> Vec<u8> {
     push_position(&mut row, area.held);
     push_position(&mut row, area.acknowledged);
     push_position(&mut row, area.fork);
-    if let Some(size) = area.size.or(area.collected.map(|_| UNCOUNTED)) {
-        row.extend_from_slice(&size.bytes.to_be_bytes());
-        row.extend_from_slice(&size.keys.to_be_bytes());
-    }
-    if area.collected.is_some() {
-        push_position(&mut row, area.collected);
-        row.push(u8::from(area.unswept));
-    }
+    let size = area.size.unwrap_or(UNCOUNTED);
+    row.extend_from_slice(&size.bytes.to_be_bytes());
+    row.extend_from_slice(&size.keys.to_be_bytes());
+    push_position(&mut row, area.collected);
+    row.push(u8::from(area.unswept));
+    row.extend_from_slice(&area.running.basis.to_be_bytes());
+    row.extend_from_slice(&area.running.sum.to_bytes());
+    row.extend_from_slice(&area.running.sum.records.to_be_bytes());
+    push_position(&mut row, area.cursor.as_ref().map(|cursor| cursor.cut));
+    row.extend(area.cursor.iter().flat_map(|cursor| &cursor.after));
     row
 }
 
@@ -203,6 +216,18 @@ pub(super) fn parse_area(row: &[u8]) -> Option<Area> {
         area.size = area.size.filter(|size| *size != UNCOUNTED);
         area.collected = parse_position(row, UNCOLLECTED_ROW_BYTES)?;
         area.unswept = *row.get(UNCOLLECTED_ROW_BYTES + 17)? != 0;
+    }
+    area.running = Running::default();
+    if let Some(rest) = row
+        .get(UNDIGESTED_ROW_BYTES..)
+        .filter(|rest| !rest.is_empty())
+    {
+        area.running = Running {
+            basis: be64(rest, 0)?,
+            sum: Sum::from_bytes(rest.get(8..40)?.try_into().ok()?, be64(rest, 40)?),
+        };
+        let after = Bytes::copy_from_slice(rest.get(65..)?);
+        area.cursor = parse_position(rest, 48)?.map(|cut| CopyCursor { cut, after });
     }
     Some(area)
 }
@@ -244,6 +269,17 @@ mod tests {
             (back.size, back.collected, back.unswept),
             (None, Some(at), true)
         );
+        area.running
+            .sum
+            .add(annulus_agent::digest::hash_parts(b"k", at, None));
+        area.cursor = Some(CopyCursor {
+            cut: at,
+            after: "key".into(),
+        });
+        let back = parse_area(&area_row(&area)).unwrap();
+        assert_eq!((back.running, &back.cursor), (area.running, &area.cursor));
+        let released = parse_area(&area_row(&area)[..UNDIGESTED_ROW_BYTES]).unwrap();
+        assert_eq!((released.running.basis, released.cursor), (0, None));
         let before_forks = parse_area(&area_row(&area)[..52]).unwrap();
         assert_eq!((before_forks.held, before_forks.fork), (area.held, None));
         assert_eq!(parse_version_key(&version_key(AreaId(1), at)), Some(at));

@@ -387,6 +387,7 @@ mod tests {
             through: None,
             completes: false,
             collected: None,
+            cursor: None,
             acknowledged: None,
         })
     }

@@ -25,10 +25,16 @@ impl Batch<'_> {
         let area = self.touch(id);
         let floor = area.held.min(Some(floor));
         if floor > area.collected {
-            (area.collected, area.unswept) = (floor, true);
-            self.catalog.unswept.insert(id, Vec::new());
+            area.collected = floor;
+            self.sweep_again(id);
             self.forget_cuts(id);
         }
+    }
+
+    /// Starts the search for a replica's collected tombstones from its first key.
+    pub(super) fn sweep_again(&mut self, id: AreaId) {
+        self.touch(id).unswept = true;
+        self.catalog.unswept.insert(id, Vec::new());
     }
 
     /// Deletes some collected tombstones from disk. Returns whether any replica was waiting for that.
