@@ -96,7 +96,8 @@ pub fn lookup(path: &str) -> Option<Policy> {
         | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar") => {
             unbuffered(&[Node], Scope::NodeRing)
         }
-        ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch") => DATA,
+        ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch")
+        | ("annulus.kv.v1.Export", "ReadPages") => DATA,
         ("grpc.health.v1.Health", "Check" | "List" | "Watch") => read(EVERYONE, Scope::Any),
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",

@@ -7,6 +7,7 @@
 //! ```
 
 mod batch;
+mod scan;
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use annulus_ring::{Endpoint, Epoch, NodeId, Position};
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-pub(crate) use self::batch::Progress;
+pub(crate) use self::{batch::Progress, scan::Scan};
 use crate::{
     limits::{self, LimitError},
     pb::{self, kv_client::KvClient as Stub},
@@ -354,13 +355,16 @@ impl KvClient {
     }
 
     fn stub(&self, target: &Target) -> Result<Stub<KeptChannel>, CallError> {
+        self.channel(target).map(wire::stub)
+    }
+
+    fn channel(&self, target: &Target) -> Result<KeptChannel, CallError> {
         if let Some(cause) = self.not_a_kv_node(target) {
             return Err(CallError::Failed(cause.into()));
         }
         let addressee = Addressee::of(self.ring(), target);
         let channel = self.channels.addressed(&target.endpoint, addressee);
-        let channel = channel.map_err(|error| CallError::Unavailable(error.into()))?;
-        Ok(wire::stub(channel))
+        channel.map_err(|error| CallError::Unavailable(error.into()))
     }
 
     fn note_refusal(&self, target: &Target, refused: &pb::Refused) {

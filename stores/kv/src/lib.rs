@@ -26,13 +26,15 @@
 //! 3. `read` and `service` (the gRPC API and forwarding).
 //! 4. [`store`] (all replicas in one redb file).
 //! 5. [`client`] and [`load`] (a load generator that checks consistency).
+//! 6. `export` (reading whole slots) and [`backup`] (export files).
 //!
 //! # Limits
 //!
 //! Keys have 1 to 1,024 bytes, values up to 1 MiB, and batches up to 1,000 writes and 4 MiB ([`limits`]).
-//! A node rejects new writes while 16,384 are unacknowledged. The store has no scans, conditional writes
-//! or expiry.
+//! A node rejects new writes while 16,384 are unacknowledged. The store has no range queries, conditional
+//! writes or expiry.
 
+pub mod backup;
 pub mod client;
 pub mod config;
 pub mod limits;
@@ -42,6 +44,7 @@ pub mod refused;
 pub mod store;
 
 mod backpressure;
+mod export;
 mod full_peers;
 mod lane;
 mod node;

@@ -12,6 +12,8 @@ pub const MAX_BATCH_ITEMS: usize = 1_000;
 pub const MAX_BATCH_BYTES: usize = 4 << 20;
 /// The maximum gRPC message size in bytes, on clients and nodes. A full encoded batch fits.
 pub const MAX_MESSAGE_BYTES: usize = 8 << 20;
+/// The maximum number of slots in one request of an export.
+pub const MAX_EXPORT_SLOTS: usize = 128;
 
 /// A request exceeds a size limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -11,7 +11,7 @@ use crate::store::Store;
 /// The labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Request {
-    /// The operation: `get`, `put`, `delete` or `batch`.
+    /// The operation: `get`, `put`, `delete`, `batch` or `export`.
     pub op: &'static str,
     /// The result: `ok`, `forwarded` or a [`crate::refused::Cause::kind`].
     pub result: &'static str,
@@ -20,7 +20,7 @@ pub struct Request {
 /// The data plane's counters.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// Requests by kind and result; each write of a batch counts.
+    /// Requests by kind and result; each write of a batch and each page of an export counts.
     pub requests: Family<Request, Counter>,
     /// Writes that wait for their acknowledgement.
     pub pending: Gauge,

@@ -11,7 +11,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use crate::{
-    lane::RecordStatus,
+    lane::{Lane, RecordStatus},
     node::Node,
     refused::{Cause, Refused},
 };
@@ -45,36 +45,67 @@ impl Node {
         key: &[u8],
         deadline: Instant,
     ) -> Result<Answer, Refused> {
-        let admission = Arc::new(self.guard.admit(place, stamp, Intent::ReadExact).await?);
-        let lane = self.open_lane(&admission).await?;
-        let unavailable = |text: String| Cause::Unavailable(text).at(self.epoch());
-        let admission = self
-            .wait(deadline, self.confirm(admission))
-            .await
-            .map_err(|late| {
-                unavailable(format!("too few replicas confirmed ownership {late}"))
-            })??;
+        let admission = self.guard.admit(place, stamp, Intent::ReadExact).await?;
+        let (admission, lane) = self.begin_read(admission, deadline).await?;
         let answer = self.look_up(key, &admission)?;
-        let found = answer
-            .record
-            .as_ref()
-            .map_or(Position::default(), |record| record.version);
-        let stale = |epoch| Cause::Stale { nodes: Vec::new() }.at(epoch);
-        match lane.status_of(admission.reign, found) {
-            RecordStatus::Acknowledged => {}
-            RecordStatus::Closed => return Err(stale(self.epoch())),
-            RecordStatus::Pending(write) => self
-                .wait(deadline, write.outcome())
-                .await
-                .map_err(|late| unavailable(format!("{found} was not acknowledged {late}")))?
-                // The write failed, so the next ownership term decides whether it survives.
-                .map_err(|refused| stale(refused.epoch))?,
-        }
-        admission.may_answer()?;
+        let found = answer.record.as_slice();
+        self.finish_read(&admission, &lane, found, deadline).await?;
         if let (Some(shadow), Some(record)) = (&self.settings.shadow, &answer.record) {
             shadow.read(admission.slot, record);
         }
         Ok(answer)
+    }
+
+    /// The part of a linearizable read that precedes the store access: confirms the ownership term.
+    pub(crate) async fn begin_read(
+        self: &Arc<Self>,
+        admission: Admission,
+        deadline: Instant,
+    ) -> Result<(Arc<Admission>, Arc<Lane>), Refused> {
+        let admission = Arc::new(admission);
+        let lane = self.open_lane(&admission).await?;
+        let admission = self
+            .wait(deadline, self.confirm(admission))
+            .await
+            .map_err(|late| {
+                let text = format!("too few replicas confirmed ownership {late}");
+                Cause::Unavailable(text).at(self.epoch())
+            })??;
+        Ok((admission, lane))
+    }
+
+    /// The part of a linearizable read that follows the store access: waits until the records that it
+    /// found are acknowledged.
+    pub(crate) async fn finish_read(
+        &self,
+        admission: &Admission,
+        lane: &Lane,
+        found: &[Record],
+        deadline: Instant,
+    ) -> Result<(), Refused> {
+        let stale = |epoch| Cause::Stale { nodes: Vec::new() }.at(epoch);
+        // In a later term the store may hold another owner's writes, which the lane does not track.
+        if !lane.is_open(admission.reign)
+            || self.guard.view().reign(admission.slot) != admission.reign
+        {
+            return Err(stale(self.epoch()));
+        }
+        for Record { version, .. } in found {
+            match lane.status_of(admission.reign, *version) {
+                RecordStatus::Acknowledged => {}
+                RecordStatus::Closed => return Err(stale(self.epoch())),
+                RecordStatus::Pending(write) => self
+                    .wait(deadline, write.outcome())
+                    .await
+                    .map_err(|late| {
+                        let text = format!("{version} was not acknowledged {late}");
+                        Cause::Unavailable(text).at(self.epoch())
+                    })?
+                    // The write failed, so the next ownership term decides whether it survives.
+                    .map_err(|refused| stale(refused.epoch))?,
+            }
+        }
+        Ok(admission.may_answer()?)
     }
 
     /// A stale read from this node's replica.

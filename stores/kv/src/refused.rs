@@ -12,6 +12,8 @@ use crate::{limits::LimitError, pb};
 pub(crate) const WRONG_CLUSTER: &str = "WrongCluster";
 pub(crate) const WRONG_RING: &str = "WrongRing";
 pub(crate) const WRONG_NODE: &str = "WrongNode";
+/// The error name for an export whose slot numbers are no longer valid.
+pub(crate) const RENUMBERED: &str = "Renumbered";
 
 /// Why a request was not served. Every cause but [`Cause::Unknown`] means that it had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -17,9 +17,10 @@ use tonic::{service::RoutesBuilder, transport::server::Connected};
 
 use crate::{
     config::KvConfig,
+    export::ExportService,
     limits::MAX_MESSAGE_BYTES,
     node::{Node, Settings},
-    pb::{self, kv_server::KvServer, replica_server::ReplicaServer},
+    pb::{self, export_server::ExportServer, kv_server::KvServer, replica_server::ReplicaServer},
     replica::ReplicaService,
     service::KvService,
     store::{OpenError, Store, StoreFault},
@@ -293,6 +294,11 @@ pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
                 .max_encoding_message_size(MAX_MESSAGE_BYTES),
             node.guard.clone(),
         ))
+        .add_service(Addressed::new(
+            ExportServer::new(ExportService(node.clone()))
+                .max_encoding_message_size(MAX_MESSAGE_BYTES),
+            node.guard.clone(),
+        ))
         .add_service(
             ReplicaServer::new(ReplicaService(node.clone()))
                 .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -306,6 +312,7 @@ fn services(routes: RoutesBuilder) -> Services {
     services.routes = routes;
     services.reflected = vec![
         pb::kv_server::SERVICE_NAME,
+        pb::export_server::SERVICE_NAME,
         pb::replica_server::SERVICE_NAME,
     ];
     services.descriptors = vec![include_bytes!(concat!(env!("OUT_DIR"), "/kv.descriptors"))];

@@ -33,13 +33,13 @@ const MAX_HOPS: u32 = 2;
 pub(crate) struct KvService(pub Arc<Node>);
 
 /// A request's validated stamp and its deadline.
-struct RequestMeta {
-    stamp: pb::Stamp,
-    deadline: Instant,
+pub(crate) struct RequestMeta {
+    pub stamp: pb::Stamp,
+    pub deadline: Instant,
 }
 
 impl RequestMeta {
-    fn new(node: &Node, stamp: Option<pb::Stamp>, timeout_ms: u32) -> Result<Self, Refused> {
+    pub fn new(node: &Node, stamp: Option<pb::Stamp>, timeout_ms: u32) -> Result<Self, Refused> {
         let view = node.guard.view();
         let invalid = |name: &str, message: &str| Cause::invalid(name, message).at(view.epoch());
         let Some(stamp) = stamp else {
@@ -273,7 +273,7 @@ impl KvService {
 }
 
 /// The `result` label of the request counter.
-fn result_label<T>(result: &Result<T, Refused>) -> &'static str {
+pub(crate) fn result_label<T>(result: &Result<T, Refused>) -> &'static str {
     match result {
         Ok(_) => "ok",
         Err(refused) => refused.cause.kind(),

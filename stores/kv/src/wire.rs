@@ -2,7 +2,7 @@
 
 use annulus_agent::guard::Stamp;
 use annulus_client::security::KeptChannel;
-use annulus_ring::{Epoch, Generation, Position, admission::NodeView};
+use annulus_ring::{Epoch, Generation, Layout, Position, admission::NodeView};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, metadata::MetadataValue};
@@ -40,6 +40,16 @@ pub(crate) fn stamp(stamp: &pb::Stamp) -> Stamp {
     Stamp {
         generation: Generation(stamp.generation),
         epoch: Epoch(stamp.epoch),
+    }
+}
+
+/// The settings of `layout` that determine a key's slot.
+pub(crate) fn numbering(layout: &Layout) -> pb::Numbering {
+    pb::Numbering {
+        hash: layout.hash.as_str().to_owned(),
+        seed: layout.seed,
+        slot_bits: layout.slots.bits().into(),
+        hash_tags: layout.hash_tags(),
     }
 }
 

@@ -26,7 +26,7 @@ fn roles(rpc: &Rpc) -> &'static [Role] {
         ("Watch" | "Health" | "ServerReflection", ..) | ("Admin", "GetSnapshot", _) => &Role::ALL,
         ("Raft", ..) => &[Server],
         ("Link" | "Peer" | "Replica", ..) => &[Node],
-        ("Kv", ..) => &[Client, Node],
+        ("Kv" | "Export", ..) => &[Client, Node],
         ("Admin", method, Some(_)) if rpc.returns_mutation || method == "ListAudit" => {
             &[Operator, Admin]
         }
@@ -47,8 +47,8 @@ enum Rings {
 fn permitted(rpc: &Rpc, role: Role, rings: Rings) -> bool {
     let roles = roles(rpc);
     let cluster_wide = roles == [Admin];
-    let about_a_ring =
-        rpc.ring_field().is_some() || matches!(rpc.service, "Link" | "Peer" | "Replica" | "Kv");
+    let about_a_ring = rpc.ring_field().is_some()
+        || matches!(rpc.service, "Link" | "Peer" | "Replica" | "Kv" | "Export");
     roles.contains(&role)
         && match rings {
             Rings::All => true,
@@ -63,7 +63,7 @@ fn served_by(daemon: &Daemon) -> Vec<Rpc> {
     rpcs.retain(|rpc| match rpc.service {
         "Health" | "ServerReflection" => true,
         "Watch" => !is("node"),
-        "Peer" | "Replica" | "Kv" => is("node"),
+        "Peer" | "Replica" | "Kv" | "Export" => is("node"),
         _ => is("server"),
     });
     rpcs

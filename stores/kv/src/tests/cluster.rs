@@ -46,7 +46,7 @@ pub(super) struct Cluster {
     pub nodes: Vec<Option<TestNode>>,
     down: Vec<Option<(tempfile::TempDir, Endpoint)>>,
     published: watch::Sender<Option<(Epoch, v1::SnapshotBytes)>>,
-    watch_endpoint: Endpoint,
+    pub watch_endpoint: Endpoint,
     _watch: JoinHandle<()>,
 }
 

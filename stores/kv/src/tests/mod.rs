@@ -1,6 +1,7 @@
 //! Tests with several nodes in one process, whose views the test controls.
 
 mod addresses;
+mod backup;
 pub(crate) mod cluster;
 mod fencing;
 mod full_disk;

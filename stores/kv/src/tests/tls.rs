@@ -9,7 +9,10 @@ use tonic::Code;
 
 use super::cluster::Cluster;
 use crate::{
-    BatchItem, Error, KvClient, KvClientConfig, KvConfig, Server, WriteOptions, node::Settings, pb,
+    BatchItem, Error, KvClient, KvClientConfig, KvConfig, Server, WriteOptions,
+    backup::{self, BackupError, Options},
+    node::Settings,
+    pb,
 };
 
 fn dial(dir: &Path, identity: &str) -> Dial {
@@ -64,6 +67,29 @@ async fn a_denied_write_is_final_and_has_a_known_outcome() {
         }
     }
     assert_eq!(allowed.get(b"k").await.unwrap().value.unwrap(), "v");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_needs_the_same_certificate_as_a_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster(dir.path()).await;
+    let plaintext = cluster.client().await;
+    for (identity, allowed) in [
+        ("client/app?ring=test", true),
+        ("client/c?ring=other", false),
+        ("admin/a", false),
+    ] {
+        let config = KvClientConfig {
+            dial: dial(dir.path(), identity),
+            ..KvClientConfig::default()
+        };
+        let client = KvClient::with_config(plaintext.ring().clone(), config);
+        match backup::export(&client, Vec::new(), Options::default(), |_| {}).await {
+            Ok(_) => assert!(allowed, "{identity}"),
+            Err(BackupError::Rejected { .. }) => assert!(!allowed, "{identity}"),
+            Err(error) => panic!("{identity}: {error}"),
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

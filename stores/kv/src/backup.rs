@@ -1,0 +1,279 @@
+//! Exports a ring's keys and values to a checksummed file, and imports them into a ring of any shape.
+//!
+//! An export is a series of linearizable reads, not a snapshot of one instant. A key that does not change
+//! during the export appears exactly once, with its last acknowledged value. Any other key appears at
+//! most once, as a linearizable read could have returned it at some moment of the export.
+//!
+//! Memory use is a few MiB per concurrent request, whatever the size of the ring or of a slot.
+
+mod file;
+
+use std::{io, num::NonZeroUsize, pin::pin, time::Duration};
+
+use annulus_client::Deadline;
+use annulus_ring::{ClusterId, Epoch, NodeId, RingName, Slot};
+use futures::{TryStreamExt, stream};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use self::file::{Reader, Writer};
+use crate::{BatchItem, Error, KvClient, WriteOptions, client::Scan, refused::Cause};
+
+/// The pause before an import resends the writes that a whole batch call could not apply.
+const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Why an export, an import or a verification failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// Reading or writing the file failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The input does not start like an export.
+    #[error("not an export of a key-value ring")]
+    NotAnExport,
+    /// A later version wrote the file.
+    #[error(
+        "the export has format {found}, but this version reads format {}",
+        file::FORMAT
+    )]
+    UnknownFormat {
+        /// The file's format number.
+        found: u32,
+    },
+    /// The input ends before the end marker.
+    #[error("the export is truncated or unfinished: it is intact only up to byte {offset}")]
+    Truncated {
+        /// The end of the last complete frame.
+        offset: u64,
+    },
+    /// A frame fails its checksum or breaks the format.
+    #[error("the export is damaged after byte {offset}: {why}")]
+    Damaged {
+        /// The end of the last intact frame.
+        offset: u64,
+        /// What was found.
+        why: String,
+    },
+    /// A slot has no replicas.
+    #[error("slot {slot} has no owner")]
+    NoOwner {
+        /// The first such slot.
+        slot: Slot,
+    },
+    /// No page of a slot could be read for [`Options::stall_timeout`].
+    #[error("cannot read slot {slot} from {node}: {why}")]
+    Unreadable {
+        /// The slot.
+        slot: Slot,
+        /// The last node that was tried.
+        node: NodeId,
+        /// The last attempt's error.
+        why: String,
+    },
+    /// A node rejected the read, and would reject a retry too.
+    #[error("{node} rejected the read: {cause}")]
+    Rejected {
+        /// The node.
+        node: NodeId,
+        /// The node's reason.
+        cause: Cause,
+    },
+    /// A node's version has no `Export` service.
+    #[error("{node} runs a version that cannot list its keys")]
+    Unsupported {
+        /// The node.
+        node: NodeId,
+    },
+    /// The slots that were read and those that are left no longer add up to the ring.
+    #[error("the ring's hash, slot count or generation changed while its keys were read")]
+    Renumbered,
+    /// The client got no snapshot, or a write of an import failed.
+    #[error(transparent)]
+    Client(Box<Error>),
+}
+
+/// Settings of an export or import. Each attempt is limited by [`KvClient::deadline`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The number of reads, or of blocks being written, in flight. Default 8.
+    pub concurrency: NonZeroUsize,
+    /// How long to retry a slot or a block that makes no progress. Default 2 minutes.
+    pub stall_timeout: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            concurrency: NonZeroUsize::new(8).expect("8 is not 0"),
+            stall_timeout: Duration::from_secs(120),
+        }
+    }
+}
+
+/// An amount of data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Totals {
+    /// The number of keys.
+    pub keys: u64,
+    /// The size of the keys and values in bytes.
+    pub bytes: u64,
+}
+
+impl Totals {
+    fn count(&mut self, key: &[u8], value: &[u8]) {
+        self.keys += 1;
+        self.bytes += (key.len() + value.len()) as u64;
+    }
+}
+
+/// The origin and size of an export.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The exported ring's cluster.
+    pub cluster_id: ClusterId,
+    /// The exported ring.
+    pub ring: RingName,
+    /// The ring's epoch when the export began.
+    pub epoch: Epoch,
+    /// When the export began, as Unix time in ms.
+    pub started_at_ms: u64,
+    /// When the export ended, as Unix time in ms.
+    pub finished_at_ms: u64,
+    /// The exported data.
+    pub totals: Totals,
+}
+
+/// Writes all keys and values of the client's ring to `output`, and flushes it. Calls `progress` with the
+/// amount exported so far.
+///
+/// # Errors
+/// [`BackupError`]. The output then has no end marker, so [`verify`] and [`import`] reject it.
+pub async fn export(
+    client: &KvClient,
+    output: impl AsyncWrite + Unpin,
+    options: Options,
+    mut progress: impl FnMut(Totals),
+) -> Result<Summary, BackupError> {
+    let started_at_ms = now_ms();
+    let mut scan = Scan::start(client, options).await?;
+    let snapshot = scan.ring.snapshot();
+    let summary = Summary {
+        cluster_id: snapshot.cluster_id,
+        ring: snapshot.ring.clone(),
+        epoch: snapshot.epoch,
+        started_at_ms,
+        finished_at_ms: 0,
+        totals: Totals::default(),
+    };
+    let mut writer = Writer::start(output, summary).await?;
+    while let Some(entries) = scan.next().await? {
+        for entry in entries {
+            writer.push(&entry.key, &entry.value).await?;
+        }
+        progress(writer.totals());
+    }
+    Ok(writer.finish(now_ms()).await?)
+}
+
+/// Reads an export to its end and checks every checksum. Calls `progress` with the amount checked so far.
+///
+/// # Errors
+/// [`BackupError`], if the input is unreadable, damaged or incomplete.
+pub async fn verify(
+    input: impl AsyncRead + Unpin,
+    mut progress: impl FnMut(Totals),
+) -> Result<Summary, BackupError> {
+    let mut reader = Reader::open(input).await?;
+    while reader.next_block().await?.is_some() {
+        progress(reader.summary.totals);
+    }
+    Ok(reader.summary)
+}
+
+/// Whether the client's ring has no keys. Stops at the first key that it finds.
+///
+/// # Errors
+/// As [`export`].
+pub async fn is_empty(client: &KvClient, options: Options) -> Result<bool, BackupError> {
+    let mut scan = Scan::start(client, options).await?;
+    while let Some(entries) = scan.next().await? {
+        if !entries.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Writes the keys of an export to the client's ring. They replace existing values, and other keys stay;
+/// see [`is_empty`]. Calls `progress` with the amount acknowledged so far.
+///
+/// Each block is checked before it is written. To write nothing from a damaged file, call [`verify`] first.
+///
+/// # Errors
+/// [`BackupError`]. Some keys may have been written, and the import is safe to repeat.
+pub async fn import(
+    client: &KvClient,
+    input: impl AsyncRead + Unpin,
+    options: Options,
+    mut progress: impl FnMut(Totals),
+) -> Result<Summary, BackupError> {
+    let mut reader = Reader::open(input).await?;
+    {
+        let blocks = stream::try_unfold(&mut reader, |reader| async move {
+            let block = reader.next_block().await?;
+            Ok::<_, BackupError>(block.map(|block| (block, reader)))
+        });
+        let writes = blocks.map_ok(|block| write_block(client, block, options.stall_timeout));
+        let mut writes = pin!(writes.try_buffer_unordered(options.concurrency.get()));
+        let mut written = Totals::default();
+        while let Some(block) = writes.try_next().await? {
+            written.keys += block.keys;
+            written.bytes += block.bytes;
+            progress(written);
+        }
+    }
+    Ok(reader.summary)
+}
+
+async fn write_block(
+    client: &KvClient,
+    mut items: Vec<BatchItem>,
+    stall_timeout: Duration,
+) -> Result<Totals, BackupError> {
+    let options = WriteOptions {
+        deadline: None,
+        idempotent: true,
+    };
+    let (mut written, mut give_up) = (Totals::default(), Deadline::from(stall_timeout));
+    loop {
+        let results = client.batch(&items, options).await;
+        let (before, mut last_error) = (written, None);
+        for (item, result) in std::mem::take(&mut items).into_iter().zip(results) {
+            match result {
+                Ok(_) => written.count(&item.key, item.value.as_deref().unwrap_or_default()),
+                Err(error) if error.is_retryable() || error.is_unknown() => {
+                    last_error = Some(error);
+                    items.push(item);
+                }
+                Err(error) => return Err(BackupError::Client(Box::new(error))),
+            }
+        }
+        let Some(error) = last_error else {
+            return Ok(written);
+        };
+        if written != before {
+            give_up = Deadline::from(stall_timeout);
+        } else if give_up.left().is_zero() {
+            return Err(BackupError::Client(Box::new(error)));
+        }
+        tokio::time::sleep(IMPORT_RETRY_DELAY).await;
+    }
+}
+
+fn now_ms() -> u64 {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}

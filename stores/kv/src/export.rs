@@ -1,0 +1,169 @@
+//! The `Export` gRPC service, which reads the slots that this node owns page by page.
+
+use std::sync::Arc;
+
+use annulus_agent::{
+    guard::{Intent, Place, Refusal},
+    simulated,
+    store::{Page, RangeStore},
+};
+use annulus_ring::Slot;
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::sync::Mutex;
+use tonic::{Request, Response, Status};
+
+use crate::{
+    limits::MAX_EXPORT_SLOTS,
+    node::Node,
+    pb::{self, export_server::Export, page_result},
+    refused::{Cause, RENUMBERED, Refused},
+    service::{RequestMeta, result_label},
+    wire,
+};
+
+/// The size at which a response is full. Its last record may exceed this.
+const RESPONSE_BYTES: usize = 2 << 20;
+/// What a record counts in addition to its key and value. This limits the number of small records.
+const RECORD_OVERHEAD: usize = 64;
+
+/// The `Export` gRPC service of a node.
+#[derive(Clone)]
+pub(crate) struct ExportService(pub Arc<Node>);
+
+impl ExportService {
+    /// Checks that the caller's slot number means the same keys on this node.
+    fn place(
+        &self,
+        stamp: &pb::Stamp,
+        numbering: Option<&pb::Numbering>,
+        slot: Slot,
+    ) -> Result<Place, Refused> {
+        let (view, stamp) = (self.0.guard.view(), wire::stamp(stamp));
+        // A node that is behind the caller may still have the numbering that preceded the caller's.
+        view.await_epoch(stamp.generation, stamp.epoch)
+            .map_err(Refusal::from)?;
+        let lookup = view.lookup.as_ref();
+        let own = lookup.map(|lookup| wire::numbering(&lookup.snapshot().layout));
+        if own.as_ref() != numbering || view.generation() != stamp.generation {
+            let message = "the ring's hash, slot count or generation differs from the request's; \
+                           start the export again";
+            return Err(Cause::invalid(RENUMBERED, message).at(view.epoch()));
+        }
+        if slot.index() >= view.slot_count() {
+            let count = view.slot_count();
+            let message = format!("slot {slot} does not exist; the ring has {count} slots");
+            return Err(Cause::invalid("NoSuchSlot", message).at(view.epoch()));
+        }
+        Ok(view.place(slot))
+    }
+
+    /// A linearizable read of one page. `None` if other slots have used up `room`, the bytes that are
+    /// left in the response.
+    async fn read(
+        &self,
+        meta: &RequestMeta,
+        place: Place,
+        after: Option<Bytes>,
+        room: &Mutex<usize>,
+    ) -> Result<Option<Page>, Refused> {
+        let (node, stamp) = (&self.0, wire::stamp(&meta.stamp));
+        // An export says nothing about which slots are busy, so it does not count as load.
+        let admitted = node.guard.admit_internal(place, stamp, Intent::ReadExact);
+        let (admission, lane) = node.begin_read(admitted.await?, meta.deadline).await?;
+        let page = {
+            let mut room = room.lock().await;
+            if *room == 0 {
+                return Ok(None);
+            }
+            let page = self.read_store(place.slot, after, *room).await;
+            let page = page.map_err(|cause| cause.at(node.epoch()))?;
+            let payload: usize = page.records.iter().map(|one| one.payload_bytes()).sum();
+            *room = match page.next {
+                Some(_) => 0,
+                None => room.saturating_sub(payload + page.records.len() * RECORD_OVERHEAD),
+            };
+            page
+        };
+        // Tombstones are waited for too: an unacknowledged one hides an acknowledged value.
+        node.finish_read(&admission, &lane, &page.records, meta.deadline)
+            .await?;
+        node.guard
+            .view()
+            .judge_place(place)
+            .map_err(Refusal::from)?;
+        Ok(Some(page))
+    }
+
+    async fn read_store(
+        &self,
+        slot: Slot,
+        after: Option<Bytes>,
+        max_bytes: usize,
+    ) -> Result<Page, Cause> {
+        let (store, max_records) = (self.0.store.clone(), max_bytes.div_ceil(RECORD_OVERHEAD));
+        let read = move || store.read_page(slot, after.as_deref(), max_records, max_bytes);
+        let page = simulated::spawn_blocking(read)
+            .await
+            .map_err(|error| Cause::Unavailable(error.to_string()))??;
+        page.ok_or_else(|| Cause::Unavailable("the store cannot read pages".to_owned()))
+    }
+}
+
+fn page_result(read: Result<Option<Page>, Refused>) -> pb::PageResult {
+    let result = match read {
+        Ok(Some(page)) => {
+            let entries = page.records.into_iter().filter_map(|record| {
+                let key = record.key;
+                record.value.map(|value| pb::Entry { key, value })
+            });
+            page_result::Result::Page(pb::Page {
+                entries: entries.collect(),
+                next: page.next,
+            })
+        }
+        Ok(None) => page_result::Result::Skipped(pb::Skipped {}),
+        Err(refused) => page_result::Result::Refused(refused.into()),
+    };
+    pb::PageResult {
+        result: Some(result),
+    }
+}
+
+#[tonic::async_trait]
+impl Export for ExportService {
+    async fn read_pages(
+        &self,
+        request: Request<pb::ReadPagesRequest>,
+    ) -> Result<Response<pb::ReadPagesResponse>, Status> {
+        let request = request.into_inner();
+        let count = request.slots.len();
+        if count > MAX_EXPORT_SLOTS {
+            return Err(Status::invalid_argument(format!(
+                "the request has {count} slots, at most {MAX_EXPORT_SLOTS} are allowed; split it"
+            )));
+        }
+        let meta = &RequestMeta::new(&self.0, request.stamp, request.timeout_ms);
+        let (numbering, room) = (request.numbering.as_ref(), &Mutex::new(RESPONSE_BYTES));
+        // The slots run concurrently, so that their confirmations share one call to each replica.
+        let mut reads = Vec::with_capacity(count);
+        for cursor in request.slots {
+            reads.push(async move {
+                let meta = meta.as_ref().map_err(Refused::clone)?;
+                let place = self.place(&meta.stamp, numbering, Slot(cursor.slot))?;
+                self.read(meta, place, cursor.after, room).await
+            });
+        }
+        let mut results = Vec::with_capacity(count);
+        for read in join_all(reads).await {
+            if !matches!(read, Ok(None)) {
+                self.0.metrics.count("export", result_label(&read));
+            }
+            results.push(page_result(read));
+        }
+        Ok(Response::new(pb::ReadPagesResponse {
+            epoch: self.0.epoch().0,
+            results,
+        }))
+    }
+}
