@@ -1,5 +1,6 @@
-//! `annulus kv get|put|delete|load`: read and write keys of the reference store through the client
-//! library.
+//! `annulus kv`: read and write keys of the reference store through the client library.
+
+mod backup;
 
 use std::{
     ffi::OsString,
@@ -78,6 +79,23 @@ pub enum KvCommand {
     /// Bulk-load keys and report the throughput
     #[command(after_help = "Example:\n  annulus kv load users --count 10000 --run 30s")]
     Load(KvLoadArgs),
+    /// Write all keys and values to a checksummed file
+    ///
+    /// The ring keeps serving. An export has every write that was acknowledged before it began,
+    /// unless the key changes meanwhile. It is not a snapshot of one instant.
+    #[command(after_help = "Example:\n  annulus kv export users users.kv")]
+    Export(backup::ExportArgs),
+    /// Write the keys of an export file to a ring
+    ///
+    /// The ring may have any hash, slot count and replication. It must be empty, unless you pass
+    /// --overwrite. A regular file is verified before anything is written.
+    #[command(after_help = "Example:\n  annulus kv import users users.kv")]
+    Import(backup::ImportArgs),
+    /// Check an export file and show what it holds (offline)
+    Verify {
+        /// File written by `annulus kv export`, or - for standard input
+        file: PathBuf,
+    },
 }
 
 /// `annulus kv load`.
@@ -157,7 +175,7 @@ pub fn failure(error: Error) -> Failure {
     }
 }
 
-/// Runs `annulus kv get|put|delete|load`.
+/// Runs `annulus kv`.
 pub async fn run(global: &Global, command: KvCommand) -> Result {
     match command {
         KvCommand::Serve(args) => kv_node::run(global, &args).await,
@@ -170,6 +188,9 @@ pub async fn run(global: &Global, command: KvCommand) -> Result {
         } => put(global, ring, key, value, hex).await,
         KvCommand::Delete { ring, key } => delete(global, ring, key).await,
         KvCommand::Load(args) => load(global, &args).await,
+        KvCommand::Export(args) => backup::export(global, &args).await,
+        KvCommand::Import(args) => backup::import(global, &args).await,
+        KvCommand::Verify { file } => backup::verify(global, &file).await,
     }
 }
 

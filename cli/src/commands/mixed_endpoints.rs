@@ -29,7 +29,7 @@ fn policy(command: &Command) -> Policy {
             | ClusterCommand::Recover(_)
             | ClusterCommand::Status { .. },
         )
-        | Command::Kv(KvCommand::Serve(_))
+        | Command::Kv(KvCommand::Serve(_) | KvCommand::Verify { .. })
         | Command::Dev(_)
         | Command::Serve(_)
         | Command::Relay(_)
@@ -42,6 +42,7 @@ fn policy(command: &Command) -> Policy {
         | Command::Simulate(_)
         | Command::Compare(_)
         | Command::Generate(_) => Policy::Skip,
+        Command::Kv(KvCommand::Import(_)) => Policy::Refuse,
         Command::Lookup(args) if args.snapshot.is_some() => Policy::Skip,
         Command::Ring(
             RingCommand::List { .. }

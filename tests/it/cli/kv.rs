@@ -1,9 +1,11 @@
-//! What the `kv` commands print on a terminal, and on a ring that is not a key-value ring.
+//! What the `kv` commands print on a terminal and on a ring that is not a key-value ring, and how
+//! they export and import data.
 
 use std::{net::TcpListener, process::Stdio};
 
 use annulus_tests::{
     cluster::{Cluster, RingPlan},
+    command::run_with_input,
     ports::free_endpoint,
 };
 use tokio::process::Command;
@@ -63,7 +65,52 @@ async fn kv_commands_on_a_ring_of_sidecars_are_refused_with_the_service_address(
         "kv put r k v",
         "kv delete r k",
         "kv load r --count 5",
+        "kv export r -",
     ] {
         run(line).await.refused(&["NotKvNode", &address]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_is_imported_into_a_ring_of_another_shape() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
+    cluster
+        .bootstrap_new_ring(RingPlan::small("r"), &nodes)
+        .await;
+    let create = "ring create s --rf 1 --slot-bits 2 --hash md5-64";
+    let create: Vec<&str> = create.split(' ').collect();
+    let _ = cluster.annulus(&create).await.done();
+    cluster.bootstrap("s", &[("m1", "z1")]).await;
+    let run = async |line: &str| {
+        let line = line.replace("DIR", &cluster.dir().display().to_string());
+        let args: Vec<&str> = line.split(' ').collect();
+        cluster.annulus(&args).await
+    };
+    let _ = run("kv load r --count 500").await.done();
+    let _ = run("kv put r k exported").await.done();
+    let exported = run("kv export r DIR/r.kv -o json").await.done().json();
+    assert_eq!(exported["keys"], "501");
+    let verified = run("kv verify DIR/r.kv -o json").await.done().json();
+    assert_eq!(verified, exported);
+    let _ = run("kv export r DIR/r.kv").await.refused(&["--force"]);
+
+    let file = std::fs::read(cluster.dir().join("r.kv")).expect("the export exists");
+    std::fs::write(cluster.dir().join("cut.kv"), &file[..file.len() - 1]).expect("a copy");
+    for line in ["kv verify DIR/cut.kv", "kv import s DIR/cut.kv"] {
+        let _ = run(line).await.ended_with(1, &["truncated"]);
+    }
+    // This import needs an empty ring, so the truncated file wrote nothing.
+    let args = ["kv", "import", "s", "-"];
+    let piped = run_with_input(cluster.binary(), &cluster.endpoints, &args, &file);
+    let _ = piped.await.done();
+    assert_eq!(run("kv get s k").await.done().stdout, "exported");
+
+    let _ = run("kv put s k changed").await.done();
+    let _ = run("kv put s other kept").await.done();
+    let _ = run("kv import s DIR/r.kv").await.refused(&["--overwrite"]);
+    let _ = run("kv import s DIR/r.kv --overwrite").await.done();
+    assert_eq!(run("kv get s k").await.done().stdout, "exported");
+    let merged = run("kv export s DIR/r.kv --force -o json").await.done();
+    assert_eq!(merged.json()["keys"], "502");
 }

@@ -1,0 +1,379 @@
+//! `annulus kv export|import|verify`.
+
+use std::{
+    io::{self, IsTerminal, Write},
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use annulus_kv::{
+    KvClient,
+    backup::{self, BackupError, Options, Summary, Totals},
+};
+use annulus_ring::RingName;
+use clap::Args;
+use serde::Serialize;
+use tokio::{
+    fs::File,
+    io::{AsyncRead, AsyncSeekExt},
+    signal::unix::{SignalKind, signal},
+};
+
+use super::{PROGRESS_INTERVAL, client_for};
+use crate::{
+    exit::{Failure, Result},
+    input::{Global, values::parse_timeout},
+    output::render::{self, Output, Render, Wide, grouped},
+};
+
+/// Each request holds a few MiB.
+const MAX_CONCURRENCY: usize = 256;
+
+/// `annulus kv export`.
+#[derive(Clone, Debug, Args)]
+pub struct ExportArgs {
+    /// Ring name
+    ring: RingName,
+    /// File to create, or - for standard output
+    file: PathBuf,
+    /// Replace the file if it exists
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    transfer: TransferArgs,
+}
+
+/// `annulus kv import`.
+#[derive(Clone, Debug, Args)]
+pub struct ImportArgs {
+    /// Ring name
+    ring: RingName,
+    /// File written by `annulus kv export`, or - for standard input
+    file: PathBuf,
+    /// Import even if the ring has keys: the file's values replace the ring's, and other keys stay
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    transfer: TransferArgs,
+}
+
+#[derive(Clone, Debug, Args)]
+struct TransferArgs {
+    /// Pages or blocks of keys in flight, 1 to 256
+    #[arg(long, value_name = "N", default_value = "8", value_parser = parse_concurrency)]
+    concurrency: NonZeroUsize,
+    /// Give up when a slot or a block of keys makes no progress for this long
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_timeout)]
+    stall_timeout: Duration,
+}
+
+fn parse_concurrency(text: &str) -> Result<NonZeroUsize, String> {
+    let count = text.parse::<NonZeroUsize>().ok();
+    count
+        .filter(|count| count.get() <= MAX_CONCURRENCY)
+        .ok_or_else(|| format!("expected a number from 1 to {MAX_CONCURRENCY}"))
+}
+
+impl TransferArgs {
+    fn options(&self) -> Options {
+        let mut options = Options::default();
+        options.concurrency = self.concurrency;
+        options.stall_timeout = self.stall_timeout;
+        options
+    }
+}
+
+pub async fn export(global: &Global, args: &ExportArgs) -> Result {
+    reject_csv(global)?;
+    if is_stream(&args.file) {
+        return export_to_stdout(global, args).await;
+    }
+    let shown = args.file.display();
+    if args.file.exists() && !args.file.is_file() {
+        let next = "name the file to create, or pass - and redirect standard output";
+        return Err(Failure::usage(
+            format!("{shown} is not a regular file"),
+            next,
+        ));
+    }
+    if args.file.exists() && !args.force {
+        let next = "choose another name, or add --force to replace it";
+        return Err(Failure::refused(format!("{shown} already exists"), next));
+    }
+    // A signal drops the export, which removes its temporary file.
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stopped = || Failure::failed(format!("interrupted; {shown} was not written"), "");
+    let summary = tokio::select! {
+        exported = export_to_file(global, args) => exported?,
+        _ = interrupt.recv() => return Err(stopped()),
+        _ = terminate.recv() => return Err(stopped()),
+    };
+    render::print(global.output, &Report::of(&summary))?;
+    eprintln!("exported to {shown}");
+    Ok(())
+}
+
+/// Writes the file atomically and durably, readable only by its owner.
+async fn export_to_file(global: &Global, args: &ExportArgs) -> Result<Summary> {
+    let unwritable = |error: io::Error| {
+        // The full error would name the temporary file.
+        let cause = match error.kind() {
+            io::ErrorKind::NotFound => "no such directory".to_owned(),
+            kind => kind.to_string(),
+        };
+        Failure::failed(
+            format!("cannot write {}: {cause}", args.file.display()),
+            "check that its directory exists, is writable and has free space",
+        )
+    };
+    let dir = args.file.parent().unwrap_or(Path::new("."));
+    let (file, temporary) = tempfile::Builder::new()
+        .prefix(".annulus-partial-")
+        .tempfile_in(dir)
+        .map_err(unwritable)?
+        .into_parts();
+    let mut file = File::from_std(file);
+    let kv = client_for(global, &args.ring).await?;
+    let exported = backup::export(
+        &kv,
+        &mut file,
+        args.transfer.options(),
+        progress("exported"),
+    );
+    let summary = exported.await.map_err(|error| match error {
+        BackupError::Io(error) => unwritable(error),
+        error => ring_failure(error),
+    })?;
+    file.sync_all().await.map_err(unwritable)?;
+    let renamed = if args.force {
+        temporary.persist(&args.file)
+    } else {
+        temporary.persist_noclobber(&args.file)
+    };
+    renamed.map_err(|failed| unwritable(failed.error))?;
+    annulus_util::sync_directory(dir).map_err(unwritable)?;
+    Ok(summary)
+}
+
+async fn export_to_stdout(global: &Global, args: &ExportArgs) -> Result {
+    if io::stdout().is_terminal() {
+        let message = "standard output is a terminal, and an export is binary";
+        return Err(Failure::usage(
+            message,
+            "name a file, or redirect the output",
+        ));
+    }
+    let (kv, options) = (
+        client_for(global, &args.ring).await?,
+        args.transfer.options(),
+    );
+    let exported = backup::export(&kv, tokio::io::stdout(), options, progress("exported"));
+    let summary = exported.await.map_err(ring_failure)?;
+    eprintln!("exported {}", amount(summary.totals));
+    Ok(())
+}
+
+pub async fn verify(global: &Global, file: &Path) -> Result {
+    reject_csv(global)?;
+    let summary = if is_stream(file) {
+        check(file, stdin()?).await?
+    } else {
+        check(file, open(file).await?).await?
+    };
+    render::print(global.output, &Report::of(&summary))?;
+    eprintln!("{} is intact", input_name(file));
+    Ok(())
+}
+
+async fn check(file: &Path, input: impl AsyncRead + Unpin) -> Result<Summary> {
+    let verified = backup::verify(input, progress("verified")).await;
+    verified.map_err(|error| file_failure(file, &error))
+}
+
+pub async fn import(global: &Global, args: &ImportArgs) -> Result {
+    reject_csv(global)?;
+    let mut input: Box<dyn AsyncRead + Unpin + Send> = if is_stream(&args.file) {
+        Box::new(stdin()?)
+    } else {
+        let mut file = open(&args.file).await?;
+        // A named pipe can be read only once.
+        if file.metadata().await?.is_file() {
+            check(&args.file, &mut file).await?;
+            file.rewind().await?;
+        }
+        Box::new(file)
+    };
+    let kv = client_for(global, &args.ring).await?;
+    if !args.overwrite {
+        require_empty(&kv, args).await?;
+    }
+    let (mut written, mut report) = (Totals::default(), progress("imported"));
+    let imported = backup::import(&kv, &mut input, args.transfer.options(), |totals| {
+        written = totals;
+        report(totals);
+    });
+    let imported = imported.await;
+    let summary = imported.map_err(|error| import_failure(&args.file, error, written))?;
+    render::print(global.output, &Report::of(&summary))?;
+    eprintln!("imported into ring {}", args.ring);
+    Ok(())
+}
+
+async fn require_empty(kv: &KvClient, args: &ImportArgs) -> Result {
+    let (ring, overwrite) = (
+        &args.ring,
+        "add --overwrite to replace the keys that are in the file",
+    );
+    match backup::is_empty(kv, args.transfer.options()).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Failure::refused(
+            format!("ring {ring} already has keys"),
+            format!("import into an empty ring, or {overwrite}"),
+        )),
+        Err(error @ BackupError::Unsupported { .. }) => Err(Failure::refused(
+            format!("cannot check that ring {ring} is empty: {error}"),
+            format!("upgrade the node, or {overwrite}"),
+        )),
+        Err(error) => Err(ring_failure(error)),
+    }
+}
+
+/// Fails before the work, instead of when its result is printed.
+fn reject_csv(global: &Global) -> Result {
+    if global.output == Output::Csv {
+        return Err(render::no_csv());
+    }
+    Ok(())
+}
+
+fn is_stream(file: &Path) -> bool {
+    file == Path::new("-")
+}
+
+fn input_name(file: &Path) -> String {
+    if is_stream(file) {
+        return "standard input".to_owned();
+    }
+    file.display().to_string()
+}
+
+fn stdin() -> Result<tokio::io::Stdin> {
+    if io::stdin().is_terminal() {
+        let next = "name a file, or pipe an export into the command";
+        return Err(Failure::usage("standard input is a terminal", next));
+    }
+    Ok(tokio::io::stdin())
+}
+
+async fn open(file: &Path) -> Result<File> {
+    let opened = File::open(file).await;
+    opened.map_err(|error| file_failure(file, &error.into()))
+}
+
+fn file_failure(file: &Path, error: &BackupError) -> Failure {
+    let next = match error {
+        BackupError::Io(_) => "check the path and its permissions",
+        BackupError::NotAnExport => {
+            "pass an uncompressed file that `annulus kv export RING FILE` wrote"
+        }
+        BackupError::UnknownFormat { .. } => "use the version that wrote the file, or a later one",
+        _ => "use another copy of the file, or export again",
+    };
+    Failure::failed(format!("{}: {error}", input_name(file)), next)
+}
+
+/// Converts an error from reading the ring.
+fn ring_failure(error: BackupError) -> Failure {
+    let status = "`annulus status` shows node health and running changes";
+    match error {
+        BackupError::Io(error) => error.into(),
+        BackupError::Client(error) => super::failure(*error),
+        BackupError::Rejected { .. } => Failure::refused(error, ""),
+        BackupError::NoOwner { .. } => Failure::refused(error, status),
+        BackupError::Unsupported { .. } => Failure::refused(error, "upgrade the node"),
+        BackupError::Renumbered => Failure::unavailable(error, "run the command again"),
+        _ => Failure::unavailable(error, status),
+    }
+}
+
+/// Converts an error of a running import. Blocks that were in flight may have been written in part, so
+/// the failure never claims that a retry starts from the same state.
+fn import_failure(file: &Path, error: BackupError, written: Totals) -> Failure {
+    let cause = match error {
+        BackupError::NotAnExport | BackupError::UnknownFormat { .. } => {
+            return file_failure(file, &error);
+        }
+        BackupError::Client(error) => error.to_string(),
+        error => format!("{}: {error}", input_name(file)),
+    };
+    Failure::failed(
+        format!(
+            "{cause}; at least {} keys were imported",
+            grouped(written.keys)
+        ),
+        "imported keys remain; fix the cause, and repeat the import with --overwrite",
+    )
+}
+
+fn amount(totals: Totals) -> String {
+    format!(
+        "{} keys, {}",
+        grouped(totals.keys),
+        render::size(totals.bytes)
+    )
+}
+
+/// Returns a callback that periodically prints its argument to standard error.
+fn progress(verb: &'static str) -> impl FnMut(Totals) {
+    let mut printed = Instant::now();
+    move |totals| {
+        if printed.elapsed() >= PROGRESS_INTERVAL {
+            printed = Instant::now();
+            eprintln!("{verb} {} so far", amount(totals));
+        }
+    }
+}
+
+/// What an export file holds.
+#[derive(Serialize)]
+struct Report {
+    cluster_id: String,
+    ring: String,
+    epoch: Wide,
+    started_at_ms: u64,
+    finished_at_ms: u64,
+    keys: Wide,
+    /// The size of the keys and values.
+    bytes: Wide,
+}
+
+impl Report {
+    fn of(summary: &Summary) -> Self {
+        Self {
+            cluster_id: summary.cluster_id.to_string(),
+            ring: summary.ring.to_string(),
+            epoch: Wide(summary.epoch.0),
+            started_at_ms: summary.started_at_ms,
+            finished_at_ms: summary.finished_at_ms,
+            keys: Wide(summary.totals.keys),
+            bytes: Wide(summary.totals.bytes),
+        }
+    }
+}
+
+impl Render for Report {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        let took = render::span(self.finished_at_ms.saturating_sub(self.started_at_ms));
+        writeln!(out, "cluster   {}", self.cluster_id)?;
+        writeln!(out, "ring      {} at epoch {}", self.ring, self.epoch)?;
+        writeln!(
+            out,
+            "exported  {}, in {took}",
+            render::ago(self.started_at_ms)
+        )?;
+        writeln!(out, "keys      {}", grouped(self.keys.0))?;
+        writeln!(out, "size      {}", render::size(self.bytes.0))
+    }
+}
