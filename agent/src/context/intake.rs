@@ -52,12 +52,34 @@ impl Received {
 struct State {
     revision: u64,
     slots: Vec<Received>,
+    /// The slots of each owner, in the view with this sequence number.
+    owners: Option<(u64, BTreeMap<Handle, Vec<Slot>>)>,
+    /// How many slots are copied and verified, in the view with this sequence number.
+    counts: Option<(u64, u32, u32)>,
     marks_changed: bool,
     copied_bytes: u64,
     /// The epoch under which this node's outgoing streams have caught up.
     sent: Epoch,
     send_error: String,
     verify_error: String,
+}
+
+impl State {
+    /// The slots that `owner` owns. O(slots) once per view, instead of once per sender.
+    fn slots_of(&mut self, view: &NodeView, owner: Handle) -> Vec<Slot> {
+        self.owners.take_if(|(seq, _)| *seq != view.seq);
+        let count = self.slots.len();
+        let (_, owners) = self.owners.get_or_insert_with(|| {
+            let mut owners: BTreeMap<Handle, Vec<Slot>> = BTreeMap::new();
+            for slot in (0..).map(Slot).take(count) {
+                if let Some(owner) = view.sets(slot).owner() {
+                    owners.entry(owner).or_default().push(slot);
+                }
+            }
+            (view.seq, owners)
+        });
+        owners.get(&owner).cloned().unwrap_or_default()
+    }
 }
 
 #[derive(Debug)]
@@ -110,13 +132,13 @@ impl Intake {
         sender: Handle,
         revision: u64,
     ) -> Option<v1::StageResponse> {
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         if revision == state.revision {
             return None;
         }
-        let slots = (0..).map(Slot).zip(&state.slots);
-        let slots = slots.filter(|(slot, _)| view.sets(*slot).owner() == Some(sender));
-        let slots = slots.filter_map(|(slot, received)| {
+        let slots = state.slots_of(view, sender).into_iter();
+        let slots = slots.filter_map(|slot| {
+            let received = state.slots[slot.index()];
             let state = match received.check {
                 Check::Open => staged_slot::State::Unspecified,
                 Check::Claimed(_) => staged_slot::State::Verifying,
@@ -148,6 +170,9 @@ impl Intake {
             return;
         }
         state.marks_changed |= !cuts.is_empty();
+        if cuts.iter().any(|(_, _, digest)| digest.is_some()) {
+            state.counts = None;
+        }
         for (slot, position, digest) in cuts {
             let received = &mut state.slots[slot.index()];
             if let Some(digest) = digest {
@@ -162,15 +187,17 @@ impl Intake {
     /// The digests to verify. Empty until every slot has been received, because a verification scans
     /// all staged records.
     pub(crate) fn claims(&self, view: &NodeView) -> BTreeMap<Slot, DigestAt> {
-        let mut claims = BTreeMap::new();
-        for (slot, received) in (0..).map(Slot).zip(&lock(&self.state).slots) {
-            match received.check_in(view.reign(slot)) {
-                Check::Open => return BTreeMap::new(),
-                Check::Claimed(digest) => claims.extend([(slot, digest)]),
-                Check::Verified => {}
-            }
+        let state = lock(&self.state);
+        let slots = (0..).map(Slot).zip(&state.slots);
+        let checks = slots.map(|(slot, received)| (slot, received.check_in(view.reign(slot))));
+        if checks.clone().any(|(_, check)| check == Check::Open) {
+            return BTreeMap::new();
         }
-        claims
+        let claims = checks.filter_map(|(slot, check)| match check {
+            Check::Claimed(digest) => Some((slot, digest)),
+            Check::Open | Check::Verified => None,
+        });
+        claims.collect()
     }
 
     /// Ends a verification. The records of slots that did not match have been deleted.
@@ -189,6 +216,7 @@ impl Intake {
             }
         }
         state.revision += 1;
+        state.counts = None;
         state.marks_changed = true;
     }
 
@@ -209,17 +237,28 @@ impl Intake {
         lock(&self.state).verify_error = error;
     }
 
-    /// Passes the current progress to `report`, under a lock that keeps reports in order. O(slots).
-    pub(crate) fn report(&self, view: &NodeView, report: impl FnOnce(v1::RepartitionProgress)) {
-        let state = lock(&self.state);
+    /// How many slots are copied, and how many are verified.
+    fn count(&self, view: &NodeView, slots: &[Received]) -> (u32, u32) {
         let (mut copied_slots, mut verified_slots) = (0, 0);
-        for (slot, received) in (0..).map(Slot).zip(&state.slots) {
+        for (slot, received) in (0..).map(Slot).zip(slots) {
             // A member without slots receives nothing.
             let verified =
                 self.hosted.is_empty() || received.check_in(view.reign(slot)) == Check::Verified;
             copied_slots += u32::from(verified || received.mark.is_some());
             verified_slots += u32::from(verified);
         }
+        (copied_slots, verified_slots)
+    }
+
+    /// Passes the current progress to `report`, under a lock that keeps reports in order. O(slots) after
+    /// a new view, digest or verification.
+    pub(crate) fn report(&self, view: &NodeView, report: impl FnOnce(v1::RepartitionProgress)) {
+        let mut state = lock(&self.state);
+        let (copied_slots, verified_slots) = match state.counts {
+            Some((seq, copied, verified)) if seq == view.seq => (copied, verified),
+            _ => self.count(view, &state.slots),
+        };
+        state.counts = Some((view.seq, copied_slots, verified_slots));
         let synced = state.sent == view.epoch() && verified_slots as usize == state.slots.len();
         let errors = [&state.verify_error, &state.send_error];
         let error = errors.into_iter().find(|error| !error.is_empty());

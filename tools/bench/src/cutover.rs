@@ -1,11 +1,12 @@
 //! The pause that clients see when six `kv` processes change their hash at 2^14 slots, and when a
-//! ring with one replica switches to a joining node.
+//! ring with one replica switches to a joining node. Also whether the servers keep their leader while
+//! 120 empty nodes change their hash.
 
 use std::time::{Duration, Instant};
 
 use annulus_kv::KvClient;
 use annulus_ring::Epoch;
-use annulus_tests::cluster::{Cluster, RingPlan};
+use annulus_tests::cluster::{Cluster, RingPlan, json_u64};
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::sync::watch;
@@ -30,6 +31,10 @@ const WRITERS: usize = 4;
 const WRITE_EVERY: Duration = Duration::from_millis(20);
 /// Writes that end this long after the command are still counted.
 const AFTERWARD: Duration = Duration::from_secs(2);
+/// The repartition of many nodes is abandoned after this long.
+const WIDE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time that many nodes get to finish their bootstrap, before the measurement.
+const WIDE_WARM_UP: Duration = Duration::from_secs(15);
 
 pub fn measure(report: &mut Report, quick: bool) {
     let (sizes, rounds) = if quick {
@@ -65,6 +70,15 @@ pub fn measure(report: &mut Report, quick: bool) {
             &[run],
             Goal::None,
         );
+    }
+    if report.wants("wide") {
+        let nodes = if quick { 30 } else { 120 };
+        let (took, elections) = runtime.block_on(wide_repartition(nodes));
+        let name = format!("wide, {nodes} empty nodes");
+        let goal = Goal::AtMost(WIDE_TIMEOUT.as_secs_f64());
+        report.row(format!("{name}: whole change"), took, "s", goal, "");
+        let goal = Goal::AtMost(0.0);
+        report.row(format!("{name}: elections"), elections, "terms", goal, "");
     }
 }
 
@@ -131,6 +145,42 @@ async fn repartitions(keys: usize, rounds: u64) -> Vec<Run> {
         );
     }
     results
+}
+
+/// Returns the seconds that a repartition of empty nodes took, and the Raft terms that began meanwhile.
+async fn wide_repartition(nodes: usize) -> (f64, f64) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut cluster = start(dir.path()).await;
+    let plan = RingPlan {
+        slot_bits: 14,
+        grace: "1h",
+        ..RingPlan::small(RING)
+    };
+    let names = Vec::from_iter((1..=nodes).map(|n| format!("n{n}")));
+    let zones = ["z1", "z2", "z3"].into_iter().cycle();
+    let members = Vec::from_iter(names.iter().map(String::as_str).zip(zones));
+    cluster.bootstrap_new_ring(plan, &members).await;
+    tokio::time::sleep(WIDE_WARM_UP).await;
+    let before = raft_term(&cluster).await;
+    let began = Instant::now();
+    let mut command = tokio::process::Command::new(cluster.binary());
+    command
+        .args(["ring", "convert", RING, "--hash", "siphash-2-4"])
+        .args(["--endpoints", &cluster.endpoints.join(",")])
+        .kill_on_drop(true);
+    if let Ok(output) = tokio::time::timeout(WIDE_TIMEOUT, command.output()).await {
+        let output = output.expect("the command runs");
+        assert!(output.status.success(), "{output:?}");
+    }
+    let took = began.elapsed().as_secs_f64();
+    tokio::time::sleep(AFTERWARD).await;
+    (took, (raft_term(&cluster).await - before) as f64)
+}
+
+async fn raft_term(cluster: &Cluster) -> u64 {
+    let _leader = cluster.leader().await;
+    let status = cluster.annulus(&["cluster", "status", "-o", "json"]).await;
+    json_u64(&status.done().json()["term"])
 }
 
 async fn single_replica_join(keys: usize) -> Run {

@@ -36,7 +36,7 @@ const USAGE: &str =
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
-  of commit: latency throughput killed frozen; of bulk: sizes in MB; of cutover: hash single
+  of commit: latency throughput killed frozen; of bulk: sizes in MB; of cutover: hash single wide
   ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet to compare with";
 
 /// Measures one group of rows. The flag selects quick mode.

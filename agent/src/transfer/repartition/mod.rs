@@ -14,6 +14,7 @@ use crate::{
 };
 
 pub(crate) mod marks;
+mod pace;
 mod read;
 mod send;
 mod verify;

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{
+    pace::{Pace, RECEIVERS_AT_ONCE, ROUND},
     read::{Outbox, Reader, Want, Wants},
     report,
 };
@@ -24,12 +25,6 @@ use crate::{
     store::{Copy, StoreError, digest::Sum},
 };
 
-/// The pause between rounds. The cutover must still send the writes of about this long.
-const ROUND: Duration = Duration::from_millis(100);
-/// How often an idle receiver is asked whether it has verified its slots or restarted.
-const POLL: Duration = Duration::from_secs(1);
-/// The polling interval once the receiver has verified all its slots.
-const POLL_VERIFIED: Duration = Duration::from_secs(5);
 /// The pause after a failed request.
 const RETRY: Duration = Duration::from_millis(500);
 /// A round that read no more than this is short enough to run while the ring is stopped.
@@ -38,7 +33,6 @@ const CURRENT_BYTES: usize = 2 << 20;
 /// writes, but more is resent after a crash.
 const REQUESTS_PER_BATCH: usize = 64;
 const REQUEST_RECORDS: usize = 4_096;
-const RECEIVERS_AT_ONCE: usize = 16;
 
 /// The sender's end of the stream to one node.
 #[derive(Default)]
@@ -47,10 +41,23 @@ struct Stream {
     revision: u64,
     /// The receiver durably holds each slot's records up to the position.
     slots: BTreeMap<Slot, (Position, State)>,
+    /// Whether any slot waits for the receiver's verification.
+    verifies: bool,
+    /// Whether the receiver's last listing of `slots` has been compared with every owned slot.
+    compared: bool,
     /// Slot positions that advanced without a record for this receiver. They go with the next request.
     unsent: BTreeMap<u32, v1::StagedCut>,
     contacted: Option<Instant>,
     error: Option<String>,
+}
+
+/// What the outboxes of one delivery hold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    Poll,
+    Batch,
+    /// The batch that ends a round.
+    LastBatch,
 }
 
 pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
@@ -60,6 +67,7 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
         intake,
         view: shared.guard.view(),
         owned: Vec::new(),
+        settled: Vec::new(),
         streams: BTreeMap::new(),
     };
     loop {
@@ -101,6 +109,9 @@ struct Sender<'a> {
     view: Arc<NodeView>,
     /// The slots that this node owns, with their ownership terms.
     owned: Vec<(Slot, Epoch)>,
+    /// For each owned slot, its last position if no receiver lacked any of it in the previous round.
+    /// This keeps a round from comparing every slot with every stream.
+    settled: Vec<Option<Position>>,
     streams: BTreeMap<Handle, Stream>,
 }
 
@@ -118,6 +129,7 @@ impl Sender<'_> {
                 slots().flat_map(|slot| view.sets(slot).old).collect();
             let streams = receivers.into_iter().filter(|_| !owned.is_empty());
             self.streams = streams.map(|handle| (*handle, Stream::default())).collect();
+            self.settled = vec![None; owned.len()];
             self.owned = owned;
         }
         self.view = view;
@@ -126,14 +138,7 @@ impl Sender<'_> {
     /// Sends what the receivers lack. Returns whether all of them are verified and current.
     async fn round(&mut self) -> Result<bool, StoreError> {
         let stopped = self.view.converting;
-        let polled = self
-            .streams
-            .iter()
-            .filter(|(_, stream)| stream.needs_poll(stopped));
-        let polls = polled
-            .map(|(handle, _)| (*handle, Outbox::default()))
-            .collect();
-        self.deliver(polls, true).await;
+        self.deliver(self.polls(), Delivery::Poll).await;
         let (slots, mut current) = self.slots_to_read().await?;
         let mut reader = Reader::new(self.view.clone(), self.intake.clone(), slots);
         let limit = self.shared.throttles.batch_bytes(true) as usize * REQUESTS_PER_BATCH;
@@ -153,7 +158,11 @@ impl Sender<'_> {
             let mut outboxes;
             (reader, outboxes) = read.await?;
             outboxes.retain(|handle, _| self.streams[handle].revision == revisions[handle]);
-            self.deliver(outboxes, false).await;
+            let delivery = match reader.is_done() {
+                true => Delivery::LastBatch,
+                false => Delivery::Batch,
+            };
+            self.deliver(outboxes, delivery).await;
             if self.shared.guard.view().epoch() != self.view.epoch()
                 || self.shared.directive.borrow().paused != was_paused
             {
@@ -164,8 +173,29 @@ impl Sender<'_> {
         Ok(current && !reader.skipped && (stopped || reader.bytes <= CURRENT_BYTES))
     }
 
+    /// The receivers to ask for their progress: all whose progress is unknown, so that one read of a slot
+    /// serves them together, and this round's share of the idle ones, longest idle first.
+    fn polls(&self) -> BTreeMap<Handle, Outbox> {
+        let (pace, now) = (Pace::new(self.streams.len()), Instant::now());
+        let (mut unknown, mut idle) = (Vec::new(), Vec::new());
+        for (handle, stream) in &self.streams {
+            let since = stream.contacted.map_or(Duration::MAX, |at| now - at);
+            if stream.revision == 0 {
+                unknown.extend((since >= RETRY).then_some(*handle));
+            } else if !self.view.converting && since >= pace.poll_interval(stream.verifies) {
+                idle.push((stream.contacted, *handle));
+            }
+        }
+        idle.sort_unstable();
+        idle.truncate(pace.polls_per_round());
+        let idle = idle.into_iter().map(|(_, handle)| handle);
+        idle.chain(unknown)
+            .map(|handle| (handle, Outbox::default()))
+            .collect()
+    }
+
     /// The slots to read, and whether nothing but tails is missing.
-    async fn slots_to_read(&self) -> Result<(Vec<(Slot, Wants)>, bool), StoreError> {
+    async fn slots_to_read(&mut self) -> Result<(Vec<(Slot, Wants)>, bool), StoreError> {
         let slots: Vec<Slot> = self.owned.iter().map(|(slot, _)| *slot).collect();
         let positions = self.shared.store.call(move |store| {
             let of = |slot| {
@@ -178,11 +208,18 @@ impl Sender<'_> {
         });
         let positions = positions.await?;
         let copies = !self.shared.directive.borrow().paused && !self.view.converting;
-        let mut only_tails = self.streams.values().all(|stream| stream.revision != 0);
+        let mut only_tails = (self.streams.values()).all(|one| one.revision != 0 && !one.verifies);
+        let listed = Vec::from_iter(self.streams.iter().filter(|(_, one)| one.revision != 0));
+        let relisted = Vec::from_iter(listed.iter().copied().filter(|(_, one)| !one.compared));
         let mut to_read = Vec::new();
-        for (&(slot, term), (last, floor)) in self.owned.iter().zip(positions) {
-            let mut wants = Wants::new();
-            for (handle, stream) in self.streams.iter().filter(|(_, one)| one.revision != 0) {
+        for (at, (last, floor)) in positions.into_iter().enumerate() {
+            let (slot, term) = self.owned[at];
+            let streams = match self.settled[at].take() == Some(last) {
+                true => &relisted,
+                false => &listed,
+            };
+            let (mut wants, mut is_settled) = (Wants::new(), true);
+            for &(handle, stream) in streams {
                 let known = stream.slots.get(&slot).copied();
                 let above = known.map(|(mark, _)| mark);
                 let digest = match known.filter(|(mark, _)| mark.reign == term) {
@@ -194,59 +231,66 @@ impl Sender<'_> {
                     }
                     Some((mark, State::Verified)) if mark == last => continue,
                     Some((_, State::Verified)) if above >= floor => None,
-                    Some((_, State::Verifying)) => {
-                        only_tails = false;
-                        continue;
-                    }
+                    Some((_, State::Verifying)) => continue,
                     _ => Some(Sum::new()),
                 };
+                is_settled = false;
                 only_tails &= digest.is_none();
                 if digest.is_none() || copies {
                     wants.insert(*handle, Want { above, digest });
                 }
             }
+            self.settled[at] = is_settled.then_some(last);
             if !wants.is_empty() {
                 to_read.push((slot, wants));
             }
         }
+        for stream in self.streams.values_mut() {
+            stream.compared = true;
+        }
         Ok((to_read, only_tails))
     }
 
-    async fn deliver(&mut self, mut outboxes: BTreeMap<Handle, Outbox>, poll: bool) {
-        let route = |to| Route {
-            shared: self.shared,
-            view: &self.view,
-            session: self.intake.session,
-            to,
-        };
-        let mut sends = Vec::new();
+    async fn deliver(&mut self, mut outboxes: BTreeMap<Handle, Outbox>, delivery: Delivery) {
+        let gap = Pace::new(self.streams.len()).gap;
+        let mut due = Vec::new();
         for (handle, stream) in &mut self.streams {
             if let Some(outbox) = outboxes.remove(handle) {
-                sends.push(stream.send(route(*handle), outbox, poll));
+                due.push((*handle, stream, outbox));
             }
         }
         // Each sender starts at a different receiver, to spread the load.
-        let first = self.view.own.map_or(0, |own| own.index()) % sends.len().max(1);
-        sends.rotate_left(first);
+        let first = self.view.own.map_or(0, |own| own.index()) % due.len().max(1);
+        due.rotate_left(first);
+        let (mut sends, mut next) = (Vec::new(), Instant::now());
+        for (to, stream, outbox) in due {
+            // Pace the first contact and the last digests, which go to every receiver even without data.
+            // Tails never wait, because the cutover needs them.
+            let is_paced = match delivery {
+                Delivery::Poll => stream.revision == 0,
+                Delivery::Batch => false,
+                Delivery::LastBatch => outbox.cuts.iter().any(|cut| cut.digest.is_some()),
+            };
+            let mut start = None;
+            if is_paced && !gap.is_zero() && !self.view.converting {
+                start = Some(next);
+                next += gap;
+            }
+            let route = Route {
+                shared: self.shared,
+                view: &self.view,
+                session: self.intake.session,
+                to,
+                start,
+            };
+            sends.push(stream.send(route, outbox, delivery == Delivery::Poll));
+        }
         let sends = futures::stream::iter(sends).buffer_unordered(RECEIVERS_AT_ONCE);
         sends.collect::<()>().await;
     }
 }
 
 impl Stream {
-    fn needs_poll(&self, stopped: bool) -> bool {
-        let idle = self.contacted.map_or(Duration::MAX, |at| at.elapsed());
-        if self.revision == 0 {
-            return idle >= RETRY;
-        }
-        let verifies = || {
-            self.slots
-                .values()
-                .any(|(_, state)| *state == State::Verifying)
-        };
-        !stopped && idle >= POLL && (idle >= POLL_VERIFIED || verifies())
-    }
-
     /// Sends the records, and then the cuts that they complete.
     async fn send(&mut self, route: Route<'_>, outbox: Outbox, poll: bool) {
         let Outbox { records, cuts } = outbox;
@@ -257,12 +301,16 @@ impl Stream {
                 Some(_) => State::Verifying,
                 None => State::Verified,
             };
+            self.verifies |= state == State::Verifying;
             let position = cut.position.map(Position::from).unwrap_or_default();
             self.slots.insert(Slot(cut.slot), (position, state));
             self.unsent.insert(cut.slot, cut);
         }
         if !is_needed {
             return;
+        }
+        if let Some(start) = route.start {
+            tokio::time::sleep_until(start).await;
         }
         let limit = route.shared.throttles.batch_bytes(true) as usize;
         let mut records = records.into_iter().peekable();
@@ -311,6 +359,8 @@ impl Stream {
         let known = |one: &v1::StagedSlot| Some((Slot(one.slot), (one.mark?.into(), one.state())));
         self.revision = response.revision;
         self.slots = response.slots.iter().filter_map(known).collect();
+        self.verifies = (self.slots.values()).any(|(_, state)| *state == State::Verifying);
+        self.compared = false;
         self.unsent.clear();
         false
     }
@@ -322,6 +372,8 @@ struct Route<'a> {
     view: &'a NodeView,
     session: SessionId,
     to: Handle,
+    /// When the first request may go, if it is paced.
+    start: Option<Instant>,
 }
 
 impl Route<'_> {

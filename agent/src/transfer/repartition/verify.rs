@@ -10,28 +10,38 @@ use annulus_ring::Slot;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{marks, report};
+use super::{marks, pace::RECEIVERS_AT_ONCE, report};
 use crate::{
     context::{Shared, intake::Intake},
     guard::NodeView,
     store::{
-        Copy, RangeStore, Records, StoreError, Stray,
+        Copy, RangeStore, Record, Records, StoreError, Stray,
         digest::{self, Sum},
     },
     types::simulated,
 };
 
-/// How often progress is reported and the marks are saved.
+/// How often progress is reported, and how often the marks are saved in a small ring.
 const TICK: Duration = Duration::from_secs(1);
-/// Staging replicas read in one store call.
+/// The most staging replicas opened in one store call.
 const SLOTS_PER_CALL: usize = 32;
+/// A store call ends after this many payload bytes or records. A call cannot be canceled, and other scans
+/// wait for its permit.
+const BYTES_PER_CALL: usize = 32 << 20;
+const RECORDS_PER_CALL: usize = 32_768;
 
 pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
-    let mut saved = Instant::now();
+    let (mut saved, mut reported) = (Instant::now(), Instant::now());
+    // Every sender changes the marks, and each save writes all of them.
+    let members = intake.target.snapshot().members.len();
+    let save_interval = TICK * (members / RECEIVERS_AT_ONCE).max(1) as u32;
     loop {
         drop(tokio::time::timeout(TICK, intake.claimed.notified()).await);
-        report(shared, intake);
-        if saved.elapsed() >= TICK
+        if reported.elapsed() >= TICK {
+            report(shared, intake);
+            reported = Instant::now();
+        }
+        if saved.elapsed() >= save_interval
             && let Some(marks) = intake.changed_marks()
         {
             let (dir, session) = (shared.config.dir.clone(), intake.session);
@@ -61,22 +71,19 @@ async fn verify(shared: &Shared, intake: &Intake) -> Result<(), StoreError> {
     if claims.is_empty() || view.converting {
         return Ok(());
     }
-    let copy = Copy::Staging(intake.session);
     let mut sums: BTreeMap<Slot, Sum> = claims.keys().map(|slot| (*slot, Sum::new())).collect();
-    for slots in intake.hosted.chunks(SLOTS_PER_CALL).map(<[Slot]>::to_vec) {
-        let (view, _scan) = (view.clone(), shared.scans.acquire().await);
+    let mut scan = Scan::new(intake);
+    while !scan.is_done() {
+        let (view, _turn) = (view.clone(), shared.scans.acquire().await);
         let add = shared.store.call(move |store| {
-            for slot in slots {
-                for record in staged(store, slot, copy)? {
-                    let record = record?;
-                    if let Some(sum) = view.slot(&record.key).and_then(|old| sums.get_mut(&old)) {
-                        sum.add(digest::hash(&record));
-                    }
+            scan.advance(store, |_, record| {
+                if let Some(sum) = view.slot(&record.key).and_then(|old| sums.get_mut(&old)) {
+                    sum.add(digest::hash(&record));
                 }
-            }
-            Ok(sums)
+            })?;
+            Ok((scan, sums))
         });
-        sums = add.await?;
+        (scan, sums) = add.await?;
     }
     let differs = |slot: &Slot| {
         let (sum, claim) = (sums[slot], claims[slot]);
@@ -86,12 +93,14 @@ async fn verify(shared: &Shared, intake: &Intake) -> Result<(), StoreError> {
     if !differing.is_empty() {
         // Expected after a failover, which drops unacknowledged writes.
         warn!(session = %intake.session, slots = differing.len(), "staged records differ from their owner's, copying them again");
-        for slots in intake.hosted.chunks(SLOTS_PER_CALL).map(<[Slot]>::to_vec) {
+        let mut scan = Scan::new(intake);
+        while !scan.is_done() {
             let (view, differing) = (view.clone(), differing.clone());
-            let clear = shared.store.call(move |store| {
-                (slots.into_iter()).try_for_each(|slot| clear(store, &view, slot, copy, &differing))
+            let cleared = shared.store.call(move |store| {
+                clear(store, &view, &mut scan, &differing)?;
+                Ok(scan)
             });
-            clear.await?;
+            scan = cleared.await?;
         }
     }
     info!(session = %intake.session, slots = claims.len() - differing.len(), "verified staged records");
@@ -107,30 +116,74 @@ fn staged(store: &dyn RangeStore, slot: Slot, copy: Copy) -> Result<Records, Sto
     })
 }
 
-/// Deletes the records of one staging replica that came from `old_slots`.
+/// One pass over all staging replicas, in bounded steps. A replica may span steps.
+struct Scan {
+    copy: Copy,
+    waiting: std::vec::IntoIter<Slot>,
+    open: Option<(Slot, Records)>,
+}
+
+impl Scan {
+    fn new(intake: &Intake) -> Self {
+        Self {
+            copy: Copy::Staging(intake.session),
+            waiting: intake.hosted.clone().into_iter(),
+            open: None,
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.open.is_none() && self.waiting.len() == 0
+    }
+
+    /// Passes the next records to `visit`, each with its replica's slot. Blocks.
+    fn advance(
+        &mut self,
+        store: &dyn RangeStore,
+        mut visit: impl FnMut(Slot, Record),
+    ) -> Result<(), StoreError> {
+        let (mut slots, mut count, mut bytes) = (0, 0, 0);
+        while slots < SLOTS_PER_CALL && count < RECORDS_PER_CALL && bytes < BYTES_PER_CALL {
+            let Some((slot, records)) = &mut self.open else {
+                let Some(slot) = self.waiting.next() else {
+                    break;
+                };
+                self.open = Some((slot, staged(store, slot, self.copy)?));
+                continue;
+            };
+            let Some(record) = records.next().transpose()? else {
+                self.open = None;
+                slots += 1;
+                continue;
+            };
+            count += 1;
+            bytes += record.payload_bytes();
+            visit(*slot, record);
+        }
+        Ok(())
+    }
+}
+
+/// Deletes those of the scan's next records that came from `old_slots`.
 fn clear(
     store: &dyn RangeStore,
     view: &NodeView,
-    slot: Slot,
-    copy: Copy,
+    scan: &mut Scan,
     old_slots: &BTreeSet<Slot>,
 ) -> Result<(), StoreError> {
-    let mut strays = Vec::new();
-    for record in staged(store, slot, copy)? {
-        let record = record?;
-        if view
-            .slot(&record.key)
-            .is_some_and(|old| old_slots.contains(&old))
-        {
-            strays.push(Stray {
+    let mut strays: BTreeMap<Slot, Vec<Stray>> = BTreeMap::new();
+    scan.advance(store, |slot, record| {
+        let old = view.slot(&record.key);
+        if old.is_some_and(|old| old_slots.contains(&old)) {
+            strays.entry(slot).or_default().push(Stray {
                 key: record.key,
                 version: record.version,
                 instead: None,
             });
         }
+    })?;
+    for (slot, strays) in strays {
+        store.give_up(slot, scan.copy, strays)?;
     }
-    if strays.is_empty() {
-        return Ok(());
-    }
-    store.give_up(slot, copy, strays)
+    Ok(())
 }
