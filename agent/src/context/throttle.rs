@@ -342,6 +342,15 @@ mod tests {
         assert!(throttles.stream_permit_out().now_or_never().is_some());
     }
 
+    #[tokio::test]
+    async fn a_node_receives_at_most_sixteen_streams_by_default() {
+        let throttles = Throttles::new(CopyLimits::default());
+        let sources = (0..120).map(|n| NodeId::new(format!("n{n}").as_str()).unwrap());
+        let permits = sources.filter_map(|one| throttles.stream_permit_in(&one).now_or_never());
+        let permits = Vec::from_iter(permits);
+        assert_eq!(permits.len(), 16);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn each_remote_zone_has_its_own_rate_limit() {
         let limits = CopyLimits {

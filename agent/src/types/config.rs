@@ -59,7 +59,8 @@ pub struct CopyLimits {
     /// Bytes per second received from any one other zone. The total between two zones is at most this
     /// times the number of receiving nodes.
     pub bytes_between_zones: Option<NonZeroU64>,
-    /// Concurrent incoming streams, over all sources.
+    /// Concurrent incoming streams, over all sources. Default: 16. A copy, a seed from a retained replica
+    /// and the rebuild of a large lost replica each count as one, and so does a batch of small copies.
     pub streams_in: Option<NonZeroUsize>,
     /// Concurrent outgoing streams, over all incoming replicas. Further requests wait.
     pub streams_out: Option<NonZeroUsize>,
@@ -77,7 +78,7 @@ impl Default for CopyLimits {
             bytes_in: None,
             bytes_out: None,
             bytes_between_zones: None,
-            streams_in: None,
+            streams_in: NonZeroUsize::new(16),
             streams_out: None,
             streams_per_source: NonZeroUsize::new(4).expect("4 is not 0"),
             eases: true,

@@ -25,7 +25,7 @@ pub struct CopyingArgs {
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     #[serde(rename = "zone_bytes_per_second", deserialize_with = "rate")]
     pub throttle_zone: Option<u64>,
-    /// Maximum concurrent incoming slot transfers [default: 4 per source node]
+    /// Maximum concurrent incoming slot transfers, at most 4 per source node [default: 16]
     #[arg(long, value_name = "N")]
     #[serde(rename = "copy_streams")]
     pub streams: Option<usize>,
@@ -43,13 +43,14 @@ impl CopyingArgs {
     pub(super) fn merge(&self, file: &File) -> Result<CopyLimits> {
         let (mut args, file) = (self.clone(), file.parse::<Self>()?);
         fill!(args, file; throttle, throttle_out, throttle_zone, streams, streams_out);
+        let defaults = CopyLimits::default();
         Ok(CopyLimits {
             bytes_in: args.throttle.and_then(NonZeroU64::new),
             bytes_out: args.throttle_out.and_then(NonZeroU64::new),
             bytes_between_zones: args.throttle_zone.and_then(NonZeroU64::new),
-            streams_in: args.streams.and_then(NonZeroUsize::new),
+            streams_in: args.streams.map_or(defaults.streams_in, NonZeroUsize::new),
             streams_out: args.streams_out.and_then(NonZeroUsize::new),
-            ..CopyLimits::default()
+            ..defaults
         })
     }
 }
