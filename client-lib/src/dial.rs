@@ -169,7 +169,11 @@ impl Dial {
     }
 
     pub(crate) fn node_channel(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
-        self.connect(endpoint, self.address(endpoint)?, Expect::Node)
+        // A throttled copy keeps its stream's window full for minutes. Four of them would fill the default
+        // window of the connection, and short calls to the same node would wait behind them.
+        let address = self.address(endpoint)?;
+        let address = address.initial_connection_window_size(32 << 20);
+        self.connect(endpoint, address, Expect::Node)
     }
 
     /// Returns the connection timeouts.
