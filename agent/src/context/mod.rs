@@ -42,7 +42,8 @@ mod suspect;
 pub(crate) mod telemetry;
 pub(crate) mod throttle;
 
-/// The maximum number of read transactions that are open for peers at once.
+/// The maximum number of read transactions that are open for peers at once, for whole slots and again
+/// for tails.
 const SERVED_AT_ONCE: usize = 16;
 /// Bytes of finished transfers that may wait for a sync.
 const UNSYNCED_BYTES: usize = 16 << 20;
@@ -85,6 +86,8 @@ pub(crate) struct Shared {
     pub throttles: Throttles,
     pub channels: Channels,
     pub serving: Arc<Semaphore>,
+    /// For reads of whole slots, which can last for hours and must not hold up a failover's tail.
+    pub serving_whole: Arc<Semaphore>,
     pub scans: Semaphore,
     pub read_backs: ReadBacks,
     /// The newest directive whose epoch this node has adopted.
@@ -151,6 +154,7 @@ impl Shared {
             telemetry: Telemetry::default(),
             channels: Channels::new(config.dial.for_nodes(&config.ring)),
             serving: Arc::new(Semaphore::new(SERVED_AT_ONCE)),
+            serving_whole: Arc::new(Semaphore::new(SERVED_AT_ONCE)),
             scans: Semaphore::new(SCANS_AT_ONCE),
             read_backs: ReadBacks::default(),
             directive: watch::Sender::default(),

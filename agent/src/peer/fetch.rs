@@ -1,6 +1,6 @@
 //! Fetches copies, tails and digests from a slot's owner: the client side of [`crate::peer`].
 
-use std::{pin::pin, sync::Arc};
+use std::{collections::VecDeque, pin::pin, sync::Arc};
 
 use annulus_client::explain;
 use annulus_proto::{
@@ -479,7 +479,9 @@ impl Shared {
                 Err(_) => true,
             };
             let versions = store.versions(slot, copy, above)?;
-            versions.filter(of_before).collect::<Result<Vec<_>, _>>()
+            versions
+                .filter(of_before)
+                .collect::<Result<VecDeque<_>, _>>()
         };
         let mut suspects = self.store.call(suspects).await?;
         while !suspects.is_empty() {
@@ -489,8 +491,7 @@ impl Shared {
                 bytes <= CHUNK_BYTES
             };
             let count = suspects.iter().take(CHUNK_RECORDS).take_while(fits).count();
-            let rest = suspects.split_off(count.max(1));
-            let asked = std::mem::replace(&mut suspects, rest);
+            let asked = suspects.drain(..count.max(1)).collect();
             self.discard_divergent_chunk(source, slot, copy, asked)
                 .await?;
         }

@@ -54,6 +54,13 @@ pub struct PeerService {
 
 type Chunks = BoxStream<'static, Result<v1::RecordChunk, Status>>;
 
+/// How much of a slot a read covers.
+#[derive(Clone, Copy)]
+enum Extent {
+    Whole,
+    Part,
+}
+
 impl PeerService {
     /// Admits a peer's read from this node as the slot's owner, waiting for the peer's epoch if needed.
     /// Returns the peer's ID and a guard that keeps the slots from being renumbered.
@@ -133,11 +140,12 @@ impl PeerService {
     async fn stream(
         &self,
         held: NumberingGuard,
+        extent: Extent,
         copy: Option<StreamPermit>,
         open: impl FnOnce(&dyn RangeStore) -> source::Opened + Send + 'static,
     ) -> Result<Response<Chunks>, Status> {
         let meter = self.meter(copy);
-        self.answer(held, move |store, out| {
+        self.answer(held, extent, move |store, out| {
             let (cut, header) = open(store)?;
             send_chunks(cut, |chunk: Vec<Record>, cut: Option<Position>| {
                 meter.pass(chunk.iter().map(Record::payload_bytes).sum());
@@ -161,11 +169,16 @@ impl PeerService {
     async fn answer<T: Send + 'static>(
         &self,
         held: NumberingGuard,
+        extent: Extent,
         work: impl FnOnce(&dyn RangeStore, &dyn Fn(T) -> bool) -> Result<(), StoreError>
         + Send
         + 'static,
     ) -> Result<Response<ReceiverStream<Result<T, Status>>>, Status> {
-        let permit = self.shared.serving.clone().acquire_owned().await;
+        let limit = match extent {
+            Extent::Whole => &self.shared.serving_whole,
+            Extent::Part => &self.shared.serving,
+        };
+        let permit = limit.clone().acquire_owned().await;
         let permit = permit.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let (store, running) = self.shared.store.borrow().await;
         let runtime = tokio::runtime::Handle::current();
@@ -474,7 +487,7 @@ impl peer_server::Peer for PeerService {
             return Ok(Response::new(chunks));
         }
         let (_, held) = self.admit_read(stamp, slot, session, true).await?;
-        self.stream(held, Some(turn), move |store| {
+        self.stream(held, Extent::Whole, Some(turn), move |store| {
             source::whole(store, Slot(slot))
         })
         .await
@@ -487,8 +500,11 @@ impl peer_server::Peer for PeerService {
         let (_, held) = self
             .admit_read(stamp, request.slot, request.session, false)
             .await?;
-        self.stream(held, None, move |store| source::tail(store, &request))
-            .await
+        let extent = request.from.map_or(Extent::Whole, |_| Extent::Part);
+        self.stream(held, extent, None, move |store| {
+            source::tail(store, &request)
+        })
+        .await
     }
 
     async fn fenced_tail(
@@ -502,8 +518,10 @@ impl peer_server::Peer for PeerService {
         // Locking before admission is safe here, because slots are never renumbered during a failover.
         let held = self.shared.numbering.hold().await;
         self.admit_fenced(slot, source, request.wave).await?;
-        self.stream(held, None, move |store| source::above(store, slot, from))
-            .await
+        self.stream(held, Extent::Part, None, move |store| {
+            source::above(store, slot, from)
+        })
+        .await
     }
 
     async fn sift(
@@ -521,7 +539,7 @@ impl peer_server::Peer for PeerService {
             return Err(Status::invalid_argument(message));
         }
         let (_, numbering) = self.admit_read(stamp, slot, request.session, false).await?;
-        self.answer(numbering, move |store, out| {
+        self.answer(numbering, Extent::Part, move |store, out| {
             sift(store, Slot(slot), held, |strays| {
                 out(v1::SiftChunk { strays })
             })
@@ -592,7 +610,7 @@ impl peer_server::Peer for PeerService {
             .await?;
         let leaves = BTreeSet::from_iter(leaves);
         let meter = self.meter(copy);
-        self.answer(numbering, move |store, out| {
+        self.answer(numbering, Extent::Whole, move |store, out| {
             let cut = store.read_cut(Slot(slot))?;
             let mut chunk = Differences::new(cut.position);
             let mut read_on = true;
