@@ -480,6 +480,9 @@ class Client:
                         return farewell
                 raise ConnectionError("ended the stream")
             except grpc.RpcError as error:
+                # The error is the call, and its traceback refers to it. Left to the garbage collector
+                # of a forked child, its finalizer can wait for a lock of a thread that is gone.
+                error.__traceback__ = None
                 if patience.over:
                     raise TimeoutError("was silent for too long") from None
                 raise ConnectionError(error.details() or str(error.code())) from None
@@ -600,7 +603,8 @@ class _Patience:
         self._cancel, self._until = cancel, time.monotonic() + seconds
         self._stopped = threading.Condition()
         self._stop = False
-        threading.Thread(target=self._run, name="annulus-patience", daemon=True).start()
+        self._thread = threading.Thread(target=self._run, name="annulus-patience", daemon=True)
+        self._thread.start()
 
     def extend(self, seconds: float) -> None:
         with self._stopped:
@@ -611,6 +615,7 @@ class _Patience:
         with self._stopped:
             self._stop = True
             self._stopped.notify()
+        self._thread.join()
 
     def _run(self) -> None:
         with self._stopped:

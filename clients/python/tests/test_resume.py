@@ -29,6 +29,16 @@ if child:
 print(client.lookup("a").epoch)
 client.close()
 """
+LEFTOVER_CALLS = """
+import gc, grpc
+gc.disable()
+if os.fork():
+    os.wait()
+else:
+    calls = [one for one in gc.get_objects() if isinstance(one, grpc.Call)]
+    print(sum(call._state.method.endswith("/Watch") for call in calls), flush=True)
+os._exit(0)
+"""
 C_FORK = """
 if ctypes.PyDLL(None).fork():
     os.wait()
@@ -57,6 +67,9 @@ class Resuming(unittest.TestCase):
 
     def test_both_processes_keep_watching_after_a_fork(self):
         self.assertEqual(self.output(PYTHON_FORK), "20\n20\n")
+
+    def test_a_child_inherits_no_watch_call_for_its_garbage_collector(self):
+        self.assertEqual(self.output(LEFTOVER_CALLS), "0\n")
 
     @patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="1")
     def test_grpcs_own_fork_hooks_do_not_block_the_fork(self):
