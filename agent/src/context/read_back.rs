@@ -46,10 +46,21 @@ impl Subject {
     }
 }
 
+/// A read-back stops counting when any of these changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    subject: Subject,
+    converted: Epoch,
+    /// A deletion follows a change of the slot's replicas, and needs a read-back from after it.
+    last_change: Epoch,
+    /// A store may have to scan for its digest after a collection.
+    collected: Option<Position>,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct ReadBacks {
-    /// When each read-back stops counting, by the epoch of its slot numbering.
-    valid: Mutex<BTreeMap<(Epoch, Subject), Instant>>,
+    /// When each read-back expires.
+    valid: Mutex<BTreeMap<Key, Instant>>,
     /// The last damaged slot, and when it was found.
     damage: Mutex<Option<(Slot, Instant)>>,
 }
@@ -57,7 +68,7 @@ pub(crate) struct ReadBacks {
 impl ReadBacks {
     /// Makes the next digest of this slot read it back again.
     pub(crate) fn forget(&self, slot: Slot) {
-        lock(&self.valid).retain(|(_, subject), _| subject.slot != slot);
+        lock(&self.valid).retain(|key, _| key.subject.slot != slot);
     }
 
     /// A slot that was recently found damaged.
@@ -68,9 +79,19 @@ impl ReadBacks {
 }
 
 impl Shared {
+    fn read_back_key(&self, subject: Subject) -> Key {
+        let view = self.guard.view();
+        Key {
+            subject,
+            converted: view.converted,
+            last_change: view.last_change(subject.slot),
+            collected: self.store.inner().collected(subject.slot, subject.copy),
+        }
+    }
+
     /// Whether the digest of `subject` needs no scan.
     pub(crate) fn is_read_back(&self, subject: Subject) -> bool {
-        let key = (self.guard.view().converted, subject);
+        let key = self.read_back_key(subject);
         let until = lock(&self.read_backs.valid).get(&key).copied();
         until.is_some_and(|until| Instant::now() < until)
     }
@@ -115,7 +136,13 @@ impl Shared {
         }
     }
 
-    fn read_back(&self, store: &dyn RangeStore, subject: Subject) -> Result<(), StoreError> {
+    /// Scans the replica, whether or not an earlier read-back still counts.
+    pub(crate) fn read_back(
+        &self,
+        store: &dyn RangeStore,
+        subject: Subject,
+    ) -> Result<(), StoreError> {
+        let key = self.read_back_key(subject);
         let (began, mut is_damaged) = (Instant::now(), false);
         let scanned = store.read_back(subject.slot, subject.copy, &mut || {
             is_damaged = true;
@@ -134,8 +161,13 @@ impl Shared {
         }
         let (now, validity) = (Instant::now(), began.elapsed() * VALIDITY_FACTOR);
         // Small slots are cheap to read again, and too many to remember.
-        if scanned && validity >= Duration::from_secs(1) {
-            let key = (self.guard.view().converted, subject);
+        let is_large = scanned && validity >= Duration::from_secs(1);
+        if is_large
+            && !matches!(
+                store.running_digest(subject.slot, subject.copy, None),
+                Ok(None)
+            )
+        {
             let mut valid = lock(&self.read_backs.valid);
             valid.retain(|_, until| now < *until);
             valid.insert(key, now + validity.min(MAX_VALIDITY));
@@ -149,10 +181,11 @@ impl Shared {
         error!(%slot, %copy, "the replica's records differ from their digest; check the disk");
         *lock(&self.read_backs.damage) = Some((slot, Instant::now()));
         self.board.touch();
-        if copy != Copy::Live {
+        let view = self.guard.view();
+        // If the owner alone acknowledges writes, no other replica may take over, and the slot would stop.
+        if copy != Copy::Live || (view.owns(slot) && view.confirmations(slot) <= 1) {
             return Ok(());
         }
-        let view = self.guard.view();
         self.change_old(|old| {
             if old.slots.is_empty() {
                 *old = SlotSet::of(&view, [slot]);

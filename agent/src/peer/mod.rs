@@ -500,7 +500,15 @@ impl peer_server::Peer for PeerService {
         let (_, held) = self
             .admit_read(stamp, request.slot, request.session, false)
             .await?;
-        let extent = request.from.map_or(Extent::Whole, |_| Extent::Part);
+        let floor = self
+            .shared
+            .store
+            .inner()
+            .collected(Slot(request.slot), Copy::Live);
+        let extent = match request.from.map(Position::from) {
+            Some(from) if Some(from) >= floor => Extent::Part,
+            _ => Extent::Whole,
+        };
         self.stream(held, extent, None, move |store| {
             source::tail(store, &request)
         })
@@ -573,7 +581,10 @@ impl peer_server::Peer for PeerService {
         let (_, _held) = self.admit_read(stamp, slot, session, session != 0).await?;
         let scan = self.shared.scans.acquire().await;
         let _scan = scan.map_err(|_| Status::unavailable("this node is shutting down"))?;
+        let shared = self.shared.clone();
         let leaves = move |store: &dyn RangeStore| {
+            // The caller will take this replica's side in every difference.
+            shared.read_back(store, Subject::live(Slot(slot), SessionId(session)))?;
             let (cut, header) = source::whole(store, Slot(slot))?;
             Ok(v1::LeavesResponse {
                 sums: Leaves::of(cut.records, depth)?.to_bytes(),

@@ -448,6 +448,10 @@ impl IncomingReplica {
             Ok(here) => here,
             // The replica has a gap. The next round repairs it, unless a write in flight fills it.
             Err(error @ StoreError::Pending { .. }) => return Ok(self.outrun(&error)),
+            Err(error @ StoreError::Damaged { .. }) => {
+                self.start_next_attempt().await?;
+                return Err(error.into());
+            }
             Err(error) => return Err(error.into()),
         };
         let there = self

@@ -154,3 +154,15 @@ async fn an_owner_whose_records_differ_from_its_digest_stops_serving_and_vouches
     assert!(ring.leader.reported("a").source.is_empty());
     assert_eq!(ring.leader.reported("g").slots[&(1, 0)].digest, None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_reads_its_records_back_again_before_a_replica_is_repaired_from_them() {
+    let ring = about_to_copy().await;
+    ring.enter(1, "g", Step::Copying).await;
+    assert!(ring.node("g").store.damage(SLOT, STAGING));
+    let owner = &ring.node("a").store;
+    let long_enough_to_count = || std::thread::sleep(Duration::from_millis(200));
+    owner.large.lock().unwrap().scanning = Some(Box::new(long_enough_to_count));
+    ring.enter(1, "g", Step::CatchingUp).await;
+    assert_eq!(owner.large.lock().unwrap().read_backs.len(), 2);
+}

@@ -12,7 +12,7 @@ use redb::{ReadOnlyTable, ReadableDatabase};
 
 use super::{
     Shared, StoreFault,
-    catalog::{Area, AreaId, is_collected},
+    catalog::{Area, AreaId, Role, is_collected},
     merge::damaged,
     tables::{self, AREAS, RECORDS, VERSIONS},
 };
@@ -53,6 +53,10 @@ impl ReplicaReader {
                 slot,
                 what: format!("the catalog row of area {}", id.0),
             })?;
+        // It was dropped just now, and some of its rows may be gone.
+        if area.role == Role::Dropped {
+            return Err(missing());
+        }
         Ok(Self {
             id,
             area,
