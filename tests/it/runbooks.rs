@@ -3,7 +3,7 @@
 mod deployment;
 mod identity;
 mod old_stamps;
-mod procedure;
+pub(crate) mod procedure;
 mod restore;
 mod servers;
 mod traffic;

@@ -10,6 +10,8 @@ use annulus_tests::{
 };
 use tokio::process::Command;
 
+use crate::runbooks::procedure;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kv_get_adds_a_newline_only_on_a_terminal() {
     let mut cluster = Cluster::start(crate::BINARY).await;
@@ -113,4 +115,24 @@ async fn an_export_is_imported_into_a_ring_of_another_shape() {
     assert_eq!(run("kv get s k").await.done().stdout, "exported");
     let merged = run("kv export s DIR/r.kv --force -o json").await.done();
     assert_eq!(merged.json()["keys"], "502");
+
+    // The manual shows two ways to import, so the second meets a ring that has keys.
+    let _ = run("kv put r k documented").await.done();
+    let export = procedure::script("Export a ring's data").replace(" users ", " r ");
+    let import = procedure::script("Import data").replace("import users", "import --overwrite s");
+    let annulus = r#"annulus() { "$BINARY" "$@" --endpoints "$ENDPOINTS"; }"#;
+    let output = tokio::process::Command::new("bash")
+        .args([
+            "-eo",
+            "pipefail",
+            "-c",
+            &format!("{annulus}\n{export}\n{import}"),
+        ])
+        .env("BINARY", cluster.binary())
+        .env("ENDPOINTS", cluster.endpoints.join(","))
+        .current_dir(cluster.dir())
+        .output();
+    let output = output.await.expect("bash runs");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(run("kv get s k").await.done().stdout, "documented");
 }

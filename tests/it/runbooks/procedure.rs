@@ -19,12 +19,18 @@ fn sections() -> impl Iterator<Item = (&'static str, String)> {
         .filter(|(_, script)| !script.is_empty())
 }
 
+/// The shell text under `heading`.
+pub fn script(heading: &str) -> String {
+    let found = sections().find(|(found, _)| *found == heading);
+    found
+        .unwrap_or_else(|| panic!("no runbook has commands under {heading:?}"))
+        .1
+}
+
 /// The arguments of each `annulus` command under `heading`. Each `(documented, actual)` pair
 /// renumbers a server in IDs, host names and directories.
 pub fn commands(heading: &str, renumber: &[(usize, usize)]) -> Vec<String> {
-    let (_, script) = sections()
-        .find(|(found, _)| *found == heading)
-        .unwrap_or_else(|| panic!("no runbook has commands under {heading:?}"));
+    let script = script(heading);
     let server = Regex::new(r"( |cp)([1-9])\b").expect("a valid pattern");
     let script = server.replace_all(&script, |found: &Captures<'_>| {
         let number = found[2].parse().expect("a digit");
@@ -45,7 +51,11 @@ pub fn commands(heading: &str, renumber: &[(usize, usize)]) -> Vec<String> {
 
 #[test]
 fn every_runbook_section_with_commands_is_run_by_a_test() {
-    let tests = concat!(include_str!("servers.rs"), include_str!("restore.rs"));
+    let tests = concat!(
+        include_str!("servers.rs"),
+        include_str!("restore.rs"),
+        include_str!("../cli/kv.rs")
+    );
     for (heading, _) in sections() {
         assert!(
             tests.contains(&format!("\"{heading}\"")),
