@@ -28,7 +28,13 @@ async fn smoke_a_transition_finishes_although_the_leader_is_killed_at_each_step(
             .await;
         let mut last = None;
         while let Some(step) = now.transition.as_ref().map(|running| running.step) {
-            if last != Some(step) {
+            // An election can outlast the next step. The drain therefore leaves the leader alone until it
+            // has reached the steps that the join missed.
+            let is_missed = |later: &Step| {
+                (step..=Step::Switched).contains(later) && !killed_at.contains(later)
+            };
+            let waits = killed_at.contains(&step) && Step::ALL.iter().any(is_missed);
+            if last != Some(step) && !waits {
                 last = Some(step);
                 let leader = fixture.cluster.leader().await;
                 fixture.cluster.servers[leader].kill().await;
