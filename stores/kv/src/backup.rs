@@ -221,10 +221,16 @@ pub async fn import(
     mut progress: impl FnMut(Totals),
 ) -> Result<Summary, BackupError> {
     let mut reader = Reader::open(input).await?;
+    // A read error ends the stream of blocks, so that the intact ones in flight are still written.
+    let mut unreadable = None;
     {
-        let blocks = stream::try_unfold(&mut reader, |reader| async move {
-            let block = reader.next_block().await?;
-            Ok::<_, BackupError>(block.map(|block| (block, reader)))
+        let state = (&mut reader, &mut unreadable);
+        let blocks = stream::try_unfold(state, |(reader, unreadable)| async move {
+            let block = reader.next_block().await.unwrap_or_else(|error| {
+                *unreadable = Some(error);
+                None
+            });
+            Ok::<_, BackupError>(block.map(|block| (block, (reader, unreadable))))
         });
         let writes = blocks.map_ok(|block| write_block(client, block, options.stall_timeout));
         let mut writes = pin!(writes.try_buffer_unordered(options.concurrency.get()));
@@ -235,7 +241,7 @@ pub async fn import(
             progress(written);
         }
     }
-    Ok(reader.summary)
+    unreadable.map_or(Ok(reader.summary), Err)
 }
 
 async fn write_block(

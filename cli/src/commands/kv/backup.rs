@@ -199,7 +199,8 @@ pub async fn import(global: &Global, args: &ImportArgs) -> Result {
     } else {
         let mut file = open(&args.file).await?;
         // A named pipe can be read only once.
-        if file.metadata().await?.is_file() {
+        let kind = file.metadata().await?;
+        if kind.is_file() || kind.is_dir() {
             check(&args.file, &mut file).await?;
             file.rewind().await?;
         }
@@ -291,7 +292,10 @@ fn ring_failure(error: BackupError) -> Failure {
         BackupError::Io(error) => error.into(),
         BackupError::Client(error) => super::failure(*error),
         BackupError::Rejected { .. } => Failure::refused(error, ""),
-        BackupError::NoOwner { .. } => Failure::refused(error, status),
+        BackupError::NoOwner { .. } => Failure::refused(
+            error,
+            "if the ring is new, run `annulus ring bootstrap` first",
+        ),
         BackupError::Unsupported { .. } => Failure::refused(error, "upgrade the node"),
         BackupError::Renumbered => Failure::unavailable(error, "run the command again"),
         _ => Failure::unavailable(error, status),

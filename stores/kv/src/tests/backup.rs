@@ -212,3 +212,17 @@ async fn an_import_writes_no_key_of_a_damaged_block() {
     );
     assert!(backup::is_empty(&copy, options).await.unwrap());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_of_a_truncated_export_writes_all_its_intact_blocks() {
+    let cluster = Cluster::start(3, 3).await;
+    let client = cluster.client().await;
+    client.put(b"a", "intact").await.unwrap();
+    let mut file = Vec::<u8>::new();
+    backup::export(&client, &mut file, Options::default(), |_| {})
+        .await
+        .unwrap();
+    let (imported, copy, _cluster) = import(&file[..file.len() - 1]).await;
+    imported.unwrap_err();
+    assert_eq!(copy.get(b"a").await.unwrap().value.unwrap(), "intact");
+}
