@@ -178,6 +178,14 @@ pub enum StoreError {
         /// A description of the corrupt item.
         what: String,
     },
+    /// The storage engine failed. The caller must not assume that any part of the call took effect.
+    #[error("storage: {doing}: {source}")]
+    Backend {
+        /// The operation that failed.
+        doing: &'static str,
+        /// The engine's own error.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     /// The disk has too little free space. The call had no effect.
     #[error(
         "too little disk space on this node ({free_bytes} bytes free); retry shortly, or free up \
@@ -186,14 +194,6 @@ pub enum StoreError {
     NoSpace {
         /// The free bytes on the disk.
         free_bytes: u64,
-    },
-    /// The storage engine failed. The caller must not assume that any part of the call took effect.
-    #[error("storage: {doing}: {source}")]
-    Backend {
-        /// The operation that failed.
-        doing: &'static str,
-        /// The engine's own error.
-        source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
