@@ -294,7 +294,7 @@ fn ring_failure(error: BackupError) -> Failure {
         BackupError::Rejected { .. } => Failure::refused(error, ""),
         BackupError::NoOwner { .. } => Failure::refused(
             error,
-            "if the ring is new, run `annulus ring bootstrap` first",
+            "if the ring is new, run `annulus ring bootstrap RING NODE` first",
         ),
         BackupError::Unsupported { .. } => Failure::refused(error, "upgrade the node"),
         BackupError::Renumbered => Failure::unavailable(error, "run the command again"),
