@@ -23,7 +23,7 @@ mod types;
 
 pub use agent::{Agent, AgentError, Repairer};
 pub use config::{AgentConfig, ConfigError, CopyLimits};
-pub use control::hand_over::HandOver;
+pub use control::{hand_over::HandOver, views::saved_key_hash};
 pub use guard::{
     Admission, EpochGuard, Intent, NodeView, Peer, Place, Refusal, ReplicaAdmission, ReplicaStamp,
     SourceStamp, Stamp, grpc,

@@ -9,6 +9,6 @@ mod servers;
 pub(crate) mod stream;
 pub(crate) mod tasks;
 mod tls;
-mod views;
+pub(crate) mod views;
 mod wire;
 pub(crate) mod witness;

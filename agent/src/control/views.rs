@@ -1,11 +1,40 @@
 //! The newest view that this node has received, in this process or an earlier one.
 
+use std::path::Path;
+
 use annulus_proto::{convert, snapshot::DecodeError, v1};
+use annulus_ring::{ClusterId, RingName};
 use bytes::Bytes;
 use tracing::warn;
 
 use super::wire::{self, View, Viewed, WireError};
-use crate::context::Shared;
+use crate::{context::Shared, identity::view_log::ViewLog, store::KeyHash};
+
+/// The hash of `ring` in the last view that an agent saved in its directory `dir`, if any. Blocks.
+#[must_use]
+pub fn saved_key_hash(dir: &Path, ring: &RingName) -> Option<KeyHash> {
+    let saved = replay(&ViewLog::new(dir), ring, None)?;
+    Some(KeyHash::of(&saved.view.lookup.snapshot().layout))
+}
+
+/// The last valid view in the file.
+fn replay(log: &ViewLog, ring: &RingName, cluster: Option<ClusterId>) -> Option<Viewed> {
+    let records = log.read().unwrap_or_else(|error| {
+        warn!(%error, "cannot read the saved view");
+        Vec::new()
+    });
+    let mut last = None;
+    for record in records {
+        match wire::view(&record, ring, cluster, last.as_ref()) {
+            Ok(next) => last = Some(next),
+            Err(error) => {
+                warn!(%error, "ignoring an invalid saved view");
+                break;
+            }
+        }
+    }
+    last
+}
 
 #[derive(Default)]
 pub(super) struct Views {
@@ -19,25 +48,12 @@ pub(super) struct Views {
 impl Views {
     /// Replays the view file. Blocks.
     pub(super) fn load(shared: &Shared) -> Self {
-        let mut views = Self::default();
-        let Some(cluster) = shared.identity.get().cluster_id else {
-            return views;
-        };
-        let records = shared.view_log.read().unwrap_or_else(|error| {
-            warn!(%error, "cannot read the saved view");
-            Vec::new()
-        });
-        let ring = &shared.config.ring;
-        for record in records {
-            match wire::view(&record, ring, Some(cluster), views.stored.as_ref()) {
-                Ok(next) => views.stored = Some(next),
-                Err(error) => {
-                    warn!(%error, "ignoring an invalid saved view");
-                    break;
-                }
-            }
+        let (log, ring) = (&shared.view_log, &shared.config.ring);
+        let cluster = shared.identity.get().cluster_id;
+        Self {
+            received: None,
+            stored: cluster.and_then(|cluster| replay(log, ring, Some(cluster))),
         }
-        views
     }
 
     /// Verifies a view and queues it to be saved. `None` if it is not new.

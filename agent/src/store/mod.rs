@@ -22,12 +22,14 @@ use bytes::Bytes;
 pub mod conformance;
 pub mod digest;
 mod health;
+mod key_hash;
 mod page;
 mod space;
 pub(crate) mod tree;
 mod usage;
 
 pub use health::Health;
+pub use key_hash::KeyHash;
 pub use page::{CopyCursor, Page};
 pub use space::Space;
 pub use usage::Usage;
@@ -559,6 +561,20 @@ pub trait RangeStore: Send + Sync + 'static {
         false
     }
 
+    /// Opens a repartition's staging replicas, whose slots are numbered under the new `hash`.
+    ///
+    /// # Errors
+    /// As [`RangeStore::open_staging`].
+    fn open_repartition(
+        &self,
+        session: SessionId,
+        hash: KeyHash,
+        slots: &[Slot],
+    ) -> Result<(), StoreError> {
+        let _ = hash;
+        self.open_staging(session, 1, slots)
+    }
+
     /// Stores records in the session's staging replicas, each in the given slot, numbered under the
     /// new hash. The newest version of a key wins. The records come from many old slots, so
     /// **different keys may share a version**, and no watermark moves.
@@ -707,6 +723,13 @@ pub trait RangeStore: Send + Sync + 'static {
     ) -> Result<bool, StoreError> {
         let _ = (slot, copy, on_damage);
         Ok(false)
+    }
+
+    /// The replicas that need a [`RangeStore::read_back`] soon: first those in which the store met damage,
+    /// then those whose running digest is unknown, as after a split. Called every second, so it must be
+    /// cheap.
+    fn unchecked(&self) -> Vec<(Slot, Copy)> {
+        Vec::new()
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
     control::wire::View,
     guard::NodeView,
     identity::CircleCut,
-    store::{RangeStore, StoreError},
+    store::{KeyHash, RangeStore, StoreError},
     transfer::repartition,
     types::{
         directive::Directive,
@@ -121,9 +121,14 @@ impl Adopter {
         }
         let hosted = live_slots(view.lookup.snapshot(), own);
         let (session, slots) = (running.session, hosted.clone());
+        let hash = KeyHash {
+            name: running.hash,
+            seed: running.seed,
+            ..KeyHash::of(&view.lookup.snapshot().layout)
+        };
         self.shared
             .store
-            .call(move |store| store.open_staging(session, 1, &slots))
+            .call(move |store| store.open_repartition(session, hash, &slots))
             .await?;
         info!(%session, hash = %running.hash, seed = running.seed, "staging records under the new hash");
         let intake = repartition::open(&self.shared, running, &view.lookup, hosted).await?;
