@@ -173,7 +173,7 @@ pub enum StoreError {
         held: Option<Position>,
     },
     /// The stored data is corrupt.
-    #[error("slot {slot}: {what} is damaged; rebuild this node from an empty directory")]
+    #[error("slot {slot}: {what} is damaged; `annulus check` shows whether it is being repaired")]
     Damaged {
         /// The affected slot.
         slot: Slot,

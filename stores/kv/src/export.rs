@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use annulus_agent::{
     guard::{Intent, Place, Refusal},
-    simulated,
     store::{Page, RangeStore},
 };
 use annulus_ring::Slot;
@@ -78,6 +77,7 @@ impl ExportService {
             }
             let page = self.read_store(place.slot, after, *room).await;
             let page = page.map_err(|cause| cause.at(node.epoch()))?;
+            node.check_trusted(place.slot)?;
             let payload: usize = page.records.iter().map(|one| one.payload_bytes()).sum();
             *room = match page.next {
                 Some(_) => 0,
@@ -101,11 +101,11 @@ impl ExportService {
         after: Option<Bytes>,
         max_bytes: usize,
     ) -> Result<Page, Cause> {
-        let (store, max_records) = (self.0.store.clone(), max_bytes.div_ceil(RECORD_OVERHEAD));
-        let read = move || store.read_page(slot, after.as_deref(), max_records, max_bytes);
-        let page = simulated::spawn_blocking(read)
-            .await
-            .map_err(|error| Cause::Unavailable(error.to_string()))??;
+        let max_records = max_bytes.div_ceil(RECORD_OVERHEAD);
+        let store = &self.0.store;
+        let read = store
+            .read(move |store| store.read_page(slot, after.as_deref(), max_records, max_bytes));
+        let page = read.await?;
         page.ok_or_else(|| Cause::Unavailable("the store cannot read pages".to_owned()))
     }
 }

@@ -24,7 +24,7 @@
 //!    (unacknowledged writes after a restart).
 //! 2. `peers` and `replica` (sending and receiving replicated writes).
 //! 3. `read` and `service` (the gRPC API and forwarding).
-//! 4. [`store`] (all replicas in one redb file).
+//! 4. [`store`] (all replicas of a node) and [`engine`] (the ordered map below it).
 //! 5. [`client`] and [`load`] (a load generator that checks consistency).
 //! 6. `export` (reading whole slots) and [`backup`] (export files).
 //!
@@ -37,6 +37,7 @@
 pub mod backup;
 pub mod client;
 pub mod config;
+pub mod engine;
 pub mod limits;
 pub mod load;
 pub mod metrics;
@@ -45,6 +46,7 @@ pub mod store;
 
 mod backpressure;
 mod export;
+mod file_system;
 mod full_peers;
 mod lane;
 mod node;

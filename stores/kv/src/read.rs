@@ -6,7 +6,7 @@ use annulus_agent::{
     guard::{Admission, Intent, Place, Stamp},
     store::{Copy, RangeStore, Record, StoreError},
 };
-use annulus_ring::{Epoch, Position};
+use annulus_ring::{Epoch, Position, Slot};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 
@@ -47,7 +47,7 @@ impl Node {
     ) -> Result<Answer, Refused> {
         let admission = self.guard.admit(place, stamp, Intent::ReadExact).await?;
         let (admission, lane) = self.begin_read(admission, deadline).await?;
-        let answer = self.look_up(key, &admission)?;
+        let answer = self.look_up(key, &admission).await?;
         let found = answer.record.as_slice();
         self.finish_read(&admission, &lane, found, deadline).await?;
         if let (Some(shadow), Some(record)) = (&self.settings.shadow, &answer.record) {
@@ -116,20 +116,33 @@ impl Node {
         key: &[u8],
     ) -> Result<Answer, Refused> {
         let admission = self.guard.admit(place, stamp, Intent::ReadAny).await?;
-        self.look_up(key, &admission)
+        self.look_up(key, &admission).await
     }
 
-    fn look_up(&self, key: &[u8], admission: &Admission) -> Result<Answer, Refused> {
+    async fn look_up(&self, key: &[u8], admission: &Admission) -> Result<Answer, Refused> {
         let (slot, epoch) = (admission.slot, admission.epoch);
         let refuse = |error: StoreError| Cause::from(error).at(epoch);
         // Read the watermark first, so that the record is at least as new as the watermark claims.
         let watermark = self.store.watermark(slot, Copy::Live).map_err(refuse)?.held;
-        let record = self.store.get(slot, key).map_err(refuse)?;
+        let key = key.to_vec();
+        let record = self.store.read(move |store| store.get(slot, &key));
+        let record = record.await.map_err(refuse)?;
+        self.check_trusted(slot)?;
         Ok(Answer {
             record,
             watermark,
             epoch,
         })
+    }
+
+    /// Call after a read of the store. Damaged records are discarded once the replica counts as old, which may
+    /// have begun since the read was admitted.
+    pub(crate) fn check_trusted(&self, slot: Slot) -> Result<(), Refused> {
+        let text = || format!("this node's replica of slot {slot} is being repaired");
+        match self.guard.is_trusted(slot) {
+            true => Ok(()),
+            false => Err(Cause::Unavailable(text()).at(self.epoch())),
+        }
     }
 
     /// Waits until a write quorum of the replicas that serve reads, including this node, has confirmed

@@ -10,10 +10,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use annulus_agent::{
-    guard::{Admission, Intent, NodeView, Stamp},
-    simulated,
-};
+use annulus_agent::guard::{Admission, Intent, NodeView, Stamp};
 use annulus_ring::Slot;
 
 use crate::{
@@ -65,11 +62,8 @@ impl Node {
         let records = if highest.is_some_and(|highest| highest <= from) {
             Vec::new()
         } else {
-            let store = self.store.clone();
-            simulated::spawn_blocking(move || store.above(slot, Some(from)))
-                .await
-                .map_err(|error| refuse(Cause::Unavailable(error.to_string())))?
-                .map_err(|error| refuse(error.into()))?
+            let above = self.store.read(move |store| store.above(slot, Some(from)));
+            above.await.map_err(|error| refuse(error.into()))?
         };
         let unconfirmed: Vec<_> = records
             .into_iter()

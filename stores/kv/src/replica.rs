@@ -72,10 +72,8 @@ impl Node {
         // Check the sender after the epoch check, which may wait for a newer epoch with another owner.
         self.check_sender(sender, slot)?;
         let refuse = |cause: Cause| cause.at(admission.epoch);
-        if self
-            .has_all(slot, admission.copy, &records)
-            .map_err(refuse)?
-        {
+        let has_all = self.has_all(slot, admission.copy, &records).await;
+        if has_all.map_err(refuse)? {
             return Ok(());
         }
         let payload = records.iter().map(Record::payload_bytes).sum();
@@ -107,7 +105,7 @@ impl Node {
     ///
     /// Positions alone are not enough, because an owner restored from an old directory reuses them. Such
     /// a record is rejected, or this replica would count toward a quorum without holding it.
-    fn has_all(&self, slot: Slot, copy: Copy, records: &[Record]) -> Result<bool, Cause> {
+    async fn has_all(&self, slot: Slot, copy: Copy, records: &[Record]) -> Result<bool, Cause> {
         let positions = self.store.live_positions(slot);
         let Some((Some(held), _)) = positions.filter(|_| copy == Copy::Live) else {
             return Ok(false);
@@ -119,14 +117,16 @@ impl Node {
                 all = false;
                 continue;
             }
-            if version.reign != held.reign {
-                // For an older term, this replica may hold a divergent record of a former owner instead,
-                // so compare the whole record.
-                all &= self.store.get(slot, &record.key)?.as_ref() == Some(record);
-                continue;
-            }
-            let holds = self.store.holds(slot, record)?;
-            all &= holds.ok_or_else(|| {
+            let record = record.clone();
+            let holds = self
+                .store
+                .read(move |store| match version.reign == held.reign {
+                    true => store.holds(slot, &record),
+                    // For an older term, this replica may hold a divergent record of a former owner instead,
+                    // so compare the whole record.
+                    false => Ok(Some(store.get(slot, &record.key)? == Some(record))),
+                });
+            all &= holds.await?.ok_or_else(|| {
                 let message = format!(
                     "this node has a different record at position {version} of slot {slot}: the \
                      sender's data directory is older than what it acknowledged"

@@ -23,8 +23,11 @@ use crate::{
     pb::{self, export_server::ExportServer, kv_server::KvServer, replica_server::ReplicaServer},
     replica::ReplicaService,
     service::KvService,
-    store::{OpenError, Store, StoreFault},
+    store::{OpenError, Store, StoreFault, StoreOptions},
 };
+
+/// The agent's folder in the data directory.
+const AGENT_DIR: &str = "agent";
 
 /// Why a data node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -102,10 +105,26 @@ impl Server {
         config: KvConfig,
         limits: Limits,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::listen(config, limits).boxed()
+        Self::start_with_store(config, limits, StoreOptions::default())
     }
 
-    async fn listen(config: KvConfig, limits: Limits) -> Result<Self, StartError> {
+    /// As [`Self::start_with_limits`], with another engine or memory budget.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start_with_store(
+        config: KvConfig,
+        limits: Limits,
+        options: StoreOptions,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Self::listen(config, limits, options).boxed()
+    }
+
+    async fn listen(
+        config: KvConfig,
+        limits: Limits,
+        options: StoreOptions,
+    ) -> Result<Self, StartError> {
         let bound = NodeServer::bind(config.listen, config.advertise.clone()).await;
         let (listener, address, endpoint) = bound.map_err(|error| match error {
             BindError::Listen(address, source) => StartError::Listen { address, source },
@@ -120,7 +139,7 @@ impl Server {
             None => None,
         };
         let gate = agent_config(&config, endpoint.clone()).gate(limits)?;
-        let store = Store::open(&config.dir)?;
+        let store = open_store(&config, options).await?;
         let started = Self::assemble(&config, gate, endpoint, store, address)?;
         let Self { node, server, .. } = &started;
         server.serve(listener, services(routes(node)), || ready(Ok(())));
@@ -268,9 +287,22 @@ impl Server {
     }
 }
 
+async fn open_store(config: &KvConfig, mut options: StoreOptions) -> Result<Store, OpenError> {
+    let (dir, ring) = (config.dir.clone(), config.ring.clone());
+    let opened = tokio::task::spawn_blocking(move || {
+        let saved = || annulus_agent::saved_key_hash(&dir.join(AGENT_DIR), &ring);
+        options.key_hash = options.key_hash.or_else(saved);
+        Store::open_with(&dir, &options)
+    });
+    opened.await.map_err(|error| OpenError::Io {
+        path: config.dir.display().to_string(),
+        source: error.into(),
+    })?
+}
+
 fn agent_config(config: &KvConfig, endpoint: Endpoint) -> AgentConfig {
     let mut agent = AgentConfig::new(
-        config.dir.join("agent"),
+        config.dir.join(AGENT_DIR),
         config.ring.clone(),
         config.node_id.clone(),
         endpoint,

@@ -1,26 +1,32 @@
-//! A node's durable store, which keeps all of its slot replicas in one redb file.
+//! A node's durable store, which keeps all of its slot replicas in one [engine](crate::engine).
 //!
 //! ```text
-//!   write path, replica, agent --jobs--> one writer thread --one synced commit--> redb
-//!   reads, cuts, tails, digests ---------read transactions-----------------------^
+//!   write path, replica, agent --jobs--> one writer thread --one synced commit--> engine
+//!   reads, cuts, tails, digests ---------snapshots-------------------------------^
 //! ```
 //!
-//! Each replica is an *area*: a number that prefixes the keys of its rows. One catalog row holds the
-//! area's role (live, staging or retained). Promoting or retaining a replica therefore moves no records,
-//! and a read of the live replica never sees staging data.
+//! Each replica is an *area*: a range of rows, and one catalog row with its role (live, staging or
+//! retained). Promoting, retaining or splitting a replica therefore moves no records, and a read of the
+//! live replica never sees staging data.
 
-mod backend;
 mod catalog;
-mod changes;
-mod compact;
+mod commit_mark;
+mod directory;
 mod disk;
+mod downgrade;
+mod error;
+mod handle;
 mod in_place;
 mod merge;
+mod progress;
 mod ranges;
-mod running;
+mod read_back;
+mod released;
+mod rows;
 mod scan;
-mod tables;
+mod split;
 mod undo;
+mod upgrade;
 mod writer;
 
 #[cfg(test)]
@@ -29,101 +35,61 @@ mod conformance;
 mod tests;
 
 use std::{
-    collections::HashMap,
+    collections::BTreeSet,
     fs::File,
     path::Path,
-    sync::{
-        Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, atomic::AtomicU64},
     time::Duration,
 };
 
-use annulus_agent::store::{Copy, Record, Space, StoreError};
+use annulus_agent::store::{Copy, KeyHash, Record, Space, StoreError};
 use annulus_ring::{Epoch, Position, Slot};
 use prometheus_client::metrics::{
     counter::Counter,
     histogram::{Histogram, exponential_buckets},
 };
-use redb::{Database, ReadableDatabase, ReadableTable};
 use tokio::sync::watch;
 
 pub(crate) use self::writer::Done;
 use self::{
-    backend::Backend,
     catalog::{AreaId, Catalog, Role},
-    changes::Changes,
-    compact::Compactor,
+    directory::Directory,
     disk::{Claim, Disk},
+    handle::Handle,
     in_place::{InPlace, Pace},
     merge::{Merge, Outcome},
     scan::ReplicaReader,
-    tables::{AREAS, FORMAT, FORMAT_KEY, META, RECORDS, VERSIONS},
     undo::Undo,
     writer::{Committer, Work, Writer},
 };
-use crate::{lock, read_lock, write_lock};
+pub use self::{
+    downgrade::{Downgrade, downgrade},
+    error::OpenError,
+};
+use crate::{
+    engine::{EngineError, EngineKind, Redb},
+    lock, read_lock, write_lock,
+};
 
-/// The database's file in the node's directory.
-const FILE: &str = "kv.redb";
-/// The size of redb's page cache.
-const CACHE_BYTES: usize = 256 << 20;
+/// The default of [`StoreOptions::memory_bytes`].
+pub const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
+/// A lower [`StoreOptions::memory_bytes`] is raised to this.
+pub const MIN_MEMORY_BYTES: u64 = 16 << 20;
 /// The path shown in errors for a simulated disk.
 const SIMULATED: &str = "simulated";
 
-/// Why a store did not open.
-#[derive(Debug, thiserror::Error)]
+/// How to open a store. Start from [`Default::default`].
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub enum OpenError {
-    /// The directory could not be created or synced, or a thread could not be started.
-    #[error("data directory {path}: {source}")]
-    Io {
-        /// The data directory.
-        path: String,
-        /// The operating system's error.
-        source: std::io::Error,
-    },
-    /// The file is locked by another process, or cannot be read.
-    #[error("store {path}: {source}; is another process using the directory?")]
-    Engine {
-        /// The database file.
-        path: String,
-        /// The storage engine's error.
-        source: Box<redb::Error>,
-    },
-    /// The file failed the integrity check.
-    #[error(
-        "store {path} is damaged and cannot be served: {reason}. Run `annulus node rebuild RING \
-         NODE` and start the node with an empty directory, or remove it with `annulus node remove \
-         RING NODE --dead`"
-    )]
-    Corrupt {
-        /// The database file.
-        path: String,
-        /// The storage engine's description of the damage.
-        reason: String,
-    },
-    /// The file has a format that this version does not support.
-    #[error(
-        "store {path} was written by a newer version of Annulus (it has format {found}, this version reads {FORMAT}); keep the directory and start that version or a later one"
-    )]
-    Format {
-        /// The database file.
-        path: String,
-        /// The file's format version.
-        found: u64,
-    },
-    /// A replica's catalog row cannot be decoded.
-    #[error(
-        "store {path}: the catalog row of area {area} is damaged; rebuild this node from an empty \
-         directory"
-    )]
-    Damaged {
-        /// The database file.
-        path: String,
-        /// The replica's number in the file.
-        area: u64,
-    },
+pub struct StoreOptions {
+    /// The engine, which must be the one that the directory already has. `None` selects that one if it is
+    /// built in, and [`FJALL`](crate::engine::FJALL) for a new directory or one of format 1.
+    pub engine: Option<EngineKind>,
+    /// The budget for the engine's caches and write buffers. Default: [`DEFAULT_MEMORY_BYTES`].
+    pub memory_bytes: Option<u64>,
+    /// The hash that orders rows until the agent passes the ring's. If a conversion uses another one, the
+    /// first doubling of the slots has to rewrite the records.
+    pub key_hash: Option<KeyHash>,
 }
 
 /// The storage engine's first error, after which the store rejects all operations.
@@ -166,28 +132,15 @@ impl From<StoreFault> for StoreError {
     }
 }
 
-/// The open database. A compaction replaces it.
-struct OpenFile {
-    database: Database,
-    /// A reference count of the iterators that still read this file. It stays open until they are
-    /// dropped.
-    readers: Arc<()>,
-}
-
-impl OpenFile {
-    fn new(database: Database) -> Arc<Self> {
-        let readers = Arc::default();
-        Arc::new(Self { database, readers })
-    }
-}
-
 /// The state shared by readers and the writer.
 struct Shared {
-    file: RwLock<Arc<OpenFile>>,
-    /// Locked during each write transaction. While a compaction runs, it collects the changed keys.
-    changes: Mutex<Option<Changes>>,
-    /// Caches the newest tombstone that a full scan found in each replica.
-    scanned_tombstones: Mutex<HashMap<AreaId, Option<Position>>>,
+    engine: Arc<Handle>,
+    /// The hash that orders the rows of new replicas.
+    key_hash: Mutex<KeyHash>,
+    /// The last epoch in which the ring was stopped, or its slots were renumbered.
+    last_stop: AtomicU64,
+    /// The replicas in which a read has met damage since their last read-back.
+    suspects: Mutex<BTreeSet<AreaId>>,
     swept_tombstones: Counter,
     compactions: Counter,
     /// When the running commit began.
@@ -195,8 +148,6 @@ struct Shared {
     /// The metadata of all replicas, as last committed. It is never ahead of the disk.
     catalog: RwLock<Catalog>,
     undo: Undo,
-    /// Unset on a simulated disk.
-    disk: OnceLock<Arc<Disk>>,
     broken: OnceLock<StoreFault>,
     fault: watch::Sender<Option<StoreFault>>,
     stats: StoreStats,
@@ -221,25 +172,27 @@ impl Shared {
 
     /// Measures the disk; see [`Disk::measure`].
     fn space(&self) -> Option<Space> {
-        self.disk.get()?.measure()
+        self.disk()?.measure()
     }
 
-    fn file(&self) -> Arc<OpenFile> {
-        read_lock(&self.file).clone()
+    /// `None` on a simulated disk.
+    fn disk(&self) -> Option<&Disk> {
+        self.engine.disk()
     }
 
-    /// Swaps in a compacted database and returns the old one. Call under [`Self::lock_writes`].
-    fn replace_file(&self, database: Database) -> Arc<OpenFile> {
-        let mut file = write_lock(&self.file);
-        std::mem::replace(&mut file, OpenFile::new(database))
+    /// Notes that a replica needs a read-back, and returns the error for the read that found this.
+    fn damaged(&self, id: AreaId, slot: Slot) -> StoreError {
+        lock(&self.suspects).insert(id);
+        let what = "a part of the replica".to_owned();
+        StoreError::Damaged { slot, what }
     }
 
-    fn lock_writes(&self) -> MutexGuard<'_, Option<Changes>> {
-        lock(&self.changes)
-    }
-
-    fn scanned_tombstones(&self) -> MutexGuard<'_, HashMap<AreaId, Option<Position>>> {
-        lock(&self.scanned_tombstones)
+    /// The error for a failed read of a replica.
+    fn read_failed(&self, id: AreaId, slot: Slot, error: EngineError) -> StoreError {
+        match error {
+            EngineError::Damaged(_) => self.damaged(id, slot),
+            error => StoreFault::engine("read", &error).into(),
+        }
     }
 
     fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
@@ -251,6 +204,7 @@ impl Shared {
         self.stats.jobs.inc_by(jobs as u64);
         self.swept_tombstones.inc_by(outcome.swept);
         let mut catalog = write_lock(&self.catalog);
+        catalog.summary = outcome.summary;
         for (id, area) in outcome.areas {
             match area {
                 Some(area) => {
@@ -261,7 +215,7 @@ impl Shared {
                 }
                 None => {
                     catalog.remove(id);
-                    self.scanned_tombstones().remove(&id);
+                    lock(&self.suspects).remove(&id);
                 }
             }
         }
@@ -274,30 +228,29 @@ impl Shared {
     }
 }
 
-/// The durable store of one node. Cheap to clone; the file closes with the last clone.
+/// The durable store of one node. Cheap to clone; the engine closes with the last clone.
 #[derive(Clone)]
 pub struct Store {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    // These two are dropped first, to end the threads that keep the database open.
-    _compactor: Option<Compactor>,
     writer: Writer,
     shared: Arc<Shared>,
+    /// Keeps other processes out of the directory.
+    _lock: Option<File>,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
         // The writer thread could not be joined while it waits for space.
-        if let Some(disk) = self.shared.disk.get() {
+        if let Some(disk) = self.shared.disk() {
             disk.set_waits(false);
         }
+        self.writer.stop();
+        self.shared.engine.close();
     }
 }
-
-/// A newly opened store's list of replicas, for the writer thread, and the state shared with readers.
-type Opened = (Catalog, Arc<Shared>);
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -306,22 +259,24 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens or creates the store in `dir`. It verifies every page first, which takes about a second per
-    /// gigabyte.
-    ///
-    /// After a crash, a corrupt newest commit looks like a torn write and is rolled back. Two-phase
-    /// commits could tell the two apart, but need a second sync (10 ms per write instead of 5 ms).
+    /// Opens or creates the store in `dir`, with the default options.
     ///
     /// # Errors
     /// [`OpenError`].
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(dir).map_err(|source| OpenError::Io {
-            path: dir.display().to_string(),
-            source,
-        })?;
-        let disk = Disk::open(dir);
-        let store = Self::on(dir, open_verified(&dir.join(FILE), &disk)?)?;
-        store.shared().disk.get_or_init(|| disk).set_waits(true);
+        Self::open_with(dir, &StoreOptions::default())
+    }
+
+    /// Opens or creates the store in `dir`. Blocks while the engine recovers. A directory of format 1 is
+    /// converted first, which copies all its data; [`downgrade`] reverses that.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn open_with(dir: &Path, options: &StoreOptions) -> Result<Self, OpenError> {
+        std::fs::create_dir_all(dir).map_err(|source| OpenError::io(dir, source))?;
+        let directory = Directory::lock(dir, options)?;
+        let store = directory.open()?;
+        directory.disk.set_waits(true);
         Ok(store)
     }
 
@@ -334,79 +289,47 @@ impl Store {
         disk: impl redb::StorageBackend,
         pace: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> Result<Self, OpenError> {
-        let database = builder()
-            .create_with_backend(disk)
-            .map_err(|error| OpenError::Engine {
-                path: SIMULATED.to_owned(),
-                source: Box::new(error.into()),
-            })?;
-        let (catalog, shared) = Self::read(SIMULATED.to_owned(), database)?;
-        let committer = Committer::new(catalog, shared.clone());
-        let writer = Writer::InPlace(InPlace::new(committer, Box::new(pace) as Pace));
-        Ok(Self {
-            inner: Arc::new(Inner {
-                _compactor: None,
-                writer,
-                shared,
-            }),
+        let path = Path::new(SIMULATED);
+        let engine = Redb::on(disk).map_err(|error| OpenError::engine(path, error))?;
+        let handle = Handle::new(Box::new(engine), None);
+        let in_place = |committer| InPlace::new(committer, Box::new(pace) as Pace);
+        Self::on(path, handle, None, |committer| {
+            Ok(Writer::InPlace(in_place(committer)))
         })
     }
 
-    /// Builds the store on an open database whose file is in `dir`.
-    fn on(dir: &Path, database: Database) -> Result<Self, OpenError> {
-        let io = |source| OpenError::Io {
-            path: dir.display().to_string(),
-            source,
-        };
-        let (catalog, shared) = Self::read(dir.join(FILE).display().to_string(), database)?;
-        // Delete a leftover compaction file only now that the database's file lock is held. Before
-        // that, another process might be writing it.
-        drop(std::fs::remove_file(dir.join(compact::PARTIAL_FILE)));
-        // Sync the directory, so that a new file's name survives a power failure along with its
-        // contents.
-        annulus_util::sync_directory(dir).map_err(io)?;
-        let committer = Committer::new(catalog, shared.clone());
-        Ok(Self {
-            inner: Arc::new(Inner {
-                _compactor: Some(Compactor::start(shared.clone(), dir.to_owned()).map_err(io)?),
-                writer: Writer::start(committer).map_err(io)?,
-                shared,
-            }),
-        })
-    }
-
-    /// Loads the catalog, and creates the tables if the database is new. `shown` is its path in errors.
-    fn read(shown: String, database: Database) -> Result<Opened, OpenError> {
-        let engine = |source: redb::Error| OpenError::Engine {
-            path: shown.clone(),
-            source: source.into(),
-        };
-        if let Some(found) = prepare(&database).map_err(engine)? {
-            return Err(OpenError::Format { path: shown, found });
-        }
-        let catalog = load(&database)
-            .map_err(engine)?
-            .map_err(|area| OpenError::Damaged {
-                path: shown,
-                area: area.0,
-            })?;
+    /// Builds the store on an open engine whose files are at `path`.
+    fn on(
+        path: &Path,
+        engine: Arc<Handle>,
+        lock: Option<File>,
+        start: impl FnOnce(Committer) -> Result<Writer, OpenError>,
+    ) -> Result<Self, OpenError> {
+        let catalog = scan::load(&engine).map_err(|error| OpenError::engine(path, error))?;
         let shared = Arc::new(Shared {
-            file: RwLock::new(OpenFile::new(database)),
-            changes: Mutex::default(),
-            scanned_tombstones: Mutex::default(),
+            engine,
+            key_hash: Mutex::default(),
+            last_stop: AtomicU64::new(0),
+            suspects: Mutex::default(),
             swept_tombstones: Counter::default(),
             compactions: Counter::default(),
             committing_since: Mutex::default(),
             catalog: RwLock::new(catalog.clone()),
             undo: Undo::default(),
-            disk: OnceLock::new(),
             broken: OnceLock::new(),
             fault: watch::Sender::new(None),
             stats: StoreStats::default(),
             commit_seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 16)),
             repairs_late: OnceLock::new(),
         });
-        Ok((catalog, shared))
+        let writer = start(Committer::new(catalog, shared.clone()))?;
+        let inner = Inner {
+            writer,
+            shared,
+            _lock: lock,
+        };
+        let inner = Arc::new(inner);
+        Ok(Self { inner })
     }
 
     fn writer(&self) -> &Writer {
@@ -425,7 +348,7 @@ impl Store {
 
     /// Whether the store rejects new writes for lack of disk space.
     pub(crate) fn is_full(&self) -> bool {
-        self.shared().disk.get().is_some_and(|disk| disk.is_full())
+        self.shared().disk().is_some_and(|disk| disk.is_full())
     }
 
     /// Admits new records with `payload` bytes in total. Keep the claim until they are stored.
@@ -434,14 +357,14 @@ impl Store {
         records: usize,
         payload: usize,
     ) -> Result<Option<Claim>, StoreError> {
-        let disk = self.shared().disk.get();
+        let disk = self.shared().disk();
         disk.map(|disk| disk.claim(records, payload)).transpose()
     }
 
     /// Makes the disk count as full, or as it is measured.
     #[cfg(test)]
     pub(crate) fn pretend_full(&self, full: bool) {
-        let disk = self.shared().disk.get().unwrap();
+        let disk = self.shared().disk().unwrap();
         disk.pretend_full(full);
         disk.measure();
     }
@@ -490,13 +413,23 @@ impl Store {
         }
     }
 
-    /// The newest record of a key in the live replica, which may be a tombstone. Takes a few microseconds
-    /// if the page is cached.
+    /// The newest record of a key in the live replica, which may be a tombstone. Blocks if it is not
+    /// cached.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if the slot has no live replica here.
     pub fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.get_of(slot, Copy::Live, key)
+    }
+
+    /// Runs a read on a blocking thread, because it may wait for the disk.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let store = self.clone();
+        let result = annulus_agent::simulated::spawn_blocking(move || read(&store)).await;
+        result.map_err(|error| StoreFault::engine("read", &error))?
     }
 
     fn get_of(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError> {
@@ -510,19 +443,10 @@ impl Store {
     /// [`StoreError::Missing`] if the slot has no live replica here.
     pub fn count(&self, slot: Slot) -> Result<u64, StoreError> {
         let mut count = 0;
-        for record in self.reading(slot, Copy::Live)?.records()? {
+        for record in self.reading(slot, Copy::Live)?.records() {
             count += u64::from(record?.value.is_some());
         }
         Ok(count)
-    }
-
-    /// The total number of rows in the record and version tables.
-    #[cfg(test)]
-    fn rows(&self) -> u64 {
-        use redb::ReadableTableMetadata;
-        let txn = self.shared().file().database.begin_read().unwrap();
-        let records = txn.open_table(RECORDS).unwrap().len().unwrap();
-        records + txn.open_table(VERSIONS).unwrap().len().unwrap()
     }
 
     /// The live replica's watermark and acknowledged position. `None` if there is no live replica.
@@ -531,14 +455,19 @@ impl Store {
         slot: Slot,
     ) -> Option<(Option<Position>, Option<Position>)> {
         let catalog = self.inner.shared.catalog();
-        let area = catalog.area(catalog.find(slot, Copy::Live)?)?;
+        let area = catalog.replica(slot, Copy::Live)?;
         Some((area.held, area.acknowledged))
     }
 
     /// The live replica's highest position, even after a gap. `None` if there is no live replica.
     pub(crate) fn highest(&self, slot: Slot) -> Option<Position> {
         let catalog = self.inner.shared.catalog();
-        Some(catalog.area(catalog.find(slot, Copy::Live)?)?.highest())
+        Some(
+            catalog
+                .replica(slot, Copy::Live)?
+                .highest()
+                .unwrap_or_default(),
+        )
     }
 
     /// Whether the live replica holds this record or a newer one of its key. `None` if a different record
@@ -553,7 +482,10 @@ impl Store {
         slot: Slot,
         from: Option<Position>,
     ) -> Result<Vec<Record>, StoreError> {
-        self.reading(slot, Copy::Live)?.above(from)?.collect()
+        let records = self.reading(slot, Copy::Live)?.cut(from).records;
+        let mut records = records.collect::<Result<Vec<_>, _>>()?;
+        records.sort_by_key(|record| record.version);
+        Ok(records)
     }
 
     /// Queues records for one replica, along with the slot's `acknowledged` position. On `Ok`, the writer
@@ -608,103 +540,4 @@ async fn wait_for_job(
     result
         .await
         .unwrap_or_else(|_| Err(StoreFault::closed().into()))
-}
-
-fn builder() -> redb::Builder {
-    let mut builder = Database::builder();
-    builder.set_cache_size(CACHE_BYTES);
-    builder
-}
-
-/// Opens or creates the file and verifies every page, so that corrupt data is never served.
-fn open_verified(path: &Path, disk: &Arc<Disk>) -> Result<Database, OpenError> {
-    let shown = path.display().to_string();
-    let open = || -> Result<Database, redb::Error> {
-        let checked = Arc::new(AtomicBool::new(false));
-        let mut builder = builder();
-        let repairs = Arc::clone(&checked);
-        // After a crash, redb verifies the file itself and calls this, so no second check is needed.
-        builder.set_repair_callback(move |_| repairs.store(true, Ordering::Relaxed));
-        let mut options = File::options();
-        let options = options.read(true).write(true).create(true).truncate(false);
-        let backend = Backend::new(options.open(path)?, Arc::new(disk.clone().into()))?;
-        let mut database = builder.create_with_backend(backend)?;
-        if !checked.load(Ordering::Relaxed) && !database.check_integrity()? {
-            let reason = "a file that was closed in order needs repair";
-            return Err(redb::Error::Corrupted(reason.to_owned()));
-        }
-        Ok(database)
-    };
-    let engine = |source: redb::Error| OpenError::Engine {
-        path: shown.clone(),
-        source: Box::new(source),
-    };
-    let damage = match std::panic::catch_unwind(open) {
-        Ok(Ok(database)) => return Ok(database),
-        // redb reports its own newer file formats as corruption.
-        Ok(Err(redb::Error::Corrupted(reason))) if reason.contains("file format version <=") => {
-            let text = format!(
-                "written by a newer version of Annulus ({reason}); keep the directory and start that version or a later one"
-            );
-            let error = std::io::Error::new(std::io::ErrorKind::Unsupported, text);
-            return Err(engine(redb::Error::Io(error)));
-        }
-        Ok(Err(redb::Error::Corrupted(reason))) => reason,
-        // An I/O error without an OS code comes from redb: the file lacks a valid header.
-        Ok(Err(redb::Error::Io(error))) if error.raw_os_error().is_none() => error.to_string(),
-        Ok(Err(error)) => return Err(engine(error)),
-        // redb panics on some kinds of corruption.
-        Err(_) => "the storage engine cannot read it".to_owned(),
-    };
-    Err(OpenError::Corrupt {
-        path: shown,
-        reason: damage,
-    })
-}
-
-/// Creates the tables of a new file. Returns the file's format version if it is unsupported.
-fn prepare(database: &Database) -> Result<Option<u64>, redb::Error> {
-    let txn = database.begin_write()?;
-    {
-        let mut meta = txn.open_table(META)?;
-        let found = meta.get(FORMAT_KEY)?.map(|format| format.value());
-        match found {
-            Some(FORMAT) => {}
-            Some(other) => return Ok(Some(other)),
-            None => {
-                meta.insert(FORMAT_KEY, FORMAT)?;
-            }
-        }
-        txn.open_table(RECORDS)?;
-        txn.open_table(VERSIONS)?;
-        txn.open_table(AREAS)?;
-    }
-    txn.commit()?;
-    Ok(None)
-}
-
-/// Reads the catalog, and recovers the positions above each watermark from the version index.
-fn load(database: &Database) -> Result<Result<Catalog, AreaId>, redb::Error> {
-    let txn = database.begin_read()?;
-    let versions = txn.open_table(VERSIONS)?;
-    let mut catalog = Catalog::default();
-    for row in txn.open_table(AREAS)?.iter()? {
-        let (id, row) = row?;
-        let id = AreaId(id.value());
-        let Some(mut area) = tables::parse_area(row.value()) else {
-            return Ok(Err(id));
-        };
-        if matches!(area.role, Role::Live | Role::Staging(_)) {
-            let first = tables::first_version_above(id, area.held);
-            let (_, end) = tables::area_bounds(id);
-            for row in versions.range(first.as_slice()..end.as_slice())? {
-                let Some(at) = tables::parse_version_key(row?.0.value()) else {
-                    return Ok(Err(id));
-                };
-                area.took(at);
-            }
-        }
-        catalog.put(id, area);
-    }
-    Ok(Ok(catalog))
 }

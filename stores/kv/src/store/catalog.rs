@@ -1,17 +1,25 @@
 //! The in-memory catalog of replicas (areas), with each one's role and watermark. No I/O.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
-use annulus_agent::store::{Copy, CopyCursor, Held, Holding, Record, Watermark};
+use annulus_agent::{
+    digest::{self, RecordHash, Sum},
+    store::{Copy, CopyCursor, Held, Holding, Watermark},
+};
 use annulus_ring::{Position, SessionId, Slot};
+use bytes::Bytes;
 
-use super::running::Running;
+use super::rows::{Body, Extent, Summary};
 
 /// The most ranges of positions that a replica tracks above its watermark. A copy delivers positions in
 /// no order. Forgetting the lowest ones only leaves a gap, which the copy's end or a repair closes.
 const MAX_RANGES_ABOVE: usize = 1_024;
 
-/// The number that prefixes a replica's rows on disk. It is never reused.
+/// What a record takes on disk at most, besides its value and its key.
+const RECORD_OVERHEAD: usize = 100;
+const AREA_ROW_BYTES: u64 = 200;
+
+/// A replica's number in the catalog. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct AreaId(pub u64);
 
@@ -24,23 +32,77 @@ pub(super) enum Role {
     Staging(SessionId),
     /// Kept, but not served, after a move or cutover. A slot may have several retained replicas.
     Retained(SessionId),
+    /// A half that a split is filling. It is dropped if the node restarts.
+    Building,
     /// No longer visible. Its records are deleted incrementally.
     Dropped,
 }
 
 impl Role {
-    fn copy(self) -> Option<Copy> {
+    pub fn copy(self) -> Option<Copy> {
         match self {
             Self::Live => Some(Copy::Live),
             Self::Staging(session) => Some(Copy::Staging(session)),
             Self::Retained(session) => Some(Copy::Retained(session)),
-            Self::Dropped => None,
+            Self::Building | Self::Dropped => None,
         }
     }
 }
 
+/// The sum over a replica's records, including collected tombstones that are still on disk. Every change
+/// of a record adjusts it in the same commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Running {
+    pub sum: Sum,
+    /// False from a split until the next read-back. The sum then covers only the changes since.
+    pub known: bool,
+    /// Rises whenever the sum is corrected or put in doubt, which voids a read-back that began before.
+    pub basis: u64,
+}
+
+/// The totals of a replica's records. They are estimates, and may be negative, until [`Running::known`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    /// Keys and values.
+    pub bytes: i64,
+    /// Keys that have a value.
+    pub keys: i64,
+    /// An upper estimate of the bytes on disk.
+    pub footprint: i64,
+}
+
+impl Size {
+    pub fn of(key: &[u8], value: Option<&[u8]>) -> Self {
+        let bytes = key.len() + value.map_or(0, <[u8]>::len);
+        Self {
+            bytes: bytes as i64,
+            keys: value.is_some().into(),
+            // Both indexes may repeat the key.
+            footprint: (bytes + 2 * key.len() + RECORD_OVERHEAD) as i64,
+        }
+    }
+
+    /// Adds `other` this many `times`.
+    pub fn add(&mut self, times: i64, other: Self) {
+        self.bytes += times * other.bytes;
+        self.keys += times * other.keys;
+        self.footprint += times * other.footprint;
+    }
+
+    /// Two sizes that add up to this one.
+    pub fn halves(mut self) -> [Self; 2] {
+        let half = Self {
+            bytes: self.bytes / 2,
+            keys: self.keys / 2,
+            footprint: self.footprint / 2,
+        };
+        self.add(-1, half);
+        [self, half]
+    }
+}
+
 /// The metadata of one replica of one slot.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Area {
     pub slot: Slot,
     pub role: Role,
@@ -52,8 +114,13 @@ pub(super) struct Area {
     pub fork: Option<Position>,
     /// Every write up to here is known to be acknowledged.
     pub acknowledged: Option<Position>,
-    /// The bytes and keys in the replica. `None` if the version that created it did not count them.
-    pub size: Option<Held>,
+    pub extent: Extent,
+    /// The version index covers only the records above this position. A tail from below it scans the
+    /// replica.
+    pub unindexed: Option<Position>,
+    pub size: Size,
+    /// Whether the engine has discarded unreadable rows. Reads fail until a read-back has reported that.
+    pub damaged: bool,
     /// The collection floor: tombstones up to here are hidden, and deleted in the background.
     pub collected: Option<Position>,
     /// Whether tombstones below the collection floor may still be on disk.
@@ -61,7 +128,7 @@ pub(super) struct Area {
     pub running: Running,
     /// Where the copy into this staging replica continues.
     pub cursor: Option<CopyCursor>,
-    /// The newest tombstone stored since the file was opened.
+    /// No tombstone of the replica is newer.
     pub newest_tombstone: Option<Position>,
     /// The positions received above the watermark, as ranges of consecutive ones. Each entry maps the
     /// first position of a range to its last sequence number.
@@ -69,7 +136,7 @@ pub(super) struct Area {
 }
 
 impl Area {
-    pub fn new(slot: Slot, role: Role, attempt: u32) -> Self {
+    pub fn new(slot: Slot, role: Role, attempt: u32, extent: Extent) -> Self {
         let complete = matches!(role, Role::Live);
         Self {
             slot,
@@ -79,10 +146,16 @@ impl Area {
             held: None,
             fork: None,
             acknowledged: None,
-            size: Some(Held::default()),
+            extent,
+            unindexed: None,
+            size: Size::default(),
+            damaged: false,
             collected: None,
             unswept: false,
-            running: Running::empty(),
+            running: Running {
+                known: true,
+                ..Running::default()
+            },
             cursor: None,
             newest_tombstone: None,
             above: BTreeMap::new(),
@@ -95,10 +168,10 @@ impl Area {
     }
 
     /// The highest position received.
-    pub fn highest(&self) -> Position {
+    pub fn highest(&self) -> Option<Position> {
         let last = self.above.last_key_value();
         let above = last.map(|(first, last)| Position::new(first.reign, *last));
-        self.held.max(above).unwrap_or_default()
+        self.held.max(above)
     }
 
     /// Marks a position as received, whether its record was stored or already superseded.
@@ -129,20 +202,27 @@ impl Area {
         self.absorb();
     }
 
-    /// Adds a stored record to the replica's size.
-    pub fn count(&mut self, key: &[u8], value: Option<&[u8]>) {
-        if let Some(size) = &mut self.size {
-            size.bytes += payload(key, value);
-            size.keys += u64::from(value.is_some());
-        }
+    /// Adds a stored record to the replica's size and digest. Returns its hash.
+    pub fn count(&mut self, key: &[u8], (version, value): Body<'_>) -> RecordHash {
+        let hash = digest::hash_parts(key, version, value);
+        self.running.sum.add(hash);
+        self.size.add(1, Size::of(key, value));
+        hash
     }
 
-    /// Subtracts a replaced or deleted record from the replica's size.
-    pub fn discount(&mut self, key: &[u8], value: Option<&[u8]>) {
-        if let Some(size) = &mut self.size {
-            size.bytes = size.bytes.saturating_sub(payload(key, value));
-            size.keys = size.keys.saturating_sub(u64::from(value.is_some()));
-        }
+    /// Reverses [`Self::count`] for a replaced or deleted record.
+    pub fn discount(&mut self, key: &[u8], (version, value): Body<'_>) -> RecordHash {
+        let hash = digest::hash_parts(key, version, value);
+        self.running.sum.remove(hash);
+        self.size.add(-1, Size::of(key, value));
+        hash
+    }
+
+    /// A position that is `margin` writes before `at`, and not after the last acknowledged one. The replica
+    /// is seldom asked for a tail from below it.
+    pub fn settled_before(&self, at: Position, margin: u64) -> Position {
+        let before = Position::new(at.reign, at.seq.saturating_sub(margin));
+        self.acknowledged.map_or(before, |known| known.min(before))
     }
 
     /// Records that every write up to `at` is acknowledged.
@@ -171,33 +251,26 @@ impl Area {
     }
 }
 
-fn payload(key: &[u8], value: Option<&[u8]>) -> u64 {
-    (key.len() + value.map_or(0, <[u8]>::len)) as u64
-}
-
 /// Whether a record is a tombstone that the collection floor `collected` hides.
-pub(super) fn is_collected(collected: Option<Position>, record: &Record) -> bool {
-    record.value.is_none() && Some(record.version) <= collected
+pub(super) fn is_collected(collected: Option<Position>, (version, value): Body<'_>) -> bool {
+    value.is_none() && Some(version) <= collected
 }
 
 /// All replicas on this node, indexed by slot and role.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalog {
+    pub summary: Summary,
     areas: BTreeMap<AreaId, Area>,
     by_copy: HashMap<(Slot, Copy), AreaId>,
     staging: HashMap<Slot, SessionId>,
-    /// The replicas that await deletion. They have an index because every commit looks for them.
-    dropped: BTreeSet<AreaId>,
-    /// Replicas that still have collected tombstones on disk, each with the key at which deletion
-    /// resumes.
-    pub unswept: BTreeMap<AreaId, Vec<u8>>,
+    /// The replicas that await deletion, each with the row key at which that resumes. It is empty until
+    /// the engine has dropped what it can.
+    pub dropped: BTreeMap<AreaId, Bytes>,
+    /// Likewise, the replicas that still have collected tombstones on disk.
+    pub unswept: BTreeMap<AreaId, Bytes>,
 }
 
 impl Catalog {
-    pub fn has_staging(&self) -> bool {
-        !self.staging.is_empty()
-    }
-
     /// Inserts or replaces a replica's metadata, and updates the indexes.
     pub fn put(&mut self, id: AreaId, area: Area) {
         if area.unswept && area.role != Role::Dropped {
@@ -231,7 +304,7 @@ impl Catalog {
             }
         }
         if area.role == Role::Dropped {
-            self.dropped.insert(id);
+            self.dropped.entry(id).or_default();
         }
         self.areas.insert(id, area);
     }
@@ -240,11 +313,6 @@ impl Catalog {
     pub fn remove(&mut self, id: AreaId) {
         self.areas.remove(&id);
         self.dropped.remove(&id);
-    }
-
-    /// The dropped replicas whose records are still to be deleted, ordered by ID.
-    pub fn dropped(&self) -> impl Iterator<Item = AreaId> {
-        self.dropped.iter().copied()
     }
 
     pub fn find(&self, slot: Slot, copy: Copy) -> Option<AreaId> {
@@ -266,10 +334,14 @@ impl Catalog {
         self.areas.get_mut(&id)
     }
 
-    /// A clone of every replica's metadata, ordered by ID.
-    pub fn areas(&self) -> impl Iterator<Item = (AreaId, Area)> + '_ {
-        let areas = self.areas.iter();
-        areas.map(|(id, area)| (*id, area.clone()))
+    /// Every replica's metadata, ordered by ID.
+    pub fn areas(&self) -> impl Iterator<Item = (AreaId, &Area)> {
+        self.areas.iter().map(|(id, area)| (*id, area))
+    }
+
+    /// The metadata of a slot's replica.
+    pub fn replica(&self, slot: Slot, copy: Copy) -> Option<&Area> {
+        self.areas.get(&self.find(slot, copy)?)
     }
 
     /// The replicas that have this role and session, ordered by ID.
@@ -281,7 +353,7 @@ impl Catalog {
     }
 
     pub fn watermark(&self, slot: Slot, copy: Copy) -> Option<Watermark> {
-        let area = self.areas.get(&self.find(slot, copy)?)?;
+        let area = self.replica(slot, copy)?;
         Some(Watermark {
             held: area.held,
             pending: area.pending(),
@@ -289,31 +361,28 @@ impl Catalog {
     }
 
     pub fn is_complete(&self, slot: Slot, copy: Copy) -> bool {
-        let area = self.find(slot, copy).and_then(|id| self.areas.get(&id));
-        area.is_some_and(|area| area.complete)
+        self.replica(slot, copy).is_some_and(|area| area.complete)
     }
 
-    /// The total size of the live replicas. `None` if the size of any of them is unknown.
-    pub fn held(&self) -> Option<Held> {
+    /// The total size of the live replicas.
+    pub fn held(&self) -> Held {
+        let mut size = Size::default();
         let live = self.areas.values().filter(|area| area.role == Role::Live);
-        live.map(|area| area.size)
-            .try_fold(Held::default(), |sum, size| {
-                let size = size?;
-                Some(Held {
-                    bytes: sum.bytes + size.bytes,
-                    keys: sum.keys + size.keys,
-                })
-            })
+        live.for_each(|area| size.add(1, area.size));
+        Held {
+            bytes: size.bytes.max(0) as u64,
+            keys: size.keys.max(0) as u64,
+        }
     }
 
-    /// The total bytes of keys and values, and the number of replicas. `None` while dropped replicas
-    /// await deletion, or if a replica's size is unknown.
-    pub fn footprint(&self) -> Option<(u64, u64)> {
-        let bytes = self.areas.values().map(|area| Some(area.size?.bytes));
-        let bytes = bytes
-            .sum::<Option<u64>>()
-            .filter(|_| self.dropped.is_empty())?;
-        Some((bytes, self.areas.len() as u64))
+    /// An upper estimate of the disk space that the replicas need, without dropped ones.
+    pub fn footprint(&self) -> u64 {
+        let kept = self
+            .areas
+            .values()
+            .filter(|area| area.role != Role::Dropped);
+        kept.map(|area| area.size.footprint.max(0) as u64 + AREA_ROW_BYTES)
+            .sum()
     }
 
     pub fn holdings(&self) -> Vec<Holding> {
@@ -336,13 +405,17 @@ mod tests {
 
     use super::*;
 
+    fn empty(role: Role) -> Area {
+        Area::new(Slot(0), role, 1, Extent::new(AreaId(1), Default::default()))
+    }
+
     fn at(reign: u64, seq: u64) -> Position {
         Position::new(Epoch(reign), seq)
     }
 
     #[test]
     fn watermark_stops_at_a_gap_and_advances_when_it_is_filled() {
-        let mut area = Area::new(Slot(0), Role::Live, 0);
+        let mut area = empty(Role::Live);
         area.took_through(at(1, 0));
         area.took(at(1, 1));
         assert_eq!((area.held, area.pending()), (Some(at(1, 1)), false));
@@ -358,7 +431,7 @@ mod tests {
 
     #[test]
     fn watermark_enters_a_new_ownership_term_only_after_the_replica_catches_up() {
-        let mut area = Area::new(Slot(0), Role::Live, 0);
+        let mut area = empty(Role::Live);
         area.took_through(at(1, 5));
         area.took(at(2, 1));
         area.took(at(2, 2));
@@ -372,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_staging_replica_has_no_watermark_until_its_copy_completes() {
-        let mut area = Area::new(Slot(0), Role::Staging(SessionId(1)), 1);
+        let mut area = empty(Role::Staging(SessionId(1)));
         area.took(at(1, 1));
         assert_eq!((area.held, area.pending()), (None, true));
         area.took_through(at(1, 4));
@@ -381,11 +454,11 @@ mod tests {
 
     #[test]
     fn scattered_positions_take_bounded_memory_and_never_move_the_watermark_too_far() {
-        let mut area = Area::new(Slot(0), Role::Staging(SessionId(1)), 1);
+        let mut area = empty(Role::Staging(SessionId(1)));
         (1..=5_000).for_each(|seq| area.took(at(1, 2 * seq)));
         assert_eq!(
             (area.above.len(), area.highest()),
-            (MAX_RANGES_ABOVE, at(1, 10_000))
+            (MAX_RANGES_ABOVE, Some(at(1, 10_000)))
         );
         area.took_through(at(1, 101));
         assert_eq!((area.held, area.pending()), (Some(at(1, 101)), true));
@@ -395,7 +468,7 @@ mod tests {
 
     #[test]
     fn duplicate_and_reordered_writes_give_the_same_watermark() {
-        let mut area = Area::new(Slot(0), Role::Live, 0);
+        let mut area = empty(Role::Live);
         area.took_through(at(1, 0));
         for seq in [5, 3, 5, 2, 2, 4, 1] {
             area.took(at(1, seq));

@@ -1,8 +1,7 @@
 //! Runs the agent's conformance suite, which crashes the store after and during each call.
 
 use std::{
-    fs::File,
-    io,
+    cell::RefCell,
     path::Path,
     sync::{
         Arc, Mutex,
@@ -17,96 +16,96 @@ use annulus_agent::{
 };
 use annulus_ring::{Position, Slot};
 use bytes::Bytes;
-use redb::{StorageBackend, backends::FileBackend};
 
-use super::{FILE, Store, builder};
+use super::{
+    MIN_MEMORY_BYTES, Store, StoreOptions,
+    tests::{copy_dir, scratch},
+};
+use crate::engine::{self, Change, Engine, EngineError, EngineKind, FJALL, REDB, Snapshot};
 
-struct KvLab;
+struct KvLab(EngineKind);
+
+fn open(engine: EngineKind, dir: &Path) -> Result<Store, super::OpenError> {
+    let options = StoreOptions {
+        engine: Some(engine),
+        memory_bytes: Some(MIN_MEMORY_BYTES),
+        ..StoreOptions::default()
+    };
+    Store::open_with(dir, &options)
+}
 
 impl Lab for KvLab {
     fn open(&self, dir: &Path) -> Result<Box<dyn Subject>, OpenError> {
-        Ok(Box::new(Store::open(dir)?))
+        Ok(Box::new(open(self.0, dir)?))
     }
 
-    /// Simulates a crash by reopening a copy of the file taken before redb closed it.
+    /// Simulates a crash by reopening a copy of the files taken before the engine closed them.
     fn crash(&self, store: Box<dyn Subject>, dir: &Path) -> Result<Box<dyn Subject>, OpenError> {
-        let (file, image) = (dir.join(FILE), dir.join("image"));
-        std::fs::copy(&file, &image)?;
+        let image = dir.with_extension("image");
+        // Ends the deletions in the background, which would change files during the copy.
+        (0..3).try_for_each(|_| store.open_live(&[]))?;
+        copy_dir(dir, &image);
         drop(store);
-        std::fs::rename(&image, &file)?;
+        std::fs::remove_dir_all(dir)?;
+        std::fs::rename(&image, dir)?;
         self.open(dir)
     }
 
+    fn fork(&self, from: &Path, to: &Path) -> Result<(), OpenError> {
+        copy_dir(from, to);
+        Ok(())
+    }
+
     fn open_failing(&self, dir: &Path, writes: u64) -> Option<Result<Box<dyn Subject>, OpenError>> {
-        Some(open_failing(dir, writes))
+        let (store, faults) = open_faulty(self.0, dir);
+        faults.commits_left.store(writes, Ordering::SeqCst);
+        Some(Ok(Box::new(store)))
     }
 }
 
-fn open_failing(dir: &Path, writes: u64) -> Result<Box<dyn Subject>, OpenError> {
-    let file = File::options()
-        .read(true)
-        .write(true)
-        .open(dir.join(FILE))?;
-    let left = Arc::new(AtomicU64::new(u64::MAX));
-    let disk = FailingDisk {
-        file: FileBackend::new(file)?,
-        left: left.clone(),
-        sync_gate: Arc::default(),
-    };
-    let store = Store::on(dir, builder().create_with_backend(disk)?)?;
-    left.store(writes, Ordering::SeqCst);
-    Ok(Box::new(store))
+#[derive(Default)]
+struct Faults {
+    commits_left: AtomicU64,
+    /// Commits hang while a test holds this lock.
+    gate: Mutex<()>,
 }
 
-/// A disk that fails every write after the next `left` ones.
-#[derive(Debug)]
-struct FailingDisk {
-    file: FileBackend,
-    left: Arc<AtomicU64>,
-    /// Syncs hang while a test holds this lock.
-    sync_gate: Arc<Mutex<()>>,
+thread_local! {
+    /// For the next engine that this thread opens.
+    static NEXT: RefCell<Option<(EngineKind, Arc<Faults>)>> = const { RefCell::new(None) };
 }
 
-impl FailingDisk {
-    fn spend(&self) -> io::Result<()> {
-        let less = |left: u64| left.checked_sub(1);
-        let left = self
-            .left
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
-        match left {
-            Ok(_) => Ok(()),
-            Err(_) => Err(io::Error::other("the disk is gone")),
-        }
-    }
+/// An engine whose commits fail or hang on demand. It adds only the required methods to another one.
+struct Faulty(Box<dyn Engine>, Arc<Faults>);
+
+fn open_faulty(inner: EngineKind, dir: &Path) -> (Store, Arc<Faults>) {
+    let faults = Arc::new(Faults::default());
+    faults.commits_left.store(u64::MAX, Ordering::SeqCst);
+    NEXT.set(Some((inner, faults.clone())));
+    let kind = EngineKind::new(inner.name, |dir, memory_bytes| {
+        let (inner, faults) = NEXT.with_borrow(Clone::clone).unwrap();
+        Ok(Box::new(Faulty((inner.open)(dir, memory_bytes)?, faults)))
+    });
+    (open(kind, dir).unwrap(), faults)
 }
 
-impl StorageBackend for FailingDisk {
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
+impl Engine for Faulty {
+    fn get(&self, key: &[u8]) -> engine::Result<Option<Bytes>> {
+        self.0.get(key)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read(offset, out)
+    fn snapshot(&self) -> engine::Result<Box<dyn Snapshot>> {
+        self.0.snapshot()
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.spend()?;
-        self.file.set_len(len)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        drop(self.sync_gate.lock());
-        self.spend()?;
-        self.file.sync_data()
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.spend()?;
-        self.file.write(offset, data)
-    }
-
-    fn close(&self) -> io::Result<()> {
-        self.file.close()
+    fn commit(&self, changes: &[Change], sync: bool) -> engine::Result<()> {
+        drop(self.1.gate.lock());
+        let left = &self.1.commits_left;
+        let spent = left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+            left.checked_sub(1)
+        });
+        spent.map_err(|_| EngineError::Other("the disk is gone".into()))?;
+        self.0.commit(changes, sync)
     }
 }
 
@@ -129,7 +128,7 @@ impl Subject for Store {
     }
 
     fn scan(&self, slot: Slot) -> Result<Vec<Bytes>, StoreError> {
-        let records = self.reading(slot, Copy::Live)?.records()?;
+        let records = self.reading(slot, Copy::Live)?.records();
         let keys = records.filter_map(|record| match record {
             Ok(record) => record.value.is_some().then_some(Ok(record.key)),
             Err(error) => Some(Err(error)),
@@ -142,36 +141,25 @@ impl Subject for Store {
     }
 }
 
-/// A temporary directory, in memory if possible. The suite reopens the store for every disk write, and
-/// [`FailingDisk`] simulates the failures, so real syncs would only be slow.
-fn scratch() -> tempfile::TempDir {
-    let memory = Path::new("/dev/shm");
-    let dir = match memory.is_dir() {
-        true => tempfile::tempdir_in(memory),
-        false => tempfile::tempdir(),
-    };
-    dir.unwrap()
+#[test]
+fn the_store_passes_the_conformance_suite() {
+    let report = conformance::run(&KvLab(FJALL), scratch().path());
+    assert!(report.passed_all(), "{report}");
 }
 
 #[test]
-fn the_store_passes_the_conformance_suite() {
-    let scratch = scratch();
-    let report = conformance::run(&KvLab, scratch.path());
+fn the_store_passes_the_conformance_suite_on_redb() {
+    let report = conformance::run(&KvLab(REDB), scratch().path());
     assert!(report.passed_all(), "{report}");
 }
 
 #[test]
 fn a_hanging_sync_is_reported_as_a_stall_without_client_writes() {
-    let (dir, sync_gate) = (scratch(), Arc::new(Mutex::new(())));
-    let disk = FailingDisk {
-        file: FileBackend::new(File::create_new(dir.path().join(FILE)).unwrap()).unwrap(),
-        left: Arc::new(AtomicU64::new(u64::MAX)),
-        sync_gate: sync_gate.clone(),
-    };
-    let store = Store::on(dir.path(), builder().create_with_backend(disk).unwrap()).unwrap();
+    let dir = scratch();
+    let (store, faults) = open_faulty(FJALL, dir.path());
     store.open_live(&[Slot(0)]).unwrap();
     std::thread::scope(|scope| {
-        let _hanging = sync_gate.lock().unwrap();
+        let _hanging = faults.gate.lock().unwrap();
         scope.spawn(|| store.open_live(&[Slot(1)]).unwrap());
         let began = Instant::now();
         while store.stalled_for() < Some(Duration::from_millis(50)) {

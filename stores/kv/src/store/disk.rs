@@ -17,12 +17,17 @@ use std::{
 };
 
 use annulus_agent::store::{Space, StoreError};
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, fallocate};
 use tracing::{info, warn};
 
-use crate::lock;
+use crate::{
+    engine::{self, EngineError},
+    file_system::FileSystem,
+    lock,
+};
 
 const BALLAST_FILE: &str = "ballast";
+const PROBE_FILE: &str = "ballast.probe";
 const MAX_BALLAST_BYTES: u64 = 8 << 20;
 /// The ballast shrinks in steps this small, so that a program that keeps writing gets little of it.
 const RELEASE_BYTES: u64 = 64 << 10;
@@ -42,6 +47,8 @@ pub(super) struct Disk {
     claimed: Arc<AtomicU64>,
     /// Whether a write that finds no space waits for some. Otherwise it fails.
     waits: AtomicBool,
+    /// Whether the engine needs more space than is free, however much that is.
+    starved: AtomicBool,
     #[cfg(test)]
     pretends_full: AtomicBool,
 }
@@ -101,6 +108,7 @@ impl Disk {
             free_bytes: AtomicU64::new(u64::MAX),
             claimed: Arc::default(),
             waits: AtomicBool::new(false),
+            starved: AtomicBool::new(false),
             #[cfg(test)]
             pretends_full: AtomicBool::new(false),
         };
@@ -111,13 +119,12 @@ impl Disk {
     /// Updates [`Self::is_full`] and the ballast. `None` if the file system does not tell its size.
     pub fn measure(&self) -> Option<Space> {
         let mut ballast = lock(&self.ballast);
-        let Some(disk) = statvfs(&self.dir).ok().filter(|disk| disk.f_blocks > 0) else {
+        let Some(disk) = FileSystem::of(&self.dir) else {
             // Nothing would show that space has returned.
             self.set_full(false);
             return None;
         };
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        Some(self.update(&mut ballast, bytes(disk.f_bavail), bytes(disk.f_blocks)))
+        Some(self.update(&mut ballast, disk.available, disk.total))
     }
 
     fn update(&self, ballast: &mut Ballast, available: u64, total: u64) -> Space {
@@ -126,6 +133,7 @@ impl Disk {
         // Released ballast does not count as free, or releasing it would end the shortage.
         let free_bytes = available.saturating_sub(wanted.saturating_sub(ballast.bytes));
         let mut full = free_bytes < if self.is_full() { 2 * floor } else { floor };
+        full |= self.starved.load(Relaxed);
         if !full && ballast.bytes < wanted {
             match ballast.resize(wanted) {
                 Ok(()) => {}
@@ -183,12 +191,34 @@ impl Disk {
         self.waits.store(waits, Relaxed);
     }
 
+    /// Makes the disk count as full from the next measurement on, until this is called with false.
+    pub fn set_starved(&self, starved: bool) {
+        self.starved.store(starved, Relaxed);
+    }
+
+    /// Fails unless `bytes` can be written now. Unless `distrusts` is set, enough free space counts as proof,
+    /// although a quota may be lower.
+    pub fn probe(&self, bytes: u64, distrusts: bool) -> engine::Result<()> {
+        if !distrusts && FileSystem::of(&self.dir).is_none_or(|disk| disk.available >= bytes) {
+            return Ok(());
+        }
+        let path = self.dir.join(PROBE_FILE);
+        let allocated = File::create(&path)
+            .and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, bytes)?));
+        drop(fs::remove_file(path));
+        match allocated {
+            Err(error) if is_no_space(&error) => Err(EngineError::NoSpace),
+            // The write itself reports any other problem.
+            _ => Ok(()),
+        }
+    }
+
     /// Runs an idempotent `write`, and repeats it with some of the ballast if it finds no space. Once
     /// the ballast is gone it waits, and the node reports a stalled disk.
-    pub fn write(&self, mut write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    pub fn write<T>(&self, mut write: impl FnMut() -> engine::Result<T>) -> engine::Result<T> {
         loop {
             let error = match write() {
-                Err(error) if is_no_space(&error) => error,
+                Err(error @ EngineError::NoSpace) => error,
                 result => return result,
             };
             let mut ballast = lock(&self.ballast);
@@ -249,7 +279,7 @@ mod tests {
         let before = ballast_bytes(dir.path());
         let needs = |bytes: u64| match before - ballast_bytes(dir.path()) >= bytes {
             true => Ok(()),
-            false => Err(io::Error::from(io::ErrorKind::StorageFull)),
+            false => Err(EngineError::NoSpace),
         };
         disk.write(|| needs(2 * RELEASE_BYTES)).unwrap();
         assert_eq!(ballast_bytes(dir.path()), before - 2 * RELEASE_BYTES);

@@ -1,10 +1,12 @@
 //! The store's implementation of the agent's [`RangeStore`] trait.
 
+use std::sync::atomic::Ordering;
+
 use annulus_agent::store::{
-    Copy, CopyCursor, Cut, DigestAt, Finish, Finished, Held, Holding, Page, RangeStore, Record,
-    Records, SlotOf, Space, StoreError, Stray, Versions, Watermark,
+    Copy, CopyCursor, Cut, DigestAt, Finish, Finished, Held, Holding, KeyHash, Page, RangeStore,
+    Record, Records, SlotOf, Space, StoreError, Stray, Versions, Watermark,
 };
-use annulus_ring::{Epoch, Position, SessionId, Slot};
+use annulus_ring::{Epoch, Position, SessionId, Slot, admission::NodeView};
 
 use super::{
     Store,
@@ -12,8 +14,14 @@ use super::{
     merge::{Batch, Fault, Merge},
     writer::Work,
 };
+use crate::lock;
 
 impl Store {
+    /// The hash that orders the rows of new replicas.
+    pub(super) fn key_hash(&self) -> KeyHash {
+        *lock(&self.shared().key_hash)
+    }
+
     fn delay_repair(&self, slot: Slot, copy: Copy) {
         if let Some(late) = self.shared().repairs_late.get()
             && self.shared().catalog().is_complete(slot, copy)
@@ -30,7 +38,10 @@ impl Store {
     }
 
     /// As [`Self::execute`], for work that only updates the catalog and cannot be rejected.
-    fn update(&self, work: impl FnOnce(&mut Batch<'_>) + Send + 'static) -> Result<(), StoreError> {
+    pub(super) fn update(
+        &self,
+        work: impl FnOnce(&mut Batch<'_>) + Send + 'static,
+    ) -> Result<(), StoreError> {
         self.execute(move |batch| {
             work(batch);
             Ok(())
@@ -50,7 +61,8 @@ impl RangeStore for Store {
 
     fn open_live(&self, slots: &[Slot]) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.execute(move |batch| batch.open_live(&slots))
+        let order = self.key_hash();
+        self.update(move |batch| batch.open_live(&slots, order))
     }
 
     fn open_staging(
@@ -60,15 +72,16 @@ impl RangeStore for Store {
         slots: &[Slot],
     ) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.execute(move |batch| batch.open_staging(session, attempt, &slots))
+        let order = self.key_hash();
+        self.update(move |batch| batch.open_staging(session, attempt, &slots, order))
     }
 
     fn read_cut(&self, slot: Slot) -> Result<Cut, StoreError> {
-        self.reading(slot, Copy::Live)?.cut(None)
+        Ok(self.reading(slot, Copy::Live)?.cut(None))
     }
 
     fn tail(&self, slot: Slot, from: Option<Position>) -> Result<Cut, StoreError> {
-        self.reading(slot, Copy::Live)?.cut(from)
+        Ok(self.reading(slot, Copy::Live)?.cut(from))
     }
 
     fn merge(
@@ -122,7 +135,7 @@ impl RangeStore for Store {
         copy: Copy,
         cut: Option<Position>,
     ) -> Result<DigestAt, StoreError> {
-        self.reading(slot, copy)?.digest(self.shared(), copy, cut)
+        self.reading(slot, copy)?.digest(copy, cut)
     }
 
     fn watermark(&self, slot: Slot, copy: Copy) -> Result<Watermark, StoreError> {
@@ -134,17 +147,14 @@ impl RangeStore for Store {
         self.writer().wait(Work::BeginTerms(slots.to_vec()))
     }
 
-    /// Doubles the number of slots. It rewrites every record in one transaction, so it needs disk space
-    /// for a second copy of the data.
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError> {
-        self.execute(move |batch| batch.split(bits, &*slot_of))
+        self.split_replicas(bits, &slot_of)
     }
 
     fn fork(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
         let catalog = self.shared().catalog();
         let copy = Copy::Live;
-        let id = catalog.find(slot, copy);
-        let area = id.and_then(|id| catalog.area(id));
+        let area = catalog.replica(slot, copy);
         Ok(area.ok_or(StoreError::Missing { slot, copy })?.fork)
     }
 
@@ -158,11 +168,11 @@ impl RangeStore for Store {
         copy: Copy,
         from: Option<Position>,
     ) -> Result<Versions, StoreError> {
-        self.reading(slot, copy)?.versions(from)
+        Ok(self.reading(slot, copy)?.versions(from))
     }
 
     fn records(&self, slot: Slot, copy: Copy) -> Result<Option<Records>, StoreError> {
-        Ok(Some(Box::new(self.reading(slot, copy)?.records()?)))
+        Ok(Some(Box::new(self.reading(slot, copy)?.records())))
     }
 
     fn give_up(&self, slot: Slot, copy: Copy, strays: Vec<Stray>) -> Result<(), StoreError> {
@@ -191,7 +201,7 @@ impl RangeStore for Store {
     }
 
     fn held(&self) -> Option<Held> {
-        self.shared().catalog().held()
+        Some(self.shared().catalog().held())
     }
 
     fn free_bytes(&self) -> u64 {
@@ -204,6 +214,29 @@ impl RangeStore for Store {
 
     fn stalled_for(&self) -> Option<std::time::Duration> {
         self.shared().committing_since().map(|at| at.elapsed())
+    }
+
+    fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
+        let stop = if view.converting {
+            view.epoch()
+        } else {
+            view.converted
+        };
+        self.shared().last_stop.store(stop.0, Ordering::Relaxed);
+        if let Some(lookup) = &view.lookup {
+            *lock(&self.shared().key_hash) = KeyHash::of(&lookup.snapshot().layout);
+        }
+        Ok(())
+    }
+
+    fn open_repartition(
+        &self,
+        session: SessionId,
+        hash: KeyHash,
+        slots: &[Slot],
+    ) -> Result<(), StoreError> {
+        let slots = slots.to_vec();
+        self.update(move |batch| batch.open_staging(session, 1, &slots, hash))
     }
 
     fn can_repartition(&self) -> bool {
@@ -222,30 +255,11 @@ impl RangeStore for Store {
         true
     }
 
-    /// The first call for a replica after a restart scans all of its records.
     fn newest_tombstone(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
-        let (shared, copy) = (self.shared(), Copy::Live);
-        let found = {
-            let catalog = shared.catalog();
-            let found = catalog
-                .find(slot, copy)
-                .and_then(|id| Some((id, catalog.area(id)?)));
-            found.map(|(id, area)| (id, area.newest_tombstone, area.collected))
-        };
-        let (id, stored, floor) = found.ok_or(StoreError::Missing { slot, copy })?;
-        let mut scanned = shared.scanned_tombstones().get(&id).copied();
-        if scanned.is_none() {
-            let (reading, mut newest) = (self.reading(slot, copy)?, None);
-            for record in reading.records()? {
-                let record = record?;
-                newest = newest.max(record.value.is_none().then_some(record.version));
-            }
-            shared.scanned_tombstones().insert(reading.id, newest);
-            scanned = Some(newest);
-        }
-        Ok(stored
-            .max(scanned.flatten())
-            .filter(|newest| Some(*newest) > floor))
+        let (catalog, copy) = (self.shared().catalog(), Copy::Live);
+        let area = catalog.replica(slot, copy);
+        let area = area.ok_or(StoreError::Missing { slot, copy })?;
+        Ok((area.newest_tombstone).filter(|newest| Some(*newest) > area.collected))
     }
 
     fn collect(&self, copy: Copy, floors: &[(Slot, Position)]) -> Result<(), StoreError> {
@@ -254,8 +268,7 @@ impl RangeStore for Store {
     }
 
     fn collected(&self, slot: Slot, copy: Copy) -> Option<Position> {
-        let catalog = self.shared().catalog();
-        catalog.area(catalog.find(slot, copy)?)?.collected
+        self.shared().catalog().replica(slot, copy)?.collected
     }
 
     fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
@@ -300,8 +313,8 @@ impl RangeStore for Store {
         session: SessionId,
     ) -> Result<Option<CopyCursor>, StoreError> {
         let catalog = self.shared().catalog();
-        let id = catalog.find(slot, Copy::Staging(session));
-        Ok(id.and_then(|id| catalog.area(id)?.cursor.clone()))
+        let area = catalog.replica(slot, Copy::Staging(session));
+        Ok(area.and_then(|area| area.cursor.clone()))
     }
 
     fn running_digest(
@@ -310,7 +323,7 @@ impl RangeStore for Store {
         copy: Copy,
         cut: Option<Position>,
     ) -> Result<Option<DigestAt>, StoreError> {
-        self.digest_without_scan(slot, copy, cut)
+        self.reading(slot, copy)?.running_digest(copy, cut)
     }
 
     fn read_back(
@@ -320,6 +333,10 @@ impl RangeStore for Store {
         on_damage: &mut dyn FnMut() -> Result<(), StoreError>,
     ) -> Result<bool, StoreError> {
         self.check_rows(slot, copy, on_damage).map(|()| true)
+    }
+
+    fn unchecked(&self) -> Vec<(Slot, Copy)> {
+        self.unchecked_replicas()
     }
 
     fn last_position(&self, slot: Slot) -> Result<Position, StoreError> {
@@ -342,7 +359,7 @@ mod tests {
         let slots: Vec<Slot> = (0..1_000).map(Slot).collect();
         store.open_staging(SessionId(1), 1, &slots).unwrap();
         store.drop_staging(SessionId(1)).unwrap();
-        while store.shared().catalog().dropped().next().is_some() {
+        while !store.shared().catalog().dropped.is_empty() {
             store.open_live(&[]).unwrap();
         }
         assert_eq!(store.shared().catalog().areas().count(), 0);

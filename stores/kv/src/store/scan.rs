@@ -1,82 +1,151 @@
-//! Reads of single keys, whole replicas, tails and digests. Each uses one read transaction, which
-//! isolates it from later writes.
+//! Reads of single keys, whole replicas, tails and digests. Each uses one snapshot, which isolates it from
+//! later writes.
 
-use std::sync::Arc;
+use std::{
+    ops::{ControlFlow, Range},
+    sync::Arc,
+};
 
 use annulus_agent::{
     digest::{self, Sum},
-    store::{Copy, Cut, DigestAt, Page, Record, StoreError, Versions},
+    store::{Copy, Cut, DigestAt, Page, Record, Records, StoreError, Versions},
 };
 use annulus_ring::{Position, Slot};
-use redb::{ReadOnlyTable, ReadableDatabase};
+use bytes::Bytes;
 
 use super::{
-    Shared, StoreFault,
-    catalog::{Area, AreaId, Role, is_collected},
-    merge::damaged,
-    tables::{self, AREAS, RECORDS, VERSIONS},
+    Shared,
+    catalog::{Area, AreaId, Catalog, Role, is_collected},
+    handle::{Handle, View},
+    rows::{self, Summary},
 };
+use crate::engine::{self, EngineError, successor};
 
-type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
-type RowRange = redb::Range<'static, &'static [u8], &'static [u8]>;
-
-/// The first byte of a page's cursor, which names the order of rows. The last key follows.
-const KEY_ORDER: u8 = 1;
+/// How many bytes an iterator reads ahead.
+const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// A consistent, point-in-time view of one replica.
+#[derive(Clone)]
 pub(super) struct ReplicaReader {
     pub id: AreaId,
-    /// The replica's metadata from the same transaction, so that the watermark matches the records.
+    /// The replica's metadata from the same snapshot, so that the watermark matches the records.
     pub area: Area,
-    records: Rows,
-    versions: Rows,
-    /// Keeps the file open if a compaction replaces it.
-    reader: Arc<()>,
+    /// Whether the replica has received a position above its watermark.
+    pending: bool,
+    view: Arc<View>,
+    pub shared: Arc<Shared>,
 }
 
 impl ReplicaReader {
-    pub fn open(shared: &Shared, slot: Slot, copy: Copy) -> Result<Self, StoreError> {
+    pub fn open(shared: &Arc<Shared>, slot: Slot, copy: Copy) -> Result<Self, StoreError> {
+        Self::open_damaged(shared, slot, copy)?.intact()
+    }
+
+    /// As [`Self::open`], by the replica's ID.
+    pub fn of(shared: &Arc<Shared>, id: AreaId, slot: Slot) -> Result<Self, StoreError> {
+        let copy = Copy::Live;
+        let reader = Self::read(shared, id, slot)?;
+        reader.ok_or(StoreError::Missing { slot, copy })?.intact()
+    }
+
+    /// As [`Self::open`], also if the replica has lost rows.
+    pub fn open_damaged(shared: &Arc<Shared>, slot: Slot, copy: Copy) -> Result<Self, StoreError> {
         let missing = || StoreError::Missing { slot, copy };
         let id = shared.catalog().find(slot, copy).ok_or_else(missing)?;
-        let file = shared.file();
-        let open = || -> Result<_, redb::Error> {
-            let txn = file.database.begin_read()?;
-            let area = txn.open_table(AREAS)?.get(id.0)?;
-            let area = area.map(|row| tables::parse_area(row.value()));
-            Ok((area, txn.open_table(RECORDS)?, txn.open_table(VERSIONS)?))
+        Self::read(shared, id, slot)?.ok_or_else(missing)
+    }
+
+    /// `None` if the replica was dropped just now.
+    fn read(shared: &Arc<Shared>, id: AreaId, slot: Slot) -> Result<Option<Self>, StoreError> {
+        let failed = |error| shared.read_failed(id, slot, error);
+        let (view, key) = (shared.engine.view().map_err(failed)?, rows::area_key(id));
+        let Some(row) = view.get(&key).map_err(failed)? else {
+            return Ok(None);
         };
-        let (area, records, versions) =
-            open().map_err(|error| StoreFault::engine("read", &error))?;
-        let area = area
-            .ok_or_else(missing)?
-            .ok_or_else(|| StoreError::Damaged {
-                slot,
-                what: format!("the catalog row of area {}", id.0),
-            })?;
-        // It was dropped just now, and some of its rows may be gone.
-        if area.role == Role::Dropped {
-            return Err(missing());
-        }
-        Ok(Self {
+        let parsed = rows::parse_area(&key, &row);
+        let (_, area, pending) = parsed.ok_or_else(|| shared.damaged(id, slot))?;
+        Ok((area.role != Role::Dropped).then(|| Self {
             id,
             area,
-            records,
-            versions,
-            reader: file.readers.clone(),
-        })
+            pending,
+            view: Arc::new(view),
+            shared: shared.clone(),
+        }))
+    }
+
+    fn intact(self) -> Result<Self, StoreError> {
+        match self.area.damaged {
+            true => Err(awaits_read_back(self.area.slot)),
+            false => Ok(self),
+        }
+    }
+
+    fn damaged(&self) -> StoreError {
+        self.shared.damaged(self.id, self.area.slot)
+    }
+
+    fn failed(&self, error: EngineError) -> StoreError {
+        self.shared.read_failed(self.id, self.area.slot, error)
+    }
+
+    pub fn scan(
+        &self,
+        range: Range<Bytes>,
+        visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        (self.view.scan(range, visit)).map_err(|error| self.failed(error))
+    }
+
+    /// As [`Self::scan`], where `visit` returns `None` for a damaged row and false to stop.
+    fn try_scan(
+        &self,
+        range: Range<Bytes>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Option<bool>,
+    ) -> Result<(), StoreError> {
+        let mut continues = Some(true);
+        self.scan(range, |key, row| {
+            continues = visit(key, row);
+            match continues {
+                Some(true) => ControlFlow::Continue(()),
+                _ => ControlFlow::Break(()),
+            }
+        })?;
+        continues.map(drop).ok_or_else(|| self.damaged())
+    }
+
+    /// Iterates over the rows of `range`, and ends after an error.
+    fn parsed<T: Send>(
+        &self,
+        range: Range<Bytes>,
+        parse: fn(&[u8], &[u8]) -> Option<T>,
+    ) -> impl Iterator<Item = Result<T, StoreError>> + Send + use<T> {
+        let (reader, mut from) = (self.clone(), Some(range.start));
+        let pieces = std::iter::from_fn(move || {
+            let (mut piece, mut bytes) = (Vec::new(), 0);
+            let scanned = reader.try_scan(from.take()?..range.end.clone(), |key, row| {
+                piece.push(Ok(parse(key, row)?));
+                bytes += key.len() + row.len();
+                from = (bytes >= READ_AHEAD_BYTES).then(|| successor(key));
+                Some(from.is_none())
+            });
+            piece.extend(scanned.err().map(Err));
+            Some(piece)
+        });
+        pieces.flatten()
     }
 
     /// Looks up a key. Unlike other reads, it also returns a collected tombstone that is still on disk.
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
-        let row_key = tables::record_key(self.id, key);
-        let row = self.records.get(row_key.as_slice()).map_err(fault)?;
-        row.map(|row| {
-            tables::parse_record(&row_key, row.value()).ok_or_else(|| damaged(self.area.slot, key))
-        })
-        .transpose()
+        let row_key = self.area.extent.record_key(key);
+        let row = self
+            .view
+            .get(&row_key)
+            .map_err(|error| self.failed(error))?;
+        row.map(|row| rows::parse_record(&row_key, &row).ok_or_else(|| self.damaged()))
+            .transpose()
     }
 
-    /// See [`super::Store::holds`].
+    /// See [`super::Store::holds`]. The record must not be above the watermark.
     pub fn holds(&self, record: &Record) -> Result<Option<bool>, StoreError> {
         let version = record.version;
         match self.get(&record.key)? {
@@ -84,162 +153,133 @@ impl ReplicaReader {
             Some(found) if found.version == version => {
                 Ok((found.value == record.value).then_some(true))
             }
-            Some(_) | None => {
-                let row = tables::version_key(self.id, version);
-                let other = self.versions.get(row.as_slice()).map_err(fault)?;
+            // The replica has every write up to here, so this position was another key's.
+            _ if Some(version) <= self.area.unindexed && Some(version) > self.area.collected => {
+                Ok(None)
+            }
+            _ => {
+                let other = self.view.get(&rows::version_key(self.id, version));
+                let other = other.map_err(|error| self.failed(error))?;
                 Ok(other.is_none().then_some(false))
             }
         }
     }
 
-    /// All records, in the order of their keys.
-    pub fn records(
-        &self,
-    ) -> Result<impl Iterator<Item = Result<Record, StoreError>> + Send + use<>, StoreError> {
-        Ok(self.rows()?.filter(uncollected(self.area.collected)))
+    /// All records, in the order of their hashes.
+    pub fn records(&self) -> impl Iterator<Item = Result<Record, StoreError>> + Send + use<> {
+        let records = self.parsed(self.area.extent.records(), rows::parse_record);
+        records.filter(uncollected(self.area.collected))
     }
 
-    /// See [`annulus_agent::RangeStore::read_page`].
+    /// See [`annulus_agent::RangeStore::read_page`]. A cursor names the order of rows, and the last key.
     pub fn page(
         &self,
         after: Option<&[u8]>,
         max_records: usize,
         max_bytes: usize,
     ) -> Result<Page, StoreError> {
-        let first = match after {
-            None => Vec::new(),
-            Some([KEY_ORDER, key @ ..]) => [key, &[0]].concat(),
-            Some(_) => {
-                return Err(StoreError::Backend {
-                    doing: "continue at a cursor",
-                    source: "it comes from a store that orders its rows differently".into(),
-                });
-            }
-        };
-        let (mut records, mut bytes, mut next) = (Vec::<Record>::new(), 0, None);
-        for record in self
-            .rows_from(&first)?
-            .filter(uncollected(self.area.collected))
-        {
-            let record = record?;
-            bytes += record.payload_bytes();
-            if let Some(last) = records.last()
-                && (records.len() >= max_records || bytes > max_bytes)
-            {
-                next = Some([&[KEY_ORDER], &last.key[..]].concat().into());
-                break;
-            }
-            records.push(record);
+        let (extent, mut range) = (self.area.extent, self.area.extent.records());
+        if let Some(after) = after {
+            let key = after.strip_prefix(&extent.order_id());
+            let key = key.ok_or_else(|| StoreError::Backend {
+                doing: "continue at a cursor",
+                source: "it comes from a store that orders its rows differently".into(),
+            })?;
+            range.start = range.start.max(successor(&extent.record_key(key)));
         }
+        let (mut records, mut bytes, mut next) = (Vec::<Record>::new(), 0, None);
+        self.try_scan(range, |row_key, row| {
+            let (key, body) = (rows::client_key(row_key), rows::parse_row(row_key, row)?);
+            if is_collected(self.area.collected, body) {
+                return Some(true);
+            }
+            bytes += key.len() + body.1.map_or(0, <[u8]>::len);
+            match records.last() {
+                Some(last) if records.len() >= max_records || bytes > max_bytes => {
+                    next = Some([&extent.order_id(), &last.key[..]].concat().into());
+                }
+                _ => records.push(rows::record(key, body)),
+            }
+            Some(next.is_none())
+        })?;
         Ok(Page::new(self.area.held.unwrap_or_default(), records, next))
     }
 
-    /// As [`Self::records`], including collected tombstones that are still on disk.
-    pub fn rows(
-        &self,
-    ) -> Result<impl Iterator<Item = Result<Record, StoreError>> + Send + use<>, StoreError> {
-        self.rows_from(&[])
-    }
-
-    fn rows_from(
-        &self,
-        key: &[u8],
-    ) -> Result<impl Iterator<Item = Result<Record, StoreError>> + Send + use<>, StoreError> {
-        let (first, end) = (
-            tables::record_key(self.id, key),
-            tables::area_bounds(self.id).1,
-        );
-        let rows = self
-            .records
-            .range(first.as_slice()..end.as_slice())
-            .map_err(fault)?;
-        let (slot, reader) = (self.area.slot, self.reader.clone());
-        Ok(rows.map(move |row| {
-            let _open = &reader;
-            let (key, row) = row.map_err(fault)?;
-            tables::parse_record(key.value(), row.value()).ok_or_else(|| damaged(slot, key.value()))
-        }))
-    }
-
-    /// Records with versions above `from`, in the order of versions.
-    pub fn above(
-        self,
-        from: Option<Position>,
-    ) -> Result<impl Iterator<Item = Result<Record, StoreError>> + Send + use<>, StoreError> {
-        let rows = self.index_rows_above(from)?;
+    /// The records above `from`, or all of them, in any order.
+    fn above(self, from: Option<Position>) -> Records {
+        if from.is_none() || from < self.area.unindexed {
+            let is_old = move |record: &Record| Some(record.version) <= from;
+            return Box::new(
+                self.records()
+                    .filter(move |record| !record.as_ref().is_ok_and(is_old)),
+            );
+        }
         let visible = uncollected(self.area.collected);
-        let records = rows.map(move |row| {
-            let (_, key) = row.map_err(fault)?;
-            let key = key.value();
-            self.get(key)?.ok_or_else(|| damaged(self.area.slot, key))
-        });
-        Ok(records.filter(visible))
-    }
-
-    /// Versions above `from`, in order.
-    pub fn positions_above(
-        &self,
-        from: Option<Position>,
-    ) -> Result<impl Iterator<Item = Result<Position, StoreError>> + use<>, StoreError> {
-        let rows = self.index_rows_above(from)?;
-        let slot = self.area.slot;
-        Ok(rows.map(move |row| {
-            let (key, _) = row.map_err(fault)?;
-            tables::parse_version_key(key.value()).ok_or_else(|| StoreError::Damaged {
-                slot,
-                what: "a row of the version index".to_owned(),
-            })
-        }))
+        let versions = self.parsed(rows::versions_above(self.id, from), rows::parse_version);
+        let records = versions.map(move |row| self.get(&row?.1)?.ok_or_else(|| self.damaged()));
+        Box::new(records.filter(visible))
     }
 
     /// The keys and versions of the records above `from`.
-    pub fn versions(self, from: Option<Position>) -> Result<Versions, StoreError> {
-        let records = self.cut(from)?.records;
-        Ok(Box::new(
-            records.map(|record| record.map(|one| (one.key, one.version))),
-        ))
-    }
-
-    /// The rows of the version index for positions above `from`.
-    fn index_rows_above(&self, from: Option<Position>) -> Result<RowRange, StoreError> {
-        let first = tables::first_version_above(self.id, from);
-        let (_, end) = tables::area_bounds(self.id);
-        let rows = self.versions.range(first.as_slice()..end.as_slice());
-        rows.map_err(fault)
+    pub fn versions(self, from: Option<Position>) -> Versions {
+        let records = self.above(from);
+        Box::new(records.map(|record| record.map(|one| (one.key, one.version))))
     }
 
     /// The replica's watermark and its records above `from`, or all of them if `from` is `None`.
-    pub fn cut(self, from: Option<Position>) -> Result<Cut, StoreError> {
-        let position = self.area.held.unwrap_or_default();
-        let records: Box<dyn Iterator<Item = _> + Send> = match from {
-            None => Box::new(self.records()?),
-            Some(_) => Box::new(self.above(from)?),
-        };
-        Ok(Cut { position, records })
+    pub fn cut(self, from: Option<Position>) -> Cut {
+        Cut {
+            position: self.area.held.unwrap_or_default(),
+            records: self.above(from),
+        }
     }
 
-    /// The digest at `cut`, or at the watermark.
-    pub fn digest(
-        &self,
-        shared: &Shared,
-        copy: Copy,
-        cut: Option<Position>,
-    ) -> Result<DigestAt, StoreError> {
-        self.digest_from(shared, copy, cut, || {
-            self.records()?.try_fold(Sum::new(), |mut sum, record| {
+    /// The digest at `cut`, or at the watermark, from a scan.
+    pub fn digest(&self, copy: Copy, cut: Option<Position>) -> Result<DigestAt, StoreError> {
+        self.digest_from(copy, cut, |sum| {
+            self.records().try_for_each(|record| {
                 sum.add(digest::hash(&record?));
-                Ok(sum)
+                Ok(())
             })
         })
     }
 
-    /// As [`Self::digest`], where `current` returns the sum over all records.
-    pub fn digest_from(
+    /// The sum over all visible records, without a scan of them. `None` if it is not known.
+    pub fn running_sum(&self) -> Result<Option<Sum>, StoreError> {
+        let mut sum = self.area.running.sum;
+        if self.area.unswept && self.area.running.known {
+            self.try_scan(self.area.extent.tombstones(), |key, row| {
+                let version = rows::parse_tombstone(key, row)?;
+                if Some(version) <= self.area.collected {
+                    sum.remove(digest::hash_parts(rows::client_key(key), version, None));
+                }
+                Some(true)
+            })?;
+        }
+        Ok(self.area.running.known.then_some(sum))
+    }
+
+    /// As [`Self::digest`], from [`Self::running_sum`].
+    pub fn running_digest(
         &self,
-        shared: &Shared,
         copy: Copy,
         cut: Option<Position>,
-        current: impl FnOnce() -> Result<Sum, StoreError>,
+    ) -> Result<Option<DigestAt>, StoreError> {
+        let digest = |running| {
+            self.digest_from(copy, cut, |sum| {
+                sum.append(running);
+                Ok(())
+            })
+        };
+        self.running_sum()?.map(digest).transpose()
+    }
+
+    /// `add` adds all visible records to a sum.
+    fn digest_from(
+        &self,
+        copy: Copy,
+        cut: Option<Position>,
+        add: impl FnOnce(&mut Sum) -> Result<(), StoreError>,
     ) -> Result<DigestAt, StoreError> {
         let (slot, held) = (self.area.slot, self.area.held);
         let at = cut.or(held).ok_or(StoreError::Pending { slot, held })?;
@@ -253,13 +293,13 @@ impl ReplicaReader {
         };
         // A record above the watermark may have replaced one below it, so the digest at the watermark
         // cannot be computed.
-        if self.positions_above(held)?.next().transpose()?.is_some() {
+        if self.has_records_above_watermark()? {
             return Err(StoreError::Pending { slot, held });
         }
         // Undo the later writes first, because their log may be trimmed during a scan.
         let mut sum = Sum::new();
         let undone = match copy {
-            Copy::Live => shared.undo.take_out(self.id, at, reached, &mut sum),
+            Copy::Live => self.shared.undo.take_out(self.id, at, reached, &mut sum),
             Copy::Staging(_) | Copy::Retained(_) if at == reached => Ok(()),
             Copy::Staging(_) | Copy::Retained(_) => Err(reached),
         };
@@ -268,47 +308,100 @@ impl ReplicaReader {
             cut: at,
             oldest,
         })?;
-        sum.append(current()?);
+        add(&mut sum)?;
         Ok(DigestAt {
             cut: at,
             digest: sum.to_bytes(),
             records: sum.records,
         })
     }
+
+    fn has_records_above_watermark(&self) -> Result<bool, StoreError> {
+        let mut found = self.area.unindexed > self.area.held;
+        if self.pending && !found {
+            self.scan(rows::versions_above(self.id, self.area.held), |_, _| {
+                found = true;
+                ControlFlow::Break(())
+            })?;
+        }
+        Ok(found)
+    }
 }
 
-/// The newest record of a key in a replica. This is the hot path, so it does a single table lookup.
+fn awaits_read_back(slot: Slot) -> StoreError {
+    let what = "a part of the replica".to_owned();
+    StoreError::Damaged { slot, what }
+}
+
+/// The newest record of a key in a replica. This is the hot path, so it does a single lookup.
 pub(super) fn get(
     shared: &Shared,
     slot: Slot,
     copy: Copy,
     key: &[u8],
 ) -> Result<Option<Record>, StoreError> {
-    let missing = StoreError::Missing { slot, copy };
-    let catalog = shared.catalog();
-    let id = catalog.find(slot, copy).ok_or(missing)?;
-    let collected = catalog.area(id).and_then(|area| area.collected);
-    drop(catalog);
-    let file = shared.file();
-    let row_key = tables::record_key(id, key);
-    let open =
-        || -> Result<Rows, redb::Error> { Ok(file.database.begin_read()?.open_table(RECORDS)?) };
-    // The table must outlive the row, which borrows a page that redb may otherwise reuse.
-    let records = open().map_err(|error| StoreFault::engine("read", &error))?;
-    let row = records.get(row_key.as_slice()).map_err(fault)?;
-    row.map(|row| tables::parse_record(&row_key, row.value()).ok_or_else(|| damaged(slot, key)))
+    let missing = || StoreError::Missing { slot, copy };
+    let state = || {
+        let catalog = shared.catalog();
+        let id = catalog.find(slot, copy).ok_or_else(missing)?;
+        let area = catalog.area(id).ok_or_else(missing)?;
+        match area.damaged {
+            true => Err(awaits_read_back(slot)),
+            false => Ok((id, area.extent, area.collected)),
+        }
+    };
+    let (id, extent, collected) = state()?;
+    let row_key = extent.record_key(key);
+    let row = shared.engine.get(&row_key);
+    let row = row.map_err(|error| shared.read_failed(id, slot, error))?;
+    // Meanwhile the replica may have been dropped, or have lost rows.
+    if state()?.0 != id {
+        return Err(missing());
+    }
+    row.map(|row| rows::parse_record(&row_key, &row).ok_or_else(|| shared.damaged(id, slot)))
         .filter(uncollected(collected))
         .transpose()
 }
 
 fn uncollected(floor: Option<Position>) -> impl Fn(&Result<Record, StoreError>) -> bool {
     move |record| {
-        !record
-            .as_ref()
-            .is_ok_and(|record| is_collected(floor, record))
+        let is_hidden = |one: &Record| is_collected(floor, (one.version, one.value.as_deref()));
+        !record.as_ref().is_ok_and(is_hidden)
     }
 }
 
-fn fault(error: redb::StorageError) -> StoreError {
-    StoreFault::engine("read", &error).into()
+/// Reads the catalog, and recovers the positions above each watermark from the version index.
+pub(super) fn load(engine: &Arc<Handle>) -> engine::Result<Catalog> {
+    let damaged = || EngineError::Damaged("the catalog of replicas is invalid".into());
+    let (view, mut catalog) = (engine.view()?, Catalog::default());
+    if let Some(row) = view.get(rows::SUMMARY_KEY)? {
+        catalog.summary = Summary::parse(&row).ok_or_else(damaged)?;
+    }
+    let mut areas = Vec::new();
+    view.scan(
+        rows::AREAS.start.into()..rows::AREAS.end.into(),
+        |key, row| {
+            areas.push(rows::parse_area(key, row));
+            ControlFlow::Continue(())
+        },
+    )?;
+    for area in areas {
+        let (id, mut area, pending) = area.ok_or_else(damaged)?;
+        if pending && area.role != Role::Dropped {
+            if let Some(unindexed) = area.unindexed {
+                area.took(unindexed);
+            }
+            let (above, mut is_whole) = (rows::versions_above(id, area.held), true);
+            view.scan(above, |key, row| {
+                match rows::parse_version(key, row) {
+                    Some((at, _)) => area.took(at),
+                    None => is_whole = false,
+                }
+                ControlFlow::Continue(())
+            })?;
+            is_whole.then_some(()).ok_or_else(damaged)?;
+        }
+        catalog.put(id, area);
+    }
+    Ok(catalog)
 }

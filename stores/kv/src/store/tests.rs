@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs::File, io::Read, path::Path};
 
 use annulus_agent::{
     digest::{self, Sum},
@@ -7,7 +7,16 @@ use annulus_agent::{
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
 
-use super::Store;
+use super::{Store, StoreOptions, rows};
+use crate::{
+    engine::{BUILT_IN, EngineKind},
+    file_system::used_bytes,
+};
+
+mod conversion;
+mod damage;
+mod directory;
+mod splits;
 
 const SLOT: Slot = Slot(3);
 const SESSION: SessionId = SessionId(7);
@@ -46,6 +55,100 @@ fn live() -> (tempfile::TempDir, Store) {
     store.open_live(&[SLOT]).unwrap();
     store.begin_reign(&[(SLOT, Epoch(1))]).unwrap();
     (dir, store)
+}
+
+fn open_on(engine: EngineKind, dir: &Path) -> Store {
+    let options = StoreOptions {
+        engine: Some(engine),
+        memory_bytes: Some(0),
+        ..StoreOptions::default()
+    };
+    Store::open_with(dir, &options).unwrap()
+}
+
+/// A temporary directory, in memory if possible, for tests that would mostly wait for syncs.
+pub(super) fn scratch() -> tempfile::TempDir {
+    let memory = Path::new("/dev/shm");
+    let dir = match memory.is_dir() {
+        true => tempfile::tempdir_in(memory),
+        false => tempfile::tempdir(),
+    };
+    dir.unwrap()
+}
+
+/// Copies a directory as a killed process would leave it. Holes stay holes.
+pub(super) fn copy_dir(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in from.read_dir().unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_dir(&entry.path(), &target);
+        } else if entry.file_name() != "ballast" {
+            let (source, mut copy) = (
+                File::open(entry.path()).unwrap(),
+                File::create(target).unwrap(),
+            );
+            let length = source.metadata().unwrap().len();
+            let is_journal = entry.path().extension().is_some_and(|one| one == "jnl");
+            let data = if is_journal {
+                used_bytes(&entry.path())
+            } else {
+                length
+            };
+            std::io::copy(&mut source.take(data), &mut copy).unwrap();
+            copy.set_len(length).unwrap();
+        }
+    }
+}
+
+fn until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let began = std::time::Instant::now();
+    while !is_done() {
+        assert!(began.elapsed().as_secs() < 60, "waited too long for {what}");
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+}
+
+/// The number of rows besides the catalog.
+fn row_count(store: &Store) -> usize {
+    let (view, mut count) = (store.shared().engine.view().unwrap(), 0);
+    let scanned = view.scan(rows::METADATA.end.into()..vec![u8::MAX].into(), |_, _| {
+        count += 1;
+        std::ops::ControlFlow::Continue(())
+    });
+    scanned.map(|()| count).unwrap()
+}
+
+/// Writes a value of `bytes` to each key of the live replica, in commits of a hundred.
+fn fill(
+    store: &Store,
+    slot: Slot,
+    keys: impl Iterator<Item = String>,
+    bytes: usize,
+) -> Vec<Record> {
+    let last = store.last_position(slot).unwrap();
+    let record =
+        |(key, seq): (String, u64)| put(&key, at(last.reign.0, seq), &format!("{seq:0bytes$}"));
+    let records = Vec::from_iter(keys.zip(last.seq + 1..).map(record));
+    for piece in records.chunks(100) {
+        store.merge(slot, Copy::Live, piece.to_vec(), None).unwrap();
+    }
+    records
+}
+
+fn keys(count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(|number| format!("k{number}"))
+}
+
+fn by_key(records: impl IntoIterator<Item = Result<Record, StoreError>>) -> Vec<Record> {
+    let mut records = Vec::from_iter(records.into_iter().map(Result::unwrap));
+    records.sort_by(|one, other| one.key.cmp(&other.key));
+    records
+}
+
+fn has_true_digest(store: &Store, slot: Slot) -> bool {
+    let scanned = store.digest(slot, Copy::Live, None).unwrap();
+    store.running_digest(slot, Copy::Live, None).unwrap() == Some(scanned)
 }
 
 fn value(store: &Store, key: &str) -> Option<Option<Bytes>> {
@@ -301,15 +404,7 @@ fn all_rows_of_a_dropped_replica_are_deleted_even_across_a_restart() {
     // Closing does not wait for the deletion, which resumes after the restart.
     drop(store);
     let store = Store::open(dir.path()).unwrap();
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    while store.rows() > 0 {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "{} rows left",
-            store.rows()
-        );
-        std::thread::yield_now();
-    }
+    until("the rows to go", || row_count(&store) == 0);
 }
 
 #[test]
@@ -325,16 +420,14 @@ fn a_tail_has_the_newest_record_of_each_key_above_a_position() {
     let tail = |from| {
         let cut = store.tail(SLOT, from).unwrap();
         assert_eq!(cut.position, at(1, 4));
-        cut.records
-            .map(|record| record.unwrap().version.seq)
-            .collect::<Vec<_>>()
+        Vec::from_iter(by_key(cut.records).iter().map(|record| record.version.seq))
     };
     assert_eq!(tail(Some(at(1, 2))), [3, 4]);
     assert_eq!(tail(Some(at(1, 4))), [0_u64; 0]);
-    assert_eq!(tail(None), [3, 2, 4], "all, in the order of keys");
+    assert_eq!(tail(None), [3, 2, 4], "all");
     assert_eq!(
         tail(Some(at(0, 9))),
-        [2, 3, 4],
+        [3, 2, 4],
         "an older reign is below everything"
     );
 }
@@ -448,9 +541,9 @@ fn acknowledged_writes_survive_a_crash() {
         store.merge(SLOT, Copy::Live, vec![record], None).unwrap();
     }
     let holdings = store.holdings().unwrap();
-    // Simulate a kill by copying the file while redb still has it open.
+    // Simulate a kill by copying the directory while the store is open.
     let image = tempfile::tempdir().unwrap();
-    std::fs::copy(dir.path().join(super::FILE), image.path().join(super::FILE)).unwrap();
+    copy_dir(dir.path(), image.path());
     let reopened = Store::open(image.path()).unwrap();
     assert_eq!(reopened.holdings().unwrap(), holdings);
     assert_eq!(reopened.count(SLOT).unwrap(), 50);
@@ -466,99 +559,78 @@ fn acknowledged_writes_survive_a_crash() {
     );
 }
 
-/// After random bit flips, the store either refuses to open or returns the correct data.
 #[test]
-fn a_file_with_flipped_bits_is_rejected_or_returns_correct_data() {
-    let values: Vec<String> = (0..400).map(|number| format!("{number:0>200}")).collect();
-    let records = || {
-        values
-            .iter()
+fn a_tail_from_before_a_copy_has_the_copied_records() {
+    let (_dir, store) = open();
+    store.open_staging(SESSION, 1, &[SLOT]).unwrap();
+    let records = Vec::from_iter(
+        keys(100)
             .zip(1..)
-            .map(|(value, seq)| put(value, at(1, seq), value))
-    };
-    let (dir, store) = live();
+            .map(|(key, seq)| put(&key, at(1, seq), "v")),
+    );
+    let (cut, after) = (at(1, 100), Bytes::new());
+    let cursor = annulus_agent::store::CopyCursor { cut, after };
     store
-        .merge(SLOT, Copy::Live, records().collect(), None)
+        .merge_page(SLOT, SESSION, records.clone(), cursor)
+        .unwrap();
+    assert!(row_count(&store) < 120, "old records are not indexed");
+    store.mark_complete(SLOT, SESSION, cut).unwrap();
+    store.promote(SESSION, &[SLOT]).unwrap();
+    for from in [0, 50, 84, 90, 100] {
+        let tail = store.above(SLOT, Some(at(1, from as u64))).unwrap();
+        assert_eq!(tail, records[from..]);
+    }
+    assert_eq!(store.holds(SLOT, &records[5]).unwrap(), Some(true));
+    assert_eq!(
+        store.holds(SLOT, &put("other", at(1, 6), "v")).unwrap(),
+        None
+    );
+}
+
+#[test]
+fn collected_tombstones_leave_the_running_digest_at_once_and_the_disk_later() {
+    let (dir, store) = live();
+    fill(&store, SLOT, keys(3_000), 1);
+    let deletes = keys(2_500)
+        .zip(3_001..)
+        .map(|(key, seq)| tombstone(&key, at(1, seq)));
+    store
+        .merge(SLOT, Copy::Live, deletes.collect(), None)
         .unwrap();
     drop(store);
-    let file = dir.path().join(super::FILE);
-    let whole = std::fs::read(&file).unwrap();
-    let mut random = fastrand::Rng::with_seed(1);
-    let (mut refused, mut served) = (0, 0);
-    for round in 0..60 {
-        let mut bytes = whole.clone();
-        let mut left = 1 << (round % 10);
-        while left > 0 {
-            let byte = &mut bytes[random.usize(..whole.len())];
-            if *byte != 0 {
-                *byte ^= 1 << random.u32(..8);
-                left -= 1;
-            }
-        }
-        std::fs::write(&file, bytes).unwrap();
-        match Store::open(dir.path()) {
-            Err(error) => {
-                refused += 1;
-                let message = error.to_string();
-                assert!(
-                    message.contains("damaged") && message.contains("--dead"),
-                    "{message}"
-                );
-            }
-            Ok(store) => {
-                served += 1;
-                for text in &values {
-                    let expected = Some(Some(Bytes::copy_from_slice(text.as_bytes())));
-                    assert_eq!(value(&store, text), expected, "round {round}");
-                }
-            }
-        }
-    }
-    assert!(
-        refused > 30 && served > 0,
-        "{refused} refused, {served} served"
-    );
+    let store = Store::open(dir.path()).unwrap();
+    assert_eq!(store.newest_tombstone(SLOT).unwrap(), Some(at(1, 5_500)));
+    store.collect(Copy::Live, &[(SLOT, at(1, 5_400))]).unwrap();
+    until("the tombstones to go", || {
+        assert!(has_true_digest(&store, SLOT));
+        row_count(&store) == 2 * 500 + 3 * 100
+    });
+    assert_eq!(store.digest(SLOT, Copy::Live, None).unwrap().records, 600);
 }
 
 #[test]
-fn opening_fails_if_the_file_is_locked_or_has_an_unknown_format() {
-    let (dir, store) = open();
-    let second = Store::open(dir.path()).unwrap_err();
-    assert!(
-        matches!(second, super::OpenError::Engine { .. }),
-        "{second}"
-    );
-    drop(store);
-    {
-        let database = redb::Database::create(dir.path().join(super::FILE)).unwrap();
-        let txn = database.begin_write().unwrap();
-        txn.open_table(super::META)
-            .unwrap()
-            .insert(super::FORMAT_KEY, 99)
-            .unwrap();
-        txn.commit().unwrap();
+fn the_files_shrink_after_replicas_are_dropped() {
+    let dir = scratch();
+    let store = open_on(crate::engine::FJALL, dir.path());
+    let slots = Vec::from_iter((0..40).map(Slot));
+    store.open_live(&slots).unwrap();
+    for slot in &slots {
+        store.begin_reign(&[(*slot, Epoch(1))]).unwrap();
+        // One replica fills whole tables, and the others share theirs.
+        fill(
+            &store,
+            *slot,
+            keys(if slot.0 == 1 { 3_000 } else { 60 }),
+            4_000,
+        );
     }
-    assert!(matches!(
-        Store::open(dir.path()),
-        Err(super::OpenError::Format { found: 99, .. })
-    ));
-}
-
-#[test]
-fn a_newer_storage_engine_format_is_not_reported_as_corruption() {
-    let (dir, store) = open();
-    drop(store);
-    let path = dir.path().join(super::FILE);
-    let mut bytes = std::fs::read(&path).unwrap();
-    // The first byte of each of redb's two commit slots is the file format version.
-    (bytes[64], bytes[192]) = (99, 99);
-    std::fs::write(&path, &bytes).unwrap();
-    let error = Store::open(dir.path()).unwrap_err().to_string();
-    assert!(
-        error.contains("newer version") && !error.contains("damaged"),
-        "{error}"
-    );
-    assert!(std::fs::read(&path).unwrap() == bytes);
+    let tables = dir.path().join("fjall/keyspaces");
+    assert!(used_bytes(&tables) > 15_000_000);
+    store.retain(SESSION, &slots[1..]).unwrap();
+    store.drop_retained(SESSION, &slots[1..]).unwrap();
+    until("the space to return", || used_bytes(&tables) < 5_000_000);
+    until("the rows to go", || row_count(&store) == 2 * 60);
+    assert!(has_true_digest(&store, slots[0]));
 }
 
 #[test]
@@ -607,7 +679,9 @@ fn queued_writes_share_a_disk_sync() {
 /// A redb row guard does not keep its page from being reused. redb's assertions catch that mistake.
 #[test]
 fn reads_concurrent_with_writes_never_see_a_reused_page() {
-    let (_dir, store) = live();
+    let dir = scratch();
+    let store = open_on(crate::engine::REDB, dir.path());
+    store.open_live(&[SLOT]).unwrap();
     let value = "v".repeat(300);
     let keys: Vec<_> = (0..50).map(|key| format!("k{key}")).collect();
     let first = keys
@@ -697,7 +771,9 @@ fn divergent_records_are_replaced_by_the_owners_and_newer_writes_are_kept() {
     assert_eq!(digest.digest, naive([kept.clone(), newer.clone()]));
     let versions: Result<Vec<_>, _> = store.versions(SLOT, Copy::Live, None).unwrap().collect();
     let held = [&kept, &newer].map(|record| (record.key.clone(), record.version));
-    assert_eq!(versions.unwrap(), held);
+    let mut versions = versions.unwrap();
+    versions.sort();
+    assert_eq!(versions, held);
     let above: Vec<_> = store
         .versions(SLOT, Copy::Live, Some(at(1, 1)))
         .unwrap()

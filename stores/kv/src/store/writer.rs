@@ -11,15 +11,14 @@ use std::{
     collections::HashSet,
     sync::{
         Arc,
-        mpsc::{Receiver, SyncSender, TryRecvError, TrySendError},
+        mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, TrySendError},
     },
     thread::JoinHandle,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use annulus_agent::store::{Record, StoreError};
 use annulus_ring::{Epoch, Slot};
-use redb::Durability;
 
 use super::{
     Shared, StoreFault,
@@ -27,12 +26,15 @@ use super::{
     in_place::InPlace,
     merge::{Batch, Fault, Merge, Outcome},
 };
+use crate::engine::EngineError;
 
 /// The capacity of the job queue. `MAX_PENDING` limits an owner's writes before they get here.
 const QUEUE_CAPACITY: usize = 32_768;
 /// Limits on the jobs and payload bytes of one transaction.
 const MAX_JOBS: usize = 4_096;
-const MAX_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 4 << 20;
+/// How often the engine's background work is looked after.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Called on the writer's thread once the job is durable, or failed.
 pub(crate) type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
@@ -70,7 +72,7 @@ impl Job {
     }
 }
 
-/// The handle for submitting jobs. Dropping it ends the thread and closes the database.
+/// The handle for submitting jobs.
 pub(super) enum Writer {
     /// Jobs run on a dedicated thread.
     Thread {
@@ -144,11 +146,12 @@ impl Writer {
 }
 
 fn sender(jobs: &Option<SyncSender<Job>>) -> &SyncSender<Job> {
-    jobs.as_ref().expect("taken only when dropped")
+    jobs.as_ref().expect("taken only when the store closes")
 }
 
-impl Drop for Writer {
-    fn drop(&mut self) {
+impl Writer {
+    /// Finishes the queued jobs and ends the thread.
+    pub fn stop(&mut self) {
         let Self::Thread { jobs, thread } = self else {
             return;
         };
@@ -170,7 +173,7 @@ fn full() -> StoreError {
     }
 }
 
-/// Marks the store as failed if the writer thread panics, for example on an assertion in redb.
+/// Marks the store as failed if the writer thread panics, for example on an assertion in the engine.
 struct PanicGuard<'a>(&'a Shared);
 
 impl Drop for PanicGuard<'_> {
@@ -186,12 +189,14 @@ impl Drop for PanicGuard<'_> {
 fn run(mut committer: Committer, waiting: &Receiver<Job>) {
     let shared = committer.shared.clone();
     let _panic_guard = PanicGuard(&shared);
+    let mut upkeep_at = Instant::now() + UPKEEP_INTERVAL;
     loop {
         let mut jobs = Vec::new();
         if !committer.sweeping {
-            match waiting.recv() {
+            match waiting.recv_timeout(upkeep_at.saturating_duration_since(Instant::now())) {
                 Ok(job) => jobs.push(job),
-                Err(_) => return,
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
             }
         }
         let mut bytes = 0;
@@ -210,8 +215,12 @@ fn run(mut committer: Committer, waiting: &Receiver<Job>) {
         // compute for a long time, so for them only the commit is timed.
         let timed = jobs.iter().all(|job| matches!(job.work, Work::Merge(_)));
         *shared.committing_since() = timed.then(tokio::time::Instant::now);
-        let done = committer.execute(jobs);
+        let mut done = committer.execute(jobs);
         *shared.committing_since() = None;
+        if done.is_ok() && upkeep_at <= Instant::now() {
+            done = committer.upkeep();
+            upkeep_at = Instant::now() + UPKEEP_INTERVAL;
+        }
         if let Err(fault) = done {
             while let Ok(job) = waiting.recv() {
                 job.refuse(&fault);
@@ -255,7 +264,9 @@ impl Committer {
                         // Measure before the callbacks release the writes' claims on disk space.
                         self.shared.space();
                     }
-                    self.shared.publish(outcome, answers.len());
+                    if let Some(outcome) = outcome {
+                        self.shared.publish(outcome, answers.len());
+                    }
                     for (done, answer) in answers {
                         done(answer);
                     }
@@ -273,6 +284,36 @@ impl Committer {
             }
         }
         Ok(())
+    }
+
+    /// Lets the engine return disk space, and acts on what it reports.
+    fn upkeep(&mut self) -> Result<(), StoreFault> {
+        let shared = self.shared.clone();
+        let fail = |error: EngineError| {
+            let fault = StoreFault::engine("maintain the data files", &error);
+            tracing::error!(error = %fault, "storage failed, rejecting all further writes");
+            shared.fail_with(fault.clone());
+            fault
+        };
+        let catalog = &self.catalog;
+        // Deletions that had to wait for the engine, or for a repair, are tried again.
+        self.sweeping |= !(catalog.dropped.is_empty() && catalog.unswept.is_empty());
+        let live_bytes = catalog.dropped.is_empty().then(|| catalog.footprint());
+        let upkeep = shared.engine.maintain(live_bytes).map_err(fail)?;
+        shared.compactions.inc_by(upkeep.compactions);
+        let Some(lost) = upkeep.unreadable else {
+            return Ok(());
+        };
+        let mark = || {
+            let lost = lost.clone();
+            let work = Work::Other(Box::new(move |batch| batch.mark_damaged(&lost)));
+            let done: Done = Box::new(|_| {});
+            vec![Job { work, done }]
+        };
+        self.execute(mark())?;
+        shared.engine.discard_unreadable().map_err(fail)?;
+        // A read-back may have found the rows in a cache just before.
+        self.execute(mark())
     }
 }
 
@@ -301,26 +342,26 @@ fn take_term_starts(jobs: &mut Vec<Job>) -> Vec<Job> {
 
 type Answers = Vec<(Done, Result<(), StoreError>)>;
 
-/// Runs the jobs in one transaction. If `synced`, it also deletes some rows of dropped replicas and
+/// Runs the jobs in one commit. If `synced`, it also deletes some rows of dropped replicas and
 /// collected tombstones, and the returned flag says whether more may remain.
 fn commit(
     catalog: &mut Catalog,
     shared: &Shared,
     jobs: Vec<Job>,
     synced: bool,
-) -> Result<(Answers, Outcome, bool), (StoreFault, Vec<Done>)> {
+) -> Result<(Answers, Option<Outcome>, bool), (StoreFault, Vec<Done>)> {
     let mut answers: Answers = Vec::with_capacity(jobs.len());
     let mut jobs = jobs.into_iter();
-    let result = (|| -> Result<(Outcome, bool), Fault> {
-        let mut changes = shared.lock_writes();
+    let result = (|| -> Result<(Option<Outcome>, bool), Fault> {
         if let Some(fault) = shared.broken.get() {
             return Err(Fault::Refused(fault.clone().into()));
         }
-        let mut txn = shared.file().database.begin_write()?;
-        if !synced {
-            txn.set_durability(Durability::None)?;
+        let mut batch = Batch::open(shared, catalog);
+        // First, because it scans the engine's rows, which lack the jobs' changes.
+        let swept = synced && batch.sweep()?;
+        if jobs.len() == 0 && batch.is_empty() {
+            return Ok((None, swept));
         }
-        let mut batch = Batch::open(&txn, catalog, changes.as_mut())?;
         for job in jobs.by_ref() {
             let done = match job.work {
                 Work::Merge(merge) => batch.merge(merge),
@@ -336,8 +377,8 @@ fn commit(
                 }
             }
         }
-        let more = synced && batch.sweep()?;
-        let mut outcome = batch.close()?;
+        let more = swept || batch.added_sweeping();
+        let (changes, mut outcome) = batch.close();
         outcome
             .noted
             .drain(..)
@@ -345,7 +386,9 @@ fn commit(
         let started = Instant::now();
         let timed_since = *shared.committing_since();
         *shared.committing_since() = timed_since.or(Some(tokio::time::Instant::now()));
-        let committed = txn.commit();
+        let committed = shared
+            .engine
+            .commit(changes, outcome.summary.commits, synced);
         *shared.committing_since() = timed_since;
         committed?;
         if synced {
@@ -353,7 +396,7 @@ fn commit(
                 .commit_seconds
                 .observe(started.elapsed().as_secs_f64());
         }
-        Ok((outcome, more))
+        Ok((Some(outcome), more))
     })();
     match result {
         Ok((outcome, more)) => Ok((answers, outcome, more)),

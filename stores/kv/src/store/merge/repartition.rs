@@ -14,7 +14,7 @@ impl Batch<'_> {
             .map(|(slot, _)| self.find(*slot, Copy::Staging(session)));
         let areas: Vec<AreaId> = areas.collect::<Result<_, _>>()?;
         for (id, (_, record)) in areas.into_iter().zip(records) {
-            self.store_row(id, record, false)?;
+            self.store_row(id, record)?;
         }
         Ok(())
     }

@@ -1,0 +1,49 @@
+use std::{
+    ops::ControlFlow,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use super::*;
+
+const KEYS: u32 = 200;
+
+/// Sets every key to `round`. With the smallest memtable, every few rounds cause a flush.
+fn write_round(engine: &dyn Engine, round: u8) {
+    let value = Bytes::from(vec![round; 1_000]);
+    let change = |key: u32| (key.to_be_bytes().to_vec().into(), Some(value.clone()));
+    let changes = Vec::from_iter((0..KEYS).map(change));
+    engine.commit(&changes, false).unwrap();
+}
+
+/// The round of each key.
+fn rounds(snapshot: &dyn Snapshot) -> Vec<u8> {
+    let mut rounds = Vec::new();
+    let scanned = snapshot.range(&[0][..]..&[1], &mut |_, value| {
+        rounds.push(value[0]);
+        ControlFlow::Continue(())
+    });
+    scanned.map(|()| rounds).unwrap()
+}
+
+#[test]
+fn snapshots_show_whole_commits_and_outlast_flushes_and_compactions() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path(), 4 << 20).unwrap();
+    write_round(&*engine, 0);
+    let (first, is_done) = (engine.snapshot().unwrap(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Relaxed) {
+                let rounds = rounds(&*engine.snapshot().unwrap());
+                assert_eq!(rounds, [rounds[0]; KEYS as usize]);
+            }
+        });
+        (1..=100).for_each(|round| write_round(&*engine, round));
+        is_done.store(true, Relaxed);
+    });
+    assert_eq!(rounds(&*first), [0; KEYS as usize]);
+    assert_eq!(first.get(&[0; 4]).unwrap().unwrap()[0], 0);
+    // An old snapshot keeps none of the tables that were written and replaced since.
+    let tables = crate::file_system::used_bytes(&dir.path().join("keyspaces"));
+    assert!(tables < 6_000_000, "{tables} bytes");
+}

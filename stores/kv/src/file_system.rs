@@ -1,0 +1,29 @@
+//! Measures file systems and directories.
+
+use std::{os::unix::fs::MetadataExt, path::Path};
+
+/// The size of a file system, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FileSystem {
+    pub available: u64,
+    pub total: u64,
+}
+
+impl FileSystem {
+    /// `None` if the file system of `path` does not tell its size.
+    pub fn of(path: &Path) -> Option<Self> {
+        let disk = rustix::fs::statvfs(path).ok()?;
+        (disk.f_blocks > 0).then(|| Self {
+            available: disk.f_bavail.saturating_mul(disk.f_frsize),
+            total: disk.f_blocks.saturating_mul(disk.f_frsize),
+        })
+    }
+}
+
+/// The disk space that a file or a directory tree takes. What cannot be read counts as nothing.
+pub(crate) fn used_bytes(path: &Path) -> u64 {
+    match path.read_dir() {
+        Ok(entries) => entries.flatten().map(|one| used_bytes(&one.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.blocks() * 512),
+    }
+}

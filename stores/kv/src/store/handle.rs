@@ -1,0 +1,228 @@
+//! The open engine. After a write that found no space, it is closed and opened again, because an engine
+//! cannot be expected to go on. Snapshots are therefore kept here, where they can be closed with it.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    ops::{ControlFlow, Range},
+    sync::{
+        Arc, Mutex, RwLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use tracing::warn;
+
+use super::{commit_mark::CommitMark, disk::Disk};
+use crate::{
+    engine::{Change, Engine, EngineError, Result, Snapshot, Upkeep},
+    lock, read_lock, write_lock,
+};
+
+/// A scan lets the engine close after this many bytes.
+const SCAN_PIECE_BYTES: usize = 4 << 20;
+/// The assumed bytes on disk per commit, besides twice its rows.
+const COMMIT_BYTES: u64 = 64 << 10;
+/// An engine that stops twice within this time, on a disk that is not full, has another problem.
+const MIN_STOP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What an engine in a data directory has, and a simulated one lacks.
+pub(super) struct Files {
+    pub disk: Arc<Disk>,
+    pub mark: CommitMark,
+    pub open: Box<dyn Fn() -> Result<Box<dyn Engine>> + Send + Sync>,
+}
+
+pub(super) struct Handle {
+    open: RwLock<Option<Open>>,
+    files: Option<Files>,
+    next_view: AtomicU64,
+    writing: Mutex<Writing>,
+}
+
+struct Open {
+    // Dropped before the engine.
+    snapshots: Mutex<HashMap<u64, Arc<dyn Snapshot>>>,
+    engine: Box<dyn Engine>,
+}
+
+#[derive(Default)]
+struct Writing {
+    /// The changes since the last sync, which reopening may lose.
+    unsynced: BTreeMap<Bytes, Option<Bytes>>,
+    last_stop: Option<Instant>,
+}
+
+impl Open {
+    fn new(engine: Box<dyn Engine>) -> Self {
+        let snapshots = Mutex::default();
+        Self { snapshots, engine }
+    }
+}
+
+fn closed() -> EngineError {
+    EngineError::Other("the storage engine was closed or reopened; retry".into())
+}
+
+impl Handle {
+    pub fn new(engine: Box<dyn Engine>, files: Option<Files>) -> Arc<Self> {
+        Arc::new(Self {
+            open: RwLock::new(Some(Open::new(engine))),
+            files,
+            next_view: AtomicU64::new(0),
+            writing: Mutex::default(),
+        })
+    }
+
+    pub fn disk(&self) -> Option<&Disk> {
+        self.files.as_ref().map(|files| &*files.disk)
+    }
+
+    pub fn close(&self) {
+        *write_lock(&self.open) = None;
+    }
+
+    fn with<T>(&self, call: impl FnOnce(&Open) -> Result<T>) -> Result<T> {
+        call(read_lock(&self.open).as_ref().ok_or_else(closed)?)
+    }
+
+    /// Reads wait meanwhile.
+    fn reopen(&self, files: &Files) -> Result<()> {
+        let mut open = write_lock(&self.open);
+        *open = None;
+        *open = Some(Open::new((files.open)()?));
+        Ok(())
+    }
+
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.with(|open| open.engine.get(key))
+    }
+
+    pub fn view(self: &Arc<Self>) -> Result<View> {
+        let id = self.next_view.fetch_add(1, Relaxed);
+        self.with(|open| {
+            let snapshot = open.engine.snapshot()?;
+            lock(&open.snapshots).insert(id, snapshot.into());
+            Ok(())
+        })?;
+        let handle = self.clone();
+        Ok(View { handle, id })
+    }
+
+    /// Commits `changes` as the store's commit `number`. On a full disk, it uses the ballast and then waits.
+    pub fn commit(&self, mut changes: Vec<Change>, number: u64, sync: bool) -> Result<()> {
+        let Some(files) = &self.files else {
+            return self.with(|open| open.engine.commit(&changes, sync));
+        };
+        let mut writing = lock(&self.writing);
+        let sizes = changes.iter();
+        let sizes = sizes.map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
+        let bytes = COMMIT_BYTES + 2 * sizes.sum::<usize>() as u64;
+        let mut has_failed = false;
+        files.disk.write(|| {
+            files.disk.probe(bytes, has_failed)?;
+            if has_failed {
+                warn!("reopening the storage engine after a failed write");
+                self.reopen(files)?;
+                writing.unsynced.extend(changes.drain(..));
+                changes.extend(std::mem::take(&mut writing.unsynced));
+            }
+            has_failed = true;
+            match self.with(|open| open.engine.commit(&changes, sync)) {
+                Err(EngineError::Stopped) if writing.may_be_full(&files.disk) => {
+                    Err(EngineError::NoSpace)
+                }
+                result => result,
+            }
+        })?;
+        if sync {
+            writing.unsynced.clear();
+            files.mark.write(number);
+        } else {
+            writing.unsynced.extend(changes);
+        }
+        Ok(())
+    }
+
+    pub fn drop_range(&self, range: &Range<Bytes>) -> Result<bool> {
+        self.with(|open| open.engine.drop_range(&range.start[..]..&range.end[..]))
+    }
+
+    pub fn maintain(&self, live_bytes: Option<u64>) -> Result<Upkeep> {
+        let upkeep = self.with(|open| open.engine.maintain(live_bytes))?;
+        if let Some(disk) = self.disk() {
+            disk.set_starved(upkeep.needs_space);
+        }
+        Ok(upkeep)
+    }
+
+    /// Call it right after a synced commit.
+    pub fn discard_unreadable(&self) -> Result<()> {
+        self.with(|open| open.engine.discard_unreadable())?;
+        let files = self.files.as_ref();
+        files.map_or(Ok(()), |files| files.disk.write(|| self.reopen(files)))
+    }
+}
+
+impl Writing {
+    /// Whether a lack of space may explain why the engine has stopped.
+    fn may_be_full(&mut self, disk: &Disk) -> bool {
+        disk.measure().is_some_and(|space| space.full)
+            || (self.last_stop.replace(Instant::now()))
+                .is_none_or(|last| last.elapsed() > MIN_STOP_INTERVAL)
+    }
+}
+
+/// A snapshot of the engine. Its reads fail once the engine was closed or reopened.
+pub(super) struct View {
+    handle: Arc<Handle>,
+    id: u64,
+}
+
+impl View {
+    fn with<T>(&self, call: impl FnOnce(&dyn Snapshot) -> Result<T>) -> Result<T> {
+        self.handle.with(|open| {
+            let snapshot = lock(&open.snapshots).get(&self.id).cloned();
+            call(&*snapshot.ok_or_else(closed)?)
+        })
+    }
+
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.with(|snapshot| snapshot.get(key))
+    }
+
+    /// Visits the rows of `range` in order. `visit` must not call the engine.
+    pub fn scan(
+        &self,
+        range: Range<Bytes>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let mut next = Some(range.start);
+        while let Some(from) = next.take().filter(|from| *from < range.end) {
+            let mut bytes = 0;
+            self.with(|snapshot| {
+                snapshot.range(&from[..]..&range.end[..], &mut |key, row| {
+                    if bytes >= SCAN_PIECE_BYTES {
+                        next = Some(Bytes::copy_from_slice(key));
+                        return ControlFlow::Break(());
+                    }
+                    bytes += key.len() + row.len();
+                    visit(key, row)
+                })
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for View {
+    fn drop(&mut self) {
+        drop(self.handle.with(|open| {
+            // Released after the lock, because that may delete files.
+            let snapshot = lock(&open.snapshots).remove(&self.id);
+            drop(snapshot);
+            Ok(())
+        }));
+    }
+}
