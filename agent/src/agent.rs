@@ -94,6 +94,7 @@ impl Agent {
         tasks.spawn("witness", witness::run(shared.clone()));
         tasks.spawn("catch-up after a start", transfer::resume(shared.clone()));
         tasks.spawn("healing", transfer::heal(shared.clone()));
+        tasks.spawn("scrub", transfer::scrub(shared.clone()));
         tasks.spawn("cleanup", transfer::release(shared.clone()));
         tasks.spawn("tombstone collection", transfer::collect(shared.clone()));
         let serving = transfer::serve_catch_ups(shared.clone(), new_catch_ups);
@@ -193,12 +194,12 @@ impl Agent {
         hand_over::run(&self.shared, away, timeout).await
     }
 
-    /// Registers [`Self::metrics`] and the load and timing metrics under the prefix `annulus_agent`.
+    /// Registers [`Self::metrics`] and the load, timing and scrub metrics under the prefix `annulus_agent`.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);
-        registry
-            .sub_registry_with_prefix("annulus_agent")
-            .register_collector(Box::new(self.shared.telemetry.clone()));
+        let registry = registry.sub_registry_with_prefix("annulus_agent");
+        self.shared.damage.register(registry);
+        registry.register_collector(Box::new(self.shared.telemetry.clone()));
     }
 
     /// The agent's counters and gauges. Use [`Self::register_metrics`] to export them.

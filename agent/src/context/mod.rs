@@ -18,9 +18,9 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, faults::Faults, intake::Intake, reachability::Detours, read_back::ReadBacks,
-        restart::Restart, space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry,
-        throttle::Throttles,
+        board::Board, damage::Damage, faults::Faults, intake::Intake, reachability::Detours,
+        read_back::ReadBacks, restart::Restart, space::DiskSpace, suspect::SuspectReplicas,
+        telemetry::Telemetry, throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
@@ -32,6 +32,7 @@ use crate::{
 };
 
 pub(crate) mod board;
+pub(crate) mod damage;
 mod faults;
 pub(crate) mod intake;
 mod reachability;
@@ -90,6 +91,7 @@ pub(crate) struct Shared {
     pub serving_whole: Arc<Semaphore>,
     pub scans: Semaphore,
     pub read_backs: ReadBacks,
+    pub damage: Damage,
     /// The newest directive whose epoch this node has adopted.
     pub directive: watch::Sender<Arc<Directive>>,
     pub leader: watch::Sender<Option<Leader>>,
@@ -108,7 +110,7 @@ pub(crate) struct Shared {
     pub adoption_error: watch::Sender<Option<String>>,
     pub stop: CancellationToken,
     pub numbering: SlotNumbering,
-    /// Staging replicas that failed a shadow read.
+    /// Staging replicas that failed a shadow read or are damaged.
     pub suspects: SuspectReplicas,
     pub detours: Detours,
     /// Set while this node takes part in a repartition.
@@ -157,6 +159,7 @@ impl Shared {
             serving_whole: Arc::new(Semaphore::new(SERVED_AT_ONCE)),
             scans: Semaphore::new(SCANS_AT_ONCE),
             read_backs: ReadBacks::default(),
+            damage: Damage::default(),
             directive: watch::Sender::default(),
             leader: watch::Sender::new(None),
             repair_requests: Mutex::default(),

@@ -10,19 +10,25 @@ use std::{
 
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use tokio::{sync::SemaphorePermit, time::Instant};
-use tracing::error;
 
 use super::Shared;
 use crate::{
     store::{Copy, DigestAt, RangeStore, StoreError},
-    types::{slot_set::SlotSet, sync::lock},
+    types::sync::lock,
 };
 
 /// A read-back counts for this many times its duration, so repeats use a thousandth of the disk's time.
 const VALIDITY_FACTOR: u32 = 1_000;
 const MAX_VALIDITY: Duration = Duration::from_secs(24 * 3_600);
-/// How long damage is reported after it was found.
-const DAMAGE_REPORT_DURATION: Duration = Duration::from_secs(3_600);
+
+/// The result of a read-back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scan {
+    Intact,
+    Damaged,
+    /// The store keeps no running digests.
+    Unsupported,
+}
 
 /// A replica, and the verification that needs its digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,20 +67,12 @@ struct Key {
 pub(crate) struct ReadBacks {
     /// When each read-back expires.
     valid: Mutex<BTreeMap<Key, Instant>>,
-    /// The last damaged slot, and when it was found.
-    damage: Mutex<Option<(Slot, Instant)>>,
 }
 
 impl ReadBacks {
     /// Makes the next digest of this slot read it back again.
     pub(crate) fn forget(&self, slot: Slot) {
         lock(&self.valid).retain(|key, _| key.subject.slot != slot);
-    }
-
-    /// A slot that was recently found damaged.
-    pub(crate) fn damaged(&self) -> Option<Slot> {
-        let (slot, at) = (*lock(&self.damage))?;
-        (at.elapsed() < DAMAGE_REPORT_DURATION).then_some(slot)
     }
 }
 
@@ -136,67 +134,64 @@ impl Shared {
         }
     }
 
-    /// Scans the replica, whether or not an earlier read-back still counts.
+    /// Scans the replica, whether or not an earlier read-back still counts. Fails if it is damaged.
     pub(crate) fn read_back(
         &self,
         store: &dyn RangeStore,
         subject: Subject,
     ) -> Result<(), StoreError> {
-        let key = self.read_back_key(subject);
-        let (began, mut is_damaged) = (Instant::now(), false);
-        let scanned = store.read_back(subject.slot, subject.copy, &mut || {
+        if self.scan(store, subject)? != Scan::Damaged {
+            return Ok(());
+        }
+        let slot = subject.slot;
+        Err(StoreError::Backend {
+            doing: "read a replica back",
+            source: format!("the records of slot {slot} differ from their digest").into(),
+        })
+    }
+
+    /// Scans the replica, and takes it out of use if it is damaged. Blocks.
+    pub(crate) fn scan(
+        &self,
+        store: &dyn RangeStore,
+        subject: Subject,
+    ) -> Result<Scan, StoreError> {
+        let Subject { slot, copy, .. } = subject;
+        let (key, findings) = (
+            self.read_back_key(subject),
+            self.damage.findings(slot, copy),
+        );
+        let (began, mut is_damaged, mut is_recorded) = (Instant::now(), false, false);
+        let scanned = store.read_back(slot, copy, &mut || {
             is_damaged = true;
-            self.distrust(subject)
-        })?;
-        if is_damaged {
-            self.read_backs.forget(subject.slot);
-            let text = format!(
-                "the records of slot {} differ from their digest",
-                subject.slot
-            );
-            return Err(StoreError::Backend {
-                doing: "read a replica back",
-                source: text.into(),
-            });
+            if !is_recorded {
+                self.distrust(slot, copy)?;
+                is_recorded = true;
+            }
+            Ok(())
+        });
+        match scanned {
+            _ if is_damaged => return Ok(Scan::Damaged),
+            Err(StoreError::Damaged { .. }) => {
+                // The store has kept the damage, so the next scan repeats a record that fails here.
+                let _repeated = self.distrust(slot, copy);
+                return Ok(Scan::Damaged);
+            }
+            Err(error) => return Err(error),
+            Ok(false) => return Ok(Scan::Unsupported),
+            Ok(true) => {}
         }
         let (now, validity) = (Instant::now(), began.elapsed() * VALIDITY_FACTOR);
         // Small slots are cheap to read again, and too many to remember.
-        let is_large = scanned && validity >= Duration::from_secs(1);
-        if is_large
-            && !matches!(
-                store.running_digest(subject.slot, subject.copy, None),
-                Ok(None)
-            )
-        {
+        let is_large = validity >= Duration::from_secs(1);
+        if is_large && !matches!(store.running_digest(slot, copy, None), Ok(None)) {
             let mut valid = lock(&self.read_backs.valid);
             valid.retain(|_, until| now < *until);
-            valid.insert(key, now + validity.min(MAX_VALIDITY));
-        }
-        Ok(())
-    }
-
-    /// Makes a damaged live replica count as old: it gives up ownership, and is repaired from the next
-    /// owner. Otherwise its damage would be copied to the other replicas.
-    fn distrust(&self, Subject { slot, copy, .. }: Subject) -> Result<(), StoreError> {
-        error!(%slot, %copy, "the replica's records differ from their digest; check the disk");
-        *lock(&self.read_backs.damage) = Some((slot, Instant::now()));
-        self.board.touch();
-        let view = self.guard.view();
-        // If the owner alone acknowledges writes, no other replica may take over, and the slot would stop.
-        if copy != Copy::Live || (view.owns(slot) && view.confirmations(slot) <= 1) {
-            return Ok(());
-        }
-        self.change_old(|old| {
-            if old.slots.is_empty() {
-                *old = SlotSet::of(&view, [slot]);
-            } else if !old.contains(&view, slot) {
-                old.slots.insert(slot);
+            // Another scan may have found damage meanwhile.
+            if self.damage.findings(slot, copy) == findings {
+                valid.insert(key, now + validity.min(MAX_VALIDITY));
             }
-        });
-        let saved = self.marks.advance();
-        saved.map(drop).map_err(|error| StoreError::Backend {
-            doing: "record a damaged replica",
-            source: error.to_string().into(),
-        })
+        }
+        Ok(Scan::Intact)
     }
 }

@@ -1,4 +1,4 @@
-//! Staging replicas that failed a shadow read.
+//! Staging replicas that failed a shadow read or are damaged.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ impl SuspectReplicas {
         });
     }
 
-    /// Returns whether this replica failed a shadow read, and clears that flag.
+    /// Returns whether this replica must be copied again, and clears that flag.
     pub(crate) fn take(&self, session: SessionId, slot: Slot) -> bool {
         let mut taken = false;
         self.0.send_if_modified(|suspects| {

@@ -2,6 +2,7 @@
 
 pub(crate) mod adopt;
 pub(crate) mod hand_over;
+mod integrity;
 pub(crate) mod load;
 pub(crate) mod monitor;
 mod problem;

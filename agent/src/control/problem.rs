@@ -2,35 +2,43 @@
 
 use annulus_proto::v1::{Problem, problem::Severity};
 
-use crate::{context::Shared, guard::trust::shared_slots, store::Health};
+use super::integrity;
+use crate::{
+    context::Shared, guard::trust::shared_slots, identity::integrity::now_seconds, store::Health,
+};
 
 /// The first feature level at which the leader fails over single slots of a running node.
 const FAILS_OVER_BY_SLOT: u32 = 3;
 
-/// Combines the store's health with a stalled disk, a restored directory or a failure to adopt an
-/// epoch.
+/// Combines the store's health with a stalled disk, damaged records, a restored directory, a failure to
+/// adopt an epoch or an overdue scrub.
 pub(super) fn current(shared: &Shared) -> Option<Problem> {
     let mut health = shared.store.inner().health();
     let mut failure = shared.adoption_error.borrow().clone();
     let (view, trust) = (shared.guard.view(), shared.guard.trust());
-    let damage = shared.read_backs.damaged().map(|slot| {
-        format!("the records of slot {slot} differed from their digest; check the disk")
-    });
-    failure = failure.or_else(|| damage.clone());
-    if !trust.old.slots.is_empty() {
-        let restored = "its data directory was restored from an older copy or replaced";
-        let text = format!(
-            "{}; {} replica(s) wait to be verified",
-            damage.as_deref().unwrap_or(restored),
+    let (old, damage, scrub) = {
+        let marks = shared.marks.get();
+        (marks.old.slots.clone(), marks.damage.clone(), marks.scrub)
+    };
+    let damaged = &damage.unrepaired.slots;
+    if !old.is_subset(damaged) {
+        failure = Some(format!(
+            "its data directory was restored from an older copy or replaced; {} replica(s) wait to be \
+             verified",
             shared.untrusted().len()
-        );
-        let owns_old =
-            || shared_slots(&view).any(|slot| view.owns(slot) && trust.is_old(&view, slot));
-        if shared.identity.get().format < FAILS_OVER_BY_SLOT && owns_old() {
-            health = Health::Down(text);
-        } else {
-            failure = Some(text);
-        }
+        ));
+    }
+    let waiting = Vec::from_iter(damaged.intersection(&old).copied());
+    let now = now_seconds();
+    let notes = [
+        integrity::loss(&damage, view.converted, &shared.config.dir),
+        integrity::repair(&damage, &waiting, now),
+        integrity::scrub(&scrub, now),
+    ];
+    let owns_old = || shared_slots(&view).any(|slot| view.owns(slot) && trust.is_old(&view, slot));
+    if !old.is_empty() && shared.identity.get().format < FAILS_OVER_BY_SLOT && owns_old() {
+        let text = failure.take();
+        health = Health::Down(text.unwrap_or_else(|| "it owns a damaged replica".to_owned()));
     }
     if let Some(age) = shared.stalled_for() {
         let (dir, seconds) = (shared.config.dir.display(), age.as_secs());
@@ -38,15 +46,15 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
             "a write to the disk of {dir} has been stalled for {seconds} s; check the disk"
         ));
     }
-    let (severity, message) = match (health, failure) {
-        (Health::Healthy, failure) => (Severity::Warning, failure?),
-        (Health::Warning(text), None) => (Severity::Warning, text),
-        (Health::Warning(text), Some(failure)) => (Severity::Warning, format!("{failure}; {text}")),
-        (Health::Blocked(text), _) => (Severity::Blocked, text),
-        (Health::Down(text), _) => (Severity::Down, text),
+    let (severity, first, second) = match health {
+        Health::Healthy => (Severity::Warning, failure, None),
+        Health::Warning(text) => (Severity::Warning, failure, Some(text)),
+        Health::Blocked(text) => (Severity::Blocked, Some(text), None),
+        Health::Down(text) => (Severity::Down, Some(text), None),
     };
-    Some(Problem {
+    let parts = Vec::from_iter([first, second].into_iter().chain(notes).flatten());
+    (!parts.is_empty()).then(|| Problem {
         severity: severity.into(),
-        message,
+        message: parts.join("; "),
     })
 }

@@ -666,7 +666,8 @@ impl ControlStream {
         out: &mpsc::Sender<v1::FromAgent>,
         everything: bool,
     ) -> Result<(), StreamError> {
-        let progress = self.shared.board.take(everything);
+        let mut progress = self.shared.board.take(everything);
+        self.shared.review_damage();
         // Read the problem after the progress, so that the leader never sees progress without a problem
         // that occurred before it.
         self.problem = problem::current(&self.shared);
@@ -680,12 +681,17 @@ impl ControlStream {
             warn!(dir = %self.shared.config.dir.display(), ?age, "a disk write is stalled; check the disk");
         }
         let restart = *self.shared.restart.get();
+        let untrusted = self.shared.untrusted();
+        // A damaged replica that an operator accepted lags, so that a failover prefers an intact one.
+        let (view, damaged) = (self.shared.guard.view(), self.shared.damaged_slots());
+        let accepted = damaged
+            .difference(&untrusted)
+            .filter(|slot| !view.owns(**slot));
+        progress.summary.behind += u32::try_from(accepted.count()).unwrap_or(0);
         let report = v1::Report {
             stopping_ms: restart.away_ms,
             catching_up: restart.catching_up,
-            untrusted_slots: (self.shared.untrusted().iter())
-                .map(|slot| slot.0)
-                .collect(),
+            untrusted_slots: untrusted.iter().map(|slot| slot.0).collect(),
             failing_peers: self.failing.iter().map(ToString::to_string).collect(),
             stalled_ms: stalled.map(|age| age.as_millis() as u64),
             problem: self.problem.clone(),

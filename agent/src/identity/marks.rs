@@ -16,7 +16,12 @@ use annulus_ring::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{IdentityError, disk::Disk, io_error};
+use super::{
+    IdentityError,
+    disk::Disk,
+    integrity::{DamageRecord, ScrubProgress},
+    io_error,
+};
 use crate::types::{simulated, slot_set::SlotSet, sync::lock};
 
 const FILE: &str = "marks";
@@ -33,8 +38,12 @@ pub(crate) struct Marks {
     jumps: Vec<(u64, u64)>,
     /// The highest mark that each peer has sent to this node.
     pub peers: BTreeMap<NodeId, (Incarnation, u64)>,
-    /// Replicas that were restored from an older copy and are not yet repaired.
+    /// Replicas that are damaged or were restored from an older copy, and are not yet repaired.
     pub old: SlotSet,
+    #[serde(default)]
+    pub damage: DamageRecord,
+    #[serde(default)]
+    pub scrub: ScrubProgress,
 }
 
 impl Marks {

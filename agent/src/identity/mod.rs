@@ -2,6 +2,7 @@
 //! and incarnation. The agent syncs state here, or in the store, before it reports it to the leader.
 
 mod disk;
+pub(crate) mod integrity;
 pub(crate) mod marks;
 pub(crate) mod view_log;
 

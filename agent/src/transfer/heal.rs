@@ -1,7 +1,7 @@
-//! Repairs the replicas of a restored or rebuilt directory, and trusts each again once it matches its owner's
-//! digest.
+//! Repairs damaged replicas and those of a restored or rebuilt directory, and trusts each again once it
+//! matches its owner's digest.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use annulus_ring::Slot;
 use futures::{StreamExt, stream};
@@ -10,7 +10,10 @@ use tracing::{debug, info};
 use super::catch_up::{AT_ONCE, compare_one};
 use crate::{context::Shared, guard::trust::shared_slots, store::Copy, types::slot_set::SlotSet};
 
-/// Repairs the replicas of a restored directory until the agent stops.
+/// The most rounds that a replica waits for its next comparison, while its scans keep finding damage.
+const MAX_SKIPPED_ROUNDS: u32 = 60;
+
+/// Repairs old and damaged replicas until the agent stops.
 pub(crate) async fn heal(shared: Arc<Shared>) {
     let work = async {
         loop {
@@ -22,8 +25,11 @@ pub(crate) async fn heal(shared: Arc<Shared>) {
 }
 
 async fn round(shared: &Arc<Shared>) {
+    shared.review_damage();
     let (view, trust) = (shared.guard.view(), shared.guard.trust());
-    let Some(own) = view.own.filter(|_| !trust.old.slots.is_empty()) else {
+    let damaged = shared.damaged_slots();
+    let has_old = !trust.old.slots.is_empty();
+    let Some(own) = view.own.filter(|_| has_old || !damaged.is_empty()) else {
         return;
     };
     // Recompute the set under the current slot numbering, without the slots that have moved away.
@@ -40,21 +46,28 @@ async fn round(shared: &Arc<Shared>) {
         let is_live = view.sets(*slot).read_set().contains(&own) && !view.unheld.contains(slot);
         is_live && !view.owns(*slot)
     };
-    let slots = Vec::from_iter(old.slots.into_iter().filter(comparable));
+    let slots = Vec::from_iter(old.slots.union(&damaged).copied().filter(comparable));
     let compare = |slot| async move {
+        let findings = shared.damage.findings(slot, Copy::Live);
+        if let Some(found) = findings
+            && found.last.elapsed() < shared.config.tend * (found.count - 1).min(MAX_SKIPPED_ROUNDS)
+        {
+            return None;
+        }
         // An empty replica lags, so the repair task is filling it. Do not fetch it twice.
         shared.store.watermark(slot, Copy::Live).await.ok()?.held?;
         let matched = compare_one(shared, slot).await;
         let matched = matched.inspect_err(|error| debug!(%error, %slot, "cannot verify a replica"));
-        matched.is_ok_and(|matched| matched).then_some(slot)
+        matched
+            .is_ok_and(|matched| matched)
+            .then_some((slot, findings))
     };
     let results = stream::iter(slots).map(compare).buffer_unordered(AT_ONCE);
     let mut results = results.ready_chunks(AT_ONCE);
     while let Some(results) = results.next().await {
-        let matched = BTreeSet::from_iter(results.into_iter().flatten());
-        shared.change_old(|old| old.slots.retain(|slot| !matched.contains(slot)));
+        shared.trust_again(results.into_iter().flatten());
     }
-    if shared.guard.trust().old.slots.is_empty() {
+    if has_old && shared.guard.trust().old.slots.is_empty() {
         info!("all old replicas were repaired and verified");
     }
 }

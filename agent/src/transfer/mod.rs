@@ -26,6 +26,7 @@ mod heal;
 mod repair;
 pub(crate) mod repartition;
 mod resume;
+mod scrub;
 mod tombstones;
 mod usage;
 mod wake;
@@ -34,6 +35,7 @@ pub(crate) use catch_up::maintain_replicas;
 pub(crate) use cleanup::release;
 pub(crate) use heal::heal;
 pub(crate) use resume::resume;
+pub(crate) use scrub::scrub;
 pub(crate) use tombstones::{collect, serve_catch_ups};
 pub(crate) use usage::report_usage;
 
@@ -97,6 +99,7 @@ impl Work {
         {
             return;
         }
+        let kept = kept.filter(|kept| self.shared.damage.can_seed(slot, *kept));
         let gain = copy::IncomingReplica::new(self.shared.clone(), session, slot, holding, kept);
         let (stop, wake) = (running.stop.clone(), running.wakers.of(slot));
         let task = self.tasks.spawn(async move {

@@ -41,7 +41,7 @@ pub struct AgentConfig {
     pub silence: Duration,
     /// How long the agent batches changes before it reports them to the leader. Default 50 ms.
     pub debounce: Duration,
-    /// How often live replicas are checked for gaps. Default 1 s.
+    /// How often live replicas are checked for gaps, and the store is asked for damaged ones. Default 1 s.
     pub tend: Duration,
     /// Connection settings, including TLS.
     pub dial: Dial,

@@ -91,7 +91,7 @@ fn restore_replicas(ring: &RingView) -> String {
         "wait for the recovering nodes in `annulus node list RING`; do not restart them".to_owned()
     } else if is_repair_blocked(ring) {
         "start the nodes with old data on their newest directories, then accept that data as \
-         `annulus status RING` describes"
+         `annulus status RING` describes; damaged replicas can only be accepted"
             .to_owned()
     } else if conditions(ring).any(|(code, _)| code == Code::DiskFull) {
         "free up space on the nodes whose disks are full; they then resume by themselves".to_owned()

@@ -1,0 +1,217 @@
+//! What happens to a replica whose records differ from their digest.
+//!
+//! ```text
+//!   live --> old: fails over, and is repaired from the owner --> matches the owner: repaired
+//!     |        '--> an operator accepts it --.
+//!     '--> an owner with w = 1 --------------'--> lost: reported until an operator clears it
+//!   staging --> copied again             retained --> seeds no copy
+//! ```
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+};
+
+use annulus_ring::{SessionId, Slot};
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
+use tokio::time::Instant;
+use tracing::{error, info, warn};
+
+use super::Shared;
+use crate::{
+    guard::NodeView,
+    identity::integrity::{DamageRecord, LatestDamage, now_seconds},
+    store::{Copy, StoreError},
+    types::{slot_set::SlotSet, sync::lock},
+};
+
+/// The file that an operator creates in the agent's directory to end the report of past damage.
+pub(crate) const CLEAR_FILE: &str = "clear-damage";
+
+/// How often and when scans have found damage in a replica since its last repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Findings {
+    pub count: u32,
+    pub last: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Damage {
+    /// Also serializes the changes of the [`DamageRecord`]. Lock it before the marks.
+    findings: Mutex<BTreeMap<(Slot, Copy), Findings>>,
+    pub scrubbed: Counter,
+    found: Counter,
+    pub lost: Gauge,
+    pub completed: Gauge,
+}
+
+impl Damage {
+    pub(crate) fn findings(&self, slot: Slot, copy: Copy) -> Option<Findings> {
+        lock(&self.findings).get(&(slot, copy)).copied()
+    }
+
+    /// Whether a copy may start from this retained replica.
+    pub(crate) fn can_seed(&self, slot: Slot, session: SessionId) -> bool {
+        self.findings(slot, Copy::Retained(session)).is_none()
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "scrubbed_replicas",
+            "Replicas that the background scrub has read back",
+            self.scrubbed.clone(),
+        );
+        registry.register(
+            "scrub_completed_timestamp_seconds",
+            "Unix time at which the last full scrub ended, or 0",
+            self.completed.clone(),
+        );
+        registry.register(
+            "damaged_replicas",
+            "Replicas whose records differed from their own digest",
+            self.found.clone(),
+        );
+        registry.register(
+            "unrepairable_ranges",
+            "Slots that may have lost records to damage, until an operator clears them",
+            self.lost.clone(),
+        );
+    }
+}
+
+impl Shared {
+    /// Takes a damaged replica out of use. The store may reset the replica's digest, and so hide the
+    /// damage from later scans, only if this succeeds. Blocks.
+    pub(super) fn distrust(&self, slot: Slot, copy: Copy) -> Result<(), StoreError> {
+        error!(%slot, %copy, "the replica's records differ from their digest; check the disk");
+        let view = self.guard.view();
+        self.record_damage(&view, slot, copy);
+        self.read_backs.forget(slot);
+        self.board.touch();
+        let failed = |text: String| StoreError::Backend {
+            doing: "record a damaged replica",
+            source: text.into(),
+        };
+        if let Copy::Staging(session) = copy {
+            if view.session() == Some(session) {
+                self.suspects.add(session, slot);
+            }
+            // A switch or a restart may come before the next attempt, so the damage must stay visible.
+            return Err(failed(format!("slot {slot} must be copied again")));
+        }
+        let saved = self.marks.advance().map(drop);
+        saved.map_err(|error| {
+            warn!(%error, %slot, "cannot record that the replica is damaged");
+            failed(error.to_string())
+        })
+    }
+
+    /// Makes a damaged live replica count as old: it gives up ownership, and is repaired from the next
+    /// owner. Otherwise its damage would be copied to the other replicas.
+    fn record_damage(&self, view: &NodeView, slot: Slot, copy: Copy) {
+        let mut findings = lock(&self.damage.findings);
+        let before = findings.get(&(slot, copy)).map_or(0, |known| known.count);
+        let (count, last) = (before.saturating_add(1), Instant::now());
+        findings.insert((slot, copy), Findings { count, last });
+        self.damage.found.inc_by(u64::from(before == 0));
+        let mut record = self.marks.get().damage.clone();
+        let (is_live, at) = (copy == Copy::Live, now_seconds());
+        record.latest = Some(LatestDamage { slot, is_live, at });
+        if is_live {
+            self.renumber_damage(view, &mut record);
+            record.unrepaired.slots.insert(slot);
+            // During a conversion the view names no own handle, but the node still owns its slots.
+            let member = (view.lookup.as_ref()).and_then(|it| it.snapshot().member(&view.node));
+            let owns = member.is_some_and(|own| view.sets(slot).owner() == Some(own.handle));
+            // If the owner alone acknowledges writes, no replica may take over, and the slot would stop.
+            if owns && view.confirmations(slot) <= 1 {
+                record.lost.insert((view.converted, slot));
+            } else {
+                self.change_old(|old| {
+                    if old.slots.is_empty() {
+                        *old = SlotSet::of(view, [slot]);
+                    } else if !old.contains(view, slot) {
+                        old.slots.insert(slot);
+                    }
+                });
+            }
+        }
+        self.marks.get().damage = record;
+    }
+
+    /// Carries damage over to the slots that a doubling made of the damaged ones. Otherwise one damaged
+    /// replica would make all of them old. A new hash replaces every replica, and leaves no damage.
+    fn renumber_damage(&self, view: &NodeView, record: &mut DamageRecord) {
+        let before = &record.unrepaired;
+        if before.converted != view.converted {
+            let factor = view.slot_count() / record.slot_count.max(1);
+            let factor = u32::try_from(factor).ok().filter(|factor| *factor > 1);
+            let factor = factor.unwrap_or(0);
+            let parts = |slot: &Slot| (slot.0 * factor..(slot.0 + 1) * factor).map(Slot);
+            self.change_old(|old| {
+                if old.converted == before.converted && old.slots.is_subset(&before.slots) {
+                    *old = SlotSet::of(view, old.slots.iter().flat_map(parts));
+                }
+            });
+            record.unrepaired = SlotSet::of(view, before.slots.iter().flat_map(parts));
+        }
+        record.slot_count = view.slot_count();
+    }
+
+    /// Updates the record after slots were renumbered or moved away, or old replicas were accepted.
+    pub(crate) fn review_damage(&self) {
+        let _findings = lock(&self.damage.findings);
+        let (view, mut record) = (self.guard.view(), self.marks.get().damage.clone());
+        let Some(own) = view.own.filter(|_| !record.unrepaired.slots.is_empty()) else {
+            return;
+        };
+        self.renumber_damage(&view, &mut record);
+        let trust = self.guard.trust();
+        let slots = &mut record.unrepaired.slots;
+        slots.retain(|slot| view.sets(*slot).write_set().contains(&own));
+        let in_use = slots.iter().filter(|slot| !trust.is_old(&view, **slot));
+        let lost = Vec::from_iter(in_use.map(|slot| (view.converted, *slot)));
+        record.lost.extend(lost);
+        self.marks.get().damage = record;
+    }
+
+    /// The slots whose live replica is damaged, as of the last [`Self::review_damage`].
+    pub(crate) fn damaged_slots(&self) -> BTreeSet<Slot> {
+        self.marks.get().damage.unrepaired.slots.clone()
+    }
+
+    /// Trusts the live replicas that matched their owner's digest. Each comes with its findings from before
+    /// the comparison, which proves nothing about damage that was found after it began.
+    pub(crate) fn trust_again(&self, matched: impl Iterator<Item = (Slot, Option<Findings>)>) {
+        let mut findings = lock(&self.damage.findings);
+        let mut repaired = BTreeSet::new();
+        for (slot, before) in matched {
+            if findings.get(&(slot, Copy::Live)) == before.as_ref() {
+                findings.remove(&(slot, Copy::Live));
+                repaired.insert(slot);
+            }
+        }
+        for slot in &repaired {
+            if self.marks.get().damage.unrepaired.slots.remove(slot) {
+                info!(%slot, "repaired a damaged replica");
+            }
+        }
+        self.change_old(|old| old.slots.retain(|slot| !repaired.contains(slot)));
+    }
+
+    /// Forgets the damage that was repaired or cannot be.
+    pub(crate) fn clear_damage(&self) {
+        self.review_damage();
+        let _findings = lock(&self.damage.findings);
+        let (view, trust) = (self.guard.view(), self.guard.trust());
+        let mut marks = self.marks.get();
+        let record = &mut marks.damage;
+        (record.unrepaired.slots).retain(|slot| trust.is_old(&view, *slot));
+        record.lost.clear();
+        record.latest = None;
+        info!("an operator cleared the report of damaged records");
+    }
+}

@@ -1,0 +1,91 @@
+//! What the scrub remembers across restarts. It is part of the [marks](super::marks), which are rewritten
+//! in place every second, so saving it needs neither a sync of its own nor free disk space.
+
+use std::{
+    collections::BTreeSet,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use annulus_ring::{Epoch, Slot};
+use serde::{Deserialize, Serialize};
+
+use crate::types::{simulated, slot_set::SlotSet};
+
+pub(crate) const DAY_SECONDS: u64 = 24 * 3_600;
+
+/// Seconds since the Unix epoch, or the simulated time.
+pub(crate) fn now_seconds() -> u64 {
+    let real = || SystemTime::now().duration_since(UNIX_EPOCH).ok();
+    simulated::clock()
+        .or_else(real)
+        .unwrap_or_default()
+        .as_secs()
+}
+
+/// The damage that was found in this directory's replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct DamageRecord {
+    /// The live replicas that have not matched an owner's digest since their damage.
+    pub unrepaired: SlotSet,
+    /// The number of slots under the numbering of `unrepaired`.
+    pub slot_count: usize,
+    /// The replicas that stayed in use with their damage, each with the epoch of its numbering.
+    pub lost: BTreeSet<(Epoch, Slot)>,
+    pub latest: Option<LatestDamage>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LatestDamage {
+    pub slot: Slot,
+    pub is_live: bool,
+    /// See [`now_seconds`].
+    pub at: u64,
+}
+
+/// The scrub's schedule and position. Times are those of [`now_seconds`].
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ScrubProgress {
+    /// When the first pass was scheduled.
+    pub since: Option<u64>,
+    /// When the next pass may begin.
+    pub due: u64,
+    pub pass: Option<Pass>,
+    /// When the last pass that read every replica ended.
+    pub completed: Option<u64>,
+    /// A slot that could not be read since then.
+    pub unread: Option<Slot>,
+}
+
+/// A running pass over the live replicas, in slot order.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Pass {
+    /// How many of `slot_count` slots are done.
+    pub done: u64,
+    pub slot_count: u64,
+    pub has_skipped: bool,
+}
+
+impl Pass {
+    /// The slot at which the pass continues, if there are `slot_count` slots by now.
+    pub(crate) fn next(self, slot_count: u64) -> u64 {
+        self.done * slot_count / self.slot_count.max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pass_continues_at_the_same_keys_after_a_doubling() {
+        let pass = Pass {
+            done: 3,
+            slot_count: 8,
+            has_skipped: false,
+        };
+        assert_eq!([pass.next(8), pass.next(16)], [3, 6]);
+        assert_eq!(Pass::default().next(8), 0);
+    }
+}
