@@ -28,6 +28,7 @@ mod retained_deletion;
 mod ring;
 mod routed_grpc;
 mod rules;
+mod scrub;
 mod shadow;
 mod tls;
 mod transition;

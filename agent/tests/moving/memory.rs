@@ -108,6 +108,10 @@ pub struct Large {
     pub scanning: Option<Box<dyn FnMut() + Send>>,
     /// Whether the next read-back finds damage.
     pub is_damaged: bool,
+    /// The replicas in which the store has met damage.
+    pub damaged: Vec<(Slot, Copy)>,
+    /// The replicas whose running digest is unknown.
+    pub unknown: Vec<(Slot, Copy)>,
 }
 
 #[derive(Default)]
@@ -339,8 +343,11 @@ impl RangeStore for MemoryStore {
         copy: Copy,
         cut: Option<Position>,
     ) -> Result<Option<DigestAt>, StoreError> {
-        let enabled = self.large.lock().unwrap().enabled;
-        enabled.then(|| self.digest(slot, copy, cut)).transpose()
+        let is_known = {
+            let large = self.large.lock().unwrap();
+            large.enabled && !large.unknown.contains(&(slot, copy))
+        };
+        is_known.then(|| self.digest(slot, copy, cut)).transpose()
     }
 
     fn read_back(
@@ -352,10 +359,17 @@ impl RangeStore for MemoryStore {
         let mut large = self.large.lock().unwrap();
         large.read_backs.push((slot, copy));
         large.scanning.iter_mut().for_each(|run| run());
-        if std::mem::take(&mut large.is_damaged) {
+        if std::mem::take(&mut large.is_damaged) || large.damaged.contains(&(slot, copy)) {
             on_damage()?;
         }
+        large.damaged.retain(|replica| *replica != (slot, copy));
+        large.unknown.retain(|replica| *replica != (slot, copy));
         Ok(large.enabled)
+    }
+
+    fn unchecked(&self) -> Vec<(Slot, Copy)> {
+        let large = self.large.lock().unwrap();
+        [&large.damaged[..], &large.unknown[..]].concat()
     }
 
     fn space(&self) -> Option<annulus_agent::Space> {
@@ -404,6 +418,10 @@ impl RangeStore for MemoryStore {
         attempt: u32,
         slots: &[Slot],
     ) -> Result<(), StoreError> {
+        let is_replaced = |(slot, copy): &(Slot, Copy)| {
+            attempt > 1 && slots.contains(slot) && *copy == Copy::Staging(session)
+        };
+        (self.large.lock().unwrap().damaged).retain(|replica| !is_replaced(replica));
         let mut areas = self.areas();
         for slot in slots {
             let staged = areas.iter().find_map(|((of, copy), area)| match copy {
