@@ -13,8 +13,8 @@ use crate::{
     context::{Shared, board::LIVE, read_back::Subject, throttle::reads::Kind},
     guard::SourceStamp,
     peer::{
-        CHUNK_BYTES, PeerService, broken, checked_session, refused, report_digest, required_cut,
-        send_chunks, source,
+        CHUNK_BYTES, PeerService, broken, checked_session, chunks::send_chunks, refused,
+        report_digest, required_cut, source,
     },
     store::{Cut, RangeStore, Record, StoreError},
 };
