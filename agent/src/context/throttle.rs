@@ -24,6 +24,12 @@ pub(crate) mod reads;
 
 /// Bytes after which a batch of reads ends.
 const BATCH_BYTES: u64 = 512 << 10;
+/// The memory for chunks that have arrived but are not stored yet, over all streams.
+const UNSTORED_BYTES: usize = 16 << 20;
+/// What a record costs in memory besides its key and value.
+const RECORD_OVERHEAD: usize = 96;
+/// How many repairs read their spilled keys back at once. Each needs about 10 MiB for 15 million keys.
+const SPILLED_KEYS_AT_ONCE: usize = 2;
 /// The lowest adaptive rate in bytes per second, so that a transition ends even on a slow node.
 const MIN_ADAPTIVE_RATE: u64 = 1 << 20;
 /// How often request latency is checked.
@@ -147,6 +153,9 @@ pub(crate) struct Throttles {
     limits: CopyLimits,
     streams_in: Arc<Semaphore>,
     streams_out: Arc<Semaphore>,
+    /// One permit per byte.
+    unstored: Arc<Semaphore>,
+    spilled_keys: Arc<Semaphore>,
     /// The limit on incoming streams from each source.
     sources: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     incoming: Throttle,
@@ -162,6 +171,8 @@ impl Throttles {
             limits,
             streams_in: at_once(limits.streams_in),
             streams_out: at_once(limits.streams_out),
+            unstored: Arc::new(Semaphore::new(UNSTORED_BYTES)),
+            spilled_keys: Arc::new(Semaphore::new(SPILLED_KEYS_AT_ONCE)),
             sources: Mutex::default(),
             incoming: Throttle::new(limits.bytes_in),
             outgoing: Throttle::new(limits.bytes_out),
@@ -195,6 +206,21 @@ impl Throttles {
     /// Waits for a permit to send one more stream.
     pub(crate) async fn stream_permit_out(&self) -> StreamPermit {
         StreamPermit::of([self.streams_out.clone()]).await
+    }
+
+    /// Waits for the memory to queue a received chunk for the store. Keep the permit until it is stored.
+    pub(crate) async fn unstored(
+        &self,
+        bytes: usize,
+        records: usize,
+    ) -> Option<OwnedSemaphorePermit> {
+        let size = (bytes + records * RECORD_OVERHEAD).min(UNSTORED_BYTES) as u32;
+        self.unstored.clone().acquire_many_owned(size).await.ok()
+    }
+
+    /// Waits for a permit to read back the keys that a repair has spilled to disk.
+    pub(crate) async fn spilled_keys_permit(&self) -> StreamPermit {
+        StreamPermit::of([self.spilled_keys.clone()]).await
     }
 
     /// Waits until `bytes` may be received. `zone` is the source's, if it differs from this node's.

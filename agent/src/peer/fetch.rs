@@ -1,6 +1,6 @@
 //! Fetches copies, tails and digests from a slot's owner: the client side of [`crate::peer`].
 
-use std::{collections::VecDeque, pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc};
 
 use annulus_client::explain;
 use annulus_proto::{
@@ -9,21 +9,20 @@ use annulus_proto::{
 };
 use annulus_ring::{Endpoint, Epoch, NodeId, Position, SessionId, Slot, Zone};
 use bytes::Bytes;
-use futures::{
-    StreamExt as _, TryStreamExt as _,
-    stream::{self, BoxStream},
-};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Code, Response, Status, Streaming};
 use tracing::info;
 
 use crate::{
-    context::{
-        Shared,
-        space::{Claim, Margin},
-    },
+    context::{Shared, space::Margin},
     guard::NodeView,
-    peer::{CHUNK_BYTES, CHUNK_RECORDS, pages, rebuild::Rebuild},
-    store::{Copy, CopyCursor, DigestAt, Finish, Record, StoreError, Stray},
+    peer::{
+        CHUNK_BYTES, CHUNK_RECORDS, Chunks,
+        interrupt::Interrupt,
+        merge::{End, Merge, Purpose},
+        pages,
+    },
+    store::{Copy, CopyCursor, DigestAt, Finish, Record, StoreError, Stray, Versions},
 };
 
 /// Why a fetch failed. Every error can be retried, though some only under a newer view.
@@ -92,17 +91,6 @@ impl FetchError {
     }
 }
 
-/// What a stream of records is for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    /// A full copy. It is throttled, and complete only once its completion marker is stored.
-    Copy,
-    /// The owner's tail from this position. The replica then has every write up to the cut.
-    Repair(Option<Position>),
-    /// A sealed replica's tail from this position, in a failover. It may have gaps.
-    Fenced(Option<Position>),
-}
-
 /// What has been stored of one attempt's copy.
 #[derive(Debug, Default)]
 pub(crate) enum Progress {
@@ -113,30 +101,30 @@ pub(crate) enum Progress {
     UpTo(CopyCursor),
 }
 
-/// How a stream of records ended.
-struct End {
-    cut: Position,
-    /// The source's watermark when its ownership term began.
-    fork: Option<Position>,
-    /// The last chunk of a whole copy, not yet merged.
-    records: Vec<Record>,
-    /// The source's collection floor.
-    collected: Option<Position>,
-    /// The disk space for `records`.
-    claim: Option<Claim>,
+/// A scan for the records that precede `term`, and so may be divergent.
+struct Suspects {
+    versions: Versions,
+    term: Epoch,
+    chunk: Vec<(Bytes, Position)>,
+    is_last: bool,
 }
 
-impl End {
-    /// The store call that ends the transfer into this replica.
-    fn finish(self, slot: Slot, copy: Copy, completes: bool) -> Finish {
-        Finish {
-            slot,
-            copy,
-            records: self.records,
-            through: self.cut,
-            completes,
-            collected: self.collected,
+impl Suspects {
+    /// Fills `chunk` for one `Sift` request. Blocks.
+    fn read_chunk(mut self) -> Result<Self, StoreError> {
+        let mut bytes = 0;
+        // Half of the limit leaves room for the key that passes it.
+        while self.chunk.len() < CHUNK_RECORDS && bytes < CHUNK_BYTES / 2 {
+            let Some((key, version)) = self.versions.next().transpose()? else {
+                self.is_last = true;
+                break;
+            };
+            if version.reign < self.term {
+                bytes += key.len();
+                self.chunk.push((key, version));
+            }
         }
+        Ok(self)
     }
 }
 
@@ -147,8 +135,6 @@ pub(crate) fn session_of(copy: Copy) -> u64 {
         Copy::Live | Copy::Retained(_) => 0,
     }
 }
-
-type Chunks = BoxStream<'static, Result<v1::RecordChunk, Status>>;
 
 /// The node to fetch a slot from: its owner in the current view, or a sealed replica in a failover.
 pub(crate) struct Source {
@@ -349,9 +335,14 @@ impl Shared {
             }
         };
         let copy = Copy::Staging(session);
-        let mut end = self
-            .merge_stream(&source, stream, slot, copy, Purpose::Copy, progress)
-            .await?;
+        let merge = Merge {
+            shared: self,
+            source: &source,
+            slot,
+            copy,
+            purpose: Purpose::Copy,
+        };
+        let mut end = merge.run(stream, progress).await?;
         let (cut, _claim) = (end.cut, end.claim.take());
         let finish = end.finish(slot, copy, true);
         self.store.finish(finish, turn).await?;
@@ -390,16 +381,14 @@ impl Shared {
             start = own_fork.or(from);
         }
         let stream = self.tail(&source, slot, copy, start).await?;
-        let end = self
-            .merge_stream(
-                &source,
-                stream,
-                slot,
-                copy,
-                Purpose::Repair(start),
-                &mut Progress::Nothing,
-            )
-            .await?;
+        let merge = Merge {
+            shared: self,
+            source: &source,
+            slot,
+            copy,
+            purpose: Purpose::Repair(start),
+        };
+        let end = merge.run(stream, &mut Progress::Nothing).await?;
         let (cut, fork) = (end.cut, end.fork);
         if from.is_none_or(|held| held.reign < cut.reign) {
             // Only a replica in the fork's term can use it. An older one checks all its records.
@@ -440,7 +429,7 @@ impl Shared {
 
     /// Whether a tail from `from` refills a replica that was lost with its disk. That is as large as a
     /// copy, so the copy limits apply.
-    fn rebuilds(&self, slot: Slot, copy: Copy, from: Option<Position>) -> bool {
+    pub(super) fn rebuilds(&self, slot: Slot, copy: Copy, from: Option<Position>) -> bool {
         copy == Copy::Live && from.is_none() && self.guard.trust().is_old(&self.guard.view(), slot)
     }
 
@@ -464,7 +453,7 @@ impl Shared {
     }
 
     /// Discards the divergent records: those of older terms, above `above`, that differ from the owner's.
-    /// Scans the versions above `above` and sends their keys to the owner.
+    /// Scans the versions above `above` and sends their keys to the owner, one chunk at a time.
     async fn discard_divergent(
         self: &Arc<Self>,
         source: &Source,
@@ -473,29 +462,33 @@ impl Shared {
         above: Option<Position>,
     ) -> Result<(), FetchError> {
         let term = source.term();
-        let suspects = move |store: &dyn crate::store::RangeStore| {
-            let of_before = |held: &Result<(Bytes, Position), StoreError>| match held {
-                Ok((_, version)) => version.reign < term,
-                Err(_) => true,
-            };
-            let versions = store.versions(slot, copy, above)?;
-            versions
-                .filter(of_before)
-                .collect::<Result<VecDeque<_>, _>>()
-        };
-        let mut suspects = self.store.call(suspects).await?;
-        while !suspects.is_empty() {
-            let mut bytes = 0;
-            let fits = |(key, _): &&(Bytes, Position)| {
-                bytes += key.len();
-                bytes <= CHUNK_BYTES
-            };
-            let count = suspects.iter().take(CHUNK_RECORDS).take_while(fits).count();
-            let asked = suspects.drain(..count.max(1)).collect();
-            self.discard_divergent_chunk(source, slot, copy, asked)
-                .await?;
+        let (interrupt, _running) = Interrupt::on_drop(&self.stop);
+        let mut open: Option<Suspects> = None;
+        loop {
+            let interrupt = interrupt.clone();
+            let read = self.store.call(move |store| {
+                let suspects = match open {
+                    Some(suspects) => suspects,
+                    None => Suspects {
+                        versions: interrupt.scan(store.versions(slot, copy, above)?),
+                        term,
+                        chunk: Vec::new(),
+                        is_last: false,
+                    },
+                };
+                suspects.read_chunk()
+            });
+            let mut suspects = read.await?;
+            let asked = std::mem::take(&mut suspects.chunk);
+            open = (!suspects.is_last).then_some(suspects);
+            if !asked.is_empty() {
+                self.discard_divergent_chunk(source, slot, copy, asked)
+                    .await?;
+            }
+            if open.is_none() {
+                return Ok(());
+            }
         }
-        Ok(())
     }
 
     async fn discard_divergent_chunk(
@@ -568,16 +561,14 @@ impl Shared {
             Some((outcome, _)) => source.chunk(outcome)?,
             None => source.chunks(self.asked(&source)?.fenced_tail(request).await)?,
         };
-        let End { collected, .. } = self
-            .merge_stream(
-                &source,
-                stream,
-                slot,
-                Copy::Live,
-                Purpose::Fenced(from),
-                &mut Progress::Nothing,
-            )
-            .await?;
+        let merge = Merge {
+            shared: self,
+            source: &source,
+            slot,
+            copy: Copy::Live,
+            purpose: Purpose::Fenced(from),
+        };
+        let End { collected, .. } = merge.run(stream, &mut Progress::Nothing).await?;
         if let Some(floor) = collected.filter(|_| collected > from) {
             // The replica was rebuilt, so it now holds everything up to the floor.
             let finish = Finish {
@@ -591,92 +582,6 @@ impl Shared {
             self.store.finish(finish, None).await?;
         }
         Ok(())
-    }
-
-    /// Merges a stream chunk by chunk, up to the chunk that carries the cut.
-    async fn merge_stream(
-        self: &Arc<Self>,
-        source: &Source,
-        mut stream: Chunks,
-        slot: Slot,
-        copy: Copy,
-        purpose: Purpose,
-        progress: &mut Progress,
-    ) -> Result<End, FetchError> {
-        let wrong = |error| source.invalid_message(error);
-        let mut rebuild = None;
-        loop {
-            let chunk = source.received(stream.try_next().await)?;
-            let chunk = chunk.ok_or_else(|| source.incomplete())?;
-            let cut = chunk.cut.map(Position::from);
-            if let Some(cut) = cut
-                && !matches!(purpose, Purpose::Fenced(_))
-            {
-                source.check_term(cut)?;
-            }
-            let records = chunk
-                .records
-                .into_iter()
-                .map(record)
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(wrong)?;
-            let bytes: usize = records.iter().map(Record::payload_bytes).sum();
-            if purpose == Purpose::Copy
-                || matches!(purpose, Purpose::Repair(from) if self.rebuilds(slot, copy, from))
-            {
-                let zone = source.other_zone.as_ref();
-                self.throttles.take_in(zone, bytes).await;
-            }
-            let claim = match purpose {
-                Purpose::Copy => self.claim_space(bytes, Margin::Reserve).await?,
-                Purpose::Repair(_) => self.claim_space(bytes, Margin::Floor).await?,
-                // The slot serves nothing until this tail is stored.
-                Purpose::Fenced(_) => None,
-            };
-            let collected = chunk.collected.map(Position::from);
-            if let Purpose::Repair(from) | Purpose::Fenced(from) = purpose
-                && let Some(floor) = collected.filter(|_| collected > from && rebuild.is_none())
-            {
-                rebuild = Some(Rebuild::begin(self, slot, copy, floor).await?);
-            }
-            if let Some(rebuild) = &mut rebuild {
-                rebuild.compare(&records);
-            }
-            let mut last = Vec::new();
-            if purpose == Purpose::Copy && cut.is_some() {
-                last = records;
-            } else if let (Some(cursor), Copy::Staging(session)) = (chunk.cursor, copy) {
-                let cursor = pages::cursor(cursor).map_err(wrong)?;
-                source.check_term(cursor.cut)?;
-                let saved = cursor.clone();
-                self.store
-                    .call(move |store| store.merge_page(slot, session, records, saved))
-                    .await?;
-                *progress = Progress::UpTo(cursor);
-            } else if !records.is_empty() {
-                *progress = Progress::Unordered;
-                self.store
-                    .call(move |store| store.merge(slot, copy, records, None))
-                    .await?;
-            }
-            if matches!(copy, Copy::Staging(_)) && bytes > 0 {
-                self.board.copied(bytes as u64);
-                self.metrics.copied_bytes.inc_by(bytes as u64);
-            }
-            if let Some(cut) = cut {
-                if let Some(rebuild) = rebuild {
-                    rebuild.end(self).await?;
-                }
-                let fork = chunk.fork.map(Position::from);
-                return Ok(End {
-                    cut,
-                    collected,
-                    fork,
-                    records: last,
-                    claim,
-                });
-            }
-        }
     }
 
     /// The owner's digest at a cut.

@@ -20,6 +20,7 @@ use crate::{
         CatchUp, NumberingGuard, Shared, board::LIVE, read_back::Subject, throttle::StreamPermit,
     },
     guard::{NodeView, Refusal, SourceStamp},
+    peer::interrupt::Interrupt,
     store::{
         Copy, DigestAt, RangeStore, Record, StoreError,
         tree::{Leaves, MAX_DEPTH, RecordSummary},
@@ -31,6 +32,8 @@ mod batch;
 mod chunks;
 pub(crate) mod detour;
 pub(crate) mod fetch;
+pub(crate) mod interrupt;
+mod merge;
 mod pages;
 pub(crate) mod probe;
 mod rebuild;
@@ -38,6 +41,7 @@ mod sender;
 pub(crate) mod shadow;
 mod source;
 mod stage;
+pub(crate) mod unconfirmed;
 mod witness;
 
 /// The maximum payload of one chunk in bytes, unless a single record is larger.
@@ -472,7 +476,8 @@ impl peer_server::Peer for PeerService {
         let request = request.into_inner();
         let (stamp, slot, session) = (request.stamp, request.slot, request.session);
         let depth = checked_depth(request.depth)?;
-        let (_, _held) = self.admit_read(stamp, slot, session, session != 0).await?;
+        let (_, held) = self.admit_read(stamp, slot, session, session != 0).await?;
+        let (interrupt, _running) = Interrupt::on_drop(&held.over);
         let scan = self.shared.scans.acquire().await;
         let _scan = scan.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let shared = self.shared.clone();
@@ -481,7 +486,7 @@ impl peer_server::Peer for PeerService {
             shared.read_back(store, Subject::live(Slot(slot), SessionId(session)))?;
             let (cut, header) = source::whole(store, Slot(slot))?;
             Ok(v1::LeavesResponse {
-                sums: Leaves::of(cut.records, depth)?.to_bytes(),
+                sums: Leaves::of(interrupt.scan(cut.records), depth)?.to_bytes(),
                 cut: Some(cut.position.into()),
                 collected: header.collected.map(Into::into),
             })
@@ -515,8 +520,10 @@ impl peer_server::Peer for PeerService {
             .await?;
         let leaves = BTreeSet::from_iter(leaves);
         let meter = self.meter(copy);
+        let interrupt = Interrupt::by(&numbering.over);
         self.answer(numbering, Extent::Whole, move |store, out| {
-            let cut = store.read_cut(Slot(slot))?;
+            let mut cut = store.read_cut(Slot(slot))?;
+            cut.records = interrupt.scan(cut.records);
             chunks::compare(cut, depth, &leaves, summaries, |bytes, chunk| {
                 meter.pass(bytes);
                 out(chunk)

@@ -4,13 +4,10 @@
 //! keys. The source sends all its records instead, and the replica drops the keys that are not among
 //! them. Its watermark passes the floor only afterward, so an interrupted rebuild starts again.
 
-use std::collections::BTreeMap;
-
 use annulus_ring::{Position, Slot};
-use bytes::Bytes;
 use tracing::info;
 
-use super::CHUNK_RECORDS;
+use super::unconfirmed::Unconfirmed;
 use crate::{
     context::Shared,
     store::{Copy, Record, StoreError, Stray},
@@ -19,10 +16,11 @@ use crate::{
 pub(super) struct Rebuild {
     slot: Slot,
     copy: Copy,
+    floor: Position,
     /// Local records up to the floor whose keys the source has not sent yet.
-    unconfirmed: BTreeMap<Bytes, Position>,
-    /// Local records that are newer than the source's, and so were never acknowledged.
-    strays: Vec<Stray>,
+    unconfirmed: Unconfirmed,
+    /// How many divergent records were replaced so far.
+    replaced: u64,
 }
 
 impl Rebuild {
@@ -32,52 +30,58 @@ impl Rebuild {
         copy: Copy,
         floor: Position,
     ) -> Result<Self, StoreError> {
-        let old = shared.store.call(move |store| {
-            let versions = store.versions(slot, copy, None)?;
-            versions
-                .filter(|held| !matches!(held, Ok((_, version)) if *version > floor))
-                .collect()
-        });
+        let unconfirmed = Unconfirmed::of(shared, slot, copy, move |_, version| version <= floor);
         Ok(Self {
             slot,
             copy,
-            unconfirmed: old.await?,
-            strays: Vec::new(),
+            floor,
+            unconfirmed: unconfirmed.await?,
+            replaced: 0,
         })
     }
 
-    pub(super) fn compare(&mut self, records: &[Record]) {
-        for record in records {
-            if let Some((key, version)) = self.unconfirmed.remove_entry(&record.key)
-                && version > record.version
-            {
-                let instead = Some(record.clone());
-                self.strays.push(Stray {
-                    key,
-                    version,
-                    instead,
-                });
+    /// Confirms the keys of the source's `records`. Replaces local records up to the floor that are newer
+    /// than the source's, because they were never acknowledged.
+    pub(super) async fn compare(
+        mut self,
+        shared: &Shared,
+        records: Vec<Record>,
+    ) -> Result<Self, StoreError> {
+        let Some(newest) = self.unconfirmed.newest else {
+            return Ok(self);
+        };
+        let (slot, copy, floor) = (self.slot, self.copy, self.floor);
+        let compared = shared.store.call(move |store| {
+            let mut strays = Vec::new();
+            for record in records {
+                self.unconfirmed.confirm(&record.key)?;
+                if record.version < newest
+                    && let Some(held) = store.find(slot, copy, &record.key)?
+                    && held.version > record.version
+                    && held.version <= floor
+                {
+                    strays.push(Stray {
+                        key: held.key,
+                        version: held.version,
+                        instead: Some(record),
+                    });
+                }
             }
-        }
+            if !strays.is_empty() {
+                self.replaced += strays.len() as u64;
+                store.give_up(slot, copy, strays)?;
+            }
+            Ok(self)
+        });
+        compared.await
     }
 
-    /// Discards the divergent and deleted keys. Call it after the source's last record.
-    pub(super) async fn end(mut self, shared: &Shared) -> Result<(), StoreError> {
+    /// Discards the deleted keys. Call it after the source's last record.
+    pub(super) async fn end(self, shared: &Shared) -> Result<(), StoreError> {
         let (slot, copy) = (self.slot, self.copy);
-        let deleted = self.unconfirmed.into_iter().map(|(key, version)| Stray {
-            key,
-            version,
-            instead: None,
-        });
-        self.strays.extend(deleted);
-        for strays in self.strays.chunks(CHUNK_RECORDS).map(<[Stray]>::to_vec) {
-            let dropped = shared
-                .store
-                .call(move |store| store.give_up(slot, copy, strays));
-            dropped.await?;
-        }
-        if !self.strays.is_empty() {
-            info!(%slot, %copy, dropped = self.strays.len(), "rebuilt a replica that predates a tombstone collection");
+        let dropped = self.replaced + self.unconfirmed.discard(shared, slot, copy).await?;
+        if dropped > 0 {
+            info!(%slot, %copy, dropped, "rebuilt a replica that predates a tombstone collection");
         }
         Ok(())
     }

@@ -4,12 +4,15 @@ use annulus_proto::v1;
 use annulus_ring::{Epoch, Position, Slot};
 use tonic::Status;
 
-use super::{CHUNK_BYTES, broken};
+use super::{CHUNK_BYTES, broken, interrupt::Interrupt};
 use crate::{
     context::Shared,
     guard::SourceStamp,
     store::{Copy, RangeStore, StoreError},
 };
+
+/// How many of a replica's latest writes are searched before all the others.
+const RECENT_WRITES: u64 = 256;
 
 /// Handles one call. It works without a view, because all nodes may be starting at once.
 pub(super) async fn answer(
@@ -36,10 +39,11 @@ pub(super) async fn answer(
     };
     let mut newer = Vec::new();
     if !request.owned.is_empty() {
+        let (interrupt, _running) = Interrupt::on_drop(&shared.stop);
         let found = shared.store.call(move |store| {
             let mut bytes = 0;
             for owned in &request.owned {
-                match newest_above(store, owned) {
+                match newest_above(store, owned, &interrupt) {
                     Ok(Some(record)) if bytes < CHUNK_BYTES => {
                         bytes += record.key.len() + 32;
                         newer.push(record);
@@ -59,6 +63,7 @@ pub(super) async fn answer(
 fn newest_above(
     store: &dyn RangeStore,
     owned: &v1::OwnedSlot,
+    interrupt: &Interrupt,
 ) -> Result<Option<v1::NewerRecord>, StoreError> {
     let (slot, term) = (Slot(owned.slot), Epoch(owned.term));
     let from = owned.held.map(Position::from);
@@ -68,11 +73,21 @@ fn newest_above(
     }
     // Until a replica has caught up to the owner's term, its older records may be divergent ones.
     let joined = mark.held.is_some_and(|held| held.reign == term);
+    // The owner may lack a whole slot, whose scan would outlast the call's timeout. If any recent write
+    // qualifies, the newest one is among them.
+    let recent = (mark.held)
+        .map(|held| Position::new(held.reign, held.seq.saturating_sub(RECENT_WRITES)))
+        .filter(|recent| Some(*recent) > from);
     let mut newest = None;
-    for record in store.versions(slot, Copy::Live, from)? {
-        let (key, version) = record?;
-        if version.reign == term || (joined && version.reign < term) {
-            newest = newest.max(Some((version, key)));
+    for above in recent.map(Some).into_iter().chain([from]) {
+        for record in interrupt.scan(store.versions(slot, Copy::Live, above)?) {
+            let (key, version) = record?;
+            if version.reign == term || (joined && version.reign < term) {
+                newest = newest.max(Some((version, key)));
+            }
+        }
+        if newest.is_some() {
+            break;
         }
     }
     Ok(newest.map(|(version, key)| v1::NewerRecord {

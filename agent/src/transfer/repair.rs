@@ -10,7 +10,9 @@ use crate::{
     peer::{
         CHUNK_BYTES, CHUNK_RECORDS,
         fetch::{FetchError, Source, record, session_of},
+        interrupt::Interrupt,
         summary_message,
+        unconfirmed::Unconfirmed,
     },
     store::{
         Copy, Finish, Record, StoreError, Stray,
@@ -18,6 +20,13 @@ use crate::{
     },
 };
 
+pub(super) mod queue;
+
+/// The most `Compare` requests with summaries in one repair. Each costs both nodes a scan, so beyond this
+/// it is cheaper to fetch the differing leaves whole.
+const MAX_COMPARES: usize = 4;
+/// A seed merges this many chunks' worth of records per store call.
+const SEED_CHUNKS: usize = 4;
 /// How many of the differing keys are logged.
 const LOGGED_KEYS: usize = 5;
 
@@ -44,10 +53,17 @@ impl RepairOutcome {
     }
 }
 
+/// The size of the records that these corrections store.
+fn payload_bytes(missing: &[Record], strays: &[Stray]) -> usize {
+    let replacements = strays.iter().filter_map(|stray| stray.instead.as_ref());
+    let records = missing.iter().chain(replacements);
+    records.map(Record::payload_bytes).sum()
+}
+
 impl Shared {
     /// Compares a replica's Merkle leaves with the owner's, and repairs the differences. Does nothing and
-    /// returns `None` if the store cannot list the replica's records. Costs one scan on each node, plus
-    /// one more on each for every 16,384 records in differing leaves.
+    /// returns `None` if the store cannot list the replica's records. Costs one scan on each node, and
+    /// up to four more if any leaves differ.
     pub(crate) async fn repair_differences(
         self: &Arc<Self>,
         slot: Slot,
@@ -64,12 +80,13 @@ impl Shared {
     ) -> Result<Option<RepairOutcome>, FetchError> {
         let source = self.source(slot)?;
         let scan = self.scans.acquire().await;
+        let (interrupt, _running) = Interrupt::on_drop(&self.stop);
         let here = self
             .store
             .call(move |store| {
                 let records = store.records(slot, copy)?;
                 records
-                    .map(|records| Leaves::of(records, MAX_DEPTH))
+                    .map(|records| Leaves::of(interrupt.scan(records), MAX_DEPTH))
                     .transpose()
             })
             .await?;
@@ -97,7 +114,13 @@ impl Shared {
             named: Vec::new(),
             collected: there.collected.map(Into::into),
         };
-        for leaves in here.batches(differing) {
+        let mut batches = here.batches(differing);
+        if batches.len() > MAX_COMPARES {
+            let leaves = BTreeSet::from_iter(std::mem::take(&mut batches).into_iter().flatten());
+            self.fetch_leaves(&source, slot, copy, here.depth(), leaves, &mut outcome)
+                .await?;
+        }
+        for leaves in batches {
             let summaries = self
                 .summarize(slot, copy, here.depth(), leaves.clone())
                 .await?;
@@ -133,10 +156,11 @@ impl Shared {
         depth: u32,
         leaves: BTreeSet<u32>,
     ) -> Result<Vec<RecordSummary>, StoreError> {
+        let (interrupt, _running) = Interrupt::on_drop(&self.stop);
         self.store
             .call(move |store| {
                 let mut summaries = Vec::new();
-                for record in store.records(slot, copy)?.into_iter().flatten() {
+                for record in interrupt.scan(store.records(slot, copy)?.into_iter().flatten()) {
                     let record = record?;
                     if leaves.contains(&leaf_of(&record.key, depth)) {
                         summaries.push(RecordSummary::of(&record));
@@ -180,40 +204,121 @@ impl Shared {
                     });
                 }
             }
-            missing.iter().for_each(|record| outcome.name(&record.key));
-            strays.iter().for_each(|stray| outcome.name(&stray.key));
-            outcome.fetched += missing.len() as u64;
-            outcome.given_up += strays.len() as u64;
-            let replacements = strays.iter().filter_map(|stray| stray.instead.as_ref());
-            let bytes = missing
-                .iter()
-                .chain(replacements)
-                .map(Record::payload_bytes);
-            let bytes: usize = bytes.sum();
-            if matches!(copy, Copy::Staging(_)) && bytes > 0 {
-                let zone = source.other_zone.as_ref();
-                self.throttles.take_in(zone, bytes).await;
-                self.board.copied(bytes as u64);
-                self.metrics.copied_bytes.inc_by(bytes as u64);
+            let bytes = payload_bytes(&missing, &strays);
+            if matches!(copy, Copy::Staging(_)) {
+                self.pace_fetched(source, copy, bytes).await;
             }
-            let margin = match copy {
-                Copy::Staging(_) => Margin::Reserve,
-                Copy::Live | Copy::Retained(_) => Margin::Floor,
-            };
-            let _claim = self.claim_space(bytes, margin).await?;
-            self.store
-                .call(move |store| {
-                    if !missing.is_empty() {
-                        store.restore(slot, copy, missing)?;
-                    }
-                    if !strays.is_empty() {
-                        store.give_up(slot, copy, strays)?;
-                    }
-                    Ok(())
-                })
-                .await?;
+            self.correct(slot, copy, missing, strays, outcome).await?;
         }
         Ok(())
+    }
+
+    /// Fetches all the owner's records in these leaves, and compares them here. Costs one scan on each
+    /// node, however many leaves there are.
+    async fn fetch_leaves(
+        self: &Arc<Self>,
+        source: &Source,
+        slot: Slot,
+        copy: Copy,
+        depth: u32,
+        leaves: BTreeSet<u32>,
+        outcome: &mut RepairOutcome,
+    ) -> Result<(), FetchError> {
+        let request = v1::CompareRequest {
+            stamp: Some(source.stamp.clone()),
+            session: session_of(copy),
+            slot: slot.0,
+            depth,
+            leaves: leaves.iter().copied().collect(),
+            held: Vec::new(),
+        };
+        // List the keys before the owner reads, so that none is from a write after its cut. Keep the
+        // records of a newer term, which this source cannot know about.
+        let (term, scan) = (source.term(), self.scans.acquire().await);
+        let keys = Unconfirmed::of(self, slot, copy, move |key, version| {
+            version.reign <= term && leaves.contains(&leaf_of(key, depth))
+        });
+        let mut keys = keys.await?;
+        drop(scan);
+        let answer = self.asked(source)?.compare(request).await;
+        let mut stream = source.received(answer)?.into_inner();
+        while let Some(chunk) = source.received(stream.message().await)? {
+            let cut = required("cut", chunk.cut).map_err(|error| source.invalid_message(error))?;
+            let cut = source.check_term(cut.into())?;
+            let records = chunk.missing.into_iter().map(record);
+            let records = records
+                .collect::<Result<Vec<Record>, _>>()
+                .map_err(|error| source.invalid_message(error))?;
+            let bytes = payload_bytes(&records, &[]);
+            self.pace_fetched(source, copy, bytes).await;
+            let compared = self.store.call(move |store| {
+                let (mut missing, mut strays) = (Vec::new(), Vec::new());
+                for record in records {
+                    keys.confirm(&record.key)?;
+                    match store.find(slot, copy, &record.key)? {
+                        // A record above the cut was written after the owner's read.
+                        Some(held) if held == record || held.version > cut => {}
+                        Some(held) if held.version >= record.version => strays.push(Stray {
+                            key: held.key,
+                            version: held.version,
+                            instead: Some(record),
+                        }),
+                        Some(_) | None => missing.push(record),
+                    }
+                }
+                Ok((keys, missing, strays))
+            });
+            let (missing, strays);
+            (keys, missing, strays) = compared.await?;
+            self.correct(slot, copy, missing, strays, outcome).await?;
+        }
+        outcome.given_up += keys.discard(self, slot, copy).await?;
+        Ok(())
+    }
+
+    /// Applies the copy limits to fetched bytes, and counts those for a staging replica as progress.
+    async fn pace_fetched(&self, source: &Source, copy: Copy, bytes: usize) {
+        if bytes == 0 {
+            return;
+        }
+        let zone = source.other_zone.as_ref();
+        self.throttles.take_in(zone, bytes).await;
+        if matches!(copy, Copy::Staging(_)) {
+            self.board.copied(bytes as u64);
+            self.metrics.copied_bytes.inc_by(bytes as u64);
+        }
+    }
+
+    /// Stores the missing records, and discards the divergent ones.
+    async fn correct(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        missing: Vec<Record>,
+        strays: Vec<Stray>,
+        outcome: &mut RepairOutcome,
+    ) -> Result<(), StoreError> {
+        missing.iter().for_each(|record| outcome.name(&record.key));
+        strays.iter().for_each(|stray| outcome.name(&stray.key));
+        outcome.fetched += missing.len() as u64;
+        outcome.given_up += strays.len() as u64;
+        let margin = match copy {
+            Copy::Staging(_) => Margin::Reserve,
+            Copy::Live | Copy::Retained(_) => Margin::Floor,
+        };
+        let bytes = payload_bytes(&missing, &strays);
+        let _claim = self.claim_space(bytes, margin).await?;
+        self.store
+            .call(move |store| {
+                if !missing.is_empty() {
+                    store.restore(slot, copy, missing)?;
+                }
+                if !strays.is_empty() {
+                    store.give_up(slot, copy, strays)?;
+                }
+                Ok(())
+            })
+            .await
     }
 
     /// Seeds an empty staging replica from a retained one, repairs it from the owner and marks it
@@ -232,7 +337,8 @@ impl Shared {
             false => None,
         };
         let _turn = self.throttles.stream_permit_in(&source.node).await;
-        let space = self.space.clone();
+        let shared = self.clone();
+        let (interrupt, _running) = Interrupt::on_drop(&self.stop);
         let begun = self
             .store
             .call(move |store| {
@@ -243,15 +349,19 @@ impl Shared {
                     return Ok(false);
                 };
                 let merge = |records: Vec<Record>, bytes: usize| {
-                    let _claim = space.claim(store.space(), bytes, Margin::Reserve)?;
-                    store.merge(slot, copy, records, None)
+                    let _claim = shared.space.claim(store.space(), bytes, Margin::Reserve)?;
+                    // Without this progress, a long seed would be reported as a stuck change.
+                    let merged = store.merge(slot, copy, records, None);
+                    merged.map(|()| shared.board.copied(bytes as u64))
                 };
                 let (mut some, mut bytes) = (Vec::new(), 0);
-                for record in records {
+                for record in interrupt.scan(records) {
                     let record = record?;
                     bytes += record.payload_bytes();
                     some.push(record);
-                    if some.len() == CHUNK_RECORDS || bytes >= CHUNK_BYTES {
+                    if some.len() == SEED_CHUNKS * CHUNK_RECORDS
+                        || bytes >= SEED_CHUNKS * CHUNK_BYTES
+                    {
                         merge(std::mem::take(&mut some), std::mem::take(&mut bytes))?;
                     }
                 }

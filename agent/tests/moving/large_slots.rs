@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-use annulus_agent::{Copy, RangeStore as _, peer::CHUNK_BYTES};
-use annulus_ring::{SessionId, Step};
+use annulus_agent::{Copy, RangeStore as _, Record, Stray, peer::CHUNK_BYTES};
+use annulus_ring::{Position, SessionId, Step};
 use bytes::Bytes;
 
 use crate::{
@@ -19,7 +19,8 @@ use crate::{
 
 const SESSION: SessionId = SessionId(1);
 const STAGING: Copy = Copy::Staging(SESSION);
-const PAGES: usize = 6;
+/// More than one store call takes.
+const PAGES: usize = 12;
 
 /// A ring in the writing step of a move of one slot from `b` to `g`. Each of its records fills a page.
 async fn about_to_copy() -> Ring {
@@ -40,18 +41,29 @@ async fn about_to_copy() -> Ring {
     ring
 }
 
-/// Starts the copy, and lets it stall after two pages.
-async fn copy_two_pages(ring: &Ring) {
+/// Starts the copy, and lets it stall after one store call.
+async fn copy_some_pages(ring: &Ring) {
     let store = &ring.node("g").store;
-    store.large.lock().unwrap().room = Some(2);
+    store.large.lock().unwrap().room = Some(1);
     ring.leader.step(1, Step::Copying, &["a", "g"]);
-    let after = || {
-        store
-            .copy_cursor(SLOT, SESSION)
-            .unwrap()
-            .map(|cursor| cursor.after)
+    let has_cursor = || store.copy_cursor(SLOT, SESSION).unwrap().is_some();
+    eventually("the first pages", has_cursor).await;
+}
+
+/// A key of `bytes` bytes. Few long keys exceed the limits that millions of short ones do.
+fn long_key(n: usize, bytes: usize) -> Bytes {
+    format!("{n}-{}", "k".repeat(bytes)).into()
+}
+
+/// Stores a record on `node` alone.
+fn plant(node: &Node, key: Bytes, version: Position) {
+    let record = Record {
+        key,
+        version,
+        value: Some(Bytes::new()),
     };
-    eventually("two pages", || after().is_some_and(|after| after == "k1")).await;
+    let planted = node.store.merge(SLOT, Copy::Live, vec![record], None);
+    planted.unwrap();
 }
 
 fn reads_from_the_start(store: &MemoryStore) -> usize {
@@ -80,7 +92,7 @@ async fn restart(ring: &mut Ring, meanwhile: impl FnOnce(&Ring)) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_copy_continues_at_its_cursor_even_after_a_restart() {
     let mut ring = about_to_copy().await;
-    copy_two_pages(&ring).await;
+    copy_some_pages(&ring).await;
     restart(&mut ring, |_| {}).await;
     assert_eq!(reads_from_the_start(&ring.node("a").store), 1);
     assert_eq!(ring.leader.reported("g").slots[&(1, 0)].attempt, 1);
@@ -90,7 +102,7 @@ async fn an_interrupted_copy_continues_at_its_cursor_even_after_a_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_ownership_term_voids_the_cursor() {
     let mut ring = about_to_copy().await;
-    copy_two_pages(&ring).await;
+    copy_some_pages(&ring).await;
     restart(&mut ring, |ring| {
         ring.leader
             .publish(|script| script.reigns[0] = script.epoch);
@@ -165,4 +177,96 @@ async fn an_owner_reads_its_records_back_again_before_a_replica_is_repaired_from
     owner.large.lock().unwrap().scanning = Some(Box::new(long_enough_to_count));
     ring.enter(1, "g", Step::CatchingUp).await;
     assert_eq!(owner.large.lock().unwrap().read_backs.len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_that_arrive_during_a_sync_share_the_next_store_call() {
+    let ring = about_to_copy().await;
+    let [owner, incoming] = ["a", "g"].map(|name| ring.node(name).store.clone());
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (block, blocked) = tokio::sync::oneshot::channel();
+    let syncing = incoming.clone();
+    std::thread::spawn(move || {
+        let mut large = syncing.large.lock().unwrap();
+        large.room = Some(PAGES);
+        block.send(()).unwrap();
+        released.recv().unwrap_err();
+    });
+    blocked.await.unwrap();
+    ring.leader.step(1, Step::Copying, &["a", "g"]);
+    let all_read = || owner.large.lock().unwrap().pages.len() == PAGES;
+    eventually("the owner to read every page", all_read).await;
+    drop(release);
+    ring.leader.until("g", "the copy", is_copied).await;
+    let calls = PAGES - incoming.large.lock().unwrap().room.unwrap();
+    assert!(calls < PAGES - 1, "{calls} calls before the last page");
+    assert!(incoming.newest(SLOT, STAGING) == live(ring.node("a"), SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebuild_with_more_keys_than_it_keeps_in_memory_drops_exactly_the_deleted_ones() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
+    let (a, b) = (ring.node("a"), ring.node("b"));
+    ring.nodes.write("a", SLOT, "k", Some("v")).await.unwrap();
+    let keys = Vec::from_iter((0..200).map(|n| long_key(n, 4 << 10)));
+    for key in &keys {
+        let version = a.store.assign(SLOT, key.clone(), Some(Bytes::new()));
+        plant(b, key.clone(), version);
+    }
+    for key in keys.into_iter().step_by(2) {
+        a.store.assign(SLOT, key, None);
+    }
+    let floor = a.store.last_position(SLOT).unwrap();
+    a.store.collect(Copy::Live, &[(SLOT, floor)]).unwrap();
+    // The next write shows b its gap.
+    let last = ring.nodes.write("a", SLOT, "k", Some("w")).await.unwrap();
+    let caught_up = || b.store.watermark(SLOT, Copy::Live).unwrap().held == Some(last);
+    eventually("the rebuild", caught_up).await;
+    assert_eq!(live(b, SLOT).len(), 101);
+    assert!(live(b, SLOT) == live(a, SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn divergent_records_that_fill_several_requests_are_all_discarded() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
+    let (a, b) = (ring.node("a"), ring.node("b"));
+    let mut version = ring.nodes.write("a", SLOT, "k", Some("v")).await.unwrap();
+    for n in 0..100 {
+        version.seq += 1;
+        plant(b, long_key(n, 4 << 10), version);
+    }
+    ring.leader
+        .publish(|script| script.reigns[0] = script.epoch);
+    let held = || b.store.watermark(SLOT, Copy::Live).unwrap().held.unwrap();
+    eventually("the new term", || held().reign > version.reign).await;
+    assert!(live(b, SLOT) == live(a, SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_differs_in_every_leaf_is_repaired_from_one_more_scan() {
+    const KEY_BYTES: usize = 20 << 10;
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
+    ring.leader
+        .publish(|script| script.members = vec!["a", "b", "g"]);
+    let (a, g) = (ring.node("a"), ring.node("g"));
+    let mut written = Vec::from_iter((0..640).map(|n| {
+        let key = long_key(n, KEY_BYTES);
+        Stray {
+            version: a.store.assign(SLOT, key.clone(), Some(Bytes::new())),
+            key,
+            instead: None,
+        }
+    }));
+    ring.advance_to(1, "g", Step::Copying).await;
+    let lost = written.split_off(576);
+    g.store.give_up(SLOT, STAGING, lost).unwrap();
+    assert!(g.store.alter(SLOT, STAGING) && g.store.add_extra_record(SLOT, STAGING));
+    let metrics = g.agent.metrics();
+    let before = metrics.copied_bytes.get();
+    ring.enter(1, "g", Step::CatchingUp).await;
+    assert_eq!(ring.leader.reported("g").slots[&(1, 0)].attempt, 1);
+    assert_eq!(metrics.mended.get(), 64 + 2);
+    let fetched = (metrics.copied_bytes.get() - before) as usize / KEY_BYTES;
+    assert!(fetched > 500, "{fetched} records, expected whole leaves");
+    assert!(g.store.newest(SLOT, STAGING) == live(a, SLOT));
 }
