@@ -27,6 +27,8 @@ use crate::{
 
 /// The pause after a failed request.
 const RETRY: Duration = Duration::from_millis(500);
+/// In a paced ring, how often a sender that is still behind reports its progress to the leader.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A round that read no more than this is short enough to run while the ring is stopped.
 const CURRENT_BYTES: usize = 2 << 20;
 /// A batch fills this many requests, at most 32 MiB. Larger batches give the receiver more sequential
@@ -69,7 +71,10 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
         owned: Vec::new(),
         settled: Vec::new(),
         streams: BTreeMap::new(),
+        pace: Pace::new(0),
     };
+    // When this node last reported that it is behind, unless it has caught up since.
+    let mut behind: Option<Instant> = None;
     loop {
         views.mark_unchanged();
         // Read the ack before the watermarks, which are final once the ring's stop is acknowledged.
@@ -93,7 +98,12 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
             if current { epoch } else { Epoch(0) },
             error.unwrap_or_default(),
         );
-        report(shared, intake);
+        // Each report wakes the leader, and only one that starts or ends the cutover is urgent.
+        let may_wait = sender.pace.is_paced() && !current && !stopped;
+        if !may_wait || behind.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
+            report(shared, intake);
+            behind = (!current).then(Instant::now);
+        }
         tokio::select! {
             biased;
             Ok(()) = views.changed() => {}
@@ -113,6 +123,7 @@ struct Sender<'a> {
     /// This keeps a round from comparing every slot with every stream.
     settled: Vec<Option<Position>>,
     streams: BTreeMap<Handle, Stream>,
+    pace: Pace,
 }
 
 impl Sender<'_> {
@@ -129,6 +140,7 @@ impl Sender<'_> {
                 slots().flat_map(|slot| view.sets(slot).old).collect();
             let streams = receivers.into_iter().filter(|_| !owned.is_empty());
             self.streams = streams.map(|handle| (*handle, Stream::default())).collect();
+            self.pace = Pace::new(self.streams.len());
             self.settled = vec![None; owned.len()];
             self.owned = owned;
         }
@@ -138,7 +150,8 @@ impl Sender<'_> {
     /// Sends what the receivers lack. Returns whether all of them are verified and current.
     async fn round(&mut self) -> Result<bool, StoreError> {
         let stopped = self.view.converting;
-        self.deliver(self.polls(), Delivery::Poll).await;
+        let polls = self.polls();
+        self.deliver(polls, Delivery::Poll).await;
         let (slots, mut current) = self.slots_to_read().await?;
         let mut reader = Reader::new(self.view.clone(), self.intake.clone(), slots);
         let limit = self.shared.throttles.batch_bytes(true) as usize * REQUESTS_PER_BATCH;
@@ -175,8 +188,8 @@ impl Sender<'_> {
 
     /// The receivers to ask for their progress: all whose progress is unknown, so that one read of a slot
     /// serves them together, and this round's share of the idle ones, longest idle first.
-    fn polls(&self) -> BTreeMap<Handle, Outbox> {
-        let (pace, now) = (Pace::new(self.streams.len()), Instant::now());
+    fn polls(&mut self) -> BTreeMap<Handle, Outbox> {
+        let (pace, now) = (&mut self.pace, Instant::now());
         let (mut unknown, mut idle) = (Vec::new(), Vec::new());
         for (handle, stream) in &self.streams {
             let since = stream.contacted.map_or(Duration::MAX, |at| now - at);
@@ -187,7 +200,7 @@ impl Sender<'_> {
             }
         }
         idle.sort_unstable();
-        idle.truncate(pace.polls_per_round());
+        idle.retain(|_| pace.take_poll(now));
         let idle = idle.into_iter().map(|(_, handle)| handle);
         idle.chain(unknown)
             .map(|handle| (handle, Outbox::default()))
@@ -252,7 +265,6 @@ impl Sender<'_> {
     }
 
     async fn deliver(&mut self, mut outboxes: BTreeMap<Handle, Outbox>, delivery: Delivery) {
-        let gap = Pace::new(self.streams.len()).gap;
         let mut due = Vec::new();
         for (handle, stream) in &mut self.streams {
             if let Some(outbox) = outboxes.remove(handle) {
@@ -262,7 +274,7 @@ impl Sender<'_> {
         // Each sender starts at a different receiver, to spread the load.
         let first = self.view.own.map_or(0, |own| own.index()) % due.len().max(1);
         due.rotate_left(first);
-        let (mut sends, mut next) = (Vec::new(), Instant::now());
+        let mut sends = Vec::new();
         for (to, stream, outbox) in due {
             // Pace the first contact and the last digests, which go to every receiver even without data.
             // Tails never wait, because the cutover needs them.
@@ -271,17 +283,13 @@ impl Sender<'_> {
                 Delivery::Batch => false,
                 Delivery::LastBatch => outbox.cuts.iter().any(|cut| cut.digest.is_some()),
             };
-            let mut start = None;
-            if is_paced && !gap.is_zero() && !self.view.converting {
-                start = Some(next);
-                next += gap;
-            }
             let route = Route {
                 shared: self.shared,
                 view: &self.view,
                 session: self.intake.session,
                 to,
-                start,
+                pace: &self.pace,
+                waits: is_paced && self.pace.is_paced() && !self.view.converting,
             };
             sends.push(stream.send(route, outbox, delivery == Delivery::Poll));
         }
@@ -309,8 +317,8 @@ impl Stream {
         if !is_needed {
             return;
         }
-        if let Some(start) = route.start {
-            tokio::time::sleep_until(start).await;
+        if route.waits {
+            route.pace.turn().await;
         }
         let limit = route.shared.throttles.batch_bytes(true) as usize;
         let mut records = records.into_iter().peekable();
@@ -333,7 +341,11 @@ impl Stream {
             if is_last {
                 request.cuts = std::mem::take(&mut self.unsent).into_values().collect();
             }
+            let (began, is_empty) = (Instant::now(), request.records.is_empty());
             let response = route.call(request).await;
+            if is_empty {
+                route.pace.observe(began.elapsed());
+            }
             route.shared.metrics.served_bytes.inc_by(bytes as u64);
             if !self.take(response) || is_last {
                 return;
@@ -372,8 +384,9 @@ struct Route<'a> {
     view: &'a NodeView,
     session: SessionId,
     to: Handle,
-    /// When the first request may go, if it is paced.
-    start: Option<Instant>,
+    pace: &'a Pace,
+    /// Whether the first request waits for its turn.
+    waits: bool,
 }
 
 impl Route<'_> {

@@ -31,17 +31,20 @@ const BYTES_PER_CALL: usize = 32 << 20;
 const RECORDS_PER_CALL: usize = 32_768;
 
 pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
-    let (mut saved, mut reported) = (Instant::now(), Instant::now());
+    let mut reported = Instant::now();
     // Every sender changes the marks, and each save writes all of them.
     let members = intake.target.snapshot().members.len();
-    let save_interval = TICK * (members / RECEIVERS_AT_ONCE).max(1) as u32;
+    let ticks = (members / RECEIVERS_AT_ONCE).max(1);
+    // All nodes start together, so each saves in another tick.
+    let own = shared.guard.view().own.map_or(0, |own| own.index());
+    let mut save_at = Instant::now() + TICK * (1 + own % ticks) as u32;
     loop {
         drop(tokio::time::timeout(TICK, intake.claimed.notified()).await);
         if reported.elapsed() >= TICK {
             report(shared, intake);
             reported = Instant::now();
         }
-        if saved.elapsed() >= save_interval
+        if Instant::now() >= save_at
             && let Some(marks) = intake.changed_marks()
         {
             let (dir, session) = (shared.config.dir.clone(), intake.session);
@@ -49,7 +52,7 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
             if let Ok(Err(error)) = save.await {
                 warn!(%error, "cannot save the repartition's progress");
             }
-            saved = Instant::now();
+            save_at = Instant::now() + TICK * ticks as u32;
         }
         let verified = verify(shared, intake).await;
         let error = verified
