@@ -19,6 +19,22 @@ use tokio::{
 thread_local! {
     /// When this thread's simulation started, if it has.
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// The number of records that fill a page or chunk, if the simulation has lowered it.
+    static PAGE_RECORDS: Cell<Option<usize>> = const { Cell::new(None) };
+    static PAGED_COPIES: Cell<PagedCopies> = Cell::default();
+}
+
+/// How long a small page takes to read. Without it, a copy would end before a fault could interrupt it.
+const SMALL_PAGE_DELAY: Duration = Duration::from_millis(30);
+
+/// How often the copies of a simulation went beyond one page.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PagedCopies {
+    /// Pages that were read from a cursor.
+    pub later_pages: usize,
+    /// Requests that continued an interrupted copy from its cursor.
+    pub resumed: usize,
 }
 
 /// Starts a simulation on this thread: seeds its RNG, and runs blocking work as ordinary tasks.
@@ -31,6 +47,45 @@ pub fn seed_this_thread(seed: u64) {
 #[must_use]
 pub fn is_simulated() -> bool {
     SINCE.get().is_some()
+}
+
+/// Limits pages and chunks on this thread to `records`, so that even a tiny slot takes several.
+#[doc(hidden)]
+pub fn shrink_pages(records: usize) {
+    PAGE_RECORDS.set(Some(records));
+}
+
+/// The number of records that fill a page or chunk: `usual`, except after [`shrink_pages`].
+#[doc(hidden)]
+#[must_use]
+pub fn page_records(usual: usize) -> usize {
+    PAGE_RECORDS.get().unwrap_or(usual)
+}
+
+/// The counts for this thread since [`shrink_pages`].
+#[doc(hidden)]
+#[must_use]
+pub fn paged_copies() -> PagedCopies {
+    PAGED_COPIES.get()
+}
+
+/// After [`shrink_pages`], counts a request for a copy that has a valid cursor.
+pub(crate) fn before_copy(has_cursor: bool) {
+    if has_cursor && PAGE_RECORDS.get().is_some() {
+        let mut counts = PAGED_COPIES.get();
+        counts.resumed += 1;
+        PAGED_COPIES.set(counts);
+    }
+}
+
+/// After [`shrink_pages`], counts and delays a page that is read from a cursor.
+pub(crate) async fn before_page(has_cursor: bool) {
+    if has_cursor && PAGE_RECORDS.get().is_some() {
+        let mut counts = PAGED_COPIES.get();
+        counts.later_pages += 1;
+        PAGED_COPIES.set(counts);
+        tokio::time::sleep(SMALL_PAGE_DELAY).await;
+    }
 }
 
 /// Like [`tokio::task::spawn_blocking`], but an ordinary, deterministic task in a simulation.

@@ -18,6 +18,7 @@ use crate::{
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(800);
 const PAUSE: Duration = Duration::from_secs(1);
+const FILL_AT_ONCE: usize = 16;
 
 /// One write to every slot.
 #[derive(Clone, Debug)]
@@ -33,7 +34,7 @@ pub struct Round {
 }
 
 /// During the run's long failure, writes to every slot about once a second and queues the results in the
-/// shared state. Before that, deletes unique keys if the test needs tombstones.
+/// shared state. Before that, writes or deletes unique keys if the test needs records or tombstones.
 ///
 /// # Errors
 /// The settings are invalid.
@@ -48,6 +49,9 @@ pub async fn run(plan: ClientPlan, admin: AdminConfig) -> turmoil::Result {
     for number in 0_u64.. {
         let ring = kv.ring().current();
         let Some(ring) = ring.filter(|_| plan.shared.with(|state| state.incident)) else {
+            if ring_needs_records(&plan) {
+                fill(&plan, &kv, number).await;
+            }
             if plan.shared.with(|state| state.wants_tombstones) {
                 plan.operate(&kv, format!("gone-{number}"), Act::Delete)
                     .await;
@@ -78,4 +82,21 @@ pub async fn run(plan: ClientPlan, admin: AdminConfig) -> turmoil::Result {
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
+}
+
+fn ring_needs_records(plan: &ClientPlan) -> bool {
+    plan.shared
+        .with(|state| state.bootstrapped && state.records_wanted > 0)
+}
+
+async fn fill(plan: &ClientPlan, kv: &KvClient, number: u64) {
+    let keys = Vec::from_iter((0..FILL_AT_ONCE).map(|at| format!("record-{number}-{at}")));
+    let put = Act::Put(Value(u64::from(plan.id) << 32 | number));
+    let written = join_all(keys.iter().map(|key| plan.operate(kv, key.clone(), put))).await;
+    plan.shared.with(|state| {
+        for (key, _) in keys.into_iter().zip(written).filter(|(_, done)| *done) {
+            state.records_wanted = state.records_wanted.saturating_sub(1);
+            state.canaries.push(key);
+        }
+    });
 }

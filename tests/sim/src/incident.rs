@@ -10,6 +10,7 @@ use crate::{
     availability::{DETECTION, Monitor, names},
     faults::{Fault, Schedule},
     layouts::Layouts,
+    operator::DriverState,
     run::{step, until},
     world::World,
 };
@@ -78,6 +79,15 @@ impl Incident {
         incident
     }
 
+    /// Whether a replica loses its data for good. The ring survives that on one node at a time.
+    #[must_use]
+    pub fn loses_data(self) -> bool {
+        matches!(
+            self,
+            Self::ForcedRemoval | Self::OldDirectory | Self::LostDisk
+        )
+    }
+
     /// Returns the failure's name, for coverage statistics.
     #[must_use]
     pub fn kind(self) -> &'static str {
@@ -140,6 +150,7 @@ impl Incident {
             restored: None,
             snapshot: None,
         };
+        runner.update_monitor();
         runner.order(AdminRequest::DownAfter(down))?;
         runner.hold(match self {
             Self::OldDirectory => MIN_BACKUP_AGE,
@@ -369,6 +380,8 @@ impl Runner<'_, '_> {
         let hosts = self.running.iter().flat_map(Fault::hosts);
         let mut impaired: BTreeSet<String> = hosts.map(str::to_owned).collect();
         impaired.extend(self.restored.clone());
+        let damaged = |state: &mut DriverState| Some(state.damage.as_ref()?.node.clone());
+        impaired.extend(self.world.shared.with(damaged));
         self.monitor.fault(self.world.sim.elapsed(), impaired);
     }
 

@@ -16,7 +16,10 @@ pub mod backup;
 pub mod canary;
 pub mod clock;
 pub mod copies;
+pub mod damage;
 pub mod disk;
+pub mod export;
+pub mod extras;
 pub mod faults;
 pub mod incident;
 #[path = "../../src/judge/mod.rs"]
@@ -34,6 +37,7 @@ pub mod peek;
 pub mod prober;
 pub mod process;
 pub mod record;
+pub mod replicas;
 pub mod run;
 #[path = "../../src/slots.rs"]
 pub mod slots;

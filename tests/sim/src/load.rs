@@ -153,7 +153,7 @@ impl ClientPlan {
 }
 
 /// Parses a value as the ID of the write that stored it. Corrupt values map to an unused ID.
-fn read_back(value: &[u8]) -> Value {
+pub(crate) fn read_back(value: &[u8]) -> Value {
     let number = std::str::from_utf8(value)
         .ok()
         .and_then(|text| text.parse().ok());

@@ -12,9 +12,11 @@ use annulus_ring::{Epoch, HashName, RingName};
 use crate::{
     admin::{Admin, AdminRequest},
     canary::Round,
+    damage::Damage,
     judge::{Outcome, Recorder},
     layouts::Layouts,
     record::Record,
+    replicas::NodeReplicas,
 };
 
 /// The configuration of the simulated operator.
@@ -76,6 +78,14 @@ pub struct DriverState {
     pub incident: bool,
     /// Whether a client deletes extra keys, so that a backup holds uncollected tombstones.
     pub wants_tombstones: bool,
+    /// How many more keys a client writes once, so that every slot has several records.
+    pub records_wanted: usize,
+    /// The damage to one node's records, while more may follow.
+    pub damage: Option<Damage>,
+    /// The replicas that each node last listed. Nodes list them only while this is `Some`.
+    pub replicas: Option<BTreeMap<String, NodeReplicas>>,
+    /// Whether an export is running or still to come.
+    pub exports: bool,
     /// The first time that the ring's status misreported availability. The run continues, because a more
     /// serious violation may follow.
     pub status_violation: Option<String>,
@@ -83,7 +93,7 @@ pub struct DriverState {
     pub light_load: bool,
     /// Rounds of writes to every slot that the availability monitor has not checked yet.
     pub rounds: VecDeque<Round>,
-    /// The keys of the acknowledged availability test writes, which the final audit reads back.
+    /// The keys of the canary's acknowledged writes, which the final audit reads back.
     pub canaries: Vec<String>,
     /// The position in the history after which the checker must ignore which replicas the nodes hold.
     pub replica_counts_end: Option<usize>,

@@ -3,6 +3,7 @@
 use std::{
     num::{NonZeroU32, NonZeroU64},
     path::PathBuf,
+    time::Duration,
 };
 
 use annulus_control_plane::{
@@ -13,9 +14,12 @@ use annulus_kv::{CopyLimits, KvConfig, store::Store};
 use annulus_ring::{Endpoint, NodeId, RingName, Zone};
 
 use crate::{
-    clock::Clock, copies::Copies, disk::Disk, net, peek::Peek, record::Record,
-    supervisor::Supervisor, voters::Voters,
+    clock::Clock, copies::Copies, damage, disk::Disk, net, operator::SharedState, peek::Peek,
+    record::Record, replicas, supervisor::Supervisor, voters::Voters,
 };
+
+/// How often a node checks whether the test driver wants something done to its store.
+const STORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The configuration of one control-plane server, reused across restarts.
 #[derive(Clone, Debug)]
@@ -114,6 +118,8 @@ pub struct NodePlan {
     pub copies: Copies,
     /// Carries stop signals to the process, and its readiness back.
     pub supervisor: Supervisor,
+    /// State shared with the test driver.
+    pub shared: SharedState,
     /// The run's event log.
     pub record: Record,
 }
@@ -165,6 +171,13 @@ impl NodePlan {
             () = async {
                 self.copies.watch(&server).await;
                 std::future::pending().await
+            } => return Ok(()),
+            () = async {
+                loop {
+                    tokio::time::sleep(STORE_POLL_INTERVAL).await;
+                    damage::step(&self, &server);
+                    replicas::list(&self, &server);
+                }
             } => return Ok(()),
         };
         match ended {

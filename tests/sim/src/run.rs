@@ -12,15 +12,19 @@ use std::{
 };
 
 use crate::judge::{History, Observation, Verdict, judge};
+use annulus_agent::simulated::{self, PagedCopies};
 use annulus_ring::Step;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::{
+    damage, export,
+    extras::Extras,
     faults::{Fault, Schedule},
     incident::Incident,
     layouts::Layouts,
     operator::{DOUBLED, OPERATIONS},
     record::Record,
+    replicas,
     world::{TICK, World},
 };
 
@@ -48,6 +52,8 @@ const VOTE_WITHIN: Duration = Duration::from_secs(15);
 /// A change may wait for a node's hold-down, which is 120 s after its third failure.
 const SETTLE_WITHIN: Duration = Duration::from_secs(150);
 const CURRENT_WITHIN: Duration = Duration::from_secs(2);
+/// An export in pages of one record takes a round trip for each key.
+const EXPORT_WITHIN: Duration = Duration::from_secs(60);
 const AUDIT_WITHIN: Duration = Duration::from_secs(20);
 
 /// The result of simulating one seed.
@@ -69,6 +75,8 @@ pub struct Run {
     pub cutovers: usize,
     /// Replicas whose tombstones were collected.
     pub collections: usize,
+    /// The copies that took several pages.
+    pub paged: PagedCopies,
     /// The items of [`everything`] that occurred in this run.
     pub drawn: BTreeSet<&'static str>,
     /// The run's long failure scenario, if any.
@@ -137,7 +145,9 @@ impl fmt::Display for Run {
 type Occurred = fn(&Run) -> bool;
 
 /// The outcomes that must each occur at least once in a long series of runs.
-const OUTCOMES: [(&str, Occurred); 8] = [
+const OUTCOMES: [(&str, Occurred); 10] = [
+    ("copy of several pages", |run| run.paged.later_pages > 0),
+    ("resumed copy", |run| run.paged.resumed > 0),
     ("cutover", |run| run.cutovers > 0),
     ("tombstone collection", |run| run.collections > 0),
     ("single-replica move", |run| {
@@ -156,7 +166,11 @@ const OUTCOMES: [(&str, Occurred); 8] = [
 pub fn everything() -> impl Iterator<Item = &'static str> {
     let outcomes = OUTCOMES.into_iter().map(|(name, _)| name);
     let operations = OPERATIONS.into_iter().chain([DOUBLED]).chain(outcomes);
-    operations.chain(Fault::KINDS).chain(Incident::kinds())
+    let faults = Fault::KINDS.into_iter().chain(damage::KINDS);
+    operations
+        .chain(export::KINDS)
+        .chain(faults)
+        .chain(Incident::kinds())
 }
 
 /// Runs one seed on this thread.
@@ -208,8 +222,12 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     world.add_watcher();
     world.add_prober();
     world.add_canary();
+    let extras = incident.map_or_else(Extras::default, |incident| {
+        Extras::of(seed, layouts, incident)
+    });
+    extras.install(&mut world, seed, layouts);
     world.say(&format!(
-        "seed {seed}: {servers} servers, {nodes} data nodes, {initial_members} of them initial members"
+        "seed {seed}: {servers} servers, {nodes} data nodes, {initial_members} of them initial members, {extras:?}"
     ));
     let mut schedule = Schedule::new(seed);
     let mut finished = BTreeSet::new();
@@ -233,7 +251,14 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
                 .map_err(|error| error.to_string());
         };
         incident.play(&mut world, &mut schedule, &mut random)?;
-        recover(&mut world, &mut schedule)
+        settle(&mut world, &mut schedule)?;
+        if extras.damages {
+            replicas::until_equal(&mut world, SETTLE_WITHIN)?;
+        }
+        until(&mut world, EXPORT_WITHIN, "the last export", |world| {
+            world.shared.with(|state| !state.exports)
+        })?;
+        audit(&mut world)
     }));
     let broken = match outcome {
         Ok(outcome) => outcome.err(),
@@ -278,6 +303,7 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
             .iter()
             .map(|node| node.copies.collections())
             .sum(),
+        paged: simulated::paged_copies(),
         faults,
         faults_inside: schedule.inside(),
         schedule: schedule
@@ -379,8 +405,16 @@ fn run_fault_phase(
 /// # Errors
 /// A deadline passed, or the audit failed.
 pub fn recover(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), String> {
+    settle(world, schedule)?;
+    audit(world)
+}
+
+fn settle(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), String> {
     schedule.heal(world);
-    world.shared.with(|state| state.stop_changes = true);
+    world.shared.with(|state| {
+        state.stop_changes = true;
+        state.damage = None;
+    });
     until(world, LEADER_WITHIN, "a leader", |world| {
         world.leader().is_some()
     })?;
@@ -400,7 +434,10 @@ pub fn recover(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), Str
             let newest = world.progress().epoch;
             world.held().iter().all(|held| *held >= newest)
         },
-    )?;
+    )
+}
+
+fn audit(world: &mut World<'_>) -> Result<(), String> {
     world.add_audit();
     let until = world.sim.elapsed() + AUDIT_WITHIN;
     while !step(world)? {

@@ -21,6 +21,7 @@ use crate::{
     clock::{Clock, Skew},
     copies::Copies,
     disk::Disk,
+    export,
     faults::Fault,
     layouts::Layouts,
     load::{ClientPlan, key},
@@ -182,6 +183,7 @@ impl World<'_> {
             control: self.control(),
             disk: Disk::default(),
             supervisor: Supervisor::default(),
+            shared: self.shared.clone(),
             record: self.record.clone(),
         };
         plan.disk.set_sync(SYNC);
@@ -228,6 +230,14 @@ impl World<'_> {
         self.sim.host(plan.host(), move || {
             canary::run(plan.clone(), admin.clone())
         });
+    }
+
+    /// Starts the client that exports the ring.
+    pub fn add_exporter(&mut self, layouts: Layouts) {
+        let plan = self.next_client();
+        self.shared.with(|state| state.exports = true);
+        self.sim
+            .host(plan.host(), move || export::run(plan.clone(), layouts));
     }
 
     /// Copies every node's directory.
