@@ -216,6 +216,9 @@ impl World {
         let slot = place.slot;
         if intent != Intent::ReadAny {
             self.in_window(&asked.node_id, slot)?;
+            if self.nodes[&asked.node_id].old.contains(&slot) {
+                return Err(Unserved::Unreached);
+            }
         }
         view.judge(place, stamp, intent)?;
         if self.newest().map(|newest| newest.slot(key)) != Some(slot) {

@@ -454,6 +454,9 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
         kind if kind % 4 == 2 => episode.varies_layout(number / 4),
         _ => {
             episode.begins();
+            if number % 8 == 7 {
+                episode.run_line("pages");
+            }
             episode.draw(MOVES);
             episode.run_line("rests");
         }

@@ -13,6 +13,7 @@
 
 mod client;
 mod coverage;
+mod data_plane;
 mod episode;
 mod golden;
 mod intake;

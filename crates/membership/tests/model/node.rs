@@ -22,6 +22,8 @@ use super::{intake::Intake, world::EpochView};
 #[derive(Clone, Debug, Default)]
 pub struct Staged {
     pub attempt: u32,
+    /// The cut of the first page, while a copy in pages is unfinished.
+    pub cursor: Option<Position>,
     /// The cut at which the slot was copied, once the copy is complete.
     pub cut: Option<Position>,
     /// The watermark: the replica has every write up to this position.
@@ -105,6 +107,10 @@ pub struct Node {
     cuts: BTreeMap<Slot, Position>,
     /// The next copy drops a record.
     pub drops_a_record: bool,
+    /// Whether a copy takes two pages, with other moves between them.
+    pub copies_in_pages: bool,
+    /// The live replicas in which a read-back found damage, until an owner has repaired them.
+    pub old: BTreeSet<Slot>,
     /// The slots that this directory lacks because it replaced a lost one. `None` until its first view.
     pub refills: Option<BTreeSet<Slot>>,
     /// Whether the process has asked to hand over its slots.
@@ -142,6 +148,8 @@ impl Node {
             owned: Vec::new(),
             cuts: BTreeMap::new(),
             drops_a_record: false,
+            copies_in_pages: false,
+            old: BTreeSet::new(),
             refills: Some(BTreeSet::new()),
             stopping: false,
             report: Report::default(),
@@ -227,6 +235,7 @@ impl Node {
         if let Some(refills) = &mut self.refills {
             *refills = refills.iter().copied().flat_map(halves).collect();
         }
+        self.old = self.old.iter().copied().flat_map(halves).collect();
         self.staging.clear();
         self.joint.clear();
         self.cuts.clear();
@@ -271,9 +280,17 @@ impl Node {
         for (slot, at) in &mut self.live {
             let admitted = self.view.judge_place(self.view.place(*slot)).is_ok();
             let owned = self.view.judge_owner(*slot, None, Some(Intent::Write));
-            if admitted && owned.is_ok() {
+            if admitted && owned.is_ok() && !self.old.contains(slot) {
                 at.seq += 1;
             }
+        }
+    }
+
+    /// Every live replica loses the first write of its term, and a read-back finds that.
+    pub fn damage(&mut self) {
+        for (slot, at) in &mut self.live {
+            at.seq = 0;
+            self.old.insert(*slot);
         }
     }
 
@@ -354,6 +371,7 @@ impl Node {
                 let at = self.live.remove(&slot);
                 let staged = Staged {
                     attempt: 1,
+                    cursor: None,
                     cut: at,
                     mark: at,
                     damaged: false,
@@ -466,6 +484,12 @@ impl Node {
                 head.at.reign == reign && (head.answers && !refuses || sent)
             };
             *at = head.filter(takes).map_or(*at, |head| (*at).max(head.at));
+            if head.is_some_and(|head| head.answers && *at >= head.at) {
+                self.old.remove(&slot);
+            }
+            return;
+        }
+        if self.old.contains(&slot) {
             return;
         }
         self.owned.push(slot);
@@ -530,12 +554,22 @@ impl Node {
                         attempt: staged.attempt + 1,
                         ..Staged::default()
                     };
+                } else if self.copies_in_pages
+                    && staged.cut.is_none()
+                    && staged.cursor.is_none_or(|cut| cut.reign != head.at.reign)
+                {
+                    // This is the first page. A new term voids the pages of an earlier one.
+                    staged.attempt += u32::from(staged.cursor.is_some());
+                    staged.cursor = Some(head.at);
+                    return;
                 }
+                // A copy lacks the writes that landed behind its cursor, until it fetches the tail.
+                let held = staged.cursor.take().unwrap_or(head.at);
                 if staged.cut.is_none() {
-                    staged.cut = Some(head.at);
+                    staged.cut = Some(held);
                     staged.damaged = std::mem::take(drops);
                 }
-                staged.mark = staged.mark.max(Some(head.at));
+                staged.mark = staged.mark.max(Some(held));
             }
         }
     }
@@ -595,7 +629,8 @@ impl Node {
             }
             if batch.owner == *self.id() {
                 // Seal only once. No write follows, so the final positions cannot change.
-                if batch.id > self.horizon && !self.sealed.contains_key(&batch.id) {
+                let is_trusted = !batch.slots.iter().any(|slot| self.old.contains(slot));
+                if batch.id > self.horizon && !self.sealed.contains_key(&batch.id) && is_trusted {
                     let held = |slot| self.live.get(slot).copied().unwrap_or_default();
                     let positions = batch.slots.iter().map(held).collect();
                     self.sealed.insert(batch.id, positions);
@@ -634,6 +669,7 @@ impl Node {
                 .collect(),
             ..Report::default()
         };
+        report.untrusted.extend(&self.old);
         if me.is_none() {
             return report;
         }

@@ -578,7 +578,9 @@ fn heads(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, asker: &Node) -> Vec<
         Some(Head {
             at,
             cut,
-            answers: is_new && view.judge_source(slot, &asked).is_ok(),
+            answers: is_new
+                && view.judge_source(slot, &asked).is_ok()
+                && !owner.old.contains(&slot),
             sent: fed.then_some(sent),
         })
     };

@@ -102,6 +102,30 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
+    // From now on, the nodes copy each slot in two pages.
+    Verb {
+        name: "pages",
+        weight: 0,
+        draw: plain,
+        act: |world, _| {
+            for node in world.nodes.values_mut() {
+                node.copies_in_pages = true;
+            }
+        },
+    },
+    // The node's live replicas lose a record. Only scripts do this, because the state machine cannot
+    // refuse a second loss of data as it refuses a second rebuild.
+    Verb {
+        name: "damages",
+        weight: 0,
+        draw: any_name,
+        act: |world, words| {
+            let node = words.node(0).and_then(|id| world.nodes.get_mut(&id));
+            if let Some(node) = node {
+                node.damage();
+            }
+        },
+    },
     Verb {
         name: "dies",
         weight: 20,
