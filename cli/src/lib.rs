@@ -43,7 +43,7 @@ use clap::{ArgMatches, FromArgMatches};
 
 use crate::{
     admin::survey,
-    commands::{Cli, Command},
+    commands::{Cli, Command, kv::KvCommand},
     exit::{Failure, Kind, Result},
     output::{hints, redact::redact, render::Output, shorten::shorten_lines},
 };
@@ -64,7 +64,12 @@ fn run_command() -> ExitCode {
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.normalize(&matches);
     let daemon = is_daemon(&cli.command);
-    let started = logging::start(daemon, cli.global.log_format);
+    if matches!(cli.command, Command::Kv(KvCommand::Serve(_))) {
+        daemons::storage::limit_malloc_arenas();
+    }
+    // The store reports the progress of a conversion through the log.
+    let converts = matches!(cli.command, Command::Kv(KvCommand::Downgrade { .. }));
+    let started = logging::start(daemon || converts, cli.global.log_format);
     let runtime = match started.and_then(|()| start_runtime()) {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -128,7 +133,7 @@ fn is_daemon(command: &Command) -> bool {
         command,
         Command::Serve(_)
             | Command::Relay(_)
-            | Command::Kv(commands::kv::KvCommand::Serve(_))
+            | Command::Kv(KvCommand::Serve(_))
             | Command::Redis(_)
             | Command::Agent(_)
             | Command::Ui(_)

@@ -1,6 +1,7 @@
 //! `annulus kv`: read and write keys of the reference store through the client library.
 
 mod backup;
+mod downgrade;
 
 use std::{
     ffi::OsString,
@@ -95,6 +96,16 @@ pub enum KvCommand {
     Verify {
         /// File written by `annulus kv export`, or - for standard input
         file: PathBuf,
+    },
+    /// Convert a stopped node's data directory back to the previous release's format (offline)
+    ///
+    /// Run it as the directory's owner before you roll a node back. It needs free space for a
+    /// second copy of the data. If it is interrupted, run it again.
+    #[command(after_help = "Example:\n  annulus kv downgrade --data-dir data/n1")]
+    Downgrade {
+        /// The node's data directory
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
     },
 }
 
@@ -191,6 +202,7 @@ pub async fn run(global: &Global, command: KvCommand) -> Result {
         KvCommand::Export(args) => backup::export(global, &args).await,
         KvCommand::Import(args) => backup::import(global, &args).await,
         KvCommand::Verify { file } => backup::verify(global, &file).await,
+        KvCommand::Downgrade { data_dir } => downgrade::run(global, data_dir).await,
     }
 }
 

@@ -29,7 +29,9 @@ fn policy(command: &Command) -> Policy {
             | ClusterCommand::Recover(_)
             | ClusterCommand::Status { .. },
         )
-        | Command::Kv(KvCommand::Serve(_) | KvCommand::Verify { .. })
+        | Command::Kv(
+            KvCommand::Serve(_) | KvCommand::Verify { .. } | KvCommand::Downgrade { .. },
+        )
         | Command::Dev(_)
         | Command::Serve(_)
         | Command::Relay(_)

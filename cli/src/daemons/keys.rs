@@ -11,7 +11,7 @@ const DAEMON: &str = "listen metrics_listen insecure tls_mode";
 const NODE: &str = "ring node zone weight advertise data_dir";
 const COPYING: &str =
     "copy_bytes_per_second serve_bytes_per_second zone_bytes_per_second copy_streams serve_streams";
-const KV_ONLY: &str = "ease_copies shadow_reads replicate_delay_ms";
+const KV_ONLY: &str = "engine memory ease_copies shadow_reads replicate_delay_ms";
 const REDIS_ONLY: &str = "server server_ca server_cert server_key service";
 const AGENT_ONLY: &str = "service health hooks hook_timeout drain_on_exit";
 const JOIN: &str = "join operator_cert operator_key";

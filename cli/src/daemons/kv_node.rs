@@ -4,6 +4,7 @@ use std::num::NonZeroU32;
 
 use annulus_kv::{KvConfig, Server};
 use annulus_ring::RingKind;
+use annulus_security::Limits;
 use clap::Args;
 use serde::Deserialize;
 
@@ -14,6 +15,7 @@ use super::{
     join::{JoinArgs, Joiner},
     keys,
     stopping::{StopArgs, Stopping},
+    storage::StorageArgs,
 };
 use crate::{
     exit::{Failure, Result},
@@ -27,6 +29,8 @@ pub struct KvServeArgs {
     node: NodeArgs,
     #[command(flatten)]
     daemon: DaemonArgs,
+    #[command(flatten)]
+    storage: StorageArgs,
     #[command(flatten)]
     copying: CopyingArgs,
     #[command(flatten)]
@@ -56,13 +60,23 @@ struct File {
 pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
     let daemon = Daemon::load(global, &args.daemon, keys::KV)?;
     let config = settings(&daemon, args)?;
+    let storage = args.storage.merge(&daemon.file)?;
     let joining = args.joining.merge(&daemon.file)?;
     let (ring, id) = (&config.ring, &config.node_id);
     let joiner = Joiner::new(&joining, &daemon.global, ring, id, RingKind::Durable);
     let stopping = Stopping::listen(&daemon, &args.stop).await?;
     // A startup error may suggest a command with the placeholders `RING NODE`. Fill in the real names.
     let names = format!("{} {}", config.ring, config.node_id);
-    let started = Server::start(config).await;
+    // Converting a data directory can take hours. The store opens on a blocking thread, and survives
+    // an exit at any point.
+    let started = tokio::select! {
+        biased;
+        started = Server::start_with_store(config, Limits::default(), storage) => started,
+        () = stopping.requested() => {
+            eprintln!("stopped while opening the store; the next start continues from here");
+            return Ok(());
+        }
+    };
     let server = started
         .map_err(|error| super::cannot_start(error.to_string().replace("RING NODE", &names)))?;
     let next = "restart the process; it recovers from its data directory";

@@ -22,6 +22,7 @@ pub mod redis;
 pub mod relay;
 pub mod serve;
 mod stopping;
+pub mod storage;
 #[cfg(test)]
 pub(crate) mod tests;
 

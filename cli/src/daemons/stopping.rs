@@ -140,6 +140,11 @@ impl Stopping {
         })
     }
 
+    /// Waits until the node is asked to stop.
+    pub async fn requested(&self) {
+        reached(&self.phases, |phase| phase != Phase::Serve).await;
+    }
+
     /// Waits until the node is asked to stop, and then calls `hand_over` with the restart window and a
     /// timeout. The caller shuts the node down afterward. `work` runs only until the node is asked to stop.
     pub async fn wait<F: Future<Output: Display>>(
