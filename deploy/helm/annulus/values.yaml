@@ -31,12 +31,13 @@ rings: {}
 #    operatorSecretName: ""
 #    # The time a stopping node has to hand its slots over. Kubernetes kills it 10 s later.
 #    stopTimeoutSeconds: 20
-#    # The time a restart may take. Allow for one second per gigabyte of data.
+#    # The time a restart may take. A store conversion takes longer; see docs/operations/upgrade.md.
 #    restartWindow: 2m
-#    # More flags of `annulus kv serve`, such as --throttle=50MB.
+#    # More flags of `annulus kv serve`, such as --throttle=50MB or --memory=2GiB.
 #    extraArgs: []
 #    # Kubernetes does not allow changing these after installation.
 #    persistence: {size: 8Gi, storageClass: ""}
+#    # Request at least 1.5 times --memory, which is 256MiB by default.
 #    resources: {requests: {cpu: 250m, memory: 512Mi}}
 #    # required: one pod of the ring per Kubernetes node.
 #    antiAffinity: preferred

@@ -154,12 +154,12 @@ spec:
           ports:
             - {name: data, containerPort: 7101}
             - {name: metrics, containerPort: 9001}
-          # Two hours, because a node checks its whole data file when it starts.
+          # Two days, because a node answers no probe while it converts an older data directory.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
-            failureThreshold: 3600
+            failureThreshold: 86400
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 5
