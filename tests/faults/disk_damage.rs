@@ -2,15 +2,19 @@
 
 use std::{
     fs::OpenOptions,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
 };
 
+use annulus_kv::{KvClient, pb::ReadMode};
+use annulus_ring::{NodeId, Slot, Snapshot};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT, json_u64},
     files::copy_dir,
     loaded_cluster::{LoadedCluster, server_name},
+    probe::Probe,
     process::Process,
+    records::{self, Record},
     wait::{scale_for_nightly, until, until_true},
 };
 
@@ -30,8 +34,10 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
+/// The length of a file without its holes. A journal is created sparse and written from its start.
 fn size(file: &Path) -> u64 {
-    file.metadata().map_or(0, |data| data.len())
+    file.metadata()
+        .map_or(0, |data| data.len().min(data.blocks() * 512))
 }
 
 fn largest(dir: &Path) -> PathBuf {
@@ -175,6 +181,87 @@ async fn smoke_a_process_with_a_damaged_directory_refuses_to_start_or_serves_cor
         }
     }
     setup::finish(fixture).await;
+}
+
+/// Flips a bit of the record's value in each table file that holds it. Returns whether any did.
+fn flip_in_tables(dir: &Path, record: &Record) -> bool {
+    let start = &record.value[..16];
+    let mut flipped = false;
+    for table in files(&dir.join("fjall/keyspaces/1/tables")) {
+        let mut bytes = std::fs::read(&table).expect("read a table");
+        if let Some(at) = bytes.windows(start.len()).position(|found| found == start) {
+            bytes[at] ^= 1;
+            std::fs::write(&table, bytes).expect("write the table");
+            flipped = true;
+        }
+    }
+    flipped
+}
+
+fn owns(snapshot: &Snapshot, node: &NodeId, slot: Slot) -> bool {
+    let mut members = snapshot.members.iter();
+    let member = members.find(|member| member.node_id == *node);
+    snapshot.sets(slot).owner() == Some(member.expect("a member").handle)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn smoke_a_node_with_a_damaged_table_hands_over_and_is_repaired_from_its_peers() {
+    let mut fixture = setup::start().await;
+    // As the only node of its zone, n3 holds every slot. A 2 MiB memtable makes it write tables.
+    let (n3, dir) = (NodeId::new("n3").expect("a name"), fixture.data_dir("n3"));
+    let node = fixture.node("n3");
+    assert!(node.stop().await.success());
+    node.set_option("--memory", "16MiB");
+    node.start();
+    fixture.wait_for_writes(100, "after the restart").await;
+    let kv = KvClient::new(fixture.cluster.client(RING).await);
+    let written = records::fill(&kv, 0..300, 20_000).await;
+    assert_replicated(&fixture, &n3, &written).await;
+
+    assert!(fixture.node("n3").stop().await.success());
+    let snapshot = fixture.timeline.snapshot();
+    let damaged = written
+        .iter()
+        .find(|record| owns(&snapshot, &n3, record.slot) && flip_in_tables(&dir, record))
+        .expect("a table has a record that n3 owns");
+    fixture.node("n3").start();
+
+    let handed_over = fixture
+        .timeline
+        .until(CHANGE_TIMEOUT, "another owner", |now| {
+            !owns(now, &n3, damaged.slot)
+        });
+    let reported = until(CHANGE_TIMEOUT, "check to report the damage", || async {
+        let report = fixture.cluster.annulus(&["check"]).await.stdout;
+        let is_reported = report.contains("damage") || report.contains("digest");
+        (is_reported && report.contains("n3"))
+            .then_some(())
+            .ok_or(report)
+    });
+    tokio::join!(handed_over, reported, records::assert_served(&kv, &written));
+    assert_replicated(&fixture, &n3, &written).await;
+    assert!(fixture.node("n3").is_running(), "the damaged node exited");
+    setup::finish(fixture).await;
+}
+
+/// Waits until the node's own replicas hold every record.
+async fn assert_replicated(fixture: &LoadedCluster, node: &NodeId, written: &[Record]) {
+    let probe = Probe::of(&fixture.timeline.snapshot());
+    for Record { key, version, .. } in written {
+        until(
+            CHANGE_TIMEOUT,
+            format!("{node} to hold {key:?}"),
+            || async {
+                let snapshot = fixture.timeline.snapshot();
+                let answer = probe.read(node, &snapshot, key, ReadMode::Any).await?;
+                (answer.found == Ok(Some(*version)))
+                    .then_some(())
+                    .ok_or(format!("{answer:?}"))
+            },
+        )
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,8 +16,8 @@ pub const RING: &str = "faults";
 /// The initial members and their zones. Tests that need a transition join the spare node as well.
 pub const NODES: [(&str, &str); 4] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
 pub const SPARE: &str = "n5";
-/// The size of each host's disk. No test needs a quarter of it.
-const DISK_BYTES: u64 = 96 << 20;
+/// The size of each host's disk. A node's journals can take half of it.
+const DISK_BYTES: u64 = 256 << 20;
 
 /// Starts the cluster with the default server configuration and a small ring.
 pub async fn start() -> LoadedCluster {

@@ -2,6 +2,7 @@
 
 pub mod disk_space;
 mod doubling;
+mod engines;
 mod housekeeping;
 mod layouts;
 mod placement_rules;

@@ -43,6 +43,8 @@ pub struct Cluster {
     network: Option<Network>,
     tls: Option<Mode>,
     pki: OnceLock<Arc<Pki>>,
+    /// Flags and their values for new data nodes.
+    node_options: BTreeMap<String, String>,
     // Dropped last, after the processes that write into it.
     dir: TempDir,
 }
@@ -200,6 +202,7 @@ impl Cluster {
             network: setup.network,
             tls: setup.tls,
             pki: OnceLock::new(),
+            node_options: BTreeMap::new(),
             dir,
         };
         for id in 1..=servers {
@@ -347,6 +350,11 @@ impl Cluster {
         let _ = self.annulus(&args).await.done();
     }
 
+    /// Sets a flag for the data nodes that are added from now on.
+    pub fn set_node_option(&mut self, flag: &str, value: &str) {
+        self.node_options.insert(flag.to_owned(), value.to_owned());
+    }
+
     /// Prepares a data node's process without starting it.
     #[must_use]
     pub fn plan(&self, plan: &NodePlan<'_>) -> Node {
@@ -367,6 +375,9 @@ impl Cluster {
         .to_vec();
         let mut option = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
         option("--endpoints", self.endpoints.join(","));
+        for (flag, value) in &self.node_options {
+            option(flag, value.clone());
+        }
         if let Some(weight) = weight {
             option("--weight", weight.to_string());
         }

@@ -35,6 +35,7 @@ pub mod probe;
 pub mod prober;
 pub mod process;
 pub mod proxy;
+pub mod records;
 pub mod slots;
 pub mod stand_in;
 pub mod timeline;

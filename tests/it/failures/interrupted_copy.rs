@@ -19,7 +19,7 @@ pub(crate) const SPARE: &str = "n4";
 const THROTTLE: u64 = 20_000;
 const FILLED: usize = 300;
 /// The size of each host's disk, in the test that uses namespaces.
-const DISK_BYTES: u64 = 96 << 20;
+const DISK_BYTES: u64 = 256 << 20;
 
 /// Starts a ring with some data under load, and a spare node that copies at `throttle` bytes per second.
 pub(crate) async fn start(nodes: &[(&str, &str)], throttle: u64) -> LoadedCluster {

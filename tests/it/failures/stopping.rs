@@ -11,12 +11,13 @@ use annulus_tests::{
 
 const RING: &str = "r";
 
-/// Starts a node that is stuck in startup: its agent's lock file is a FIFO, so opening it blocks.
+/// Starts a node that is stuck after it has opened its store: one of its agent's files is a FIFO, so
+/// opening it blocks.
 async fn stuck_node(dir: &Path, stop_timeout: &str) -> Process {
     let data = dir.join("data");
     std::fs::create_dir_all(data.join("agent")).expect("a directory");
     let made = std::process::Command::new("mkfifo")
-        .arg(data.join("agent/lock"))
+        .arg(data.join("agent/marks"))
         .status();
     assert!(made.expect("mkfifo").success());
     let (listen, server) = (ports::free_endpoint(), ports::free_endpoint());
@@ -28,8 +29,8 @@ async fn stuck_node(dir: &Path, stop_timeout: &str) -> Process {
     let mut node = Process::new("node", Path::new(crate::BINARY), dir, args);
     node.set_option("--data-dir", &data.display().to_string());
     node.start();
-    until_true(STARTUP_TIMEOUT, "the listener", || {
-        std::net::TcpStream::connect(&listen).is_ok()
+    until_true(STARTUP_TIMEOUT, "the agent to start", || {
+        data.join("agent/lock").exists()
     })
     .await;
     node

@@ -8,23 +8,44 @@ use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan},
     files::copy_dir,
     probe::Probe,
-    wait::until,
+    wait::{until, until_true},
 };
 use bytes::Bytes;
 
 const RING: &str = "users";
 const NODES: [(&str, &str); 3] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
 const MB: u64 = 1_000_000;
+/// Journals have a fixed limit, and do not shrink with the data.
+const MAX_JOURNAL_BYTES: u64 = 140 * MB;
 
-fn disk_bytes(path: &Path) -> u64 {
+/// The space that the journals under `path` take, or else the other files.
+fn allocated(path: &Path, journals: bool) -> u64 {
     match std::fs::read_dir(path) {
         Ok(entries) => entries
             .flatten()
             .filter(|entry| entry.file_name() != "ballast")
-            .map(|entry| disk_bytes(&entry.path()))
+            .map(|entry| allocated(&entry.path(), journals))
             .sum(),
+        Err(_) if path.extension().is_some_and(|suffix| suffix == "jnl") != journals => 0,
         Err(_) => path.metadata().map_or(0, |file| file.blocks() * 512),
     }
+}
+
+/// The space that a data directory takes without its journals. Asserts that those are within their limit.
+fn disk_bytes(dir: &Path) -> u64 {
+    let journals = allocated(dir, true);
+    assert!(
+        journals <= MAX_JOURNAL_BYTES,
+        "{journals} bytes of journals"
+    );
+    allocated(dir, false)
+}
+
+/// Starts a cluster whose nodes have 2 MiB memtables, so that nearly all their data is in table files.
+async fn start_with_small_memtables() -> Cluster {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    cluster.set_node_option("--memory", "16MiB");
+    cluster
 }
 
 async fn shrinks_to(cluster: &Cluster, node: &str, bytes: u64) {
@@ -90,7 +111,7 @@ async fn collected(kv: &KvClient, keys: &[Bytes]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn disk_use_levels_off_under_endless_create_and_delete() {
-    let mut cluster = Cluster::start(crate::BINARY).await;
+    let mut cluster = start_with_small_memtables().await;
     cluster
         .bootstrap_new_ring(RingPlan::small(RING), &NODES)
         .await;
@@ -114,7 +135,7 @@ async fn disk_use_levels_off_under_endless_create_and_delete() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_node_frees_disk_space_after_most_of_its_slots_move_away() {
-    let mut cluster = Cluster::start(crate::BINARY).await;
+    let mut cluster = start_with_small_memtables().await;
     let plan = RingPlan {
         slot_bits: 8,
         ..RingPlan::small(RING)
@@ -123,7 +144,10 @@ async fn a_node_frees_disk_space_after_most_of_its_slots_move_away() {
     let kv = KvClient::new(cluster.client(RING).await);
     let (keys, value) = (keys("key", 4_000), Bytes::from(vec![7; 10_000]));
     write(&kv, &keys, Some(&value)).await;
-    assert!(disk_bytes(&cluster.nodes["n1"].data_dir) > 40 * MB);
+    until_true(CHANGE_TIMEOUT, "n1 to flush its data", || {
+        disk_bytes(&cluster.nodes["n1"].data_dir) > 30 * MB
+    })
+    .await;
     cluster.add_node(&NodePlan {
         ring: RING,
         name: "n4",
@@ -134,7 +158,7 @@ async fn a_node_frees_disk_space_after_most_of_its_slots_move_away() {
     cluster.registered(RING, &["n4"]).await;
     cluster.run_change("join", RING, "n4").await;
     shrinks_to(&cluster, "n1", 12 * MB).await;
-    // With n2 dead, n1 must serve its remaining tenth of the data from its compacted file.
+    // With n2 dead, n1 must serve its remaining tenth of the data from its compacted files.
     cluster
         .nodes
         .get_mut("n2")
