@@ -11,9 +11,9 @@ use std::{
 
 use annulus_client::Client;
 use annulus_tests::{
-    cluster::{STARTUP_TIMEOUT, json_u64},
+    cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT, json_u64},
     ports,
-    wait::until_true,
+    wait::{until, until_true},
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -57,6 +57,30 @@ async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() 
         .wait_for_change(text(&fixture.expected["join"]))
         .await;
     fixture.assert_kv_keys().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn directories_converted_back_and_forth_keep_every_key_and_finish_their_change() {
+    let round_trip = async |name: &str| {
+        let mut fixture = Fixture::open(name);
+        fixture.convert_and_downgrade().await;
+        fixture.server.start();
+        fixture.start_kv_nodes();
+        until(CHANGE_TIMEOUT, format!("{name} to settle"), || async {
+            let show = fixture.show().await;
+            let is_settled = show["transition"].is_null() && show["repartition"].is_null();
+            is_settled.then_some(()).ok_or(show.to_string())
+        })
+        .await;
+        fixture.wait_for_nodes().await;
+        fixture.assert_kv_keys().await;
+    };
+    tokio::join!(
+        round_trip("format-1/cluster"),
+        round_trip("format-2/tokens"),
+        round_trip("format-2/repartition"),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

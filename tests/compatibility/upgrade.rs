@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use annulus_kv::KvClient;
 use annulus_ring::{FeatureLevel, Step};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup, json_u64},
@@ -11,12 +12,16 @@ use annulus_tests::{
     layout::TOKENS,
     load::{Load, Plan},
     process::Process,
+    records,
     timeline::Timeline,
     wait::{until, until_true},
 };
 use tokio::process::Command;
 
-use crate::{BINARY, fixture::Fixture};
+use crate::{
+    BINARY,
+    fixture::{Fixture, downgrade},
+};
 
 const RING: &str = "users";
 const NODES: [(&str, &str); 6] = [
@@ -109,12 +114,55 @@ async fn wait_until_marked(data_dir: &Path) {
     .await;
 }
 
+/// The source tree and build of the release to upgrade from.
+fn release() -> PathBuf {
+    let dir = std::env::var_os("ANNULUS_RELEASE");
+    PathBuf::from(dir.expect("run `cargo x nightly --only upgrade`"))
+}
+
+/// Stops a converted node, asserts that the old binary refuses its directory, and downgrades it.
+async fn downgrade_node(cluster: &mut Cluster, name: &str, old: &Path) {
+    let dir = data_dir(cluster, name);
+    let node = process(cluster, name);
+    restart(node, old).await;
+    assert!(!node.ends(STARTUP_TIMEOUT).await.success());
+    let log = node.log();
+    let (_, error) = log.rsplit_once("cannot start").unwrap();
+    assert!(error.contains("format 2"), "{error}");
+    assert!(downgrade(&dir).await, "{name} was not converted");
+}
+
+/// With a single replica, no peer can make up for a record that a conversion loses.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "nightly: needs a build of a release"]
+async fn nightly_rolling_a_lone_node_back_keeps_the_writes_of_both_versions() {
+    let old = &release().join("target/release/annulus");
+    let mut cluster = Cluster::start(old.to_str().unwrap()).await;
+    let create = ["ring", "create", RING, "--rf=1", "--w=1", "--r=1"];
+    let _ = cluster.annulus(&create).await.done();
+    cluster.bootstrap(RING, &NODES[..1]).await;
+    let kv = KvClient::new(cluster.client(RING).await);
+    let mut written = Vec::new();
+    for first in [0, 1_000] {
+        written.extend(records::fill(&kv, first..first + 500, 10_000).await);
+        restart(process(&mut cluster, "n1"), Path::new(BINARY)).await;
+        records::assert_served(&kv, &written).await;
+        written.extend(records::fill(&kv, first + 500..first + 1_000, 10_000).await);
+        let deleted = written.swap_remove(0).key;
+        kv.delete(&deleted).await.unwrap();
+
+        downgrade_node(&mut cluster, "n1", old).await;
+        restart(process(&mut cluster, "n1"), old).await;
+        records::assert_served(&kv, &written).await;
+        assert_eq!(kv.get(&deleted).await.unwrap().value, None);
+    }
+    cluster.assert_no_panics();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "nightly: needs a build of a release"]
 async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
-    let release = PathBuf::from(
-        std::env::var_os("ANNULUS_RELEASE").expect("run `cargo x nightly --only upgrade`"),
-    );
+    let release = release();
     let old = &release.join("target/release/annulus");
     let new = Path::new(BINARY);
     let version = command::run(old, &[], &["--version"]).await.done().stdout;
@@ -166,6 +214,9 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
         replace(&mut cluster, &load, name, new).await;
     }
     for name in ["s2", "n2"] {
+        if name == "n2" {
+            downgrade_node(&mut cluster, name, old).await;
+        }
         replace(&mut cluster, &load, name, old).await;
         new_cli(&cluster, FINALIZE)
             .await
@@ -292,6 +343,10 @@ async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path, m
             data_dir(cluster, name),
             cluster.dir().join(format!("{name}-copy")),
         );
+        if name == "n2" {
+            // The store's format is then no obstacle, but the feature level still is.
+            downgrade_node(cluster, name, old).await;
+        }
         let refused = process(cluster, name);
         restart(refused, old).await;
         assert!(!refused.ends(STARTUP_TIMEOUT).await.success());
