@@ -1,18 +1,21 @@
 //! Host and network faults on real processes, each in its own namespaces (`annulus_tests::network`). A
 //! checked load verifies that no acknowledged write is lost, no deleted key returns and no slot has two
-//! owners.
+//! owners. Power cuts and conversions are tested on a lone node.
 //!
 //! Network namespaces need root. Run these tests with `-- --ignored`. The `smoke_` tests must pass on
 //! every push.
 
 mod clock;
+mod conversion;
 mod disk_damage;
 mod disk_full;
 mod failed_sync;
 mod growth;
 mod half_open;
 mod kill_and_freeze;
+mod lone_node;
 mod partitions;
+mod power_cut;
 mod restarts;
 mod setup;
 mod slow_link;
