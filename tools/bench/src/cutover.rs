@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use annulus_kv::KvClient;
 use annulus_ring::Epoch;
 use annulus_tests::cluster::{Cluster, RingPlan, json_u64};
-use bytes::Bytes;
 use futures::future::join_all;
 use tokio::sync::watch;
 
 use crate::{
-    bulk, moving,
+    moving,
     report::{Goal, Report},
+    storage::Data,
     timing::median,
 };
 
@@ -117,8 +117,8 @@ async fn start(dir: &std::path::Path) -> Cluster {
 
 async fn fill(cluster: &Cluster, keys: usize) -> KvClient {
     let client = KvClient::new(cluster.client(RING).await);
-    let keys = (0..keys).map(|n| Bytes::from(format!("{n:016}")));
-    bulk::load(&client, keys.collect(), &VALUE).await;
+    let value_bytes = VALUE.len();
+    Data { keys, value_bytes }.load(&client).await;
     client
 }
 

@@ -1,6 +1,7 @@
 //! Benchmarks, run with `cargo run --release -p annulus-bench -- SUITE`. `ring` measures lookups and
 //! placement, `moving` the effect of handovers and joins on clients, `watch` the delay from a commit to
-//! all watchers, and `fleet` join, drain and failover at 6, 120 and 1,000 nodes.
+//! all watchers, `fleet` join, drain and failover at 6, 120 and 1,000 nodes, and `storage` the disk, memory
+//! and time that `kv` nodes need to hold and move data.
 //!
 //! Each row shows a measurement, its goal, their ratio, and MET or MISSED. Machines are noisy, so times
 //! are compared within one run, as medians of interleaved repetitions.
@@ -9,7 +10,6 @@
 #![allow(missing_docs)]
 
 mod bound;
-mod bulk;
 mod bytes;
 mod commit;
 mod crowd;
@@ -25,6 +25,7 @@ mod reader;
 mod report;
 mod setup;
 mod stand_ins;
+mod storage;
 mod timing;
 mod tokens;
 mod watch;
@@ -32,12 +33,14 @@ mod watch;
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|bulk|cutover [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|storage|cutover [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
-  of commit: latency throughput killed frozen; of bulk: sizes in MB; of cutover: hash single wide
-  ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet to compare with";
+  of commit: latency throughput killed frozen; of cutover: hash single wide;
+  of storage: start double writes memory join growth resume scans lifecycle, sizes in MB, and the
+  duration of a slow scan, such as 60s (scans needs strace)
+  ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet and storage to compare with";
 
 /// Measures one group of rows. The flag selects quick mode.
 type Group = fn(&mut Report, bool);
@@ -53,7 +56,7 @@ fn main() {
         Some("moving") => Some(moving::measure),
         Some("fleet") => Some(fleet::measure),
         Some("commit") => Some(commit::measure),
-        Some("bulk") => Some(bulk::measure),
+        Some("storage") => Some(storage::measure),
         Some("cutover") => Some(cutover::measure),
         Some("watch") => Some(watch::measure),
         Some("watch-tls") => Some(watch::measure_tls),
