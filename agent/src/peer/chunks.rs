@@ -6,9 +6,12 @@ use annulus_proto::v1;
 use annulus_ring::{Position, Slot};
 
 use super::{CHUNK_BYTES, CHUNK_RECORDS, message};
-use crate::store::{
-    Copy, Cut, RangeStore, Record, StoreError,
-    tree::{self, Difference, RecordSummary},
+use crate::{
+    store::{
+        Copy, Cut, RangeStore, Record, StoreError,
+        tree::{self, Difference, RecordSummary},
+    },
+    types::simulated,
 };
 
 /// Sends chunks until `send` returns false. The last one, which may be empty, carries the cut.
@@ -20,7 +23,9 @@ pub(super) fn send_chunks(
     for record in cut.records {
         let record = record?;
         let more = record.payload_bytes();
-        if !chunk.is_empty() && (bytes + more > CHUNK_BYTES || chunk.len() >= CHUNK_RECORDS) {
+        if !chunk.is_empty()
+            && (bytes + more > CHUNK_BYTES || chunk.len() >= simulated::page_records(CHUNK_RECORDS))
+        {
             if !send(std::mem::take(&mut chunk), None) {
                 return Ok(());
             }

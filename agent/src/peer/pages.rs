@@ -13,6 +13,7 @@ use super::{CHUNK_BYTES, CHUNK_RECORDS, Chunks, broken, message};
 use crate::{
     context::{Shared, throttle::StreamPermit},
     store::{Copy, CopyCursor, Record},
+    types::simulated,
 };
 
 pub(super) fn cursor_message(cursor: CopyCursor) -> v1::CopyCursor {
@@ -41,6 +42,7 @@ impl Pages {
     /// The chunks after `from`, or all of them. `None` if the store has no pages.
     pub(super) async fn open(self, from: Option<CopyCursor>) -> Result<Option<Chunks>, Status> {
         let from = from.filter(|from| from.cut.reign == self.term);
+        simulated::before_copy(from.is_some());
         let Some(first) = self.read(from).await? else {
             return Ok(None);
         };
@@ -63,6 +65,7 @@ impl Pages {
 
     /// Reads one chunk, and waits for the throttle.
     async fn read(&self, from: Option<CopyCursor>) -> Result<Option<v1::RecordChunk>, Status> {
+        simulated::before_page(from.is_some()).await;
         let (shared, slot, _) = (&self.shared, self.slot, &self.turn);
         let numbering = shared.numbering.hold().await;
         if !shared.guard.serves_reign(slot, self.term) || !shared.guard.is_trusted(slot) {
@@ -73,7 +76,8 @@ impl Pages {
             from.map(|from| (from.cut, from.after)).unzip();
         let read = shared.store.call(move |store| {
             let _numbering = numbering;
-            let page = store.read_page(slot, after.as_deref(), CHUNK_RECORDS, CHUNK_BYTES)?;
+            let records = simulated::page_records(CHUNK_RECORDS);
+            let page = store.read_page(slot, after.as_deref(), records, CHUNK_BYTES)?;
             // Read afterward, the floor covers every tombstone that the page left out.
             Ok(page.map(|page| (page, store.collected(slot, Copy::Live))))
         });

@@ -418,7 +418,8 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`StoreError::Missing`] if there is no such replica.
     fn find(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError>;
 
-    /// Lists a replica's keys and versions above `from` (all for `None`), tombstones included.
+    /// Lists a replica's keys and versions above `from` (all for `None`), tombstones included. The agent
+    /// may call [`RangeStore::give_up`] on keys already listed while the iterator is open.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if there is no such replica.

@@ -13,6 +13,7 @@ use futures::StreamExt;
 use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
+use super::repair::queue::RepairQueue;
 use crate::{
     context::{Shared, board::LIVE, read_back::Subject},
     peer::fetch::FetchError,
@@ -29,30 +30,53 @@ const VERIFY_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::
 
 /// Checks live replicas after each view change, on the store's request, and periodically.
 pub(crate) async fn maintain_replicas(shared: Arc<Shared>) {
-    // A round can wait for the throttle or for a peer for hours, so a stop must interrupt it.
-    let work = check_replicas(shared.clone());
+    let work = async {
+        loop {
+            // Comparisons scan, and a round of them can take hours, so repairs must not wait for it.
+            let rounds = futures::future::join(repair_rounds(&shared), compare_rounds(&shared));
+            // A conversion renumbers the slots, which makes the per-slot state obsolete.
+            shared.numbering.until_renumbered(rounds).await;
+        }
+    };
     shared.stop.run_until_cancelled(work).await;
 }
 
-async fn check_replicas(shared: Arc<Shared>) {
+async fn repair_rounds(shared: &Arc<Shared>) {
     let mut views = shared.guard.changes();
-    let mut directives = shared.directive.subscribe();
     // The gaps seen in the last round. Only a gap that persists is repaired, not a reordered write.
     let mut seen = BTreeMap::new();
-    let mut compared: BTreeMap<Slot, (Instant, Backoff)> = BTreeMap::new();
+    let mut repairs = RepairQueue::new(AT_ONCE);
     loop {
         let next_check = Instant::now() + shared.config.tend;
         views.mark_unchanged();
-        directives.mark_unchanged();
-        let round = async {
-            repair_round(&shared, &mut seen).await;
-            compare(&shared, &mut compared).await;
+        let inspected = repair_round(shared, &mut seen, &mut repairs).await;
+        let next_round = async {
+            tokio::select! {
+                biased;
+                Ok(()) = views.changed() => {
+                    let requested = shared.repair_requested.notified();
+                    drop(tokio::time::timeout(VIEW_SETTLE_DELAY, requested).await);
+                }
+                () = shared.repair_requested.notified() => {}
+                () = tokio::time::sleep_until(next_check) => {}
+            }
         };
-        if shared.numbering.until_renumbered(round).await.is_none() {
-            // A conversion renumbered the slots, so the per-slot state is obsolete.
-            (seen, compared) = (BTreeMap::new(), BTreeMap::new());
-            continue;
-        }
+        let report = move |failed: u32| {
+            if inspected {
+                shared.board.behind(failed);
+            }
+        };
+        repairs.run_until(next_round, report).await;
+    }
+}
+
+async fn compare_rounds(shared: &Arc<Shared>) {
+    let mut directives = shared.directive.subscribe();
+    let mut compared: BTreeMap<Slot, (Instant, Backoff)> = BTreeMap::new();
+    loop {
+        let next_check = Instant::now() + shared.config.tend;
+        directives.mark_unchanged();
+        compare(shared, &mut compared).await;
         // A directive wakes this task only if it names a slot that was not compared yet.
         let wake = async {
             while directives.changed().await.is_ok() {
@@ -62,34 +86,26 @@ async fn check_replicas(shared: Arc<Shared>) {
                 }
             }
         };
-        tokio::select! {
-            biased;
-            changed = views.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                tokio::select! {
-                    biased;
-                    () = shared.repair_requested.notified() => {}
-                    () = tokio::time::sleep(VIEW_SETTLE_DELAY) => {}
-                }
-            }
-            () = shared.repair_requested.notified() => {}
-            () = wake => {}
-            () = tokio::time::sleep_until(next_check) => {}
-        }
+        drop(tokio::time::timeout_at(next_check, wake).await);
     }
 }
 
-/// One round of repairs.
-async fn repair_round(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>) {
+/// Queues the repairs of lagging replicas. Returns false if the replicas could not be inspected.
+async fn repair_round<'a>(
+    shared: &'a Arc<Shared>,
+    seen: &mut BTreeMap<Slot, Watermark>,
+    repairs: &mut RepairQueue<'a>,
+) -> bool {
     shared
         .board
         .unreached(shared.detours.unreached(&shared.guard.view()));
     let requested = shared.take_repair_requests();
     let lagging = match find_lagging(shared, &requested, seen).await {
         Ok(lagging) => lagging,
-        Err(error) => return warn!(%error, "cannot inspect live replicas"),
+        Err(error) => {
+            warn!(%error, "cannot inspect live replicas");
+            return false;
+        }
     };
     let count = lagging.len();
     shared
@@ -99,13 +115,14 @@ async fn repair_round(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>
     shared
         .board
         .behind(u32::try_from(count).unwrap_or(u32::MAX));
-    let left = futures::stream::iter(lagging)
-        .map(|(slot, from)| async move { repair(shared, slot, from).await })
-        .buffer_unordered(AT_ONCE)
-        .filter(|repaired| std::future::ready(!repaired))
-        .count()
-        .await;
-    shared.board.behind(u32::try_from(left).unwrap_or(u32::MAX));
+    let (view, trust) = (shared.guard.view(), shared.guard.trust());
+    for (slot, from) in lagging {
+        let is_whole = from.is_none() || trust.is_old(&view, slot);
+        // The large future is boxed only when its turn has come.
+        let run = async move { Box::pin(repair(shared, slot, from)).await };
+        repairs.push(slot, is_whole, run);
+    }
+    true
 }
 
 /// The replicas that need repair, each with the watermark to repair from.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use annulus_agent::{
     guard::{Intent, Place, Refusal},
+    simulated,
     store::{Page, RangeStore},
 };
 use annulus_ring::Slot;
@@ -101,7 +102,7 @@ impl ExportService {
         after: Option<Bytes>,
         max_bytes: usize,
     ) -> Result<Page, Cause> {
-        let max_records = max_bytes.div_ceil(RECORD_OVERHEAD);
+        let max_records = simulated::page_records(max_bytes.div_ceil(RECORD_OVERHEAD));
         let store = &self.0.store;
         let read = store
             .read(move |store| store.read_page(slot, after.as_deref(), max_records, max_bytes));

@@ -341,6 +341,8 @@ fn take_term_starts(jobs: &mut Vec<Job>) -> Vec<Job> {
 }
 
 type Answers = Vec<(Done, Result<(), StoreError>)>;
+/// The outcome is `None` if there was nothing to commit.
+type Committed = (Answers, Option<Outcome>, bool);
 
 /// Runs the jobs in one commit. If `synced`, it also deletes some rows of dropped replicas and
 /// collected tombstones, and the returned flag says whether more may remain.
@@ -349,7 +351,7 @@ fn commit(
     shared: &Shared,
     jobs: Vec<Job>,
     synced: bool,
-) -> Result<(Answers, Option<Outcome>, bool), (StoreFault, Vec<Done>)> {
+) -> Result<Committed, (StoreFault, Vec<Done>)> {
     let mut answers: Answers = Vec::with_capacity(jobs.len());
     let mut jobs = jobs.into_iter();
     let result = (|| -> Result<(Option<Outcome>, bool), Fault> {
