@@ -48,6 +48,11 @@ use crate::{
     output::{hints, redact::redact, render::Output, shorten::shorten_lines},
 };
 
+/// glibc's allocator keeps freed memory in an arena per thread, so a node would grow to a multiple of its
+/// budget. With a single arena, it spends a sixth of a copy's time allocating.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Parses the command line, runs the command and returns the exit code.
 #[must_use]
 pub fn run() -> ExitCode {
@@ -64,9 +69,6 @@ fn run_command() -> ExitCode {
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.normalize(&matches);
     let daemon = is_daemon(&cli.command);
-    if matches!(cli.command, Command::Kv(KvCommand::Serve(_))) {
-        daemons::storage::limit_malloc_arenas();
-    }
     // The store reports the progress of a conversion through the log.
     let converts = matches!(cli.command, Command::Kv(KvCommand::Downgrade { .. }));
     let started = logging::start(daemon || converts, cli.global.log_format);

@@ -63,28 +63,6 @@ impl StorageArgs {
     }
 }
 
-/// Limits glibc to one malloc arena, unless the environment configures malloc. Call it before any
-/// thread starts.
-///
-/// Memory that is freed stays in its arena. Many threads fill the store's cache, so with an arena
-/// for each the process grows to a multiple of its budget.
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-pub fn limit_malloc_arenas() {
-    let is_set = |name: &str| std::env::var_os(name).is_some();
-    if is_set("MALLOC_ARENA_MAX") || is_set("GLIBC_TUNABLES") {
-        return;
-    }
-    // SAFETY: `mallopt` takes two integers, and no other thread allocates yet.
-    #[allow(unsafe_code)]
-    unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, 1);
-    }
-}
-
-/// Does nothing: only glibc's allocator needs the limit.
-#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub fn limit_malloc_arenas() {}
-
 #[cfg(test)]
 mod tests {
     use super::*;

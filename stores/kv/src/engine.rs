@@ -147,7 +147,7 @@ pub(crate) fn successor(key: &[u8]) -> Bytes {
 pub struct Upkeep {
     /// The compactions that finished since the last call.
     pub compactions: u64,
-    /// Whether the engine needs more disk space before it can take more data. The node then counts as full.
+    /// Whether the engine cannot take more data for now, usually for lack of space. The node then counts as full.
     pub needs_space: bool,
     /// A range in which the engine has found damage that it can remove. It may be empty if no row is lost.
     pub unreadable: Option<Range<Bytes>>,

@@ -72,6 +72,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 
 pub use annulus_agent::AgentStatus;
 pub use annulus_agent::{CopyLimits, HandOver};
+pub use annulus_security::Limits;
 pub use client::{BatchItem, Error, Found, KvClient, KvClientConfig, WriteOptions, Written};
 pub use config::KvConfig;
 pub use serve::{Server, StartError};

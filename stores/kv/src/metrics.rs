@@ -84,7 +84,7 @@ impl Metrics {
         );
         of.register(
             "compactions",
-            "Rewrites of the data file that returned disk space",
+            "Rewrites of the data files that returned disk space",
             store.compactions(),
         );
         of.register_with_unit(

@@ -29,8 +29,8 @@ mod undo;
 mod upgrade;
 mod writer;
 
-#[cfg(test)]
-mod conformance;
+#[cfg(any(test, feature = "conformance"))]
+pub mod conformance;
 #[cfg(test)]
 mod tests;
 
@@ -305,12 +305,13 @@ impl Store {
         lock: Option<File>,
         start: impl FnOnce(Committer) -> Result<Writer, OpenError>,
     ) -> Result<Self, OpenError> {
-        let catalog = scan::load(&engine).map_err(|error| OpenError::engine(path, error))?;
+        let (catalog, suspects) =
+            scan::load(&engine).map_err(|error| OpenError::engine(path, error))?;
         let shared = Arc::new(Shared {
             engine,
             key_hash: Mutex::default(),
             last_stop: AtomicU64::new(0),
-            suspects: Mutex::default(),
+            suspects: Mutex::new(suspects),
             swept_tombstones: Counter::default(),
             compactions: Counter::default(),
             committing_since: Mutex::default(),

@@ -32,6 +32,8 @@ use crate::lock;
 
 const KEYSPACE: &str = "rows";
 const BLOCK_BYTES: u32 = 16 << 10;
+/// A scan of a small slot reads a block of every table in level 0.
+const L0_BLOCK_BYTES: u32 = 4 << 10;
 /// Leaves most of the usual limit of 1,024 open files to connections.
 const MAX_OPEN_TABLES: usize = 256;
 /// Flushes wait for compaction at this many runs in level 0. At 20, fjall itself would slow writes down.
@@ -49,7 +51,8 @@ pub(super) fn open(dir: &Path, memory_bytes: u64) -> Result<Box<dyn Engine>> {
     let database = journal::recover(dir, || {
         let filters: Arc<dyn Factory> = Arc::new(brake.filters());
         Database::builder(dir)
-            .cache_size(memory_bytes / 2)
+            // The rest is for memtables: one fills, one is flushed, and scans retain a few more.
+            .cache_size(memory_bytes / 8 * 3)
             .max_cached_files(Some(MAX_OPEN_TABLES))
             // It only flushes. A second worker would spin while the first one is busy.
             .worker_threads(1)
@@ -79,7 +82,7 @@ fn options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(u64::MAX)
         .compaction_strategy(Arc::new(never))
-        .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
+        .data_block_size_policy(BlockSizePolicy::new([L0_BLOCK_BYTES, BLOCK_BYTES]))
         // Below level 0, indexes and filters go through the cache, so memory does not grow with the data.
         .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
         .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))

@@ -1,27 +1,58 @@
-//! Runs the agent's conformance suite, which crashes the store after and during each call.
+//! Tests an [`Engine`] with the agent's conformance suite, which crashes the store after and during each call.
 
 use std::{
     cell::RefCell,
+    fs::{self, File},
+    io::{self, Read, Seek, SeekFrom},
     path::Path,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
 };
 
 use annulus_agent::{
-    conformance::{self, Lab, OpenError, Subject},
+    conformance::{self, Lab, OpenError, Report, Subject},
     store::{Copy, RangeStore, Record, StoreError},
 };
 use annulus_ring::{Position, Slot};
 use bytes::Bytes;
 
-use super::{
-    MIN_MEMORY_BYTES, Store, StoreOptions,
-    tests::{copy_dir, scratch},
-};
-use crate::engine::{self, Change, Engine, EngineError, EngineKind, FJALL, REDB, Snapshot};
+use super::{MIN_MEMORY_BYTES, Store, StoreOptions};
+use crate::engine::{self, Change, Engine, EngineError, EngineKind, Snapshot};
+
+/// Runs every check on a store with this engine, in directories below `scratch`. The suite opens the engine
+/// hundreds of times, so a file system in memory is much faster.
+#[must_use]
+pub fn run(engine: EngineKind, scratch: &Path) -> Report {
+    conformance::run(&KvLab(engine), scratch)
+}
+
+/// Copies a directory, but not the ballast, nor the hole at the end of a preallocated file.
+pub(super) fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in from.read_dir()? {
+        let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
+        if path.is_dir() {
+            copy_dir(&path, &to.join(name))?;
+        } else if name != super::disk::BALLAST_FILE {
+            let (mut source, mut copy) = (File::open(&path)?, File::create(to.join(name))?);
+            let length = source.metadata()?.len();
+            let data = data_end(&source).unwrap_or(length);
+            source.seek(SeekFrom::Start(0))?;
+            io::copy(&mut source.take(data), &mut copy)?;
+            copy.set_len(length)?;
+        }
+    }
+    Ok(())
+}
+
+/// Where the file's first hole begins, if no data follows it.
+fn data_end(file: &File) -> Option<u64> {
+    use rustix::fs::{SeekFrom, seek};
+    let hole = seek(file, SeekFrom::Hole(0)).ok()?;
+    seek(file, SeekFrom::Data(hole)).is_err().then_some(hole)
+}
 
 struct KvLab(EngineKind);
 
@@ -44,22 +75,23 @@ impl Lab for KvLab {
         let image = dir.with_extension("image");
         // Ends the deletions in the background, which would change files during the copy.
         (0..3).try_for_each(|_| store.open_live(&[]))?;
-        copy_dir(dir, &image);
+        copy_dir(dir, &image)?;
         drop(store);
-        std::fs::remove_dir_all(dir)?;
-        std::fs::rename(&image, dir)?;
+        fs::remove_dir_all(dir)?;
+        fs::rename(&image, dir)?;
         self.open(dir)
     }
 
     fn fork(&self, from: &Path, to: &Path) -> Result<(), OpenError> {
-        copy_dir(from, to);
-        Ok(())
+        Ok(copy_dir(from, to)?)
     }
 
     fn open_failing(&self, dir: &Path, writes: u64) -> Option<Result<Box<dyn Subject>, OpenError>> {
-        let (store, faults) = open_faulty(self.0, dir);
-        faults.commits_left.store(writes, Ordering::SeqCst);
-        Some(Ok(Box::new(store)))
+        let opened = open_faulty(self.0, dir).map(|(store, faults)| {
+            faults.commits_left.store(writes, Ordering::SeqCst);
+            Box::new(store) as Box<dyn Subject>
+        });
+        Some(opened)
     }
 }
 
@@ -78,15 +110,15 @@ thread_local! {
 /// An engine whose commits fail or hang on demand. It adds only the required methods to another one.
 struct Faulty(Box<dyn Engine>, Arc<Faults>);
 
-fn open_faulty(inner: EngineKind, dir: &Path) -> (Store, Arc<Faults>) {
+fn open_faulty(inner: EngineKind, dir: &Path) -> Result<(Store, Arc<Faults>), OpenError> {
     let faults = Arc::new(Faults::default());
     faults.commits_left.store(u64::MAX, Ordering::SeqCst);
     NEXT.set(Some((inner, faults.clone())));
     let kind = EngineKind::new(inner.name, |dir, memory_bytes| {
-        let (inner, faults) = NEXT.with_borrow(Clone::clone).unwrap();
+        let (inner, faults) = NEXT.take().ok_or(EngineError::Stopped)?;
         Ok(Box::new(Faulty((inner.open)(dir, memory_bytes)?, faults)))
     });
-    (open(kind, dir).unwrap(), faults)
+    Ok((open(kind, dir)?, faults))
 }
 
 impl Engine for Faulty {
@@ -141,31 +173,43 @@ impl Subject for Store {
     }
 }
 
-#[test]
-fn the_store_passes_the_conformance_suite() {
-    let report = conformance::run(&KvLab(FJALL), scratch().path());
-    assert!(report.passed_all(), "{report}");
-}
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
 
-#[test]
-fn the_store_passes_the_conformance_suite_on_redb() {
-    let report = conformance::run(&KvLab(REDB), scratch().path());
-    assert!(report.passed_all(), "{report}");
-}
+    use super::*;
+    use crate::{
+        engine::{FJALL, REDB},
+        store::tests::scratch,
+    };
 
-#[test]
-fn a_hanging_sync_is_reported_as_a_stall_without_client_writes() {
-    let dir = scratch();
-    let (store, faults) = open_faulty(FJALL, dir.path());
-    store.open_live(&[Slot(0)]).unwrap();
-    std::thread::scope(|scope| {
-        let _hanging = faults.gate.lock().unwrap();
-        scope.spawn(|| store.open_live(&[Slot(1)]).unwrap());
-        let began = Instant::now();
-        while store.stalled_for() < Some(Duration::from_millis(50)) {
-            assert!(began.elapsed().as_secs() < 30, "no stall was reported");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    });
-    assert_eq!(store.stalled_for(), None);
+    #[test]
+    fn the_store_passes_the_conformance_suite() {
+        let report = run(FJALL, scratch().path());
+        assert!(report.passed_all(), "{report}");
+    }
+
+    #[test]
+    fn the_store_passes_the_conformance_suite_on_redb() {
+        let report = run(REDB, scratch().path());
+        assert!(report.passed_all(), "{report}");
+    }
+
+    #[test]
+    fn a_hanging_sync_is_reported_as_a_stall_without_client_writes() {
+        let dir = scratch();
+        drop(open(FJALL, dir.path()).unwrap());
+        let (store, faults) = open_faulty(FJALL, dir.path()).unwrap();
+        store.open_live(&[Slot(0)]).unwrap();
+        std::thread::scope(|scope| {
+            let _hanging = faults.gate.lock().unwrap();
+            scope.spawn(|| store.open_live(&[Slot(1)]).unwrap());
+            let began = Instant::now();
+            while store.stalled_for() < Some(Duration::from_millis(50)) {
+                assert!(began.elapsed().as_secs() < 30, "no stall was reported");
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        });
+        assert_eq!(store.stalled_for(), None);
+    }
 }

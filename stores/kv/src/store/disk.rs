@@ -26,7 +26,7 @@ use crate::{
     lock,
 };
 
-const BALLAST_FILE: &str = "ballast";
+pub(super) const BALLAST_FILE: &str = "ballast";
 const PROBE_FILE: &str = "ballast.probe";
 const MAX_BALLAST_BYTES: u64 = 8 << 20;
 /// The ballast shrinks in steps this small, so that a program that keeps writing gets little of it.

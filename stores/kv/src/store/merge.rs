@@ -1,6 +1,9 @@
 //! The operations of one commit. This file merges records by version.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+};
 
 use annulus_agent::store::{Copy, CopyCursor, Record, StoreError, Stray};
 use annulus_ring::{Position, Slot};
@@ -12,7 +15,7 @@ use super::{
     rows::{self, SUMMARY_KEY, Summary},
     undo::{Delta, Noted},
 };
-use crate::engine::{Change, EngineError};
+use crate::engine::{Change, EngineError, successor};
 
 mod corrections;
 mod repartition;
@@ -25,6 +28,8 @@ pub(super) use corrections::Correction;
 /// A copy indexes only this many positions before its cut. Peers ask for no older tail unless they were
 /// behind even then.
 const INDEXED_BEFORE_CUT: u64 = 16;
+/// For fewer records, lookups are cheaper than a scan.
+const MIN_SCANNED_PAGE: usize = 64;
 
 /// Why a job failed.
 pub(super) enum Fault {
@@ -243,9 +248,10 @@ impl<'a> Batch<'a> {
         let live = area.role == Role::Live;
         let versions = records.iter().map(|record| Some(record.version));
         let unindexed = versions.filter(|version| *version <= old).max().flatten();
+        let are_new = old.is_some() && self.engine_lacks(id, records)?;
         for record in records {
             let is_old = Some(record.version) <= old;
-            let delta = self.store_row(id, record)?;
+            let delta = self.store_row_if(id, record, are_new)?;
             if delta.is_some() && !is_old {
                 self.index(id, record.version, &record.key);
             }
@@ -265,6 +271,29 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
+    /// True if the engine has no row of these keys. One scan shows that for a page of a copy, which is in
+    /// the order of rows, and saves a lookup per record.
+    fn engine_lacks(&mut self, id: AreaId, records: &[Record]) -> Result<bool, Fault> {
+        let area = self.touch(id);
+        let (extent, running) = (area.extent, area.running);
+        if running.known && running.sum.records == 0 {
+            return Ok(true);
+        }
+        let keys = Vec::from_iter(records.iter().map(|one| extent.record_key(&one.key)));
+        let ([first, .., last], true) = (
+            &keys[..],
+            keys.len() >= MIN_SCANNED_PAGE && keys.is_sorted(),
+        ) else {
+            return Ok(false);
+        };
+        let mut is_empty = true;
+        let scanned = (self.shared.engine.view()?).scan(first.clone()..successor(last), |_, _| {
+            is_empty = false;
+            ControlFlow::Break(())
+        });
+        Ok(scanned.is_ok() && is_empty)
+    }
+
     fn index(&mut self, id: AreaId, version: Position, key: &[u8]) {
         if Some(version) > self.touch(id).unindexed {
             self.put_row(rows::version_key(id, version), &[key]);
@@ -274,10 +303,22 @@ impl<'a> Batch<'a> {
     /// Stores a record, but not in the version index, and returns the change of the digest. `None` if the
     /// key already has this version or a newer one.
     pub fn store_row(&mut self, id: AreaId, record: &Record) -> Result<Option<Delta>, Fault> {
+        self.store_row_if(id, record, false)
+    }
+
+    /// As [`Self::store_row`]. With `is_new`, only this commit can have a row of the key.
+    fn store_row_if(
+        &mut self,
+        id: AreaId,
+        record: &Record,
+        is_new: bool,
+    ) -> Result<Option<Delta>, Fault> {
         let area = self.touch(id);
         let (row_key, floor) = (area.extent.record_key(&record.key), area.collected);
         let mut delta = Delta::default();
-        if let Some(row) = self.row(id, &row_key)? {
+        if (!is_new || self.changes.contains_key(&row_key))
+            && let Some(row) = self.row(id, &row_key)?
+        {
             let former = rows::parse_row(&row_key, &row).ok_or_else(|| self.damaged(id))?;
             if former.0 >= record.version {
                 return Ok(None);

@@ -88,6 +88,7 @@ pub(super) fn differences(reader: &ReplicaReader) -> Result<Correction, StoreErr
             Some((version, value)) => {
                 found.sum.add(digest::hash_parts(key, version, value));
                 found.size.add(1, Size::of(key, value));
+                found.newest = found.newest.max(Some(version));
                 if !reader.area.unswept && is_collected(reader.area.collected, (version, value)) {
                     found.unswept.push((Bytes::copy_from_slice(key), version));
                 }

@@ -32,9 +32,8 @@ const AREA: u8 = 1;
 const RECORD: u8 = 2;
 const TOMBSTONE: u8 = 3;
 const VERSION: u8 = 4;
-/// The keys of the catalog, and of the summary and the catalog together.
+/// The keys of the catalog.
 pub(super) const AREAS: Range<&[u8]> = &[AREA]..&[RECORD];
-pub(super) const METADATA: Range<&[u8]> = SUMMARY_KEY..&[RECORD];
 
 /// The bytes before the client's key in the key of a record or tombstone.
 const PREFIX_BYTES: usize = 17;

@@ -2,6 +2,7 @@
 //! later writes.
 
 use std::{
+    collections::BTreeSet,
     ops::{ControlFlow, Range},
     sync::Arc,
 };
@@ -58,12 +59,26 @@ impl ReplicaReader {
     /// `None` if the replica was dropped just now.
     fn read(shared: &Arc<Shared>, id: AreaId, slot: Slot) -> Result<Option<Self>, StoreError> {
         let failed = |error| shared.read_failed(id, slot, error);
-        let (view, key) = (shared.engine.view().map_err(failed)?, rows::area_key(id));
-        let Some(row) = view.get(&key).map_err(failed)? else {
-            return Ok(None);
+        let view = shared.engine.view().map_err(failed)?;
+        let summary = view.get(rows::SUMMARY_KEY).map_err(failed)?;
+        let commits = summary.and_then(|row| Some(Summary::parse(&row)?.commits));
+        // The catalog row is slower to find, and differs only while a commit is being published.
+        let catalog = shared.catalog();
+        let current =
+            (catalog.area(id).cloned()).filter(|_| Some(catalog.summary.commits) == commits);
+        drop(catalog);
+        let (pending, area) = match current {
+            Some(area) => (area.pending(), area),
+            None => {
+                let key = rows::area_key(id);
+                let Some(row) = view.get(&key).map_err(failed)? else {
+                    return Ok(None);
+                };
+                let parsed = rows::parse_area(&key, &row);
+                let (_, area, pending) = parsed.ok_or_else(|| shared.damaged(id, slot))?;
+                (pending, area)
+            }
         };
-        let parsed = rows::parse_area(&key, &row);
-        let (_, area, pending) = parsed.ok_or_else(|| shared.damaged(id, slot))?;
         Ok((area.role != Role::Dropped).then(|| Self {
             id,
             area,
@@ -370,14 +385,15 @@ fn uncollected(floor: Option<Position>) -> impl Fn(&Result<Record, StoreError>) 
     }
 }
 
-/// Reads the catalog, and recovers the positions above each watermark from the version index.
-pub(super) fn load(engine: &Arc<Handle>) -> engine::Result<Catalog> {
+/// Reads the catalog, and recovers the positions above each watermark from the version index. Also returns
+/// the replicas whose index is damaged.
+pub(super) fn load(engine: &Arc<Handle>) -> engine::Result<(Catalog, BTreeSet<AreaId>)> {
     let damaged = || EngineError::Damaged("the catalog of replicas is invalid".into());
     let (view, mut catalog) = (engine.view()?, Catalog::default());
     if let Some(row) = view.get(rows::SUMMARY_KEY)? {
         catalog.summary = Summary::parse(&row).ok_or_else(damaged)?;
     }
-    let mut areas = Vec::new();
+    let (mut areas, mut suspects) = (Vec::new(), BTreeSet::new());
     view.scan(
         rows::AREAS.start.into()..rows::AREAS.end.into(),
         |key, row| {
@@ -392,16 +408,20 @@ pub(super) fn load(engine: &Arc<Handle>) -> engine::Result<Catalog> {
                 area.took(unindexed);
             }
             let (above, mut is_whole) = (rows::versions_above(id, area.held), true);
-            view.scan(above, |key, row| {
+            let scanned = view.scan(above, |key, row| {
                 match rows::parse_version(key, row) {
                     Some((at, _)) => area.took(at),
                     None => is_whole = false,
                 }
                 ControlFlow::Continue(())
-            })?;
-            is_whole.then_some(()).ok_or_else(damaged)?;
+            });
+            match scanned {
+                Ok(()) if is_whole => {}
+                Ok(()) | Err(EngineError::Damaged(_)) => _ = suspects.insert(id),
+                Err(error) => return Err(error),
+            }
         }
         catalog.put(id, area);
     }
-    Ok(catalog)
+    Ok((catalog, suspects))
 }

@@ -76,29 +76,8 @@ pub(super) fn scratch() -> tempfile::TempDir {
     dir.unwrap()
 }
 
-/// Copies a directory as a killed process would leave it. Holes stay holes.
-pub(super) fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in from.read_dir().unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else if entry.file_name() != "ballast" {
-            let (source, mut copy) = (
-                File::open(entry.path()).unwrap(),
-                File::create(target).unwrap(),
-            );
-            let length = source.metadata().unwrap().len();
-            let is_journal = entry.path().extension().is_some_and(|one| one == "jnl");
-            let data = if is_journal {
-                used_bytes(&entry.path())
-            } else {
-                length
-            };
-            std::io::copy(&mut source.take(data), &mut copy).unwrap();
-            copy.set_len(length).unwrap();
-        }
-    }
+fn copy_dir(from: &Path, to: &Path) {
+    super::conformance::copy_dir(from, to).unwrap();
 }
 
 fn until(what: &str, mut is_done: impl FnMut() -> bool) {
@@ -112,7 +91,7 @@ fn until(what: &str, mut is_done: impl FnMut() -> bool) {
 /// The number of rows besides the catalog.
 fn row_count(store: &Store) -> usize {
     let (view, mut count) = (store.shared().engine.view().unwrap(), 0);
-    let scanned = view.scan(rows::METADATA.end.into()..vec![u8::MAX].into(), |_, _| {
+    let scanned = view.scan(rows::AREAS.end.into()..vec![u8::MAX].into(), |_, _| {
         count += 1;
         std::ops::ControlFlow::Continue(())
     });

@@ -306,7 +306,10 @@ impl Committer {
         };
         let mark = || {
             let lost = lost.clone();
-            let work = Work::Other(Box::new(move |batch| batch.mark_damaged(&lost)));
+            let work = Work::Other(Box::new(move |batch| {
+                batch.mark_damaged(&lost);
+                Ok(())
+            }));
             let done: Done = Box::new(|_| {});
             vec![Job { work, done }]
         };
@@ -379,7 +382,7 @@ fn commit(
                 }
             }
         }
-        let more = swept || batch.added_sweeping();
+        let more = swept || (!answers.is_empty() && batch.added_sweeping());
         let (changes, mut outcome) = batch.close();
         outcome
             .noted

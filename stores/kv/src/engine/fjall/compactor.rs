@@ -36,8 +36,11 @@ const MAX_TABLES: u64 = 4_096;
 const MAX_LEVEL_RATIO: f64 = 10.0;
 /// The tree is purged when it exceeds one and a half times the live data by this much.
 const SLACK_BYTES: u64 = 4 << 20;
-/// How long no purge starts after one failed, or had to give way to writes.
+/// How long no purge starts after one failed, or had to give way to writes. It doubles each time.
 const PURGE_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_PURGE_RETRY_DELAY: Duration = Duration::from_secs(24 * 3_600);
+/// How many tables beyond a failed compaction's last key are searched for damage.
+const SEARCHED_TABLES: usize = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -61,6 +64,7 @@ struct State {
     /// Deleted ranges that contain whole tables. The first one stays here while it is being dropped.
     drops: VecDeque<Range<Bytes>>,
     purge: Purge,
+    purge_delay: Duration,
     salvage: Option<Salvage>,
     /// Why the last step failed.
     failure: Option<EngineError>,
@@ -170,7 +174,7 @@ impl Compactor {
         }
         Ok(Upkeep {
             compactions: std::mem::take(&mut state.compactions),
-            needs_space: is_backed_up && matches!(state.failure, Some(EngineError::NoSpace)),
+            needs_space: is_backed_up && state.failure.is_some(),
             unreadable: state.salvage.as_ref().map(|salvage| salvage.lost.clone()),
         })
     }
@@ -268,10 +272,12 @@ impl Shared {
         let mut state = self.state();
         let was_interrupted = !state.closing && self.brake.applied.swap(false, Relaxed);
         if let Err(error) = purged {
-            state.purge = Purge::NotBefore(Instant::now() + PURGE_RETRY_DELAY);
+            state.purge_delay =
+                (2 * state.purge_delay).clamp(PURGE_RETRY_DELAY, MAX_PURGE_RETRY_DELAY);
+            state.purge = Purge::NotBefore(Instant::now() + state.purge_delay);
             return if was_interrupted { Ok(()) } else { Err(error) };
         }
-        state.purge = Purge::Idle;
+        (state.purge, state.purge_delay) = Default::default();
         state.compactions += 1;
         let after = self.rows.disk_space();
         if before > 64 * SLACK_BYTES {
@@ -301,6 +307,10 @@ impl Shared {
     fn remove_unfinished(&self, first: u64) -> Result<()> {
         let _no_flush = self.rows.tree.get_flush_lock();
         let version = self.rows.tree.current_version();
+        // If saving the next version failed halfway, the disk may name these tables.
+        if (self.rows.path().join(format!("v{}", version.id() + 1))).exists() {
+            return Ok(());
+        }
         let used: HashSet<u64> = version.iter_tables().map(Table::id).collect();
         for id in (first..self.rows.tree.next_table_id()).filter(|id| !used.contains(id)) {
             let file = self.rows.path().join("tables").join(id.to_string());
@@ -311,16 +321,23 @@ impl Shared {
         Ok(())
     }
 
-    /// Salvages the first damaged table that overlaps `keys`, or failing that, one `elsewhere`.
-    fn salvage(&self, keys: &Range<Bytes>, elsewhere: bool) -> Result<()> {
+    /// Salvages the first damaged table that overlaps `keys`. A compaction that `stopped` there may also have
+    /// failed in a table that begins soon after, or in the first block of any.
+    fn salvage(&self, keys: &Range<Bytes>, stopped: bool) -> Result<()> {
         let version = self.rows.tree.current_version();
-        let (near, far): (Vec<&Table>, Vec<&Table>) = version.iter_tables().partition(|table| {
-            let held = &table.metadata.key_range;
-            held.min()[..] <= keys.end[..] && keys.start[..] <= held.max()[..]
-        });
-        let tables = near
-            .into_iter()
-            .chain(far.into_iter().filter(|_| elsewhere));
+        let first_key = |table: &Table| table.metadata.key_range.min().clone();
+        let (mut near, mut far): (Vec<&Table>, Vec<&Table>) =
+            version.iter_tables().partition(|table| {
+                first_key(table)[..] <= keys.end[..]
+                    && keys.start[..] <= table.metadata.key_range.max()[..]
+            });
+        if stopped {
+            near.extend(far.extract_if(.., |table| table.scan().is_err()));
+            far.retain(|table| first_key(table)[..] > keys.end[..]);
+            far.sort_by_key(|table| first_key(table));
+            near.extend(far.into_iter().take(SEARCHED_TABLES));
+        }
+        let tables = near.into_iter();
         for table in tables.take_while(|_| !self.state().closing) {
             if salvage::is_damaged(table)? {
                 error!(path = %table.path.display(), "a data file is damaged, saving its readable rows; check the disk");

@@ -83,16 +83,18 @@ impl Salvage {
         let mut lost = Bytes::new()..Bytes::new();
         if !is_whole {
             if last.is_none() {
-                // A table cannot be empty, and this key is lost anyway.
-                let (key, kind) = (keys.min().clone(), ValueType::Tombstone);
+                // A table cannot be empty. No row has this key.
+                let (key, kind) = (successor(keys.min()).to_vec(), ValueType::Tombstone);
                 let placeholder = InternalValue::from_components(key, [], 0, kind);
                 writer.write(placeholder).map_err(error)?;
             }
             let first = last.unwrap_or_else(|| keys.min().clone());
             // Newer versions of this key may be in the damaged block, so it is left out too.
             let resume = lowest_readable(table)?.max(first.clone());
-            for row in table.range((Bound::Excluded(resume.clone()), Bound::Unbounded)) {
-                writer.write(row.map_err(error)?).map_err(error)?;
+            if resume < *keys.max() {
+                for row in table.range((Bound::Excluded(resume.clone()), Bound::Unbounded)) {
+                    writer.write(row.map_err(error)?).map_err(error)?;
+                }
             }
             lost = first.to_vec().into()..successor(&resume);
         }
@@ -130,7 +132,10 @@ pub(super) fn install(dir: &Path) -> Result<()> {
 /// Reads the table's blocks, its index and its filter.
 pub(super) fn is_damaged(table: &Table) -> Result<bool> {
     // This scan bypasses the cache, like a compaction.
-    for row in table.scan().map_err(error)? {
+    let Some(rows) = readable(table.scan())? else {
+        return Ok(true);
+    };
+    for row in rows {
         if readable(row)?.is_none() {
             return Ok(true);
         }

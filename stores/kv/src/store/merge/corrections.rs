@@ -7,12 +7,9 @@ use annulus_ring::Position;
 use bytes::Bytes;
 
 use super::{Batch, Fault};
-use crate::{
-    engine::EngineError,
-    store::{
-        catalog::{AreaId, Size},
-        rows,
-    },
+use crate::store::{
+    catalog::{AreaId, Size},
+    rows,
 };
 
 /// How a replica's rows differed from its metadata. Later writes change both alike, so it stays true.
@@ -26,17 +23,25 @@ pub(in crate::store) struct Correction {
     pub unreadable: Vec<Bytes>,
     /// Collected tombstones that their index has lost.
     pub unswept: Vec<(Bytes, Position)>,
+    /// The highest version among the rows.
+    pub newest: Option<Position>,
     /// Whether the version index may be incomplete.
     pub is_damaged: bool,
 }
 
 impl Batch<'_> {
     /// Stops reads of the replicas that have rows in `lost`, until their next read-back.
-    pub fn mark_damaged(&mut self, lost: &Range<Bytes>) -> Result<(), Fault> {
-        let overlaps = |start: &[u8], end: &[u8]| start < &lost.end[..] && &lost.start[..] < end;
-        if overlaps(rows::METADATA.start, rows::METADATA.end) {
-            return Err(EngineError::Damaged("the catalog of replicas is damaged".into()).into());
+    pub fn mark_damaged(&mut self, lost: &Range<Bytes>) {
+        // The catalog in memory is whole. Write it again, and hide older rows of replicas that are gone.
+        for id in (1..=self.catalog.summary.last_area).map(AreaId) {
+            if lost.contains(&rows::area_key(id)) {
+                match self.catalog.area(id) {
+                    Some(_) => _ = self.touch(id),
+                    None => _ = self.removed.insert(id),
+                }
+            }
         }
+        let overlaps = |start: &[u8], end: &[u8]| start < &lost.end[..] && &lost.start[..] < end;
         let hit = self.catalog.areas().filter(|(id, area)| {
             rows::ranges(*id, area).any(|range| overlaps(&range.start, &range.end))
         });
@@ -45,7 +50,6 @@ impl Batch<'_> {
             area.damaged = true;
             area.running.basis += 1;
         }
-        Ok(())
     }
 
     /// Fails if the replica was corrected or damaged since the read-back began.
@@ -66,6 +70,7 @@ impl Batch<'_> {
         area.running.basis += 1;
         (area.running.known, area.damaged) = (true, false);
         if correction.is_damaged {
+            correction.newest.into_iter().for_each(|at| area.took(at));
             area.unindexed = area.highest();
             self.forget_cuts(id);
         }

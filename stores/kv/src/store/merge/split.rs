@@ -51,7 +51,9 @@ impl Batch<'_> {
                     None => self.share(id, half, side, bits),
                 };
                 for (version, key) in &recent {
-                    if slot_of(key) == slots[side] {
+                    // This commit may have deleted the record.
+                    let is_gone = self.changes.contains_key(&rows::version_key(id, *version));
+                    if slot_of(key) == slots[side] && !is_gone {
                         self.index(half, *version, key);
                     }
                 }

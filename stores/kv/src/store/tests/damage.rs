@@ -145,6 +145,36 @@ fn a_damaged_block_that_a_compaction_meets_does_not_stop_writes() {
     assert_recovers(dir.path(), store, records);
 }
 
+#[test]
+fn damage_in_the_first_or_last_block_of_a_table_does_not_stop_compaction() {
+    for is_first in [true, false] {
+        let dir = scratch();
+        let store = open_on(FJALL, dir.path());
+        store.open_live(&[SLOT]).unwrap();
+        store.begin_reign(&[(SLOT, Epoch(1))]).unwrap();
+        let records = fill(&store, SLOT, keys(1_000), 3_000);
+        let table = dir.path().join("fjall/keyspaces/1/tables/0");
+        until("a flush", || {
+            dir.path().join("fjall/keyspaces/1/v1").exists()
+        });
+        // The first block has outdated rows of the catalog, and the last one rows of the version index.
+        let mut bytes = std::fs::read(&table).unwrap();
+        let last_key = bytes.windows(4).rposition(|part| part == b"k699");
+        bytes[if is_first { 50 } else { last_key.unwrap() }] ^= 1;
+        std::fs::write(&table, bytes).unwrap();
+        store.open_live(&[Slot(9)]).unwrap();
+        store.begin_reign(&[(Slot(9), Epoch(1))]).unwrap();
+        until("the table to be compacted", || {
+            fill(&store, Slot(9), keys(300), 3_000);
+            !table.exists()
+        });
+        read_back(&store, SLOT).unwrap();
+        store.restore(SLOT, Copy::Live, records.clone()).unwrap();
+        drop(store);
+        assert_eq!(refused(&open_on(FJALL, dir.path()), &records), 0);
+    }
+}
+
 /// A closed store with 20 commits, and its journal up to the end of the last.
 fn with_journal() -> (tempfile::TempDir, Vec<u8>) {
     let (dir, store) = live();
