@@ -160,7 +160,7 @@ impl ReplicaReader {
             .transpose()
     }
 
-    /// See [`super::Store::holds`]. The record must not be above the watermark.
+    /// See [`super::Store::holds`].
     pub fn holds(&self, record: &Record) -> Result<Option<bool>, StoreError> {
         let version = record.version;
         match self.get(&record.key)? {
@@ -168,16 +168,27 @@ impl ReplicaReader {
             Some(found) if found.version == version => {
                 Ok((found.value == record.value).then_some(true))
             }
-            // The replica has every write up to here, so this position was another key's.
-            _ if Some(version) <= self.area.unindexed && Some(version) > self.area.collected => {
-                Ok(None)
-            }
-            _ => {
-                let other = self.view.get(&rows::version_key(self.id, version));
-                let other = other.map_err(|error| self.failed(error))?;
-                Ok(other.is_none().then_some(false))
-            }
+            // A damaged replica may just have lost the record, so only another key's proves a conflict.
+            _ => Ok((self.key_at(version)?.is_none_or(|key| key == record.key)).then_some(false)),
         }
+    }
+
+    /// The key whose record has this version, if any.
+    fn key_at(&self, version: Position) -> Result<Option<Bytes>, StoreError> {
+        if Some(version) <= self.area.unindexed {
+            let is_other = |record: &Record| record.version != version;
+            let found = self
+                .records()
+                .find(|record| !record.as_ref().is_ok_and(is_other));
+            return Ok(found.transpose()?.map(|record| record.key));
+        }
+        let row_key = rows::version_key(self.id, version);
+        let row = self
+            .view
+            .get(&row_key)
+            .map_err(|error| self.failed(error))?;
+        let parse = |row: Bytes| rows::parse_version(&row_key, &row).ok_or_else(|| self.damaged());
+        Ok(row.map(parse).transpose()?.map(|(_, key)| key))
     }
 
     /// All records, in the order of their hashes.

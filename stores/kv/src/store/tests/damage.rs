@@ -39,6 +39,10 @@ fn a_damaged_record_is_never_served_and_is_discarded_only_after_it_was_reported(
         assert!(store.unchecked().is_empty() && has_true_digest(&store, SLOT));
         assert_eq!(store.above(SLOT, Some(at(1, 0))).unwrap().len(), 10);
 
+        // An owner that sends the record again is not accused of reusing its position.
+        let lost = records.iter().find(|record| record.key == key).unwrap();
+        assert_eq!(store.holds(SLOT, lost).unwrap(), Some(false));
+
         store.restore(SLOT, Copy::Live, records).unwrap();
         assert_eq!(
             (store.count(SLOT).unwrap(), read_back(&store, SLOT).unwrap()),
@@ -153,10 +157,10 @@ fn damage_in_the_first_or_last_block_of_a_table_does_not_stop_compaction() {
         store.open_live(&[SLOT]).unwrap();
         store.begin_reign(&[(SLOT, Epoch(1))]).unwrap();
         let records = fill(&store, SLOT, keys(1_000), 3_000);
-        let table = dir.path().join("fjall/keyspaces/1/tables/0");
-        until("a flush", || {
-            dir.path().join("fjall/keyspaces/1/v1").exists()
-        });
+        let tree = dir.path().join("fjall/keyspaces/1");
+        until("a flush", || !tree.join("v0").exists());
+        let table = tree.join("tables").read_dir().unwrap().next();
+        let table = table.unwrap().unwrap().path();
         // The first block has outdated rows of the catalog, and the last one rows of the version index.
         let mut bytes = std::fs::read(&table).unwrap();
         let last_key = bytes.windows(4).rposition(|part| part == b"k699");
