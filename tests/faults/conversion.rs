@@ -92,7 +92,10 @@ async fn smoke_a_conversion_that_does_not_fit_is_refused_and_changes_nothing() {
             needed_bytes,
             free_bytes,
             ..
-        }) => assert!(needed_bytes >= payload as u64 && free_bytes <= 1 << 20),
+        }) => assert!(
+            needed_bytes >= payload as u64 && free_bytes < needed_bytes,
+            "{needed_bytes} bytes needed for {payload}, and {free_bytes} free"
+        ),
         other => panic!("expected a lack of space, found {other:?}"),
     }
     assert_eq!(names(&dir), before);

@@ -102,6 +102,19 @@ async fn damage_on_every_replica_is_reported_across_restarts_until_it_is_cleared
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_successor_that_an_operator_accepted_gets_its_records_from_an_intact_replica() {
+    let ring = filled(Ring::of_three().await).await;
+    for name in ["a", "b"] {
+        lose_a_record(&ring.node(name).store, Copy::Live);
+        reports(&ring, name, "await repair").await;
+    }
+    touch(ring.node("b"), "accept-old-data");
+    reports(&ring, "b", "may be lost").await;
+    ring.fail_over(1, "b", "c").await;
+    assert_eq!(live(ring.node("b"), SLOT).len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_staging_replica_that_is_damaged_after_its_verification_is_copied_again() {
     let ring = filled(Ring::of_three().await).await;
     ring.advance_to(1, "g", Step::Verified).await;

@@ -58,7 +58,9 @@ pub async fn run(global: &Global, dir: PathBuf) -> Result {
         bytes: Wide(done.bytes),
     };
     render::print(global.output, &report)?;
-    eprintln!("start the previous release on the directory; this version would convert it again");
+    eprintln!(
+        "start the previous release on the directory, or this version with another --engine, which converts it again"
+    );
     Ok(())
 }
 

@@ -14,7 +14,10 @@ mod tests;
 use std::{
     ops::Range,
     path::Path,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -38,6 +41,9 @@ const L0_BLOCK_BYTES: u32 = 4 << 10;
 const MAX_OPEN_TABLES: usize = 256;
 /// Flushes wait for compaction at this many runs in level 0. At 20, fjall itself would slow writes down.
 const MAX_L0_RUNS: usize = 19;
+/// A full journal is flushed after this many seconds. Damage in it would go unnoticed at the next start,
+/// because the commits that follow in the next journal hide the gap.
+const MAX_JOURNAL_AGE: u32 = 5;
 /// How often a waiting commit looks at the flush and the compaction.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -69,6 +75,7 @@ pub(super) fn open(dir: &Path, memory_bytes: u64) -> Result<Box<dyn Engine>> {
         compactor: Compactor::start(dir, rows.clone(), brake, memtable_bytes)?,
         visible: Mutex::new(database.seqno()),
         memtable_bytes,
+        journal_age: AtomicU32::new(0),
         rows,
         database,
     }))
@@ -97,6 +104,8 @@ struct Fjall {
     /// flush ends during a commit, and would then show a part of that commit.
     visible: Mutex<SeqNo>,
     memtable_bytes: u64,
+    /// For how many calls of `maintain` a full journal has been waiting for a flush.
+    journal_age: AtomicU32,
     rows: Keyspace,
     database: Database,
 }
@@ -190,6 +199,13 @@ impl Engine for Fjall {
     fn maintain(&self, live_bytes: Option<u64>) -> Result<Upkeep> {
         let tree = &self.rows.tree;
         let buffered = tree.active_memtable().size();
+        if self.database.journal_count() == 1 {
+            self.journal_age.store(0, Relaxed);
+        } else if self.journal_age.fetch_add(1, Relaxed) >= MAX_JOURNAL_AGE
+            && self.compactor.has_room(buffered)
+        {
+            drop(self.start_flush());
+        }
         if let Some(live_bytes) = live_bytes
             && self.compactor.should_purge(buffered, live_bytes)
             // If fjall has stopped, the next commit reports it.

@@ -15,6 +15,7 @@ use std::{
 use annulus_agent::store::KeyHash;
 use annulus_util::sync_directory;
 use redb::{Database, DatabaseError, ReadOnlyDatabase, ReadableDatabase, ReadableTable};
+use tracing::warn;
 
 use super::{
     DEFAULT_MEMORY_BYTES, MIN_MEMORY_BYTES, OpenError, Store, StoreOptions,
@@ -41,6 +42,8 @@ pub(super) const PARTIAL_FILE: &str = "kv.redb.partial";
 const SCRATCH: &str = "engine.partial";
 /// What a compaction in format 1 may have left behind.
 const COMPACTION_FILE: &str = "kv.redb.compacting";
+/// No stub is larger.
+const MAX_STUB_BYTES: u64 = 2 << 20;
 /// In the stub's table, the engine's name follows this in a key.
 const ENGINE_PREFIX: &str = "engine:";
 
@@ -118,7 +121,15 @@ impl Directory {
         let read = || read_format(&file).map_err(|error| OpenError::redb(&file, error));
         let (format, name) = match length {
             0 => (None, None),
-            _ => catching(&file, read)?,
+            _ => match catching(&file, read) {
+                Err(OpenError::Corrupt { .. })
+                    if length <= MAX_STUB_BYTES && self.engines().next().is_some() =>
+                {
+                    warn!(path = %file.display(), "the file is damaged, but holds no records; writing it again");
+                    (None, None)
+                }
+                other => other?,
+            },
         };
         let contents = match format {
             None => Contents::Nothing,
@@ -170,7 +181,7 @@ impl Directory {
         };
         let store = self.open_engine(kind)?;
         if store.shared().catalog().summary.conversion.is_some() {
-            let reason = "kv.redb was deleted during a conversion";
+            let reason = "kv.redb was lost during a conversion";
             return Err(OpenError::corrupt(&self.path, reason));
         }
         self.write_stub(kind)?;
@@ -185,7 +196,8 @@ impl Directory {
             .and_then(|engine| engine.commit(&first, true))
             .map_err(|error| OpenError::engine(&self.path, error))?;
         drop(fs::remove_file(self.path.join(commit_mark::FILE)));
-        sync_directory(&scratch)
+        // An engine may leave the names of its folders unsynced, as fjall does.
+        sync_tree(&scratch)
             .and_then(|()| fs::rename(&scratch, self.path.join(kind.name)))
             .and_then(|()| sync_directory(&self.path))
             .map_err(|error| self.io(error))
@@ -268,6 +280,16 @@ impl Directory {
             .and_then(|()| sync_directory(&self.path))
             .map_err(|error| self.io(error))
     }
+}
+
+fn sync_tree(dir: &Path) -> io::Result<()> {
+    for entry in dir.read_dir()? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            sync_tree(&entry.path())?;
+        }
+    }
+    sync_directory(dir)
 }
 
 /// The file's format version and engine. Unless the file needs a repair, this writes nothing.

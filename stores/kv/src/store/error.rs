@@ -20,7 +20,7 @@ pub enum OpenError {
         source: std::io::Error,
     },
     /// The file is locked by another process, or cannot be read.
-    #[error("store {path}: {source}; is another process using the directory?")]
+    #[error("store {path}: {source} (is another process using the directory?)")]
     Engine {
         /// The database file.
         path: String,
@@ -29,9 +29,10 @@ pub enum OpenError {
     },
     /// The store's files are damaged.
     #[error(
-        "store {path} is damaged and cannot be served: {reason}. Run `annulus node rebuild RING \
-         NODE` and start the node with an empty directory, or remove it with `annulus node remove \
-         RING NODE --dead`"
+        "store {path} is damaged and cannot be served: {reason}. Keep the directory until its data \
+         is safe elsewhere. If the ring has other replicas, run `annulus node rebuild RING NODE` and \
+         start the node with another, empty directory, or remove it with `annulus node remove RING \
+         NODE --dead`"
     )]
     Corrupt {
         /// The database file.

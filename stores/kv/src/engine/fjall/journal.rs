@@ -5,47 +5,64 @@
 
 use std::{
     fs::{self, File},
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
 use fjall::Database;
 use tracing::warn;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::error;
 use crate::engine::Result;
 
-/// The last bytes of every batch.
-const BATCH_END: &[u8] = b"FJL\x03";
-/// How many batches may have been waiting for the same sync.
-const MAX_TORN_BATCHES: usize = 8;
+/// The tag that begins a batch, and the length of that marker.
+const START: (u8, usize) = (1, 13);
+/// The tag of an item, and the length of its header.
+const ITEM: (u8, usize) = (2, 21);
+const END: u8 = 3;
+/// The last bytes of a batch, after the checksum of its items.
+const TRAILER: &[u8] = b"FJL\x03";
 
-/// Calls `open`, and again with fewer batches while it rejects the journal. If that does not help, the
-/// journal is left as it was.
+/// Calls `open`. If it rejects the journal, moves everything from the first invalid batch on to a file of
+/// its own, and calls it again.
 pub(super) fn recover(dir: &Path, open: impl Fn() -> fjall::Result<Database>) -> Result<Database> {
-    let is_rejected = |opened: &_| matches!(opened, Err(fjall::Error::JournalRecovery(_)));
-    let mut opened = open();
-    if is_rejected(&opened)
-        && let Some(path) = newest(dir)?
-    {
-        let (whole, file) = (fs::read(&path)?, File::options().write(true).open(&path)?);
-        let mut length = whole.len();
-        for _ in 0..MAX_TORN_BATCHES {
-            let mut windows = whole[..length].windows(BATCH_END.len());
-            let Some(end) = windows.rposition(|bytes| bytes == BATCH_END) else {
-                break;
-            };
-            length = end;
-            file.set_len(length as u64)?;
-            opened = open();
-            if !is_rejected(&opened) {
-                warn!(path = %path.display(), "dropped the torn end of the journal");
-                return opened.map_err(error);
-            }
-        }
-        file.write_all_at(&whole[length..], length as u64)?;
+    let opened = open();
+    let (Err(fjall::Error::JournalRecovery(_)), Some(path)) = (&opened, newest(dir)?) else {
+        return opened.map_err(error);
+    };
+    let whole = fs::read(&path)?;
+    let mut rest = &whole[..];
+    while let Some(next) = skip_batch(rest) {
+        rest = next;
     }
-    opened.map_err(error)
+    if let Some(last) = rest.iter().rposition(|byte| *byte != 0) {
+        let (saved, valid) = (path.with_extension("cut"), whole.len() - rest.len());
+        fs::write(&saved, &rest[..=last])?;
+        File::options()
+            .write(true)
+            .open(&path)?
+            .set_len(valid as u64)?;
+        warn!(saved = %saved.display(), bytes = last + 1, "cut off the invalid end of the journal");
+    }
+    drop(whole);
+    open().map_err(error)
+}
+
+/// The bytes after the first batch, if that is valid.
+fn skip_batch(bytes: &[u8]) -> Option<&[u8]> {
+    let items = bytes.get(START.1..).filter(|_| bytes[0] == START.0)?;
+    let count = u32::from_le_bytes(*bytes[1..].first_chunk()?);
+    let mut length = 0;
+    for _ in 0..count {
+        let header = items.get(length..length + ITEM.1)?;
+        let key = u16::from_le_bytes(*header[11..].first_chunk()?);
+        let value = u32::from_le_bytes(*header[17..].first_chunk()?);
+        length += (header[0] == ITEM.0).then_some(ITEM.1 + usize::from(key) + value as usize)?;
+    }
+    let (items, end) = items.split_at_checked(length)?;
+    let end = end.strip_prefix(&[END])?;
+    end.strip_prefix(&xxh3_64(items).to_le_bytes())?
+        .strip_prefix(TRAILER)
 }
 
 fn newest(dir: &Path) -> Result<Option<PathBuf>> {

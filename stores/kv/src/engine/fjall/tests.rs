@@ -1,7 +1,4 @@
-use std::{
-    ops::ControlFlow,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::{ops::ControlFlow, sync::atomic::AtomicBool};
 
 use super::*;
 

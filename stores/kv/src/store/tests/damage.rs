@@ -227,3 +227,22 @@ fn a_commit_that_a_power_loss_tore_in_the_middle_is_dropped() {
     std::fs::remove_file(dir.path().join("commits")).unwrap();
     assert_eq!(Store::open(dir.path()).unwrap().count(SLOT).unwrap(), 19);
 }
+
+#[test]
+fn the_commits_after_a_damaged_one_are_set_aside_and_the_store_opens_only_without_its_counter() {
+    let (dir, mut journal) = with_journal();
+    let middle = journal.windows(4).position(|part| part == b"0005");
+    journal[middle.unwrap()] ^= 1;
+    std::fs::write(dir.path().join("fjall/0.jnl"), &journal).unwrap();
+    for _ in 0..2 {
+        assert!(matches!(
+            Store::open(dir.path()),
+            Err(OpenError::Corrupt { .. })
+        ));
+    }
+    let parts =
+        ["0.jnl", "0.cut"].map(|name| std::fs::read(dir.path().join("fjall").join(name)).unwrap());
+    assert!(parts.concat() == journal);
+    std::fs::remove_file(dir.path().join("commits")).unwrap();
+    assert_eq!(Store::open(dir.path()).unwrap().count(SLOT).unwrap(), 4);
+}

@@ -89,3 +89,13 @@ fn a_directory_that_lacks_a_file_is_rejected_or_has_every_record() {
         assert!(rejected >= 2);
     }
 }
+
+#[test]
+fn a_damaged_stub_is_written_again() {
+    let (dir, store) = live();
+    fill(&store, SLOT, keys(7), 1);
+    drop(store);
+    std::fs::write(dir.path().join(FILE), [7; 5_000]).unwrap();
+    assert_eq!(Store::open(dir.path()).unwrap().count(SLOT).unwrap(), 7);
+    assert_eq!(crate::store::downgrade(dir.path()).unwrap().records, 7);
+}
