@@ -80,6 +80,12 @@ pub trait Engine: Send + Sync + 'static {
     /// the commit. Any other error ends the node.
     fn commit(&self, changes: &[Change], sync: bool) -> Result<()>;
 
+    /// Whether commits will soon have to wait for background work. Copies from other nodes then pause, so
+    /// that clients' writes need not. Called from any thread.
+    fn has_backlog(&self) -> bool {
+        false
+    }
+
     /// Deletes as much of `range` as is cheap, for example whole files. The store no longer uses these rows,
     /// and deletes the rest one by one afterward. Returns false to be asked again later, instead of blocking.
     ///

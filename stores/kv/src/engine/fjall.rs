@@ -39,8 +39,11 @@ const BLOCK_BYTES: u32 = 16 << 10;
 const L0_BLOCK_BYTES: u32 = 4 << 10;
 /// Leaves most of the usual limit of 1,024 open files to connections.
 const MAX_OPEN_TABLES: usize = 256;
-/// Flushes wait for compaction at this many runs in level 0. At 20, fjall itself would slow writes down.
-const MAX_L0_RUNS: usize = 19;
+/// Flushes wait for compaction at this many runs in level 0. At 30, fjall itself would wait, without end.
+const MAX_L0_RUNS: usize = 28;
+/// Copies wait at this many, which leaves the rest to clients.
+const BACKLOG_L0_RUNS: usize = 16;
+const MIN_MEMTABLE_BYTES: u64 = 2 << 20;
 /// A full journal is flushed after this many seconds. Damage in it would go unnoticed at the next start,
 /// because the commits that follow in the next journal hide the gap.
 const MAX_JOURNAL_AGE: u32 = 5;
@@ -57,8 +60,8 @@ pub(super) fn open(dir: &Path, memory_bytes: u64) -> Result<Box<dyn Engine>> {
     let database = journal::recover(dir, || {
         let filters: Arc<dyn Factory> = Arc::new(brake.filters());
         Database::builder(dir)
-            // The rest is for memtables: one fills, one is flushed, and scans retain a few more.
-            .cache_size(memory_bytes / 8 * 3)
+            // The rest is for memtables: one fills, one is flushed, and scans and compactions retain more.
+            .cache_size(memory_bytes / 16 * 5)
             .max_cached_files(Some(MAX_OPEN_TABLES))
             // It only flushes. A second worker would spin while the first one is busy.
             .worker_threads(1)
@@ -70,7 +73,7 @@ pub(super) fn open(dir: &Path, memory_bytes: u64) -> Result<Box<dyn Engine>> {
         return Err(EngineError::Damaged("its keyspace is missing".into()));
     }
     let rows = database.keyspace(KEYSPACE, options).map_err(error)?;
-    let memtable_bytes = memory_bytes / 8;
+    let memtable_bytes = (memory_bytes / 16).max(MIN_MEMTABLE_BYTES);
     Ok(Box::new(Fjall {
         compactor: Compactor::start(dir, rows.clone(), brake, memtable_bytes)?,
         visible: Mutex::new(database.seqno()),
@@ -190,6 +193,14 @@ impl Engine for Fjall {
         }
         *lock(&self.visible) = self.database.seqno();
         self.limit_memtable()
+    }
+
+    fn has_backlog(&self) -> bool {
+        let has_backlog = self.rows.tree.l0_run_count() >= BACKLOG_L0_RUNS;
+        if has_backlog {
+            self.compactor.interrupt_purge();
+        }
+        has_backlog
     }
 
     fn drop_range(&self, range: Range<&[u8]>) -> Result<bool> {

@@ -100,6 +100,8 @@ struct Faults {
     commits_left: AtomicU64,
     /// Commits hang while a test holds this lock.
     gate: Mutex<()>,
+    /// How often the engine still reports a backlog.
+    backlog: AtomicU64,
 }
 
 thread_local! {
@@ -107,7 +109,7 @@ thread_local! {
     static NEXT: RefCell<Option<(EngineKind, Arc<Faults>)>> = const { RefCell::new(None) };
 }
 
-/// An engine whose commits fail or hang on demand. It adds only the required methods to another one.
+/// An engine whose commits fail or hang on demand.
 struct Faulty(Box<dyn Engine>, Arc<Faults>);
 
 fn open_faulty(inner: EngineKind, dir: &Path) -> Result<(Store, Arc<Faults>), OpenError> {
@@ -121,6 +123,12 @@ fn open_faulty(inner: EngineKind, dir: &Path) -> Result<(Store, Arc<Faults>), Op
     Ok((open(kind, dir)?, faults))
 }
 
+/// Lowers the counter, unless it is 0.
+fn count_down(counter: &AtomicU64) -> bool {
+    let lower = |left: u64| left.checked_sub(1);
+    (counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lower)).is_ok()
+}
+
 impl Engine for Faulty {
     fn get(&self, key: &[u8]) -> engine::Result<Option<Bytes>> {
         self.0.get(key)
@@ -130,13 +138,15 @@ impl Engine for Faulty {
         self.0.snapshot()
     }
 
+    fn has_backlog(&self) -> bool {
+        count_down(&self.1.backlog)
+    }
+
     fn commit(&self, changes: &[Change], sync: bool) -> engine::Result<()> {
         drop(self.1.gate.lock());
-        let left = &self.1.commits_left;
-        let spent = left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
-            left.checked_sub(1)
-        });
-        spent.map_err(|_| EngineError::Other("the disk is gone".into()))?;
+        if !count_down(&self.1.commits_left) {
+            return Err(EngineError::Other("the disk is gone".into()));
+        }
         self.0.commit(changes, sync)
     }
 }
@@ -193,6 +203,26 @@ mod tests {
     fn the_store_passes_the_conformance_suite_on_redb() {
         let report = run(REDB, scratch().path());
         assert!(report.passed_all(), "{report}");
+    }
+
+    #[test]
+    fn a_copy_waits_for_the_engines_backlog_and_a_client_does_not() {
+        let dir = scratch();
+        drop(open(FJALL, dir.path()).unwrap());
+        let (store, faults) = open_faulty(FJALL, dir.path()).unwrap();
+        let (session, term) = (annulus_ring::SessionId(1), annulus_ring::Epoch(1));
+        store.open_live(&[Slot(0)]).unwrap();
+        store.begin_reign(&[(Slot(0), term)]).unwrap();
+        store.open_staging(session, 1, &[Slot(1)]).unwrap();
+        faults.backlog.store(2, Ordering::SeqCst);
+        let cut = store.write(Slot(0), b"k", None).unwrap();
+        assert_eq!(faults.backlog.load(Ordering::SeqCst), 2);
+        let after = Bytes::new();
+        let cursor = annulus_agent::store::CopyCursor { cut, after };
+        store
+            .merge_page(Slot(1), session, Vec::new(), cursor)
+            .unwrap();
+        assert_eq!(faults.backlog.load(Ordering::SeqCst), 0);
     }
 
     #[test]

@@ -145,6 +145,10 @@ impl Handle {
         Ok(())
     }
 
+    pub fn has_backlog(&self) -> bool {
+        (self.with(|open| Ok(open.engine.has_backlog()))).unwrap_or(false)
+    }
+
     pub fn drop_range(&self, range: &Range<Bytes>) -> Result<bool> {
         self.with(|open| open.engine.drop_range(&range.start[..]..&range.end[..]))
     }

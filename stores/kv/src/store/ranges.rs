@@ -1,6 +1,9 @@
 //! The store's implementation of the agent's [`RangeStore`] trait.
 
-use std::sync::atomic::Ordering;
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
 
 use annulus_agent::store::{
     Copy, CopyCursor, Cut, DigestAt, Finish, Finished, Held, Holding, KeyHash, Page, RangeStore,
@@ -16,7 +19,19 @@ use super::{
 };
 use crate::lock;
 
+/// The longest that a part of a copy waits for the engine. A conversion or a stop waits for it in turn.
+const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(2);
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 impl Store {
+    /// Slows a copy down while the engine is behind with its background work.
+    fn yield_to_clients(&self) {
+        let began = Instant::now();
+        while self.shared().engine.has_backlog() && began.elapsed() < MAX_BACKLOG_WAIT {
+            std::thread::sleep(BACKLOG_POLL_INTERVAL);
+        }
+    }
+
     /// The hash that orders the rows of new replicas.
     pub(super) fn key_hash(&self) -> KeyHash {
         *lock(&self.shared().key_hash)
@@ -92,6 +107,10 @@ impl RangeStore for Store {
         through: Option<Position>,
     ) -> Result<(), StoreError> {
         self.delay_repair(slot, copy);
+        // A replica without a watermark is being rebuilt.
+        if self.watermark(slot, copy)?.held.is_none() {
+            self.yield_to_clients();
+        }
         let merge = Merge {
             slot,
             copy,
@@ -107,6 +126,9 @@ impl RangeStore for Store {
 
     fn finish(&self, finish: Finish, done: Finished) {
         self.delay_repair(finish.slot, finish.copy);
+        if finish.completes {
+            self.yield_to_clients();
+        }
         let merge = Merge {
             slot: finish.slot,
             copy: finish.copy,
@@ -212,7 +234,7 @@ impl RangeStore for Store {
         self.shared().space()
     }
 
-    fn stalled_for(&self) -> Option<std::time::Duration> {
+    fn stalled_for(&self) -> Option<Duration> {
         self.shared().committing_since().map(|at| at.elapsed())
     }
 
@@ -244,6 +266,7 @@ impl RangeStore for Store {
     }
 
     fn stage(&self, session: SessionId, records: Vec<(Slot, Record)>) -> Result<(), StoreError> {
+        self.yield_to_clients();
         self.execute(move |batch| batch.stage(session, &records))
     }
 
@@ -295,6 +318,7 @@ impl RangeStore for Store {
         records: Vec<Record>,
         cursor: CopyCursor,
     ) -> Result<(), StoreError> {
+        self.yield_to_clients();
         self.writer().wait(Work::Merge(Merge {
             slot,
             copy: Copy::Staging(session),

@@ -86,8 +86,8 @@ async fn run(report: &mut Report, build: &Build, mb: usize) {
     step_ended(report, "read of every key", "");
 
     let note = format!(
-        "of {} keys, after {} writes; the longest took {:.2?}",
-        data.keys, writes.count, writes.longest
+        "of {} keys, after {} writes; the longest took {:.2?}, {:.0?} after the load",
+        data.keys, writes.count, writes.longest, writes.longest_at
     );
     let goal = Goal::AtMost(0.0);
     report.row(

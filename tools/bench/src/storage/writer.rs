@@ -22,11 +22,14 @@ pub struct Writes {
     pub revisions: Revisions,
     /// The highest latency of a write, including its retries.
     pub longest: Duration,
+    /// When that write began, from the writer's start.
+    pub longest_at: Duration,
 }
 
 impl Writer {
     pub fn start(client: &KvClient, data: Data, per_second: u32) -> Self {
         let (client, (running, stopped)) = (client.clone(), watch::channel(()));
+        let started = Instant::now();
         let task = tokio::spawn(async move {
             let mut writes = Writes::default();
             let mut pace = tokio::time::interval(Duration::from_secs(1) / per_second);
@@ -36,7 +39,9 @@ impl Writer {
                 writes.count += 1;
                 let (number, began) = (writes.count * STRIDE % data.keys, Instant::now());
                 data.put(&client, number, writes.count).await;
-                writes.longest = writes.longest.max(began.elapsed());
+                if began.elapsed() > writes.longest {
+                    (writes.longest, writes.longest_at) = (began.elapsed(), began - started);
+                }
                 writes.revisions.insert(number, writes.count);
             }
             writes

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Level 0 is merged into level 1 at this many tables.
-const L0_TABLES: u8 = 8;
+const L0_TABLES: u8 = 12;
 /// Tables grow with the data, so that there are about this many at most. Each is opened at startup, and
 /// lsm-tree's time to choose a compaction is cubic in their number.
 const MAX_TABLES: u64 = 4_096;
@@ -237,9 +237,16 @@ impl Shared {
     /// Does the most urgent piece of work. Returns false if there was none.
     fn step(&self, is_flushing: bool) -> Result<bool> {
         let tree = &self.rows.tree;
+        // Replaced files are deleted with the last reference, which must not be under the tree's lock.
+        let _files = tree.current_version();
+        let worked = self.work(is_flushing);
         // No reader uses this history, which keeps flushed memtables and replaced files.
         let forgotten = (tree.get_version_history_lock()).maintenance(self.rows.path(), SeqNo::MAX);
-        forgotten.map_err(error)?;
+        forgotten.map_err(error).and(worked)
+    }
+
+    fn work(&self, is_flushing: bool) -> Result<bool> {
+        let tree = &self.rows.tree;
         let mut state = self.state();
         if state.salvage.is_some() {
             return Ok(false);

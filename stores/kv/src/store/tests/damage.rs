@@ -143,7 +143,7 @@ fn a_damaged_block_that_a_read_meets_costs_only_its_own_records() {
 fn a_damaged_block_that_a_compaction_meets_does_not_stop_writes() {
     let (dir, records) = with_damaged_table();
     let store = open_on(FJALL, dir.path());
-    for _ in 0..8 {
+    for _ in 0..12 {
         fill(&store, Slot(9), keys(1_000), 3_000);
     }
     assert_recovers(dir.path(), store, records);
