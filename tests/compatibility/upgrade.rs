@@ -377,10 +377,11 @@ async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path, m
             )
             .await;
             let status = cluster.annulus(&["cluster", "status"]).await.done();
-            assert!(
-                status.stdout.contains("does not support feature level"),
-                "{status:?}"
-            );
+            // The leader refuses the old server, unless that stops first at an entry that it cannot read.
+            let warnings = ["does not support feature level", "it needs feature level"];
+            let is_named = warnings.iter().any(|text| status.stdout.contains(text));
+            assert!(is_named, "{status:?}");
+            process(cluster, name).clear_log();
         }
         process(cluster, name).set_option("--data-dir", own.to_str().unwrap());
         replace(cluster, load, name, Path::new(BINARY)).await;
