@@ -68,7 +68,9 @@ async fn a_comparison_does_not_vouch_for_damage_that_is_found_while_it_runs() {
     // The replica has taken its own digest by the time that it asks for the owner's.
     ring.node("a").store.while_digesting(move || {
         lose_a_record(&store, Copy::Live);
+        let began = std::time::Instant::now();
         while !store.unchecked().is_empty() {
+            assert!(began.elapsed().as_secs() < 30, "no read-back began");
             std::thread::sleep(Duration::from_millis(5));
         }
     });
