@@ -30,9 +30,11 @@
 //! ```
 
 mod hooks;
+pub mod middleware;
 mod monitor;
 mod node;
 mod probe;
+pub mod protocol;
 mod remote;
 mod service;
 mod shared;

@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_agent::Usage;
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot, Snapshot};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::{Call, Reply};
 
 /// A failed check or hook. `annulus status` shows its text.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -65,6 +67,17 @@ pub trait Service: Send + Sync + 'static {
         let _ = batch;
         async { Ok(()) }
     }
+
+    /// Whether the service implements [`Self::exclusive`]. An exclusive ring refuses other nodes.
+    fn supports_exclusive(&self) -> bool {
+        false
+    }
+
+    /// Handles every hook of an exclusive ring, which calls none of the three above.
+    /// [`Ownership`](crate::middleware::Ownership) implements it for state that can be exported by slot.
+    fn exclusive(&self, call: Call) -> impl Future<Output = Result<Reply, Error>> + Send {
+        async move { Err(format!("the service has no {} hook", call.name()).into()) }
+    }
 }
 
 /// The slots of one hook call.
@@ -94,7 +107,7 @@ impl Batch {
 }
 
 /// The node to copy from.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Source {
     /// The source node's name.
