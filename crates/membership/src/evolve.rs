@@ -298,6 +298,8 @@ impl RingState {
                 }
                 self.last_transition = *id;
                 self.layout_epoch = self.epoch;
+                let switching = target.iter().filter(|_| self.config.exclusive);
+                let origin = switching.map(|one| (one.slot, self.slots.list(one.slot)[0]));
                 let target = target.iter().map(|one| (one.slot, one.to.clone()));
                 self.transition = Some(TransitionState {
                     id: *id,
@@ -313,10 +315,14 @@ impl RingState {
                     weights: weights.clone(),
                     afterwards: afterwards.clone(),
                     requorum: *requorum,
+                    origin: origin.collect(),
                 });
             }
             Event::StepEntered { step } => self.enter(*step, now_ms),
             Event::FlipBackBegun { change } => {
+                if self.config.exclusive {
+                    self.reverse_target();
+                }
                 self.enter(Step::FlippingBack, now_ms);
                 if let Some(transition) = &mut self.transition {
                     transition.withdrawn = Some(*change);
@@ -331,6 +337,7 @@ impl RingState {
             Event::ChainEnded => self.end_chain(),
             Event::Settled => self.settle(now_ms),
             Event::TransitionAborted { change } => self.abort(*change),
+            Event::TransitionInterrupted { dead } => self.interrupt(dead),
             Event::BatchStarted { batch } => {
                 self.last_batch = batch.id;
                 self.batches.0.insert(batch.id, batch.clone());
@@ -347,6 +354,10 @@ impl RingState {
             Event::BatchCommitted { batch, lists } => {
                 for (slot, list) in lists {
                     self.slots.set(*slot, list);
+                    if let Some(transition) = self.transition.as_mut().filter(|_| self.config.exclusive) {
+                        transition.target.remove(slot);
+                        self.begun_empty.remove(slot);
+                    }
                     // An owner that stays must also come first in the new replica set.
                     if let Some(transition) = &mut self.transition
                         && let Some(new) = transition.target.get_mut(slot)
@@ -544,7 +555,7 @@ impl RingState {
                 self.last_changes[slot.index()] = self.epoch;
             }
         }
-        if matches!(step, Step::Switched | Step::FlippingBack) {
+        if matches!(step, Step::Switched | Step::FlippingBack) && !self.config.exclusive {
             // The owner changes here on a cache ring, and where no replica stays.
             for (slot, new) in &transition.target {
                 if new.first() != self.slots.list(*slot).first() {
@@ -651,7 +662,7 @@ impl RingState {
         self.roster.get_mut(node)?.registered.as_mut()
     }
 
-    fn abort(&mut self, change: Option<ChangeId>) {
+    pub(crate) fn abort(&mut self, change: Option<ChangeId>) {
         let Some(transition) = self.transition.take() else {
             return;
         };

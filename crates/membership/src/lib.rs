@@ -52,7 +52,7 @@ pub use rules::{conversion, evidence, expected, fold, removal, repartition, rest
 
 use model::{members, packed};
 use reconcile::{assignments, batches, leaving, serving};
-use rules::{cache, chain, preflight, single, strategy, window};
+use rules::{cache, chain, exclusive, preflight, single, strategy, window};
 
 pub use cache::WarmUp;
 pub use chain::Chain;
@@ -75,7 +75,7 @@ pub use recovery::Recovery;
 pub use rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault};
 pub use repartition::{Cutover, Repartition};
 pub use reports::{
-    Digest, Held, LivenessState, NodeReport, ReplicaProgress, Report, Reports, SlotReport,
+    Digest, Held, LivenessState, MoveProgress, NodeReport, ReplicaProgress, Report, Reports, SlotReport,
 };
 pub use restart::{Blocked, Restart};
 pub use rules::liveness::{LIVENESS_MS, Liveness};
@@ -100,6 +100,8 @@ pub const MAX_BATCHES: usize = 8_192;
 pub const MAX_FAILOVER: usize = 1_024;
 /// The shortest delay before a member that is down is removed automatically, in ms.
 pub const MIN_AUTO_REMOVE_MS: u64 = 10 * 60 * 1000;
+/// The same on an exclusive ring, where the member's slots are unavailable until then.
+pub const MIN_REASSIGN_MS: u64 = 1_000;
 /// The most ring time that one tick may add, in ms.
 pub const MAX_TICK_MS: u64 = 10_000;
 /// The allowed k for a ring of 2^k slots. One log entry can bootstrap 2^18 slots at rf 7, but not 2^19.

@@ -159,7 +159,7 @@ impl Observed<'_> {
         if let Some(down) = pair.find(|node| self.ring.is_down(node)) {
             return Some(HandoverDelay::MarkedDown(down.clone()));
         }
-        if self.ring.maintenance.contains_key(successor) {
+        if self.ring.maintenance.contains_key(successor) && !self.ring.config.exclusive {
             return Some(HandoverDelay::InMaintenance);
         }
         let report = current(self.ring, self.reports, successor)?;

@@ -16,6 +16,17 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
     }
     match (&record.phase, &ring.transition) {
         (ChangePhase::Queued, _) => Ok(vec![Event::ChangeWithdrawn { id }].into()),
+        (ChangePhase::Running(_), Some(transition))
+            if transition.step != Step::FlippingBack && ring.has_switched_slots() =>
+        {
+            let mut events = super::hand_over::abort_all(ring);
+            events.push(Event::FlipBackBegun { change: id });
+            let count = ring.switched_slots().count();
+            let notes = vec![format!(
+                "{count} slot(s) have switched; the abort completes when they have moved back"
+            )];
+            Ok(Decision { events, notes })
+        }
         (ChangePhase::Running(_), Some(transition)) if transition.step < Step::Switched => {
             let mut events = super::hand_over::abort_all(ring);
             events.push(Event::TransitionAborted { change: Some(id) });

@@ -39,6 +39,10 @@ pub(crate) fn decide(
         notes.push(
             "join recorded: the node becomes a member when the ring is bootstrapped".to_owned(),
         );
+    } else if ring.config.exclusive && change.forced_removal().is_some() {
+        notes.push(
+            "its slots start empty on other nodes once its safety window has expired".to_owned(),
+        );
     } else if let Some(transition) = &ring.transition {
         notes.push(format!("queued behind transition {}", transition.id));
     }

@@ -1,4 +1,5 @@
-//! Handovers, which change a slot's owner by reordering its replica set. They move no replicas.
+//! Handovers, which change a slot's owner by reordering its replica set. They move no replicas,
+//! except on an exclusive ring, where they switch the slots of a transition.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +39,7 @@ pub(super) fn decide_all(
         events.extend(step(ring, hand_over, Some(state.rules()))?.events);
     }
     for event in &mut events {
-        let seals = matches!(event, Event::BatchStarted { .. }) && !ring.config.is_cache();
+        let seals = matches!(event, Event::BatchStarted { .. }) && ring.config.seals_handovers();
         match event {
             Event::BatchStarted { batch } | Event::FailoverBegun { batch } => {
                 if let Some(slot) = batch.slots.iter().find(|slot| !busy.insert(**slot)) {
@@ -63,7 +64,7 @@ pub(super) fn decide_all(
     Ok(events.into())
 }
 
-pub(super) fn abort_all(ring: &RingState) -> Vec<Event> {
+pub(crate) fn abort_all(ring: &RingState) -> Vec<Event> {
     ring.batches
         .keys()
         .map(|batch| Event::BatchAborted { batch: *batch })
@@ -132,8 +133,9 @@ fn begin(
 ) -> Result<Decision, Rejection> {
     let while_moving = concurrent.is_some_and(|rules| rules.plans_restarts);
     // A cache fails over by a plain handover, which must not wait for a pause or a transition.
-    let fails_over = concurrent.is_some() && ring.config.is_cache() && ring.is_down(owner);
-    if !fails_over {
+    let fails_over = concurrent.is_some() && !ring.config.seals_handovers() && ring.is_down(owner);
+    let rolls_back = ring.config.exclusive && ring.transition_at(Step::FlippingBack).is_some();
+    if !fails_over && !rolls_back {
         super::suspension::moves(ring)?;
     }
     let (old, new) = (ring.member(owner)?.handle, ring.member(successor)?.handle);
@@ -143,6 +145,13 @@ fn begin(
         let sets = ring.sets(*slot);
         if sets.old.first() != Some(&old) {
             return fault(BatchFault::NotOwner);
+        }
+        if ring.config.exclusive {
+            let running = ring.transition.as_ref();
+            if old == new || sets.new != [new] || !running.is_some_and(|one| one.switches_batches()) {
+                return fault(BatchFault::NotInTarget);
+            }
+            continue;
         }
         if old == new || !sets.old.contains(&new) {
             return fault(BatchFault::NotMember);
@@ -204,7 +213,10 @@ pub(crate) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, L
 
 /// The decision that makes `successor` the owner of the batch's slots.
 pub(super) fn committed(ring: &RingState, batch: &HandoverBatch, successor: Handle) -> Decision {
-    let reorder = |slot: &Slot| reordered(ring, *slot, successor);
+    let reorder = |slot: &Slot| match ring.config.exclusive {
+        true => (*slot, List::from_slice(&[successor])),
+        false => reordered(ring, *slot, successor),
+    };
     let (batch, lists) = (batch.id, batch.slots.iter().map(reorder).collect());
     vec![Event::BatchCommitted { batch, lists }].into()
 }
@@ -227,7 +239,7 @@ fn commit(
     }
     let successor = ring.members[&batch.successor].handle;
     let done = Ok(committed(ring, batch, successor));
-    if ring.config.is_cache() {
+    if !ring.config.seals_handovers() {
         // A cache ring seals nothing, so there are no positions to compare.
         return done;
     }

@@ -28,7 +28,7 @@ pub(crate) use advance::{leaving_owners, required_handovers, soak_left_ms};
 pub(crate) use change::decide as change;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
-pub(crate) use hand_over::{may_succeed_while_moving, passes as hand_over_passes, reordered};
+pub(crate) use hand_over::{abort_all as abort_batches, may_succeed_while_moving, passes as hand_over_passes, reordered};
 pub(crate) use permit::PossibleSpread;
 pub(crate) use start::check_target;
 pub(crate) use suspension::checked_reason;
@@ -38,7 +38,7 @@ use annulus_ring::{Checksum, Epoch, RingName};
 
 use crate::{
     Applied, Command, Effect, Entry, Event, MAX_RINGS, MAX_TICK_MS, Outcome, Rejection, Request,
-    RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, recovery, window,
+    RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, exclusive, recovery, window,
 };
 
 /// The events of an accepted command, and notes for its caller.
@@ -186,6 +186,7 @@ impl State {
                 found: config.slot_bits,
             });
         }
+        exclusive::check(config)?;
         crate::cache::check(config)?;
         crate::strategy::check(config, std::iter::empty())?;
         window::check(config)?;
@@ -213,6 +214,7 @@ fn decide_ring(
     if ring.conversion.is_some() && uses_slot_numbers(command) {
         return Err(Rejection::Converting);
     }
+    exclusive::check_command(ring, command)?;
     match command {
         // `State::decide` handles these, since they need no existing ring.
         RingCommand::Create { .. } | RingCommand::BeginRecovery { .. } => {
@@ -320,6 +322,7 @@ fn decide_ring(
             lists,
             evidence,
         } => begin::decide(name, ring, *base_layout_epoch, lists, evidence),
+        RingCommand::Reassign { change, lists } => exclusive::reassign(ring, *change, lists),
         RingCommand::StorePlan {
             changes,
             base_layout_epoch,
@@ -362,6 +365,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::Permit { .. }
         | RingCommand::Released { .. }
         | RingCommand::BeginEmpty { .. }
+        | RingCommand::Reassign { .. }
         | RingCommand::StorePlan { .. }
         | RingCommand::CommitPlan { .. } => true,
         RingCommand::Create { .. }

@@ -5,7 +5,7 @@ use std::iter;
 use annulus_ring::{Availability, Incarnation, NodeId};
 
 use super::Decision;
-use crate::{Event, MAX_REASON, MIN_AUTO_REMOVE_MS, Rejection, RingState};
+use crate::{Event, MAX_REASON, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Rejection, RingState};
 
 /// Rejects a command that moves data or ownership while the ring is paused.
 pub(super) fn moves(ring: &RingState) -> Result<(), Rejection> {
@@ -46,11 +46,12 @@ pub(super) fn hold(ring: &RingState, reason: Option<&String>) -> Result<Decision
 }
 
 pub(super) fn auto_remove(ring: &RingState, after_ms: Option<u64>) -> Result<Decision, Rejection> {
-    if let Some(found) = after_ms.filter(|after| *after < MIN_AUTO_REMOVE_MS) {
-        return Err(Rejection::AutoRemoveTooSoon {
-            found,
-            limit: MIN_AUTO_REMOVE_MS,
-        });
+    let limit = match ring.config.exclusive {
+        true => MIN_REASSIGN_MS,
+        false => MIN_AUTO_REMOVE_MS,
+    };
+    if let Some(found) = after_ms.filter(|after| *after < limit) {
+        return Err(Rejection::AutoRemoveTooSoon { found, limit });
     }
     if after_ms == ring.auto_remove_ms {
         return Ok(Decision::default());

@@ -393,6 +393,15 @@ pub enum RingCommand {
         /// the node no longer treats any older data of those slots as a live replica.
         evidence: Vec<NodeEvidence>,
     },
+    /// Removes a dead member of an exclusive ring whose safety window has expired, and gives its slots to
+    /// live members.
+    Reassign {
+        /// The change that declares the member dead.
+        change: ChangeId,
+        /// All its slots in order, each with its new owner.
+        #[serde(with = "crate::packed")]
+        lists: Vec<SlotChange>,
+    },
     /// Records that a node has deleted retained replicas under a permit.
     Released {
         /// The deleted replicas.

@@ -179,6 +179,11 @@ pub enum Event {
         /// The slots and their new replica sets.
         lists: Vec<SlotChange>,
     },
+    /// A member of an exclusive ring died, so the running transition ends without moving any slot back.
+    TransitionInterrupted {
+        /// The member, which owns no slot any more.
+        dead: NodeId,
+    },
     /// A node deleted retained replicas.
     Released {
         /// The deleted replicas.
@@ -349,6 +354,7 @@ impl Event {
             | Self::FailoverBegun { .. }
             | Self::BatchCommitted { .. }
             | Self::BegunEmpty { .. }
+            | Self::TransitionInterrupted { .. }
             | Self::AvailabilityChanged { .. }
             | Self::ConversionBegun { .. }
             | Self::Converted

@@ -379,6 +379,10 @@ pub struct TransitionState {
     /// The published replication settings of the old and new replica sets, if they differ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requorum: Option<QuorumChange>,
+    /// On an exclusive ring: the owner of each changed slot when the transition began. Slots leave
+    /// `target` there as they switch, and a rollback returns them to these owners.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub origin: BTreeMap<Slot, Handle>,
 }
 
 /// rf, w and r before a transition and after it.
@@ -618,9 +622,11 @@ impl RingState {
     /// its process is stopped, or its safety window expired.
     #[must_use]
     pub fn is_known_stopped(&self, node: &NodeId) -> bool {
+        // The service of an exclusive ring keeps its lease when its sidecar is stopped.
+        let trusts_operator = !self.config.exclusive;
         self.changes.values().any(|record| {
             let confirmed = record.removal().filter(|(dead, _)| *dead == node);
-            confirmed.is_some_and(|(_, removal)| record.ran_out || removal.stopped.is_some())
+            confirmed.is_some_and(|(_, removal)| record.ran_out || (removal.stopped.is_some() && trusts_operator))
         })
     }
 

@@ -42,6 +42,15 @@ pub fn check_abort(
         let node = &member.node_id;
         let dead = member.availability == Availability::Down || unresponsive(node);
         let leaves = transition.draining.contains(node) || record.change.vacates() == Some(node);
+        if dead && ring.config.exclusive {
+            // The switched slots cannot move back to it, so the rollback would wait.
+            let switched = ring.switched_slots();
+            let ranges = switched.filter(|(_, origin)| *origin == member.handle).count();
+            if ranges > 0 {
+                let node = node.clone();
+                return Err(Rejection::RestoresDeadNode { node, change, ranges });
+            }
+        }
         if !dead || !(transition.step == Step::Switched || leaves && !ring.is_force_removed(node)) {
             continue;
         }

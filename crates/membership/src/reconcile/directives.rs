@@ -4,7 +4,7 @@ use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 
 use crate::{
     BatchId, HandoverBatch, Reports, RingState, State,
-    steps::{current, failover},
+    steps::{current, exclusive, failover},
 };
 
 /// The leader's complete instructions to one node, except those that follow from the snapshot.
@@ -42,6 +42,8 @@ pub struct BatchOrder {
     pub batch: HandoverBatch,
     /// For the successor of a handover: each slot's final position, once the owner has sealed.
     pub sealed: Vec<Position>,
+    /// For the successor on an exclusive ring: what the owner's service returned when it released the slots.
+    pub cursor: Option<String>,
     /// For the successor of a failover, once enough replicas have fenced the owner: the other nodes
     /// whose tails it must store. Empty if the successor alone is enough.
     pub tails: Option<Vec<NodeId>>,
@@ -63,7 +65,7 @@ pub fn directive(
     let (reports, assignments) = (&*reports, &reports.assignments);
     let own = ring.handle(node);
     // A cache ring's handovers need no seal, so nodes get no orders for them.
-    let sealing = own.filter(|_| !ring.config.is_cache());
+    let sealing = own.filter(|_| ring.config.seals_handovers());
     let ids = sealing.map_or(&[][..], |own| reports.batches.of(own));
     let batches = ids.iter().map(|id| {
         let batch = &ring.batches[id];
@@ -75,6 +77,9 @@ pub fn directive(
                 .and_then(|report| report.sealed.get(id))
                 .cloned()
                 .unwrap_or_default(),
+            cursor: exclusive::progress(ring, reports, &batch.owner, batch)
+                .filter(|_| succeeds)
+                .and_then(|released| released.cursor.clone()),
             tails: batch
                 .intent
                 .filter(|_| succeeds)

@@ -15,7 +15,7 @@ use annulus_ring::{Availability, Epoch, Member, MemberState, NodeId, SessionId};
 
 use self::detector::DownRecord;
 pub use self::detector::{DOWN_MS, HOLD_DOWN_MAX_MS, HOLD_DOWN_MS, LivenessState, SUSPECT_MS};
-pub use self::node::{Digest, Held, NodeReport, ReplicaProgress, Report, SlotReport};
+pub use self::node::{Digest, Held, MoveProgress, NodeReport, ReplicaProgress, Report, SlotReport};
 pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 pub use super::problems::{Problem, Severity};
 use crate::{
@@ -29,6 +29,7 @@ use crate::{
 pub struct Reports {
     nodes: BTreeMap<NodeId, NodeReport>,
     pub(crate) batches: Batches,
+    pub(crate) pace: super::pace::Pace,
     /// The ring's failure-detection times, as of the last refresh.
     liveness: Liveness,
     /// The layout epoch and the unavailable members at which replica sets were last found complete and
@@ -83,10 +84,12 @@ impl Reports {
         for report in self.nodes.values_mut() {
             report.sealed.retain(|id, _| open(id));
             report.confirmed.retain(|id, _| open(id));
+            report.moves.retain(|id, _| open(id));
             report.fenced.retain(open);
             report.succeeded.retain(|id, _| open(id));
         }
         self.stops.see(ring, now_ms);
+        self.pace.see(ring);
         if ring.converted != self.converted {
             self.converted = ring.converted;
             // Keep reports from streams opened after the conversion, since they use the new slot numbers.

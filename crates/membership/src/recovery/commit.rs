@@ -145,6 +145,7 @@ pub(super) fn check(state: &State, name: &RingName, ring: &RingState) -> Result<
             .all(|epochs| epochs.len() == count && epochs.iter().all(|epoch| *epoch <= ring.epoch))
         && retained
             .chain(ring.begun_empty.keys())
+            .chain(ring.transition.iter().flat_map(|one| one.origin.keys()))
             .all(|slot| slot.index() < count)
         && ring.pins.iter().all(|(slot, ..)| slot.index() < count);
     if !fits {

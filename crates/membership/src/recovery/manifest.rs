@@ -132,6 +132,7 @@ impl RingState {
                 draining: one.draining.clone(),
                 weights: one.weights.clone(),
                 afterwards: one.afterwards.clone(),
+                origin: one.origin.clone(),
                 ..*one
             }),
             last_transition: self.last_transition,

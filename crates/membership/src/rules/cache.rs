@@ -77,6 +77,12 @@ impl RingConfig {
     pub fn is_cache(&self) -> bool {
         self.kind == RingKind::Cache
     }
+
+    /// Whether an owner stops serving a slot before its successor starts.
+    #[must_use]
+    pub fn seals_handovers(&self) -> bool {
+        !self.is_cache() || self.exclusive
+    }
 }
 
 /// Checks that cache settings are valid, and are set only on a cache ring.

@@ -130,6 +130,7 @@ impl RingCommand {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
+            Self::Create { config, .. } if config.exclusive => FeatureLevel(3),
             Self::Create { config, .. } if !config.strategy.is_slots() => FeatureLevel(2),
             Self::Create { config, .. } if !config.liveness.is_default() => FeatureLevel(2),
             Self::Create { config, .. } if config.hash_tags => FeatureLevel(2),
@@ -145,6 +146,7 @@ impl RingCommand {
             | Self::Unseal { .. }
             | Self::Adopt(_) => FeatureLevel(2),
             Self::Requeue { .. }
+            | Self::Reassign { .. }
             | Self::Restart { .. }
             | Self::Rebuild { .. }
             | Self::CancelRebuild { .. }

@@ -4,6 +4,7 @@ pub(crate) mod cache;
 pub(crate) mod chain;
 pub mod conversion;
 pub mod evidence;
+pub(crate) mod exclusive;
 pub mod expected;
 pub mod fold;
 pub(crate) mod levels;

@@ -23,10 +23,10 @@ pub fn run_out_ms(window_ms: u64) -> u64 {
     window_ms + window_ms / 10 + 1_000
 }
 
-/// Checks that a safety window is within bounds and is set only on a durable ring.
+/// Checks that a safety window is within bounds and is set only on a durable or exclusive ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     match config.safety_window_ms {
-        Some(_) if config.is_cache() => Err(Rejection::NotDurable {
+        Some(_) if !config.seals_handovers() => Err(Rejection::NotDurable {
             setting: "a safety window".to_owned(),
         }),
         Some(found_ms) if !SAFETY_WINDOW_MS.contains(&found_ms) => {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Liveness, WarmUp};
 
-/// A ring's settings. The kind, cache settings and safety window never change.
+/// A ring's settings. The kind, mode, cache settings and safety window never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingConfig {
     /// The ring has 2^`slot_bits` slots.
@@ -32,7 +32,7 @@ pub struct RingConfig {
     /// gives up those hits so that the node never serves an entry that was invalidated elsewhere.
     #[serde(default = "yes", skip_serializing_if = "is_yes")]
     pub serve_when_isolated: bool,
-    /// For durable rings: how long a member keeps serving without the control plane, in ms, within
+    /// For durable and exclusive rings: how long a member keeps serving without the control plane, in ms, within
     /// [`crate::SAFETY_WINDOW_MS`]. `None` means indefinitely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub safety_window_ms: Option<u64>,
@@ -45,6 +45,9 @@ pub struct RingConfig {
     /// See [`annulus_ring::Layout::hash_tags`]. Never changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hash_tags: bool,
+    /// For cache rings: whether at most one service serves a slot at a time, and moves lose nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exclusive: bool,
 }
 
 fn yes() -> bool {
@@ -75,6 +78,7 @@ impl Default for RingConfig {
             strategy: Strategy::Slots,
             liveness: Liveness::default(),
             hash_tags: false,
+            exclusive: false,
         }
     }
 }

@@ -1141,4 +1141,19 @@ pub enum Rejection {
         /// The maximum time, in ms.
         limit_ms: u64,
     },
+    /// An exclusive ring does not support this setting or operation.
+    #[error("an exclusive ring does not support {what}")]
+    NotForExclusive {
+        /// What was requested, and why it is not supported.
+        what: String,
+    },
+    /// The node's agent cannot hand slots over as an exclusive ring requires.
+    #[error(
+        "node {node} cannot serve an exclusive ring; run this version's `annulus agent` with --hooks, \
+         beside a service that uses the middleware"
+    )]
+    ExclusiveUnsupported {
+        /// The node.
+        node: NodeId,
+    },
 }

@@ -107,6 +107,7 @@ impl Reports {
         }
         known.sealed.extend(report.sealed);
         known.confirmed.extend(report.confirmed);
+        known.moves.extend(report.moves);
         known.fenced.extend(report.fenced);
         known.succeeded.extend(report.succeeded);
         // A late report omits replicas that were retained after it was sent, which would look like

@@ -32,6 +32,8 @@ pub struct NodeReport {
     pub sealed: BTreeMap<BatchId, Vec<Position>>,
     /// The batches in which it is the successor and holds the owner's final positions.
     pub confirmed: BTreeMap<BatchId, Vec<Position>>,
+    /// On an exclusive ring: what its service returned for each batch.
+    pub moves: BTreeMap<BatchId, MoveProgress>,
     /// The failovers for which it has durably sealed the owner's term in all of its slots.
     pub fenced: BTreeSet<BatchId>,
     /// The failovers in which it is the successor, with the nodes whose tails it has stored.
@@ -83,6 +85,17 @@ pub struct NodeReport {
     pub ready: bool,
     /// The leader's decision that a stopping process has nothing left to wait for.
     pub may_exit: bool,
+}
+
+/// The result of a service's hook for one batch of an exclusive ring.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MoveProgress {
+    /// From the owner: an opaque value for the successor's catch-up.
+    pub cursor: Option<String>,
+    /// From the successor: how long its catch-up took, in ms.
+    pub took_ms: u64,
+    /// Whether the batch must be aborted.
+    pub failed: bool,
 }
 
 /// The total size of a set of replicas.
@@ -137,6 +150,8 @@ pub struct Report {
     pub sealed: BTreeMap<BatchId, Vec<Position>>,
     /// See [`NodeReport::confirmed`].
     pub confirmed: BTreeMap<BatchId, Vec<Position>>,
+    /// See [`NodeReport::moves`].
+    pub moves: BTreeMap<BatchId, MoveProgress>,
     /// See [`NodeReport::fenced`].
     pub fenced: BTreeSet<BatchId>,
     /// See [`NodeReport::succeeded`].

@@ -46,8 +46,11 @@ pub(crate) fn overdue<'a>(
     now_ms: u64,
 ) -> Option<&'a Member> {
     let after_ms = ring.auto_remove_ms?;
-    // A chain waits for the dead node, so it must not prevent the removal.
-    let waits = |record: &ChangeRecord| !record.phase.ended() && !record.is_chained();
+    // A chain, and any change of an exclusive ring, waits for the dead node, so it must not prevent the removal.
+    let waits = |record: &ChangeRecord| match ring.config.exclusive {
+        true => record.removal().is_some(),
+        false => !record.phase.ended() && !record.is_chained(),
+    };
     if ring.changes.values().any(waits) || frozen(ring) {
         return None;
     }

@@ -22,7 +22,7 @@ pub(super) fn commit(
     reports: &Reports,
 ) -> Option<HandOver> {
     let mut positions = Vec::new();
-    if !ring.config.is_cache() {
+    if ring.config.seals_handovers() {
         let confirmed = current(ring, reports, &batch.successor)?
             .confirmed
             .get(&batch.id)?;

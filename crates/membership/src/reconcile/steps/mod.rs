@@ -4,6 +4,7 @@
 pub(crate) mod auto_remove;
 mod batch;
 mod delete;
+pub(crate) mod exclusive;
 mod expire;
 pub(crate) mod failover;
 mod finish;
@@ -123,12 +124,17 @@ fn priority_work(
         return ControlFlow::Break(conversion::next_step(ring, running, reports, now_ms));
     }
     // Batches end even during a pause, so that slots do not stay sealed.
-    let ends = batched(state, finish::next_step(ring, reports, now_ms));
+    let ends = match ring.config.exclusive {
+        true => exclusive::finish(ring, reports, now_ms),
+        false => finish::next_step(ring, reports, now_ms),
+    };
+    let ends = batched(state, ends);
     if ends.is_some() || !(ring.batches.is_empty() || state.rules().concurrent_batches) {
         return ControlFlow::Break(ends);
     }
     // A pause must not leave slots without an owner either, or a transition unable to end.
     if let Some(command) = window::next_step(ring, reports, now_ms)
+        .or_else(|| exclusive::reassign(ring))
         .or_else(|| {
             let failovers = failover::next_step(state, ring, reports, now_ms);
             start_batches(state, ring, failovers)
@@ -147,6 +153,13 @@ fn priority_work(
     }
     if ring.paused.is_none()
         && let Some(command) = restart::hand_over(state, ring, reports, now_ms)
+    {
+        return ControlFlow::Break(Some(command));
+    }
+    // The transition of an exclusive ring may be waiting for the dead member.
+    if ring.config.exclusive
+        && ring.paused.is_none()
+        && let Some(command) = auto_remove::next_step(ring, reports, now_ms)
     {
         return ControlFlow::Break(Some(command));
     }
@@ -319,7 +332,7 @@ pub fn bootstrap_command(
 /// [`REPLAN_AFTER_MS`], or on a member that was declared dead.
 fn replan(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let transition = ring.transition.as_ref()?;
-    if transition.step >= Step::Switched {
+    if transition.step >= Step::Switched || ring.has_switched_slots() {
         return None;
     }
     let gone = ring.members.values().find(|member| {
@@ -344,6 +357,10 @@ fn next_transition_step(
     now_ms: u64,
 ) -> Option<RingCommand> {
     if leaving_owners(ring, transition) > 0 {
+        if ring.config.exclusive {
+            let batches = exclusive::start(ring, transition, reports, now_ms);
+            return start_batches(state, ring, batches);
+        }
         if !batch::should_start_round(ring, reports, now_ms) {
             return None;
         }

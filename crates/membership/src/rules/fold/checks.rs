@@ -4,7 +4,7 @@ use annulus_ring::{NodeId, Weight, Zone};
 
 use super::{projection::apply, slot_held_only_by};
 use crate::{
-    Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, expected::Expected,
+    Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, exclusive, expected::Expected,
     preflight as rules, removal, strategy,
 };
 
@@ -56,6 +56,7 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
 /// # Errors
 /// The rejection for the first constraint that the change would break.
 pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Result<(), Rejection> {
+    exclusive::check_change(ring, change)?;
     allowed(ring, expected, change)?;
     let mut after = expected.clone();
     apply(ring, &mut after, change);

@@ -1,0 +1,128 @@
+//! Sizes and times the batches of an exclusive ring, so that a slot's pause does not grow with the data.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{NodeId, TransitionId};
+
+use crate::{
+    HandoverBatch, MAX_HANDOVER_SLOTS, RingState,
+    steps::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
+};
+
+/// The slots of an owner's first batch.
+const FIRST_SLOTS: usize = 4;
+/// How long a catch-up should take, in ms.
+const CATCH_UP_MS: u64 = 50;
+/// The longest timeout, in ms. It exceeds the default timeout of a hook.
+const MAX_BUDGET_MS: u64 = 64_000;
+
+/// What this leader has learned about each owner's batches in the running transition.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pace {
+    of: TransitionId,
+    owners: BTreeMap<NodeId, Limits>,
+}
+
+/// The limits of an owner's next batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub slots: usize,
+    pub budget_ms: u64,
+    pub not_before_ms: u64,
+    /// How long to wait after the next failure.
+    delay_ms: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            slots: FIRST_SLOTS,
+            budget_ms: SEAL_BUDGET_MS,
+            not_before_ms: 0,
+            delay_ms: BATCH_RETRY_DELAY_MS,
+        }
+    }
+}
+
+impl Pace {
+    pub(crate) fn see(&mut self, ring: &RingState) {
+        if std::mem::replace(&mut self.of, ring.last_transition) != ring.last_transition {
+            self.owners.clear();
+        }
+    }
+
+    pub(crate) fn of(&self, owner: &NodeId) -> Limits {
+        self.owners.get(owner).copied().unwrap_or_default()
+    }
+
+    /// Scales the next batch by how long this one's catch-up took.
+    pub(crate) fn succeeded(&mut self, batch: &HandoverBatch, took_ms: u64) {
+        let slots = batch.slots.len();
+        let fitting = (slots as u64 * CATCH_UP_MS / took_ms.max(1)) as usize;
+        let limits = Limits {
+            slots: fitting.clamp(1, MAX_HANDOVER_SLOTS.min(2 * slots)),
+            budget_ms: took_ms.saturating_mul(2).clamp(SEAL_BUDGET_MS, MAX_BUDGET_MS),
+            ..Limits::default()
+        };
+        self.owners.insert(batch.owner.clone(), limits);
+    }
+
+    /// Shrinks and delays the next batch. A single slot that `timed_out` gets twice the time instead, or
+    /// it could never move. The delay is at least as long as the pause, so the slot still serves.
+    pub(crate) fn failed(&mut self, batch: &HandoverBatch, timed_out: bool, now_ms: u64) {
+        let limits = self.owners.entry(batch.owner.clone()).or_default();
+        let mut delay_ms = limits.delay_ms;
+        if timed_out && batch.slots.len() == 1 {
+            delay_ms = delay_ms.max(limits.budget_ms);
+            limits.budget_ms = (2 * limits.budget_ms).min(MAX_BUDGET_MS);
+        }
+        limits.slots = (batch.slots.len() / 8).max(1);
+        limits.not_before_ms = now_ms + delay_ms;
+        limits.delay_ms = (2 * limits.delay_ms).min(8 * BATCH_RETRY_DELAY_MS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_ring::Slot;
+
+    use super::*;
+    use crate::BatchId;
+
+    fn next_batch(pace: &Pace) -> HandoverBatch {
+        let owner = NodeId::new("a").unwrap();
+        HandoverBatch {
+            id: BatchId(1),
+            slots: (0..).map(Slot).take(pace.of(&owner).slots).collect(),
+            owner,
+            successor: NodeId::new("b").unwrap(),
+            intent: None,
+        }
+    }
+
+    #[test]
+    fn batches_shrink_as_slots_grow_so_that_the_catch_up_takes_the_same_time() {
+        for (slot_us, expected) in [(100, 64), (1_000, 50), (10_000, 5), (1_000_000, 1)] {
+            let mut pace = Pace::default();
+            for _ in 0..8 {
+                let batch = next_batch(&pace);
+                pace.succeeded(&batch, batch.slots.len() as u64 * slot_us / 1_000);
+            }
+            assert_eq!(next_batch(&pace).slots.len(), expected, "{slot_us} us per slot");
+        }
+    }
+
+    #[test]
+    fn only_a_single_slot_that_times_out_gets_more_time() {
+        let mut pace = Pace::default();
+        let mut seen = Vec::new();
+        for timed_out in [true, true, false, true] {
+            let batch = next_batch(&pace);
+            pace.failed(&batch, timed_out, 0);
+            let limits = pace.of(&batch.owner);
+            seen.push((limits.slots, limits.budget_ms, limits.not_before_ms));
+        }
+        let expected = [(1, 2_000, 1_000), (1, 4_000, 2_000), (1, 4_000, 4_000), (1, 8_000, 8_000)];
+        assert_eq!(seen, expected);
+    }
+}

@@ -1,0 +1,120 @@
+//! The leader's work on an exclusive ring: switching slots in batches, and reassigning a dead member's.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_ring::{
+    Availability, Candidate, Handle, List, MemberState, NodeId, Slot, SlotChange, place,
+};
+
+use super::{batch, current};
+use crate::{
+    HandOver, HandoverBatch, LivenessState, MAX_SEALED, MoveProgress, Reports, RingCommand,
+    RingState, TransitionState, decide::hand_over_passes, exclusive::may_inherit, leaving,
+    reports::Severity,
+};
+
+/// Whether a member and its service can take part in a batch now.
+fn is_ready(ring: &RingState, reports: &Reports, node: &NodeId, now_ms: u64) -> bool {
+    let is_up = ring.members.get(node).is_some_and(|member| {
+        member.availability == Availability::Up
+            && reports.liveness_of(member, now_ms) == LivenessState::Up
+    });
+    is_up
+        && !ring.is_force_removed(node)
+        && current(ring, reports, node).is_some_and(|report| report.linked)
+        && (reports.problem(node)).is_none_or(|one| one.severity == Severity::Warning)
+}
+
+/// The next batches. A service runs one hook at a time, so a member takes part in one batch at a time,
+/// and no sealed slot waits in a queue.
+pub(super) fn start(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Vec<HandOver> {
+    let running = ring.batches.values();
+    let mut busy = BTreeSet::from_iter(running.flat_map(|one| [&one.owner, &one.successor]));
+    let mut room = MAX_SEALED.saturating_sub(ring.batches.sealed_slots());
+    let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
+    for (slot, new) in &transition.target {
+        let pair = (ring.slots.list(*slot)[0], new[0]);
+        by_pair.entry(pair).or_default().push(*slot);
+    }
+    // The pairs with the most slots left go first, so that the shares stay even during the move.
+    let mut pairs = Vec::from_iter(by_pair);
+    pairs.sort_by_key(|(_, slots)| std::cmp::Reverse(slots.len()));
+    let mut steps = Vec::new();
+    for ((owner, successor), mut slots) in pairs {
+        let (Some(owner), Some(successor)) = (ring.by_handle(owner), ring.by_handle(successor))
+        else {
+            continue;
+        };
+        let pair = [&owner.node_id, &successor.node_id];
+        let limits = reports.pace.of(&owner.node_id);
+        let is_free = |node| !busy.contains(node) && is_ready(ring, reports, node, now_ms);
+        if room == 0 || now_ms < limits.not_before_ms || !pair.into_iter().all(is_free) {
+            continue;
+        }
+        busy.extend(pair);
+        slots.truncate(limits.slots.min(room));
+        room -= slots.len();
+        steps.push(HandOver::Begin {
+            owner: owner.node_id.clone(),
+            successor: successor.node_id.clone(),
+            slots,
+        });
+    }
+    steps
+}
+
+/// What `node` has reported about its hook for a batch.
+pub(crate) fn progress<'a>(
+    ring: &RingState,
+    reports: &'a Reports,
+    node: &NodeId,
+    batch: &HandoverBatch,
+) -> Option<&'a MoveProgress> {
+    current(ring, reports, node)?.moves.get(&batch.id)
+}
+
+/// Commits the batches that have caught up, and aborts those that failed or timed out.
+pub(super) fn finish(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+    let mut steps = Vec::new();
+    for running in ring.batches.values() {
+        let failed = [&running.owner, &running.successor].into_iter().any(|node| {
+            ring.is_down(node) || progress(ring, reports, node, running).is_some_and(|one| one.failed)
+        });
+        let budget_ms = reports.pace.of(&running.owner).budget_ms;
+        let commit = batch::commit(ring, running, reports);
+        if let Some(commit) = commit.filter(|step| !failed && hand_over_passes(ring, step)) {
+            let caught_up = progress(ring, reports, &running.successor, running);
+            let took_ms = caught_up.map_or(0, |one| one.took_ms);
+            reports.pace.succeeded(running, took_ms);
+            steps.push(commit);
+        } else if failed || reports.batches.age_ms(running.id, now_ms) > budget_ms {
+            reports.pace.failed(running, !failed, now_ms);
+            steps.push(HandOver::Abort { batch: running.id });
+        }
+    }
+    steps
+}
+
+/// The reassignment of a dead member's slots, once its safety window has expired and another member is up.
+pub(super) fn reassign(ring: &RingState) -> Option<RingCommand> {
+    let mut expired = ring.changes.iter().filter(|(_, one)| one.ran_out && ring.config.exclusive);
+    let (change, dead) = expired.find_map(|(id, one)| Some((*id, ring.handle(one.removal()?.0)?)))?;
+    let mut heirs = Vec::from_iter(ring.members.values().filter(|one| may_inherit(ring, one.handle)));
+    if heirs.iter().any(|one| one.state != MemberState::Draining) {
+        heirs.retain(|one| one.state != MemberState::Draining);
+    }
+    let candidates = Vec::from_iter(heirs.into_iter().map(Candidate::from));
+    let placed = place::assign_with(&ring.slots, &candidates, &place::Rules::default());
+    let table = placed.ok()?.table;
+    let lists = leaving::owned(ring, dead).map(|slot| SlotChange {
+        slot,
+        to: List::from_slice(table.list(slot)),
+    });
+    let lists = lists.collect();
+    Some(RingCommand::Reassign { change, lists })
+}

@@ -1,0 +1,223 @@
+//! Rules for exclusive rings: cache rings with one replica, on which at most one service serves a slot.
+//!
+//! A transition switches its slots in handover batches during the catch-up step. Each commit changes the
+//! slot table and shrinks the target, so the table always names the only owner. A rollback sets the target
+//! to the switched slots' earlier owners, and runs the same batches.
+
+use annulus_ring::{
+    Availability, Handle, List, MemberState, NodeId, Slot, SlotChange, Step, Strategy,
+};
+
+use crate::{
+    Change, ChangeId, ChangePhase, Event, Rejection, RingCommand, RingConfig, RingState,
+    TargetFault, TransitionState,
+    decide::{Decision, abort_batches},
+};
+
+const ONE_REPLICA: &str = "more than one replica, because sidecars do not replicate state";
+const NO_JUMP: &str = "the jump layout, which cannot remove every dead node";
+
+fn unsupported<T>(what: &str) -> Result<T, Rejection> {
+    Err(Rejection::NotForExclusive {
+        what: what.to_owned(),
+    })
+}
+
+/// Checks the settings of a new ring.
+pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
+    if !config.exclusive {
+        Ok(())
+    } else if !config.is_cache() {
+        unsupported("the durable kind")
+    } else if config.replication.rf != 1 {
+        unsupported(ONE_REPLICA)
+    } else if config.strategy == Strategy::Jump {
+        unsupported(NO_JUMP)
+    } else if config.safety_window_ms.is_none() {
+        unsupported("serving without a safety window, which limits its leases")
+    } else if config.warm_up.hit_ratio_permille().is_some() {
+        unsupported("a hit ratio")
+    } else if !config.serve_when_isolated {
+        unsupported("stopping when isolated; its safety window does that")
+    } else {
+        Ok(())
+    }
+}
+
+pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Rejection> {
+    match change {
+        _ if !ring.config.exclusive => Ok(()),
+        Change::Replication { .. } => unsupported(ONE_REPLICA),
+        Change::Layout { to: Strategy::Jump } => unsupported(NO_JUMP),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects the commands that would give a slot a new owner, or a new number, without a release.
+pub(crate) fn check_command(ring: &RingState, command: &RingCommand) -> Result<(), Rejection> {
+    match command {
+        _ if !ring.config.exclusive => Ok(()),
+        RingCommand::Convert { .. } | RingCommand::Repartition { .. } => {
+            unsupported("another hash or slot count, because services keep their state by slot")
+        }
+        RingCommand::Rebuild { .. } => {
+            unsupported("rebuilding a node; remove it with `annulus node remove RING NODE --dead`, then join it")
+        }
+        RingCommand::Requeue { .. } | RingCommand::Replan { .. } if ring.has_switched_slots() => {
+            unsupported("restarting a transition that has switched slots")
+        }
+        _ => Ok(()),
+    }
+}
+
+impl TransitionState {
+    /// Whether an exclusive ring's slots switch in this step.
+    pub(crate) fn switches_batches(&self) -> bool {
+        matches!(self.step, Step::CatchingUp | Step::FlippingBack)
+    }
+}
+
+impl RingState {
+    /// The slots of an exclusive ring that the running transition has switched, with their earlier owners.
+    pub(crate) fn switched_slots(&self) -> impl Iterator<Item = (Slot, Handle)> {
+        let origins = self.transition.iter().flat_map(|one| &one.origin);
+        origins
+            .filter(|(slot, origin)| self.slots.list(**slot) != [**origin])
+            .map(|(slot, origin)| (*slot, *origin))
+    }
+
+    pub(crate) fn has_switched_slots(&self) -> bool {
+        self.switched_slots().next().is_some()
+    }
+
+    /// Points the target of an exclusive ring's transition back at the switched slots' earlier owners.
+    pub(crate) fn reverse_target(&mut self) {
+        let back = |(slot, origin)| (slot, List::from_slice(&[origin]));
+        let target = self.switched_slots().map(back).collect();
+        if let Some(transition) = &mut self.transition {
+            transition.target = target;
+        }
+    }
+
+    /// Ends the running transition where it stands, and ends or rewrites the changes that concern `dead`.
+    /// The other changes return to the queue, and a realignment restores the balance.
+    pub(crate) fn interrupt(&mut self, dead: &NodeId) {
+        self.chain.get_or_insert_default();
+        self.pins.remove(dead, None);
+        let mut stay = Vec::new();
+        if let Some(transition) = &mut self.transition {
+            // An abort removes the joiners, but those that own slots must remain members.
+            transition.joining.retain(|node| {
+                let member = self.members.get_mut(node);
+                let owner = member.filter(|one| self.slots.flat().contains(&one.handle));
+                if let Some(member) = owner {
+                    member.state = MemberState::Active;
+                    stay.push(node.clone());
+                }
+                !stay.contains(node)
+            });
+        }
+        let withdrawn = self.transition.as_ref().and_then(|one| one.withdrawn);
+        let open = self.open_changes();
+        for (id, change) in Vec::from_iter(open.map(|(id, one)| (*id, one.change.clone()))) {
+            let has_joined = change.joiner().is_some_and(|node| stay.contains(node));
+            let (change, phase) = match change {
+                Change::Join { node, .. } | Change::Replace { by: node, .. } if node == *dead => {
+                    let refused = ChangePhase::Refused(Rejection::JoinerSilent { node });
+                    (None, refused)
+                }
+                // The operator wants this node out again, which now takes a drain.
+                Change::Join { node, .. } | Change::Replace { by: node, .. }
+                    if has_joined && withdrawn == Some(id) =>
+                {
+                    (Some(Change::Drain { node }), ChangePhase::Queued)
+                }
+                _ if withdrawn == Some(id) => (None, ChangePhase::Aborted),
+                Change::Join { .. } if has_joined => (None, ChangePhase::Done),
+                Change::Replace { node, .. } if has_joined && node == *dead => {
+                    (None, ChangePhase::Done)
+                }
+                Change::Replace { node, removal, .. } if has_joined => {
+                    let rest = match removal {
+                        Some(removal) => Change::Remove { node, removal },
+                        None => Change::Drain { node },
+                    };
+                    (Some(rest), ChangePhase::Queued)
+                }
+                Change::Replace { node, by, .. } if node == *dead => {
+                    let rest = Change::Join {
+                        node: by,
+                        zone: None,
+                        weight: None,
+                        accept: true,
+                    };
+                    (Some(rest), ChangePhase::Queued)
+                }
+                Change::Drain { node } | Change::Remove { node, .. } if node == *dead => {
+                    (None, ChangePhase::Done)
+                }
+                _ => continue,
+            };
+            if let Some(record) = self.changes.get_mut(&id) {
+                record.phase = phase;
+                record.change = change.unwrap_or_else(|| record.change.clone());
+            }
+        }
+        if let Some(transition) = &mut self.transition {
+            // The abort would end the registration of a joiner whose change has ended.
+            transition.changes.retain(|id| {
+                let joiner = self.changes.get(id).and_then(|one| one.change.joiner());
+                joiner.is_none_or(|node| transition.joining.contains(node) && node != dead)
+            });
+        }
+        self.abort(None);
+    }
+}
+
+/// Whether `handle` may receive the slots of a dead member.
+pub(crate) fn may_inherit(ring: &RingState, handle: Handle) -> bool {
+    ring.by_handle(handle).is_some_and(|member| {
+        member.availability == Availability::Up
+            && member.weight.get() > 0
+            && !ring.is_force_removed(&member.node_id)
+    })
+}
+
+/// Decides [`RingCommand::Reassign`]. The same entry removes the member, so that aborting the removal
+/// cannot renew the lease of a service that has not heard of the new owners.
+pub(crate) fn reassign(
+    ring: &RingState,
+    change: ChangeId,
+    lists: &[SlotChange],
+) -> Result<Decision, Rejection> {
+    let record = ring.changes.get(&change).filter(|_| ring.config.exclusive);
+    let expired = record.filter(|record| record.ran_out);
+    let Some((dead, _)) = expired.and_then(|record| record.removal()) else {
+        return Err(Rejection::NoWindow { change });
+    };
+    let owned = crate::leaving::owned(ring, ring.member(dead)?.handle);
+    if !owned.eq(lists.iter().map(|one| one.slot)) {
+        return Err(Rejection::StaleTarget);
+    }
+    for SlotChange { slot, to } in lists {
+        let reason = match to[..] {
+            [heir] if may_inherit(ring, heir) => continue,
+            [heir] => TargetFault::NotEligible(heir.0),
+            _ => TargetFault::Length {
+                found: to.len(),
+                expected: 1,
+            },
+        };
+        let slot = *slot;
+        return Err(Rejection::BadTarget { slot, reason });
+    }
+    let mut events = abort_batches(ring);
+    events.extend([
+        Event::BegunEmpty {
+            lists: lists.to_vec(),
+        },
+        Event::TransitionInterrupted { dead: dead.clone() },
+        Event::MemberRemoved { node: dead.clone() },
+    ]);
+    Ok(events.into())
+}
