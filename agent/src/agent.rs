@@ -119,6 +119,12 @@ impl Agent {
         self.shared.guard.clone()
     }
 
+    /// The interface through which a sidecar serves an exclusive ring.
+    #[must_use]
+    pub fn exclusive(&self) -> crate::exclusive::Exclusive {
+        crate::exclusive::Exclusive::new(self.shared.clone())
+    }
+
     /// The gRPC service that peers copy from. Add it to the server at [`AgentConfig::endpoint`].
     #[must_use]
     pub fn peer_service(&self) -> PeerServer {

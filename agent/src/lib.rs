@@ -13,6 +13,7 @@ mod agent;
 pub mod cache;
 mod context;
 mod control;
+pub mod exclusive;
 pub mod guard;
 pub mod identity;
 pub mod peer;

@@ -274,6 +274,10 @@ impl<C: CacheStore> RangeStore for C {
         CacheStore::service(self)
     }
 
+    fn supports_exclusive(&self) -> bool {
+        CacheStore::supports_exclusive(self)
+    }
+
     fn health(&self) -> Health {
         CacheStore::health(self)
     }

@@ -82,6 +82,11 @@ pub trait CacheStore: Send + Sync + 'static {
         None
     }
 
+    /// See [`RangeStore::supports_exclusive`](crate::RangeStore::supports_exclusive).
+    fn supports_exclusive(&self) -> bool {
+        false
+    }
+
     /// See [`RangeStore::health`](crate::RangeStore::health).
     fn health(&self) -> Health {
         Health::Healthy

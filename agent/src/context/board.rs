@@ -8,7 +8,7 @@ use std::{
     sync::Mutex,
 };
 
-use annulus_proto::v1::RepartitionProgress;
+use annulus_proto::v1::{MoveReport, RepartitionProgress};
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 use tokio::sync::Notify;
 
@@ -45,11 +45,13 @@ pub(crate) struct Batches {
     pub fenced: BTreeSet<u64>,
     /// As successor in a failover: the nodes whose tails it has stored.
     pub succeeded: BTreeMap<u64, Vec<NodeId>>,
+    /// On an exclusive ring: the results of the service's hooks.
+    pub moves: BTreeMap<u64, MoveReport>,
 }
 
 impl Batches {
     fn len(&self) -> usize {
-        self.sealed.len() + self.confirmed.len() + self.fenced.len() + self.succeeded.len()
+        self.sealed.len() + self.confirmed.len() + self.fenced.len() + self.succeeded.len() + self.moves.len()
     }
 }
 
@@ -205,6 +207,7 @@ impl Board {
         let before = batches.len();
         batches.sealed.retain(|id, _| is_open(id));
         batches.confirmed.retain(|id, _| is_open(id));
+        batches.moves.retain(|id, _| is_open(id));
         batches.fenced.retain(&is_open);
         batches.succeeded.retain(|id, _| is_open(id));
         if batches.len() < before {

@@ -22,6 +22,7 @@ use crate::{
         read_back::ReadBacks, restart::Restart, space::DiskSpace, suspect::SuspectReplicas,
         telemetry::Telemetry, throttle::Throttles,
     },
+    exclusive::Assignment,
     guard::{EpochGuard, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
     store::{Copy, Finish, RangeStore, Record, StoreError, Watermark},
@@ -94,6 +95,8 @@ pub(crate) struct Shared {
     pub damage: Damage,
     /// The newest directive whose epoch this node has adopted.
     pub directive: watch::Sender<Arc<Directive>>,
+    /// What the service of an exclusive ring must do. `None` on other rings, and while the node must not serve.
+    pub assignment: watch::Sender<Option<Arc<Assignment>>>,
     pub leader: watch::Sender<Option<Leader>>,
     /// Slots whose live replica the store asked to have repaired.
     repair_requests: Mutex<BTreeSet<Slot>>,
@@ -161,6 +164,7 @@ impl Shared {
             read_backs: ReadBacks::default(),
             damage: Damage::default(),
             directive: watch::Sender::default(),
+            assignment: watch::Sender::new(None),
             leader: watch::Sender::new(None),
             repair_requests: Mutex::default(),
             repair_requested: Notify::new(),

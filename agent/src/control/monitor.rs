@@ -39,7 +39,7 @@ pub(crate) async fn notice_isolation(shared: Arc<Shared>) {
                      policy requires");
                 } else if let Some(window) = shared.guard.terms().safety_window {
                     let epoch = shared.guard.view().epoch();
-                    warn!(%epoch, ?silence, ?window, "leader is unreachable, serving only stale reads once the safety window expires");
+                    warn!(%epoch, ?silence, ?window, "leader is unreachable, no longer acting as owner once the safety window expires");
                 }
             }
         }

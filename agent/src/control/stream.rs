@@ -390,6 +390,7 @@ impl ControlStream {
             load: Some(load),
             lineage: Some(lineage),
             service: service.map(String::from).unwrap_or_default(),
+            supports_exclusive: self.shared.store.inner().supports_exclusive(),
             problem: problem::current(&self.shared),
             tls: tls::status(&config.dial, &self.gate),
             ..hello.into()

@@ -305,6 +305,7 @@ impl TryFrom<v1::Wave> for HandoverBatch {
                 .collect()
         };
         Ok(Self {
+            cursor: message.cursor,
             is_failover: message.silent_owner,
             tails: message.tails.map(names).transpose()?,
             id: message.id,
@@ -397,6 +398,7 @@ impl From<ReportData> for v1::Report {
                     why: one.why,
                 })
                 .collect(),
+            moves: batches.moves.into_values().collect(),
             fenced_wave: fenced.next(),
             more_fenced: fenced.collect(),
             succeeded: succeeded.next(),

@@ -211,6 +211,12 @@ impl EpochGuard {
         self.terms().is_cache()
     }
 
+    /// Whether the ring is exclusive. False until the first view arrives.
+    #[must_use]
+    pub fn is_exclusive(&self) -> bool {
+        self.terms().exclusive
+    }
+
     /// Whether incoming replicas are filled before the switch. False only in a cache ring without a
     /// warm-up.
     #[must_use]
@@ -241,6 +247,12 @@ impl EpochGuard {
     /// Restarts the safety window from the time at which a confirmed heartbeat was sent.
     pub(crate) fn renewed(&self, sent: Moment) {
         self.inner.window.renewed(sent);
+    }
+
+    /// How long the safety window stays open without another heartbeat. Zero if the ring has none.
+    pub(crate) fn window_left(&self) -> Duration {
+        let window = self.terms().safety_window.unwrap_or_default();
+        self.inner.window.left(window, Moment::now())
     }
 
     /// Fails if the safety window has expired.

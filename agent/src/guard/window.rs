@@ -28,6 +28,10 @@ impl Moment {
         });
         Self(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX))
     }
+
+    pub(crate) fn since_boot(self) -> Duration {
+        Duration::from_nanos(self.0)
+    }
 }
 
 /// When the last confirmed heartbeat was sent. The window is closed until this process has one.
@@ -45,10 +49,16 @@ impl Window {
 
     /// Whether a window of this length has expired at `now`.
     pub(crate) fn is_over(&self, window: Duration, now: Moment) -> bool {
+        self.left(window, now).is_zero()
+    }
+
+    /// How much of a window of this length is left at `now`.
+    pub(crate) fn left(&self, window: Duration, now: Moment) -> Duration {
         // A relaxed load is safe, because a stale value only ends the window earlier.
-        let renewed_ns = self.renewed_ns.load(Ordering::Relaxed);
-        let elapsed = Duration::from_nanos(now.0.saturating_sub(renewed_ns));
-        renewed_ns == 0 || elapsed >= window
+        match self.renewed_ns.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            renewed_ns => window.saturating_sub(Duration::from_nanos(now.0.saturating_sub(renewed_ns))),
+        }
     }
 }
 

@@ -556,6 +556,12 @@ pub trait RangeStore: Send + Sync + 'static {
         None
     }
 
+    /// Whether the store's owner follows [`Agent::exclusive`](crate::Agent::exclusive). An exclusive ring
+    /// refuses other nodes. Must not block.
+    fn supports_exclusive(&self) -> bool {
+        false
+    }
+
     /// Whether the store implements [`RangeStore::stage`], [`RangeStore::cut_over`] and
     /// [`RangeStore::records`]. A durable ring changes its hash only if all its stores do. Must not block.
     fn can_repartition(&self) -> bool {

@@ -18,6 +18,8 @@ pub(crate) struct HandoverBatch {
     pub slots: Vec<Slot>,
     /// The owner's final write position in each of `slots`. Empty until the owner has sealed them.
     pub sealed: Vec<Position>,
+    /// On an exclusive ring: what the owner's service returned when it released the slots.
+    pub cursor: Option<String>,
     /// Whether this is a failover. This node then seals every slot of the batch that it replicates.
     pub is_failover: bool,
     /// For a failover's successor, once enough replicas have sealed: the nodes whose tails it must store.

@@ -13,7 +13,9 @@ pub(crate) struct RingPolicy {
     pub copies: bool,
     /// Whether a node keeps serving clients while it cannot reach the control plane.
     pub serves_when_isolated: bool,
-    /// How long a durable ring's node may serve without a confirmed heartbeat. `None` means no limit.
+    /// Whether the ring's services hold leases, and switch slots in sealed batches.
+    pub exclusive: bool,
+    /// How long a node may serve without a confirmed heartbeat. `None` means no limit.
     pub safety_window: Option<Duration>,
 }
 
@@ -23,6 +25,7 @@ impl Default for RingPolicy {
             kind: RingKind::Durable,
             copies: true,
             serves_when_isolated: true,
+            exclusive: false,
             safety_window: None,
         }
     }
@@ -42,6 +45,7 @@ impl RingPolicy {
             kind: message.kind.parse()?,
             copies: message.copies,
             serves_when_isolated: message.serves_when_isolated,
+            exclusive: message.exclusive,
             safety_window: message.safety_window_ms.map(Duration::from_millis),
         })
     }

@@ -1,7 +1,7 @@
 //! Decodes agents' reports and encodes their directives.
 
 use annulus_membership::{
-    BatchId, BatchOrder, Directive, Held, MAX_HANDOVER_SLOTS, MAX_MEMBERS, Report, RingState,
+    BatchId, BatchOrder, Directive, Held, MAX_HANDOVER_SLOTS, MAX_MEMBERS, MoveProgress, Report, RingState,
     SlotReport, TransitionState,
     reports::{Address, Probe, ProbeFailure, Problem, Severity},
 };
@@ -37,6 +37,7 @@ pub(super) fn report(
         slots,
         sealed: decode_all(sealed, batch_positions)?,
         confirmed: decode_all(confirmed, batch_positions)?,
+        moves: decode_all(message.moves, move_progress)?,
         retained: decode_all(&message.retained, convert::slot_set)?,
         copied_bytes: message.copied_bytes,
         free_bytes: message.free_bytes,
@@ -91,6 +92,20 @@ pub(super) fn problem(problem: v1::Problem) -> Problem {
         },
         message: printable(&problem.message),
     }
+}
+
+fn move_progress(message: v1::MoveReport) -> Result<(BatchId, MoveProgress), ApiError> {
+    const MAX_CURSOR_BYTES: usize = 1_024;
+    if let Some(cursor) = (message.cursor.as_ref()).filter(|one| one.len() > MAX_CURSOR_BYTES) {
+        let reason = format!("{} bytes, expected at most {MAX_CURSOR_BYTES}", cursor.len());
+        return Err(ApiError::field("moves.cursor", reason));
+    }
+    let progress = MoveProgress {
+        cursor: message.cursor,
+        took_ms: message.took_ms,
+        failed: message.failed,
+    };
+    Ok((BatchId(message.wave), progress))
 }
 
 fn unreached(message: v1::Unreached) -> Result<(NodeId, String), ApiError> {
@@ -223,6 +238,7 @@ fn batch(order: BatchOrder) -> v1::Wave {
         successor: batch.successor.into(),
         slots: numbers(&batch.slots),
         sealed: order.sealed.into_iter().map(v1::Position::from).collect(),
+        cursor: order.cursor,
         silent_owner: batch.intent.is_some(),
         tails: order.tails.map(|of| v1::Tails {
             of: of.into_iter().map(Into::into).collect(),

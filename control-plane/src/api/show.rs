@@ -129,6 +129,7 @@ pub(super) fn ring(
             }),
             serve_when_isolated: ring.config.serve_when_isolated,
             safety_window_ms: ring.config.safety_window_ms,
+            exclusive: ring.config.exclusive,
             suspect_ms: Some(ring.config.liveness.suspect_ms),
             down_ms: Some(ring.config.liveness.down_ms),
             auto_remove_ms: Some(ring.auto_remove_ms.unwrap_or(0)),
@@ -394,7 +395,7 @@ pub(super) fn transition(
     v1::TransitionStatus {
         id: running.id.0,
         step: running.step.number().into(),
-        changed_ranges: count(running.target.len()),
+        changed_ranges: count(running.target.len().max(running.origin.len())),
         copies: progress.copies,
         copied: progress.copied,
         verified: progress.verified,

@@ -422,6 +422,8 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::AlreadyInitialised
         | Rejection::FeatureLevelTooLow { .. }
         | Rejection::SingleReplica
+        | Rejection::NotForExclusive { .. }
+        | Rejection::ExclusiveUnsupported { .. }
         | Rejection::LocksOut { .. }
         | Rejection::NotFounded { .. }
         | Rejection::NotLinked { .. }

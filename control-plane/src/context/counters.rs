@@ -83,6 +83,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Released { .. } => "released",
         RingCommand::WindowRanOut { .. } => "window_ran_out",
         RingCommand::BeginEmpty { .. } => "begin_empty",
+        RingCommand::Reassign { .. } => "reassign",
         RingCommand::StorePlan { .. } => "store_plan",
         RingCommand::CommitPlan { .. } => "commit_plan",
         RingCommand::DropPlan { .. } => "drop_plan",

@@ -17,6 +17,7 @@ impl Adopter {
         let known = self.shared.identity.get();
         let epoch = view.epoch();
         let behind = match self.new_terms.take() {
+            _ if view.terms.exclusive => 0,
             Some(slots) => {
                 let lacking = self.lacking_base(&view, Vec::from_iter(slots)).await?;
                 self.shared.board.behind_count().max(lacking.len() as u32)

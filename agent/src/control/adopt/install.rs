@@ -68,7 +68,9 @@ impl Adopter {
         let own = self.own_handle(view);
         self.remember_cut(view).await?;
         let mut unheld = BTreeSet::new();
-        if !self.prepare_owners(view, own).await?
+        // The service of an exclusive ring tracks its own slots.
+        if !view.terms.exclusive
+            && !self.prepare_owners(view, own).await?
             && let Some(own) = own
         {
             self.reconciled = None;
@@ -89,7 +91,7 @@ impl Adopter {
             .unheld(u32::try_from(unheld.len()).unwrap_or(u32::MAX));
         self.unheld = Arc::new(unheld);
         let adopted = self.install_view(view, own);
-        self.uncommitted = true;
+        (self.uncommitted, self.is_refused) = (true, false);
         debug!(epoch = %view.epoch(), step = ?adopted.step(), "adopted view, draining requests");
         // The slots that changed since the last ack, including in views that were skipped.
         let changed = changed_since(&view.last_changes, known.adopted);

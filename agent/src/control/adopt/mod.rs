@@ -35,6 +35,7 @@ use crate::{
 };
 
 mod ack;
+mod assign;
 mod convert;
 mod direct;
 mod install;
@@ -119,6 +120,10 @@ pub(crate) struct Adopter {
     new_terms: Option<BTreeSet<Slot>>,
     /// When the oldest unacknowledged epoch arrived.
     pending_since: Option<Instant>,
+    /// Whether the node was told to stop serving, and has adopted no view since.
+    is_refused: bool,
+    /// On an exclusive ring: batches up to this ID began before this process's first directive.
+    inherited_batches: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -148,6 +153,8 @@ impl Adopter {
             reconciled: None,
             new_terms: None,
             pending_since: None,
+            is_refused: false,
+            inherited_batches: None,
         }
     }
 
@@ -198,6 +205,7 @@ impl Adopter {
                     self.retry().await
                 }
             };
+            self.assign();
             if let Err(error) = done {
                 let epoch = self.shared.guard.view().epoch();
                 error!(%error, %epoch, "epoch adoption step failed, retrying");
@@ -255,6 +263,7 @@ impl Adopter {
                 None => Ok(()),
             },
             Order::StopServing => {
+                self.is_refused = true;
                 self.serve_nothing();
                 Ok(())
             }

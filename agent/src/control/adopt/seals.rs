@@ -92,6 +92,10 @@ impl Adopter {
         self.work
             .keep_batches(|id| directive.batches.contains_key(id));
         self.shared.board.keep_batches(is_open);
+        if view.terms.exclusive {
+            // The service does the rest, as its assignment says.
+            return Ok(());
+        }
         for batch in directive.batches.values() {
             if let Some(slots) = known.seals.get(&batch.id).filter(|_| own.is_some())
                 && self.seals.started.insert(batch.id)

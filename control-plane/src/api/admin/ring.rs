@@ -321,6 +321,7 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
         u8::try_from(value).map_err(|_| ApiError::over_limit(field, value, 255))
     };
     let kind = match request.kind.as_str() {
+        "" if request.exclusive => RingKind::Cache,
         "" => RingKind::default(),
         kind => kind
             .parse()
@@ -328,6 +329,16 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
     };
     let defaults = match kind {
         RingKind::Durable => RingConfig::default(),
+        // During the soak, a drained service forwards the requests of routers that lag.
+        RingKind::Cache if request.exclusive => RingConfig {
+            kind,
+            replication: Replication { rf: 1, w: 1, r: 1 },
+            soak_ms: 10_000,
+            grace_ms: 0,
+            warm_up: WarmUp::Time { time_ms: 600_000 },
+            safety_window_ms: Some(10_000),
+            ..RingConfig::default()
+        },
         // A cache can afford to lose data, so by default it has no soak or grace period.
         RingKind::Cache => RingConfig {
             kind,
@@ -364,9 +375,10 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
         warm_up: request
             .warm_up
             .as_ref()
-            .map_or(Ok(WarmUp::None), warm_up_of)?,
+            .map_or(Ok(defaults.warm_up), warm_up_of)?,
         serve_when_isolated: request.serve_when_isolated.unwrap_or(true),
-        safety_window_ms: request.safety_window_ms,
+        safety_window_ms: request.safety_window_ms.or(defaults.safety_window_ms),
+        exclusive: request.exclusive,
         liveness: defaults.liveness,
         hash_tags: request.hash_tags,
         strategy,

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use annulus_membership::{
+use annulus_membership::{Rejection, 
     Boot, Hello as MembershipHello, Registration, Rejection, reports::Problem,
 };
 use annulus_proto::{
@@ -83,6 +83,7 @@ pub(super) async fn run_stream(
         Ok(service) => service,
         Err(error) => return End::refused(ApiError::from(error), true),
     };
+    let supports_exclusive = hello.supports_exclusive && service.is_some();
     let hello = match Hello::try_from(hello) {
         Ok(hello) => hello,
         Err(error) => return End::refused(ApiError::from(error), true),
@@ -93,6 +94,16 @@ pub(super) async fn run_stream(
         Ok(generation) => generation,
         Err(end) => return remember(context, hello.ring.as_str(), hello.node_id.as_str(), end),
     };
+    let is_exclusive = context.read_state(|state| {
+        let known = state.rings.get(&hello.ring);
+        known.is_some_and(|known| known.config.exclusive)
+    });
+    if is_exclusive && !supports_exclusive {
+        let node = hello.node_id.clone();
+        let error = HandshakeError::Refused(Rejection::ExclusiveUnsupported { node });
+        let end = End::handshake_failed(error, hello.ring.as_str());
+        return remember(context, hello.ring.as_str(), hello.node_id.as_str(), end);
+    }
     match open(context, &hello, probes, service, problem).await {
         Ok((stream, term, admitted)) => {
             if context.node.shared().level() != level {

@@ -29,6 +29,7 @@ impl Session {
                     copies: !known.config.is_cache() || !known.config.warm_up.is_none(),
                     serves_when_isolated: known.config.serve_when_isolated,
                     safety_window_ms: known.config.safety_window_ms,
+                    exclusive: known.config.exclusive,
                 }),
                 converting: known.conversion.is_some(),
                 converted_epoch: known.converted.0,

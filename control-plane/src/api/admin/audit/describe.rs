@@ -188,7 +188,7 @@ requests! {
 
     CreateRingRequest in ring {
         kind, layout, tokens, slot_bits, rf, w, r, hash, seed, soak_ms, grace_ms, warm_up,
-        serve_when_isolated, safety_window_ms, hash_tags, accept
+        serve_when_isolated, safety_window_ms, hash_tags, exclusive, accept
     }
     FoundRingRequest in ring { accept, nodes }
     ConvertRequest in ring { hash, seed, layout, tokens, double }
