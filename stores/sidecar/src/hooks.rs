@@ -15,7 +15,7 @@ use crate::{
     shared::{Input, Shared},
 };
 
-const BATCH_SLOTS: usize = 1_024;
+pub(crate) const BATCH_SLOTS: usize = 1_024;
 
 /// A callback of the service. When several are needed, they run in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,6 +117,9 @@ impl<S: Service> Hooks<S> {
 
     /// Calls the hooks that `view` requires, and returns how many groups of slots needed one.
     async fn deliver(&mut self, input: &Input, view: &NodeView) -> Result<usize, String> {
+        if self.shared.guard.wait().is_exclusive() {
+            return Ok(0);
+        }
         self.was_member |= view.own.is_some();
         let Some(lookup) = view.lookup.as_ref().filter(|_| self.was_member) else {
             return Ok(0);

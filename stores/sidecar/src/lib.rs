@@ -1,6 +1,7 @@
 //! Makes a service a member of a cache ring, through the methods of [`Service`].
 //!
-//! This gives key affinity and a warm handover, but no fencing: updates between
+//! On an exclusive ring, [`middleware`] lets one service at a time serve a key, and moves lose nothing.
+//! Other cache rings give key affinity and a warm handover, but no fencing: updates between
 //! [`Service::prepare`] and the switch may be lost. [`Remote`] implements the trait for another
 //! process, and is what `annulus agent` runs.
 //!
@@ -29,6 +30,7 @@
 //! }
 //! ```
 
+mod exclusive;
 mod hooks;
 pub mod middleware;
 mod monitor;

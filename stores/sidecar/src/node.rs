@@ -1,13 +1,13 @@
 //! Starts and supervises the agent, its listener, the health monitor, the address probe and the hooks.
 
-use std::{future::ready, sync::Arc};
+use std::{future::ready, path::PathBuf, sync::Arc};
 
-use annulus_agent::{AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services};
+use annulus_agent::{AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services, exclusive::Exclusive};
 use annulus_security::Limits;
 use futures::FutureExt;
 use tokio::net::TcpListener;
 
-use crate::{Service, hooks::Hooks, monitor, probe, shared::Shared};
+use crate::{Service, exclusive, hooks::Hooks, monitor, probe, shared::Shared};
 
 /// Why a sidecar did not start.
 #[derive(Debug, thiserror::Error)]
@@ -42,8 +42,10 @@ impl Sidecar {
         let gate = config.gate(Limits::default())?;
         let shared = Arc::new(Shared {
             address: Some(service.address()),
+            supports_exclusive: service.supports_exclusive(),
             ..Shared::default()
         });
+        let dir = config.dir.clone();
         let server = NodeServer::start(config, gate, shared.clone())?;
         let guard = shared.guard.get_or_init(|| server.agent().guard());
         shared.catalog.follow(guard.clone());
@@ -60,7 +62,8 @@ impl Sidecar {
             let probes = probe::run(service.address(), shared.clone());
             server.spawn("address probe", probes.boxed());
         }
-        server.spawn("hook", Hooks::new(service, shared.clone()).run().boxed());
+        let hooks = call_hooks(service, shared.clone(), server.agent().exclusive(), dir);
+        server.spawn("hook", hooks.boxed());
         Ok(Self { server, shared })
     }
 
@@ -100,6 +103,17 @@ impl Sidecar {
     pub async fn shutdown(self) {
         self.server.shutdown().await;
     }
+}
+
+/// Runs the hooks of a plain cache ring, until the first view shows that the ring is exclusive.
+async fn call_hooks(service: Arc<impl Service>, shared: Arc<Shared>, agent: Exclusive, dir: PathBuf) {
+    let mut assignments = agent.assignments();
+    tokio::select! {
+        biased;
+        _ = assignments.wait_for(Option::is_some) => {}
+        () = Hooks::new(service.clone(), shared.clone()).run() => {}
+    }
+    exclusive::run(service, shared, agent, dir).await;
 }
 
 async fn reject_durable_ring(guard: EpochGuard) -> String {

@@ -16,12 +16,14 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::{Batch, Error, Service, Source, Usage};
+use crate::{Batch, Error, Service, Source, Usage, protocol::{Call, Reply}};
 
 /// The response header with which a service identifies its running instance.
 const INSTANCE: &str = "annulus-instance";
 /// Error responses up to this size are quoted.
 const QUOTED_BYTES: usize = 200;
+/// The part of a successful response that is kept.
+const REPLY_BYTES: usize = 16 << 10;
 
 /// An invalid setting of a [`Remote`].
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +100,7 @@ impl Remote {
         })
     }
 
-    /// Posts to `prepare`, `gained` and `lost` under `base`, which is a URL or a path on the service.
+    /// Posts the hooks under `base`, which is a URL or a path on the service.
     ///
     /// # Errors
     /// `base` is invalid.
@@ -111,7 +113,7 @@ impl Remote {
         Ok(self)
     }
 
-    async fn send(&self, request: Request<Full<Bytes>>) -> Result<HeaderMap, Error> {
+    async fn send(&self, request: Request<Full<Bytes>>) -> Result<(HeaderMap, Vec<u8>), Error> {
         let uri = request.uri();
         let host = uri.authority().map_or("", Authority::as_str);
         let call = format!("{} {} at {host}", request.method(), uri.path());
@@ -130,16 +132,27 @@ impl Remote {
             return Err(text.trim_end_matches(": ").into());
         }
         // A service may send its headers before it has finished the work.
+        let mut reply = Vec::new();
         while let Some(frame) = body.frame().await {
-            frame.map_err(|error| explain(&call, &error))?;
+            let data = frame.map_err(|error| explain(&call, &error))?.into_data();
+            reply.extend(data.unwrap_or_default().iter().take(REPLY_BYTES - reply.len()));
         }
-        Ok(head.headers)
+        Ok((head.headers, reply))
+    }
+
+    /// Returns the response's body, which is empty for a service without hooks.
+    async fn post_json(&self, hook: &str, body: Vec<u8>) -> Result<Vec<u8>, Error> {
+        let Some((base, timeout)) = &self.hooks else {
+            return Ok(Vec::new());
+        };
+        let request = Request::post(format!("{base}/{hook}"))
+            .header(CONTENT_TYPE, "application/json")
+            .body(body.into())?;
+        let response = tokio::time::timeout(*timeout, self.send(request)).await;
+        Ok(response.map_err(|_| format!("no response within {timeout:?}"))??.1)
     }
 
     async fn post(&self, hook: &str, batch: &Batch, source: Option<&Source>) -> Result<(), Error> {
-        let Some((base, timeout)) = &self.hooks else {
-            return Ok(());
-        };
         let (snapshot, layout) = (&batch.snapshot, &batch.snapshot.layout);
         let body = json!({
             "ring": snapshot.ring,
@@ -152,13 +165,7 @@ impl Remote {
             "slots": batch.slots,
             "source": source,
         });
-        let request = Request::post(format!("{base}/{hook}"))
-            .header(CONTENT_TYPE, "application/json")
-            .body(body.to_string().into())?;
-        tokio::time::timeout(*timeout, self.send(request))
-            .await
-            .map_err(|_| format!("no response within {timeout:?}"))?
-            .map(drop)
+        self.post_json(hook, body.to_string().into()).await.map(drop)
     }
 
     async fn check_grpc(&self, service: String) -> Result<HeaderMap, Error> {
@@ -208,7 +215,7 @@ impl Service for Remote {
             }
             Check::Http(target) => {
                 let request = Request::get(url(&self.address, target)?).body(Full::default())?;
-                self.send(request).await?
+                self.send(request).await?.0
             }
             Check::Grpc(service) => self.check_grpc(service.clone()).await?,
         };
@@ -234,6 +241,20 @@ impl Service for Remote {
 
     async fn lost(&self, batch: &Batch) -> Result<(), Error> {
         self.post("lost", batch, None).await
+    }
+
+    fn supports_exclusive(&self) -> bool {
+        self.hooks.is_some()
+    }
+
+    async fn exclusive(&self, call: Call) -> Result<Reply, Error> {
+        let body = self.post_json(call.name(), serde_json::to_vec(&call)?).await?;
+        if body.trim_ascii().is_empty() {
+            return Ok(Reply::default());
+        }
+        let reply: Option<Reply> = serde_json::from_slice(&body)
+            .map_err(|error| format!("the response is not the expected JSON: {error}"))?;
+        Ok(reply.unwrap_or_default())
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::{sync::watch::Sender, time::Instant};
 pub(crate) struct Shared {
     /// The service's address.
     pub address: Option<Endpoint>,
+    pub supports_exclusive: bool,
     pub catalog: Catalog,
     /// Set right after the agent has started. `commit_epoch` waits for it.
     pub guard: OnceLock<EpochGuard>,
@@ -26,8 +27,30 @@ pub(crate) struct Shared {
     pub usage: Sender<Usage>,
     pub calls: Sender<Calls>,
     pub hook_error: Sender<Option<String>>,
+    /// On an exclusive ring, the failures of each kind of hook.
+    pub lease_fault: Sender<Option<Fault>>,
+    pub slots_fault: Sender<Option<Fault>>,
+    pub routes_fault: Sender<Option<Fault>>,
     /// The node has left the ring, and the service has acknowledged the loss of every slot.
     pub released: Sender<bool>,
+}
+
+/// A problem of an exclusive ring's service, in rising order of severity.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    /// The service serves its slots.
+    Warning(String),
+    /// The service serves nothing, but will without an operator's help.
+    Blocked(String),
+    /// The service cannot serve its slots.
+    Down(String),
+}
+
+impl Fault {
+    pub fn message(&self) -> &str {
+        let (Self::Warning(message) | Self::Blocked(message) | Self::Down(message)) = self;
+        message
+    }
 }
 
 /// Whether a hook is running, and when the latest calls ended.

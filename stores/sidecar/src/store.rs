@@ -10,7 +10,7 @@ use annulus_agent::{
 use annulus_ring::{Endpoint, SessionId, Slot};
 use bytes::Bytes;
 
-use crate::shared::Shared;
+use crate::shared::{Fault, Shared};
 
 type Result<T = ()> = std::result::Result<T, StoreError>;
 
@@ -45,6 +45,10 @@ impl CacheStore for Shared {
         self.address.clone()
     }
 
+    fn supports_exclusive(&self) -> bool {
+        self.supports_exclusive
+    }
+
     fn usage(&self) -> Option<Usage> {
         Some(*self.usage.borrow())
     }
@@ -53,10 +57,18 @@ impl CacheStore for Shared {
         if let Some(error) = self.check_error.borrow().clone() {
             return Health::Down(error);
         }
+        let faults = [&self.lease_fault, &self.slots_fault, &self.routes_fault];
+        let fault = match faults.map(|fault| fault.borrow().clone()).into_iter().max().flatten() {
+            Some(Fault::Down(error)) => return Health::Down(error),
+            Some(Fault::Blocked(error)) => return Health::Blocked(error),
+            Some(Fault::Warning(error)) => Some(error),
+            None => None,
+        };
         let busy = *self.busy.borrow();
         let warnings = [
             self.probe_error.borrow().clone(),
             self.hook_error.borrow().clone(),
+            fault,
             busy.then(|| "health checks time out while a hook is running".to_owned()),
         ];
         let warnings = Vec::from_iter(warnings.into_iter().flatten());

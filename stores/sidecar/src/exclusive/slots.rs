@@ -1,0 +1,271 @@
+//! Calls the hooks on slots, one at a time, until the service matches its assignment.
+//!
+//! After a call fails or is abandoned, the sidecar attaches again. The service then refuses that call if it
+//! arrives late.
+
+use std::{future::pending, time::Duration};
+
+use annulus_agent::{
+    NodeView,
+    exclusive::{Assignment, Move, Role},
+};
+use annulus_ring::{Generation, NodeId, Slot};
+use annulus_util::Backoff;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, warn};
+
+use super::{
+    Driver, Session,
+    plan::{Known, Progress, Step},
+};
+use crate::{
+    Error, Service, Source,
+    protocol::{Call, MAX_CURSOR_BYTES, Reply, Slots, Term},
+    shared::Fault,
+};
+
+/// How often the sidecar checks whether its safety window has opened.
+const WINDOW_POLL: Duration = Duration::from_millis(200);
+
+pub(super) async fn run(driver: &Driver<impl Service>) {
+    let mut hooks = Hooks {
+        driver,
+        progress: Progress::default(),
+        generation: Generation::default(),
+    };
+    let (mut assignments, mut sessions) = (driver.agent.assignments(), driver.session.subscribe());
+    let mut inputs = driver.shared.input.subscribe();
+    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+    let mut has_failed = false;
+    loop {
+        let assignment = assignments.borrow_and_update().clone();
+        let left = inputs.borrow_and_update().left;
+        sessions.mark_unchanged();
+        // Without an open window the assignment may be outdated, and another sidecar may be in charge.
+        let Some(assignment) = assignment.filter(|_| !driver.agent.lease_left().is_zero()) else {
+            driver.shared.released.send_replace(left);
+            tokio::time::sleep(WINDOW_POLL).await;
+            continue;
+        };
+        let pause = match hooks.step(&assignment).await {
+            Ok(true) => continue,
+            Ok(false) if !hooks.progress.failing.is_empty() => {
+                hooks.progress.failing.clear();
+                backoff.next_delay()
+            }
+            Ok(false) => {
+                backoff.reset();
+                has_failed = false;
+                // A failed batch stays visible until one succeeds, or there is none left to retry.
+                let is_moving = assignment.view.step().is_some();
+                driver.shared.slots_fault.send_if_modified(|fault| {
+                    (fault.take_if(|one| !is_moving || !matches!(one, Fault::Warning(_)))).is_some()
+                });
+                driver.shared.released.send_replace(left);
+                Duration::MAX
+            }
+            Err(fault) => {
+                if driver.shared.slots_fault.send_replace(Some(fault.clone())) != Some(fault.clone()) {
+                    warn!("{}", fault.message());
+                }
+                driver.shared.released.send_replace(left && matches!(fault, Fault::Down(_)));
+                driver.end_session();
+                sessions.mark_unchanged();
+                // Attach at once after the first failure, because sealed slots may be waiting to resume.
+                if !std::mem::replace(&mut has_failed, true) {
+                    continue;
+                }
+                backoff.next_delay()
+            }
+        };
+        let changed = async {
+            tokio::select! {
+                biased;
+                _ = assignments.changed() => {}
+                _ = sessions.changed() => {}
+                _ = inputs.changed() => {}
+            }
+        };
+        drop(timeout(pause, changed).await);
+    }
+}
+
+struct Hooks<'a, S> {
+    driver: &'a Driver<S>,
+    progress: Progress,
+    /// The generation of the last attach. It is part of the fencing token, so a new one replays the hooks.
+    generation: Generation,
+}
+
+impl<S: Service> Hooks<'_, S> {
+    /// Calls the next hook. Returns false if none is needed.
+    async fn step(&mut self, assignment: &Assignment) -> Result<bool, Fault> {
+        let (driver, view) = (self.driver, &assignment.view);
+        self.progress.was_member |= view.own.is_some();
+        let session = driver.session.borrow().clone();
+        let session = session.filter(|one| !one.is_over && self.generation == view.generation());
+        let Some(session) = session else {
+            self.attach(assignment).await.map_err(Fault::Down)?;
+            return Ok(true);
+        };
+        // A batch's directive can lag its view, so keep an ID until a later batch has begun.
+        if let Some(oldest) = assignment.moves.first() {
+            self.progress.called.retain(|id| *id >= oldest.id);
+        }
+        let warming = driver.shared.input.borrow().warming();
+        let warming = warming.filter(|one| view.session() == Some(*one));
+        let Some(step) = self.progress.next(assignment, warming) else {
+            return Ok(false);
+        };
+        let args = |slots: &[Slot]| arguments(view, &session.id, slots.to_vec());
+        match step {
+            Step::Gained(slots) => {
+                let mut args = args(&slots);
+                let is_reassigned = |slot: &Slot| assignment.reassigned.get(slot) == Some(&view.reign(*slot));
+                args.reassigned = slots.iter().copied().filter(is_reassigned).collect();
+                self.progress.set(&slots, Known::Unknown);
+                self.call(Call::Gained(args), pending()).await.map_err(Fault::Down)?;
+                for slot in slots {
+                    self.progress.set(&[slot], Known::Served(view.reign(slot)));
+                }
+            }
+            Step::Move(batch) => {
+                self.progress.called.insert(batch.id);
+                self.progress.set(&batch.slots, Known::Unknown);
+                if let Err(error) = self.hand_over(&batch, view, args(&batch.slots)).await {
+                    driver.agent.failed(batch.id);
+                    return Err(Fault::Warning(error));
+                }
+                driver.shared.slots_fault.send_replace(None);
+            }
+            Step::Lost(slots) => {
+                self.call(Call::Lost(args(&slots)), pending()).await.map_err(Fault::Warning)?;
+                self.progress.set(&slots, Known::Absent);
+            }
+            Step::Prepare(transition, owner, slots) => {
+                let mut args = args(&slots);
+                let member = view.lookup.as_ref().and_then(|lookup| lookup.member(owner));
+                args.source = member.and_then(|member| source(view, &member.node_id));
+                let mut inputs = driver.shared.input.subscribe();
+                let ended = async {
+                    drop(inputs.wait_for(|input| input.warming() != Some(transition)).await);
+                    "the warm-up ended first"
+                };
+                self.progress.set(&slots, Known::Unknown);
+                if let Err(error) = self.call(Call::Prepare(args), ended).await {
+                    // Other sources may still work.
+                    self.progress.failing.insert(owner);
+                    return Err(Fault::Warning(error));
+                }
+                self.progress.set(&slots, Known::Prepared(transition));
+                driver.shared.prepared.send_modify(|prepared| {
+                    prepared.retain(|(of, _)| *of == transition);
+                    prepared.extend(slots.iter().map(|slot| (transition, *slot)));
+                });
+            }
+        }
+        Ok(true)
+    }
+
+    /// Starts a session. The service may have restarted or obeyed a late call, so `gained` is repeated.
+    async fn attach(&mut self, assignment: &Assignment) -> Result<(), String> {
+        let (driver, view) = (self.driver, &assignment.view);
+        let all = (0..).map(Slot).take(view.slot_count());
+        let served = all.filter(|slot| assignment.may_serve(*slot)).collect();
+        let reply = self.call(Call::Attach(arguments(view, "", served)), pending()).await?;
+        let (Some(instance), Some(id)) = (reply.instance, reply.session) else {
+            return Err("the attach hook returned no instance or session; the service needs the middleware \
+                        for exclusive rings".to_owned());
+        };
+        let previous = driver.session.borrow().clone();
+        let has_restarted = previous.is_none_or(|one| one.instance != instance);
+        if has_restarted {
+            self.progress.slots.clear();
+            // The state that these batches rely on is gone.
+            let moves = assignment.moves.iter();
+            for batch in moves.filter(|one| self.progress.called.contains(&one.id)) {
+                driver.agent.failed(batch.id);
+            }
+        }
+        self.progress.slots.resize(view.slot_count(), Known::Unknown);
+        for known in &mut self.progress.slots {
+            if matches!(known, Known::Served(_)) {
+                *known = Known::Unknown;
+            }
+        }
+        self.generation = view.generation();
+        let is_over = false;
+        driver.session.send_replace(Some(Session { instance, id, is_over }));
+        Ok(())
+    }
+
+    /// Runs this node's part in a batch, and reports its success.
+    async fn hand_over(&self, batch: &Move, view: &NodeView, mut args: Slots) -> Result<(), String> {
+        let agent = &self.driver.agent;
+        let mut assignments = agent.assignments();
+        let aborted = async {
+            let is_running = |one: &Assignment| one.moves.iter().any(|one| one.id == batch.id);
+            drop(assignments.wait_for(|one| !one.as_deref().is_some_and(is_running)).await);
+            "the batch was aborted before the service responded"
+        };
+        match &batch.role {
+            Role::Release => {
+                let cursor = self.call(Call::Release(args), aborted).await?.cursor;
+                if let Some(cursor) = cursor.as_ref().filter(|one| one.len() > MAX_CURSOR_BYTES) {
+                    return Err(format!(
+                        "the release hook returned a cursor of {} bytes, expected at most {MAX_CURSOR_BYTES}",
+                        cursor.len()
+                    ));
+                }
+                agent.released(batch, cursor);
+            }
+            Role::CatchUp { source: node, cursor } => {
+                (args.source, args.cursor) = (source(view, node), cursor.clone());
+                let started = Instant::now();
+                self.call(Call::CatchUp(args), aborted).await?;
+                agent.caught_up(batch, started.elapsed());
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls a hook, unless `obsolete` resolves first with the reason.
+    async fn call(&self, call: Call, obsolete: impl Future<Output = &'static str>) -> Result<Reply, String> {
+        let hook = call.name();
+        let result: Result<Reply, Error> = tokio::select! {
+            biased;
+            result = self.driver.service.exclusive(call) => result,
+            reason = obsolete => Err(reason.into()),
+        };
+        debug!(hook, ok = result.is_ok(), "called a hook");
+        result.map_err(|error| format!("the {hook} hook failed: {error}"))
+    }
+}
+
+fn source(view: &NodeView, node: &NodeId) -> Option<Source> {
+    Some(Source {
+        node: node.clone(),
+        service: view.lookup.as_ref()?.service(node)?.clone(),
+    })
+}
+
+fn arguments(view: &NodeView, session: &str, slots: Vec<Slot>) -> Slots {
+    let lookup = view.lookup.as_ref().expect("an assignment has a snapshot");
+    let layout = &lookup.snapshot().layout;
+    Slots {
+        session: session.to_owned(),
+        ring: view.ring.clone(),
+        node: view.node.clone(),
+        generation: view.generation().0,
+        epoch: view.epoch().0,
+        hash: layout.hash.as_str().to_owned(),
+        seed: layout.seed,
+        hash_tags: layout.hash_tags(),
+        slot_bits: layout.slots.bits(),
+        terms: slots.iter().map(|slot| Term(view.reign(*slot).0)).collect(),
+        slots,
+        reassigned: Vec::new(),
+        source: None,
+        cursor: None,
+    }
+}
