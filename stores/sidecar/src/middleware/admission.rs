@@ -1,0 +1,181 @@
+//! Decides whether a request runs here, is forwarded, waits or is refused.
+
+use std::{fmt, sync::Arc};
+
+use annulus_ring::{Endpoint, Slot};
+use tokio::time::timeout;
+
+use super::{
+    Ownership, State,
+    table::{SharedTable, Table},
+};
+
+/// A request that arrives with this many hops is not forwarded again.
+const MAX_HOPS: u32 = 4;
+
+/// How a request was routed: its `Annulus-Generation`, `Annulus-Epoch` and `Annulus-Hops`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// The generation of the sender's routes, or 0.
+    pub generation: u64,
+    /// The epoch of the sender's routes, or 0.
+    pub epoch: u64,
+    /// 1 for a request from a client, and one more for each node that has forwarded it.
+    pub hops: u32,
+}
+
+impl Default for Origin {
+    fn default() -> Self {
+        Self {
+            generation: 0,
+            epoch: 0,
+            hops: 1,
+        }
+    }
+}
+
+/// What to do with a request.
+#[derive(Debug)]
+#[must_use]
+pub enum Admission {
+    /// Run it here, and check [`Permit::may_respond`] just before responding.
+    Local(Permit),
+    /// Send it to its owner, at most once.
+    Forward {
+        /// The address of the owner's service.
+        to: Endpoint,
+        /// The origin to send with it.
+        origin: Origin,
+    },
+    /// Refuse it for this reason. The client may safely retry.
+    Refused(String),
+}
+
+/// A request in flight. A handover of its slot waits until the permit is dropped.
+pub struct Permit {
+    table: Arc<SharedTable>,
+    slot: Slot,
+    generation: u64,
+    term: u64,
+    revocations: u64,
+    lapses: u64,
+}
+
+impl Permit {
+    /// The slot of the request's key.
+    #[must_use]
+    pub fn slot(&self) -> Slot {
+        self.slot
+    }
+
+    /// The ring's generation. (Generation, term) is the slot's fencing token.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// The slot's ownership term, which rises with each new owner.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// Whether this node still owns the slot. If not, report that the request's outcome is unknown.
+    #[must_use]
+    pub fn may_respond(&self) -> bool {
+        let table = self.table.lock();
+        let is_owned = table.slots.get(&self.slot).is_some_and(|record| {
+            // An `attach` omits a released slot both while its handover waits for this request, and
+            // after the slot was reassigned. Only the second needs the lease to have run out.
+            let may_be_reassigned = record.is_unlisted && table.lapses != self.lapses;
+            record.revocations == self.revocations && !may_be_reassigned
+        });
+        is_owned && table.has_lease()
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut table = self.table.lock();
+        let record = table.record(self.slot);
+        record.in_flight -= 1;
+        if record.in_flight == 0 && !record.is_served {
+            self.table.notify();
+        }
+    }
+}
+
+impl fmt::Debug for Permit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Permit")
+            .field("slot", &self.slot)
+            .field("generation", &self.generation)
+            .field("term", &self.term)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<S: State> Ownership<S> {
+    /// Decides where the request for `key` runs. Waits for at most [`Options::hold`](super::Options::hold).
+    pub async fn admit(&self, key: &[u8], origin: Origin) -> Admission {
+        let (table, hold) = (&self.inner.table, self.inner.hold);
+        let decided = table.wait(|table| self.decide(table, key, origin).ok());
+        if let Ok(admission) = timeout(hold, decided).await {
+            return admission;
+        }
+        let last = self.decide(&mut table.lock(), key, origin);
+        last.unwrap_or_else(|reason| Admission::Refused(format!("{reason} (waited {hold:?})")))
+    }
+
+    /// Returns the decision, or why the request must wait.
+    fn decide(
+        &self,
+        table: &mut Table,
+        key: &[u8],
+        origin: Origin,
+    ) -> Result<Admission, &'static str> {
+        let has_lease = table.has_lease();
+        let settings = table.settings.as_ref();
+        let settings = settings.ok_or("no sidecar has attached to this service")?;
+        let slot = settings.slot_of(key);
+        if has_lease
+            && let Some(record) = table.slots.get_mut(&slot)
+            && let Some(term) = record.served_term()
+        {
+            record.in_flight += 1;
+            return Ok(Admission::Local(Permit {
+                table: Arc::clone(&self.inner.table),
+                slot,
+                generation: record.generation,
+                term: term.0,
+                revocations: record.revocations,
+                lapses: table.lapses,
+            }));
+        }
+        let routes = &table.routes;
+        if (origin.generation, origin.epoch) > (routes.generation, routes.epoch) {
+            return Err("this node has not received the request's epoch");
+        }
+        let (owner, service) = routes.owner(slot).ok_or("the key's slot has no owner")?;
+        if *owner == settings.node {
+            return Err(if has_lease {
+                "the key's slot is being handed over"
+            } else {
+                "this node's lease has expired"
+            });
+        }
+        if origin.hops >= MAX_HOPS {
+            let hops = origin.hops;
+            let reason = format!("slot {slot} is at {owner}, but the request has made {hops} hops");
+            return Ok(Admission::Refused(reason));
+        }
+        Ok(Admission::Forward {
+            to: service.clone(),
+            origin: Origin {
+                generation: routes.generation,
+                epoch: routes.epoch,
+                hops: origin.hops + 1,
+            },
+        })
+    }
+}

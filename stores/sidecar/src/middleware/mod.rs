@@ -1,0 +1,212 @@
+//! Lossless handover for a service on an exclusive ring.
+//!
+//! The application keeps its data by slot and implements [`State`]. [`Ownership`] handles the sidecar's
+//! hooks and decides where each request runs. [`Ownership::layer`] does both for an axum or tonic
+//! server, and other protocols call [`Ownership::admit`]. `docs/reference/hooks.md` specifies the rules.
+
+mod admission;
+mod error;
+mod forward;
+mod hooks;
+mod layer;
+mod peers;
+mod table;
+mod transfer;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use annulus_ring::{Endpoint, Slot};
+use bytes::Bytes;
+
+pub use admission::{Admission, Origin, Permit};
+pub use layer::{OwnershipLayer, OwnershipService};
+pub use peers::Peers;
+
+use crate::{
+    Error, Service,
+    protocol::{Call, Reply, Term},
+};
+use peers::HttpPeers;
+use table::SharedTable;
+
+/// An application's data, by slot. The defaults suit a service whose data is in a shared database.
+///
+/// Imports and deletions run one at a time, and never beside a request for their slot.
+pub trait State: Send + Sync + 'static {
+    /// Encodes a slot in less than 4 GiB, or returns no bytes if it is empty. Requests for the slot
+    /// may be running. Equal state should give equal bytes, so that the final copy can skip it.
+    fn export(&self, slot: Slot) -> impl Future<Output = Result<Bytes, Error>> + Send {
+        let _ = slot;
+        async { Ok(Bytes::new()) }
+    }
+
+    /// Loads another node's nonempty export into a slot that has just been deleted.
+    fn import(&self, slot: Slot, bytes: Bytes) -> impl Future<Output = Result<(), Error>> + Send {
+        let _ = (slot, bytes);
+        async { Ok(()) }
+    }
+
+    /// Deletes a slot's state, which may already be empty.
+    fn delete(&self, slot: Slot) -> impl Future<Output = Result<(), Error>> + Send {
+        let _ = slot;
+        async { Ok(()) }
+    }
+}
+
+/// No state to hand over.
+impl State for () {}
+
+/// Settings of an [`Ownership`].
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Options {
+    /// The path of the hooks, equal on every node and to the sidecar's `--hooks`. Default `/annulus`.
+    pub prefix: String,
+    /// How long a request may wait for a handover, a lease or newer routes. Default 10 s.
+    pub hold: Duration,
+    /// The ID of this process, which must differ after a restart. Default: random.
+    pub instance: Option<String>,
+    /// The transport for copies from other nodes. Default: plaintext HTTP/1.1.
+    pub peers: Option<Arc<dyn Peers>>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            prefix: "/annulus".to_owned(),
+            hold: Duration::from_secs(10),
+            instance: None,
+            peers: None,
+        }
+    }
+}
+
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options")
+            .field("prefix", &self.prefix)
+            .field("hold", &self.hold)
+            .field("instance", &self.instance)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The slots that this process may serve, and their handover. Clones share one state.
+///
+/// It is a [`Service`], so [`Sidecar::start`](crate::Sidecar::start) can run the sidecar in this process.
+pub struct Ownership<S> {
+    inner: Arc<Inner<S>>,
+}
+
+struct Inner<S> {
+    address: Endpoint,
+    state: S,
+    instance: String,
+    /// The prefix of the hooks, with a slash at both ends.
+    base: String,
+    hold: Duration,
+    peers: Arc<dyn Peers>,
+    /// Whether other nodes are known to reach `address` over TCP.
+    uses_tcp: bool,
+    table: Arc<SharedTable>,
+    /// Held during every import and deletion, so that `attach` can wait for them.
+    writing: tokio::sync::Mutex<()>,
+}
+
+impl<S> Clone for Ownership<S> {
+    fn clone(&self) -> Self {
+        let inner = Arc::clone(&self.inner);
+        Self { inner }
+    }
+}
+
+impl<S> fmt::Debug for Ownership<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ownership")
+            .field("address", &self.inner.address)
+            .field("instance", &self.inner.instance)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<S: State> Ownership<S> {
+    /// A service at `address` that serves no slot yet.
+    pub fn new(address: Endpoint, state: S) -> Self {
+        Self::with_options(address, state, Options::default())
+    }
+
+    /// Like [`Self::new`], with other settings.
+    pub fn with_options(address: Endpoint, state: S, options: Options) -> Self {
+        let base = match options.prefix.trim_matches('/') {
+            "" => "/".to_owned(),
+            path => format!("/{path}/"),
+        };
+        let uses_tcp = options.peers.is_none();
+        let peers: Arc<dyn Peers> = match options.peers {
+            Some(peers) => peers,
+            None => Arc::new(HttpPeers::new(&base)),
+        };
+        let random = || format!("{:032x}", rand::random::<u128>());
+        let inner = Arc::new(Inner {
+            address,
+            state,
+            instance: options.instance.unwrap_or_else(random),
+            base,
+            hold: options.hold,
+            peers,
+            uses_tcp,
+            table: Arc::default(),
+            writing: tokio::sync::Mutex::new(()),
+        });
+        Self { inner }
+    }
+
+    /// The application's data.
+    #[must_use]
+    pub fn state(&self) -> &S {
+        &self.inner.state
+    }
+
+    /// The slots that are served now, in order, with their terms. Empty while the lease has expired.
+    /// Only a [`Permit`] keeps a slot from moving. O(slots).
+    #[must_use]
+    pub fn served(&self) -> Vec<(Slot, Term)> {
+        let table = self.inner.table.lock();
+        if !table.has_lease() {
+            return Vec::new();
+        }
+        let records = table.slots.iter();
+        records
+            .filter_map(|(slot, record)| Some((*slot, record.served_term()?)))
+            .collect()
+    }
+}
+
+impl<S: State> Service for Ownership<S> {
+    fn address(&self) -> Endpoint {
+        self.inner.address.clone()
+    }
+
+    fn needs_probe(&self) -> bool {
+        self.inner.uses_tcp
+    }
+
+    async fn check(&self) -> Result<Option<String>, Error> {
+        Ok(Some(self.inner.instance.clone()))
+    }
+
+    fn supports_exclusive(&self) -> bool {
+        true
+    }
+
+    async fn exclusive(&self, call: Call) -> Result<Reply, Error> {
+        match call {
+            Call::Lease(_) | Call::Routes(_) => self.clone().run_hook(call).await,
+            // The caller may drop this future, which must not interrupt an import or a deletion.
+            _ => tokio::spawn(self.clone().run_hook(call)).await?,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
