@@ -116,6 +116,24 @@ impl Client {
         })
     }
 
+    /// A client whose snapshots the caller offers to `current`. It starts no task.
+    pub(crate) fn without_watch(current: Arc<Current>) -> Self {
+        let random = Arc::new(Random::new(Some(0)));
+        let shared = Shared {
+            current,
+            status_cell: Arc::default(),
+            endpoints: Endpoints::new(Vec::new(), Arc::clone(&random)),
+            random,
+            dial: Dial::default(),
+            counters: Box::default(),
+            requested: watch::Sender::new(Epoch(0)),
+            _stop: CancellationToken::new().drop_guard(),
+        };
+        Self {
+            shared: Arc::new(shared),
+        }
+    }
+
     /// The ring that this client routes by.
     #[must_use]
     pub fn ring(&self) -> &RingName {

@@ -58,7 +58,7 @@
 //! ```
 //!
 //! See [`Client`] for lookups and status, [`Router`] for requests with retries, [`config`] for settings,
-//! [`dial`] for connections and [`admin`] for the admin API.
+//! [`dial`] for connections, [`admin`] for the admin API and [`testing`] for tests without a cluster.
 
 pub mod admin;
 mod channels;
@@ -67,6 +67,7 @@ pub mod dial;
 pub mod grpc;
 pub mod heat;
 pub mod router;
+pub mod testing;
 
 mod cache;
 mod changes;

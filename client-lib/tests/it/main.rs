@@ -18,6 +18,7 @@ mod router;
 mod servers;
 mod stalls;
 mod stub;
+mod testing;
 mod tls;
 mod unreachable_owner;
 mod watch;
