@@ -5,7 +5,7 @@ use protox::prost_reflect::prost::Message as _;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "common", "status", "plan", "explain", "admin", "watch", "agent", "raft", "upgrade",
-        "recovery",
+        "recovery", "lookup",
     ]
     .map(|name| format!("annulus/v1/{name}.proto"));
     println!("cargo::rerun-if-changed=annulus");

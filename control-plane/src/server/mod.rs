@@ -418,6 +418,7 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport, endi
     let routes = Routes::new(health.service())
         .add_service(InterceptedService::new(admin, check_cluster))
         .add_service(annulus_publish::service(Arc::clone(&context)))
+        .add_service(annulus_publish::lookup_service(Arc::clone(&context)))
         .add_service(bounded!(LinkServer::new(Link {
             context: Arc::clone(&context)
         })))
@@ -426,6 +427,7 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport, endi
         HEALTH_SERVICE,
         v1::admin_server::SERVICE_NAME,
         v1::watch_server::SERVICE_NAME,
+        v1::lookup_server::SERVICE_NAME,
         v1::link_server::SERVICE_NAME,
     ];
     let routes = annulus_proto::grpc::standard(routes, &services, &[]);

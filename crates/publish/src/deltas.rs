@@ -93,20 +93,27 @@ impl Published {
         }
     }
 
-    fn make(&self, kept: &v1::SnapshotBytes, from: Epoch, ring: &RingName) -> Option<Arc<Frame>> {
-        let decode = |bytes: &v1::SnapshotBytes| {
-            let expect = Expect {
-                cluster_id: None,
-                ring,
-                held: None,
-            };
-            verify_and_decode(bytes, expect)
-                .inspect_err(|error: &DecodeError| {
-                    tracing::error!(%ring, epoch = %self.epoch, %error, "cannot decode a stored snapshot");
-                })
-                .ok()
-                .map(Arc::new)
+    /// Decodes this snapshot or an older one of its ring, and logs a failure.
+    pub(super) fn decode(
+        &self,
+        bytes: &v1::SnapshotBytes,
+        ring: &RingName,
+    ) -> Option<Arc<Snapshot>> {
+        let expect = Expect {
+            cluster_id: None,
+            ring,
+            held: None,
         };
+        verify_and_decode(bytes, expect)
+            .inspect_err(|error: &DecodeError| {
+                tracing::error!(%ring, epoch = %self.epoch, %error, "cannot decode a stored snapshot");
+            })
+            .ok()
+            .map(Arc::new)
+    }
+
+    fn make(&self, kept: &v1::SnapshotBytes, from: Epoch, ring: &RingName) -> Option<Arc<Frame>> {
+        let decode = |bytes: &v1::SnapshotBytes| self.decode(bytes, ring);
         // The caller found `kept` by its checksum, so comparing generation and epoch is enough.
         let is_base =
             |before: &&Arc<Snapshot>| (before.generation, before.epoch) == (self.generation, from);

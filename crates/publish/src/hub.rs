@@ -14,9 +14,12 @@ use annulus_proto::{
     convert::{EpochRef, id128_bytes},
     v1::{self, watch_event::Event},
 };
-use annulus_ring::{Checksum, ClusterId, Epoch, Generation, RingName, Snapshot};
+use annulus_ring::{Checksum, ClusterId, Epoch, Generation, Lookup, RingName, Snapshot};
 use bytes::Bytes;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{OnceCell, watch},
+    time::Instant,
+};
 
 use super::{deltas::Deltas, frames::Frame};
 
@@ -35,12 +38,14 @@ pub struct Published {
     full: OnceLock<Frame>,
     /// The server list, by version and log index. Streams share it because revocations can make it large.
     servers: Mutex<Option<((u64, u64), Frame)>>,
-    /// The decoded snapshot, either supplied by the publisher or decoded for the first delta.
+    /// The decoded snapshot, either supplied by the publisher or decoded on first use.
     pub(super) decoded: OnceLock<Option<Arc<Snapshot>>>,
     /// The previous decoded snapshot, which is the delta base for most readers.
     pub(super) before: Option<Arc<Snapshot>>,
     /// Deltas from older epochs to this one.
     pub(super) deltas: Deltas,
+    /// The lookup table, compiled for the first `Lookup` call.
+    pub(super) compiled: OnceCell<Option<Arc<Lookup>>>,
 }
 
 impl Published {
@@ -211,6 +216,7 @@ impl Hub {
                 decoded: decoded.map_or_else(OnceLock::new, |it| OnceLock::from(Some(it))),
                 before,
                 deltas: Deltas::default(),
+                compiled: OnceCell::new(),
             })
         };
         match rings.get(ring) {

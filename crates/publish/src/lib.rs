@@ -7,14 +7,15 @@
 //! ```
 //!
 //! A [`Source`] supplies the snapshots, and [`Watch`] is the gRPC service over it. [`Publisher`] holds
-//! the state that streams share: each ring's newest snapshot, the watchers and the metrics.
+//! the state that streams share: each ring's newest snapshot, the watchers and the metrics. [`Lookup`]
+//! routes single keys by the same snapshots.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
 use annulus_proto::{
     MAX_MESSAGE_BYTES,
     convert::{ConvertError, EpochRef},
-    v1::{self, watch_server::WatchServer},
+    v1::{self, lookup_server::LookupServer, watch_server::WatchServer},
 };
 use annulus_ring::{Checksum, Epoch, Generation, RingName};
 use tokio::task::JoinHandle;
@@ -25,6 +26,7 @@ mod deltas;
 mod frames;
 mod hub;
 mod listener;
+mod lookup;
 mod metrics;
 mod shared_body;
 mod stream;
@@ -32,6 +34,7 @@ mod watchers;
 
 pub use hub::{Hub, Published};
 pub use listener::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, incoming, serve_gated};
+pub use lookup::Lookup;
 pub use metrics::Metrics;
 pub use shared_body::Shared;
 pub use stream::Watch;
@@ -81,7 +84,7 @@ impl Publisher {
     }
 }
 
-/// Why a stream is refused.
+/// Why a stream or a lookup is refused.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Refusal {
     /// A request field is malformed.
@@ -138,6 +141,11 @@ pub trait Source: Send + Sync + Sized + 'static {
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<(), Status>> + Send;
 
+    /// Whether [`Self::find`] fails because this source's upstream says that the ring does not exist.
+    fn is_unknown_upstream(&self, _ring: &RingName) -> bool {
+        false
+    }
+
     /// Converts a refusal to the gRPC status that this source's clients expect.
     fn refuse(&self, refusal: Refusal) -> Status;
 
@@ -153,4 +161,9 @@ pub fn service<S: Source>(source: Arc<S>) -> Shared<WatchServer<Watch<S>>> {
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     Shared::new(server)
+}
+
+/// The `Lookup` service over `source`, to be added to a tonic server.
+pub fn lookup_service<S: Source>(source: Arc<S>) -> LookupServer<Lookup<S>> {
+    LookupServer::new(Lookup::new(source)).max_decoding_message_size(lookup::MAX_REQUEST_BYTES)
 }

@@ -210,9 +210,14 @@ impl Relay {
             .health
             .spawn("revocations", Arc::clone(&inner).forward_revocations());
         let relay_source = Arc::new(RelaySource(Arc::clone(&inner)));
-        let routes =
-            Routes::new(inner.health.service()).add_service(annulus_publish::service(relay_source));
-        let services = [HEALTH_SERVICE, v1::watch_server::SERVICE_NAME];
+        let routes = Routes::new(inner.health.service())
+            .add_service(annulus_publish::service(Arc::clone(&relay_source)))
+            .add_service(annulus_publish::lookup_service(relay_source));
+        let services = [
+            HEALTH_SERVICE,
+            v1::watch_server::SERVICE_NAME,
+            v1::lookup_server::SERVICE_NAME,
+        ];
         let routes = annulus_proto::grpc::standard(routes, &services, &[]);
         let router = tonic::transport::Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
@@ -505,6 +510,13 @@ impl Source for RelaySource {
         ready.map_err(|error| Status::unavailable(format!("upstream: {error}")))?;
         self.0.publish(ring, &client);
         Ok(())
+    }
+
+    fn is_unknown_upstream(&self, ring: &RingName) -> bool {
+        let rings = self.0.rings();
+        rings
+            .get(ring)
+            .is_some_and(|known| known.client.status().ring_unknown)
     }
 
     fn refuse(&self, refusal: Refusal) -> Status {

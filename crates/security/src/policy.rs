@@ -80,7 +80,9 @@ pub fn lookup(path: &str) -> Option<Policy> {
     Some(match split(path)? {
         ("annulus.v1.Admin", method) => admin(method)?,
         ("annulus.v1.Watch", "Watch") => read(EVERYONE, Scope::WatchedRings),
-        ("annulus.v1.Watch", "ReportApplied") => read(EVERYONE, Scope::RingInField1),
+        ("annulus.v1.Watch", "ReportApplied") | ("annulus.v1.Lookup", "Lookup") => {
+            read(EVERYONE, Scope::RingInField1)
+        }
         ("annulus.v1.Link", "Open") => unbuffered(&[Node], Scope::Handler),
         ("annulus.v1.Link", "ConfirmPermit") => read(&[Node], Scope::RingInField1),
         (

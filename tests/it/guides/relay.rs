@@ -2,13 +2,19 @@
 //! down.
 
 use annulus_client::Client;
+use annulus_proto::{
+    grpc,
+    v1::{self, lookup_client::LookupClient},
+};
 use annulus_tests::{
     cluster::{Cluster, RingPlan, STARTUP_TIMEOUT},
+    dial,
     history::SnapshotStore,
     ports,
     process::Process,
     wait::until,
 };
+use tonic::Status;
 
 const RING: &str = "relayed";
 
@@ -158,5 +164,68 @@ async fn the_watchers_command_counts_clients_at_the_current_epoch() {
     let alone = Client::builder(RING).file(&file).connect_lazy();
     let alone = alone.expect("a good file");
     assert_eq!(alone.held(), clients[0].held());
+    cluster.assert_no_panics();
+}
+
+async fn look_up(endpoint: &str, ring: &str, keys: usize) -> Result<v1::LookupResponse, Status> {
+    let request = v1::LookupRequest {
+        ring: ring.to_owned(),
+        keys: (0..keys).map(|number| format!("user:{number}")).collect(),
+        binary_keys: Vec::from_iter((keys > 0).then(|| "user:0".into())),
+    };
+    let mut client = LookupClient::new(dial::channel(endpoint));
+    Ok(client.lookup(request).await?.into_inner())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_and_relays_look_keys_up_as_a_client_does() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
+    cluster.create_ring(RingPlan::small("new")).await;
+    cluster
+        .bootstrap_new_ring(RingPlan::small(RING), &nodes)
+        .await;
+    let (relayed, mut process) = relay(&cluster, "relay", &cluster.endpoints);
+    process.start();
+    let epoch = cluster.epoch(RING).await;
+    let client = watching(&cluster.endpoints[0]);
+    has(&client, epoch).await;
+    let table = client.current().expect("waited for");
+
+    for endpoint in [&cluster.endpoints[0], &relayed] {
+        let found = until(STARTUP_TIMEOUT, "the newest epoch", || async {
+            match look_up(endpoint, RING, 999).await {
+                Ok(found) if found.epoch >= epoch => Ok(found),
+                other => Err(format!("{:?}", other.map(|found| found.epoch))),
+            }
+        })
+        .await;
+        let (binary, text) = found.routes.split_last().expect("routes");
+        assert_eq!((text.len(), binary.slot), (999, text[0].slot));
+        for route in text {
+            let expected = table.route(route.key.as_bytes()).expect("an owner");
+            let owner = route.owner.as_ref().expect("an owner");
+            assert_eq!(route.slot, Some(expected.slot.0));
+            assert_eq!(owner.node, expected.owner().node_id.as_str());
+            assert_eq!(owner.endpoint, expected.owner().endpoint.as_str());
+            assert_eq!((route.read_set.len(), route.write_set.len()), (3, 3));
+        }
+        for (ring, keys, reason) in [
+            (RING, 0, "BadField"),
+            (RING, 1_000, "BadField"),
+            ("nowhere", 1, "UnknownRing"),
+            ("new", 1, "NotFounded"),
+        ] {
+            until(STARTUP_TIMEOUT, reason, || async {
+                let status = look_up(endpoint, ring, keys).await.expect_err(reason);
+                match grpc::cause(&status) {
+                    Some(cause) if cause.name == reason => Ok(()),
+                    _ => Err(status.to_string()),
+                }
+            })
+            .await;
+        }
+    }
+    process.stop().await;
     cluster.assert_no_panics();
 }

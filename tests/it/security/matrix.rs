@@ -23,7 +23,9 @@ const ABSENT: &str = "absent";
 /// schema, independently of the access policy under test.
 fn roles(rpc: &Rpc) -> &'static [Role] {
     match (rpc.service, rpc.method, rpc.ring_field()) {
-        ("Watch" | "Health" | "ServerReflection", ..) | ("Admin", "GetSnapshot", _) => &Role::ALL,
+        ("Watch" | "Lookup" | "Health" | "ServerReflection", ..) | ("Admin", "GetSnapshot", _) => {
+            &Role::ALL
+        }
         ("Raft", ..) => &[Server],
         ("Link" | "Peer" | "Replica", ..) => &[Node],
         ("Kv" | "Export", ..) => &[Client, Node],
@@ -62,7 +64,7 @@ fn served_by(daemon: &Daemon) -> Vec<Rpc> {
     let is = |role| daemon.identity.starts_with(role);
     rpcs.retain(|rpc| match rpc.service {
         "Health" | "ServerReflection" => true,
-        "Watch" => !is("node"),
+        "Watch" | "Lookup" => !is("node"),
         "Peer" | "Replica" | "Kv" | "Export" => is("node"),
         _ => is("server"),
     });
