@@ -64,8 +64,8 @@ pub struct Cli {
 /// All commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a local demo cluster with a join, a failover and a drain
-    #[command(after_help = "Example:\n  annulus dev --short --serve")]
+    /// Run a local demo cluster with a join, a failover and a drain, or an empty cluster
+    #[command(after_help = "Examples:\n  annulus dev --short --serve\n  annulus dev --empty")]
     Dev(dev::DevArgs),
     /// Run a control-plane server
     #[command(

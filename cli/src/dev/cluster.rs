@@ -21,6 +21,8 @@ use crate::{
     input::{Global, values::millis},
 };
 
+/// The ports of the default endpoints.
+pub const DEFAULT_PORTS: [u16; 3] = [7001, 7002, 7003];
 /// How long servers and nodes may take to come up.
 const START_LIMIT: Duration = Duration::from_secs(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,8 +41,6 @@ pub struct Cluster {
     /// Every participant's credentials.
     pub certs: Certs,
     dir: PathBuf,
-    node_ports: Vec<u16>,
-    throttle_bytes_per_s: u64,
 }
 
 impl Cluster {
@@ -52,6 +52,23 @@ impl Cluster {
         certs: Certs,
         well_known_ports: bool,
     ) -> Result<Self> {
+        let preferred: &[u16] = if well_known_ports {
+            &DEFAULT_PORTS
+        } else {
+            &[]
+        };
+        let mut ports = free_ports(plan::SERVERS as usize + plan::JOINER, preferred)?;
+        let node_ports = ports.split_off(plan::SERVERS as usize);
+        let mut cluster = Self::without_nodes(global, dir, &ports, certs)?;
+        cluster.nodes = (1..)
+            .zip(node_ports)
+            .map(|(number, port)| cluster.node(number, port, plan))
+            .collect();
+        Ok(cluster)
+    }
+
+    /// Prepares one server for each of `ports`, without starting it.
+    pub fn without_nodes(global: &Global, dir: &Path, ports: &[u16], certs: Certs) -> Result<Self> {
         let logs = dir.join("logs");
         std::fs::create_dir_all(&logs).map_err(|error| {
             Failure::usage(
@@ -59,13 +76,6 @@ impl Cluster {
                 "choose a writable directory",
             )
         })?;
-        let preferred: &[u16] = if well_known_ports {
-            &[7001, 7002, 7003]
-        } else {
-            &[]
-        };
-        let mut ports = free_ports(plan::SERVERS as usize + plan::JOINER, preferred)?;
-        let node_ports = ports.split_off(plan::SERVERS as usize);
         let endpoints: Vec<String> = ports
             .iter()
             .map(|port| format!("127.0.0.1:{port}"))
@@ -80,7 +90,7 @@ impl Cluster {
             ..global.at(endpoints.clone(), CALL_TIMEOUT)
         };
         let admin = options.admin()?;
-        let mut cluster = Self {
+        Ok(Self {
             servers,
             nodes: Vec::new(),
             endpoints,
@@ -88,16 +98,10 @@ impl Cluster {
             options,
             certs,
             dir: dir.to_owned(),
-            node_ports,
-            throttle_bytes_per_s: plan.throttle_bytes_per_s,
-        };
-        cluster.nodes = (1..=plan::JOINER)
-            .map(|number| cluster.node(number))
-            .collect();
-        Ok(cluster)
+        })
     }
 
-    fn node(&self, number: usize) -> Process {
+    fn node(&self, number: usize, port: u16, plan: &Plan) -> Process {
         let name = node_name(number);
         let args = [
             "kv".to_owned(),
@@ -105,17 +109,17 @@ impl Cluster {
             format!("--ring={}", plan::RING),
             format!("--node={name}"),
             format!("--zone={}", plan::zone(number)),
-            format!("--listen=127.0.0.1:{}", self.node_ports[number - 1]),
+            format!("--listen=127.0.0.1:{port}"),
             format!("--data-dir={}", self.dir.join(&name).display()),
-            format!("--throttle={}", self.throttle_bytes_per_s),
+            format!("--throttle={}", plan.throttle_bytes_per_s),
             format!("--endpoints={}", self.endpoints.join(",")),
         ];
         let args = [args.to_vec(), self.certs.flags(&name)].concat();
         Process::new(&name, &self.dir.join("logs"), args)
     }
 
-    /// Starts the servers and the initial nodes, initializes the cluster and bootstraps the ring.
-    pub async fn bootstrap(&mut self, layout: Strategy) -> Result {
+    /// Starts the servers and initializes the cluster at the newest feature level. Returns its ID.
+    pub async fn start_servers(&mut self) -> Result<String> {
         let deadline = Instant::now() + START_LIMIT;
         self.servers.iter_mut().try_for_each(Process::start)?;
         let servers: Vec<(u64, String)> = (1..).zip(self.endpoints.iter().cloned()).collect();
@@ -126,9 +130,19 @@ impl Cluster {
                 self.wait_to_retry(failure, deadline).await?;
             }
         }
-        while let Err(failure) = initialize(&self.options, &servers, None).await {
-            self.wait_to_retry(failure, deadline).await?;
+        loop {
+            let initialized = initialize(&self.options, &servers, None).await;
+            match initialized {
+                Ok(cluster_id) => return Ok(cluster_id),
+                Err(failure) => self.wait_to_retry(failure, deadline).await?,
+            }
         }
+    }
+
+    /// Starts the servers and the initial nodes, and bootstraps the ring.
+    pub async fn bootstrap(&mut self, layout: Strategy) -> Result {
+        let deadline = Instant::now() + START_LIMIT;
+        self.start_servers().await?;
         let ring: RingName = plan::RING.parse().expect("a plain word is a name");
         let create = v1::CreateRingRequest {
             ring: ring.to_string(),

@@ -16,6 +16,7 @@ mod certs;
 mod children;
 mod cluster;
 mod display;
+mod empty;
 mod plan;
 mod scenario;
 mod summary;
@@ -44,9 +45,19 @@ use crate::{
     ui::Dashboard,
 };
 
+/// The arguments that apply only to the demo.
+const DEMO_ARGS: [&str; 6] = ["keys", "raw_keys", "key_count", "short", "layout", "tls"];
+
 /// `annulus dev`.
 #[derive(Clone, Debug, Args)]
 pub struct DevArgs {
+    /// Skip the demo: run one server without rings until Ctrl-C
+    #[arg(long, conflicts_with_all = DEMO_ARGS)]
+    pub empty: bool,
+    /// With --empty: the server's port [default: 7001, or a free one if a default endpoint is in use]
+    #[arg(long, requires = "empty", conflicts_with_all = DEMO_ARGS)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    pub port: Option<u16>,
     /// Load keys from this file, one per line, instead of synthetic keys
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
@@ -83,6 +94,9 @@ const READY_LIMIT: Duration = Duration::from_secs(20);
 
 /// Runs `annulus dev`.
 pub async fn run(global: &Global, args: &DevArgs) -> Result {
+    if args.empty {
+        return empty::run(global, args).await;
+    }
     let start = Instant::now();
     let plan = Plan::new(args)?;
     let mut home = DemoDir::new(args)?;
