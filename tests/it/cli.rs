@@ -3,6 +3,7 @@
 mod bad_input;
 pub mod daemons;
 mod degraded_cluster;
+mod dev;
 mod input_files;
 mod kv;
 mod messages;

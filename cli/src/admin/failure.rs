@@ -113,7 +113,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
             "a cache ring keeps its seed, and changes its hash without a plan: \
              `annulus ring convert RING --hash HASH`"
         }
-        "NotDurable" => "create the cache ring without the setting",
+        "NotDurable" => "create the cache ring without the setting, or see --exclusive",
         "NotACache" => "create the ring with --kind cache, or omit the setting",
         "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",
         "TooFewZones" => "start nodes in more zones, or pass --accept to bootstrap anyway",

@@ -27,7 +27,7 @@ use super::{
         projection::Projection,
         submit::{Submitted, keep_running, submit, wait_for_all},
     },
-    ring::create::bootstrap_request,
+    ring::create::{bootstrap_request, exclusive_unsupported},
 };
 use crate::{
     exit::{Failure, Result},
@@ -117,6 +117,9 @@ async fn reconcile(
         if !args.create {
             check_not_lost(name, &cluster.unknown_rings)?;
             check_not_misspelled(file, &cluster.rings)?;
+        }
+        if file.is_exclusive() && cluster.feature_level < 3 {
+            return Err(exclusive_unsupported(name));
         }
         let (request, mut difference) = creation(file, args.accept)?;
         if args.dry_run {

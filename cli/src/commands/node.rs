@@ -53,6 +53,9 @@ pub enum NodeCommand {
     #[command(after_help = "Example:\n  annulus node rebuild users n3")]
     Rebuild(rebuild::RebuildArgs),
     /// Force the removal of a dead node and rebuild its data from other replicas
+    ///
+    /// On an exclusive ring, the node's state is lost. Its slots restart empty once the safety window has
+    /// run out, even with --stopped.
     #[command(after_help = "Example:\n  annulus node remove users n3 --dead")]
     Remove(RemoveArgs),
     /// Drop the record of a node that was removed or never joined

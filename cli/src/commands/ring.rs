@@ -37,7 +37,10 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub enum RingCommand {
     /// Create a ring; it has no members until it is bootstrapped
-    #[command(after_help = "Example:\n  annulus ring create users --rf 3 --soak 1h30m --grace 7d")]
+    #[command(
+        after_help = "Examples:\n  annulus ring create users --rf 3 --soak 1h30m --grace 7d\n  \
+                      annulus ring create counters --exclusive"
+    )]
     Create(create::CreateArgs),
     /// Make registered nodes the initial members of a ring
     #[command(visible_alias = "found")]
@@ -108,7 +111,7 @@ pub enum RingCommand {
     ///
     /// A layout change moves data under traffic. With --hash or --seed, a durable ring copies all
     /// its data under traffic, and then all nodes briefly stop serving. With --double, and with
-    /// --hash on a cache ring, they stop at once.
+    /// --hash on a cache ring, they stop at once. An exclusive ring keeps its hash and slot count.
     #[command(
         after_help = "Examples:\n  annulus ring convert users --layout tokens --tokens 128\n  \
                             annulus ring convert users --hash siphash-2-4 --seed 7 --dry-run"
@@ -160,7 +163,8 @@ pub enum RingCommand {
     Liveness(settings::LivenessArgs),
     /// Configure automatic removal of dead nodes
     ///
-    /// A removal that needs an operator's confirmation is never automatic.
+    /// A removal that needs an operator's confirmation is never automatic. On an exclusive ring, the
+    /// node's slots restart empty on other nodes once the safety window has run out.
     AutoRemove(settings::AutoRemoveArgs),
     /// Compare the servers' layout with the nodes' after a restore, and adopt the newest
     #[command(after_help = "Example:\n  annulus ring recover users --adopt")]
@@ -262,7 +266,7 @@ struct RingList {
 impl Render for RingList {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut table = render::columns(&[
-            "RING", "EPOCH", "SLOTS", "RF", "W", "R", "NODES", "CHANGE", "LAYOUT",
+            "RING", "EPOCH", "SLOTS", "RF", "W", "R", "NODES", "CHANGE", "LAYOUT", "KIND",
         ]);
         for ring in &self.rings {
             let change = match &ring.transition {
@@ -280,6 +284,7 @@ impl Render for RingList {
                 nodes_by_state(&ring.nodes),
                 change + &ring.chain_suffix(),
                 ring.strategy.clone(),
+                ring.mode().to_owned(),
             ]);
         }
         render::write_table(out, &table)

@@ -116,6 +116,7 @@ impl From<v1::RingStatus> for RingView {
             w: ring.w,
             r: ring.r,
             kind: ring.kind,
+            exclusive: ring.exclusive,
             warm_up: ring.warm_up.map(|one| WarmUpView {
                 limit_ms: one.limit_ms.into(),
                 hit_ratio_permille: one.hit_ratio_permille,

@@ -2,14 +2,17 @@
 
 use std::fmt::Display;
 
-use annulus_membership::{LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS};
+use annulus_membership::{LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS};
 use annulus_proto::v1::{self, ProjectedMember, planned_change::Change};
 use annulus_ring::{NodeId, Replication, ReplicationError, strategy::DEFAULT_TOKENS};
 use serde::Serialize;
 
 use super::file::{Limit, Member, RingFile, Time, similar};
 use crate::{
-    commands::plan::projection::{Projection, as_member},
+    commands::{
+        plan::projection::{Projection, as_member},
+        ring::create::EXCLUSIVE_WINDOW_MS,
+    },
     exit::{Failure, Result},
     output::render::{commas, or_dash},
 };
@@ -132,15 +135,20 @@ impl Difference {
             auto_remove,
         };
         let (least, most) = (Time(*LIVENESS_MS.start()), Time(*LIVENESS_MS.end()));
+        let least_removal_ms = if found.is_exclusive() {
+            MIN_REASSIGN_MS
+        } else {
+            MIN_AUTO_REMOVE_MS
+        };
         let problem = if ![least.0, suspect.0, down.0, most.0].is_sorted() {
             format!(
                 "suspect_after is {suspect} and down_after is {down}, expected \
                  {least} <= suspect_after <= down_after <= {most}"
             )
         } else if let Some(Limit(Some(ms))) = auto_remove
-            && ms < MIN_AUTO_REMOVE_MS
+            && ms < least_removal_ms
         {
-            let (found, least) = (Time(ms), Time(MIN_AUTO_REMOVE_MS));
+            let (found, least) = (Time(ms), Time(least_removal_ms));
             format!("auto_remove is {found}, expected at least {least} or \"off\"")
         } else if ms(soak).max(ms(grace)) > Some(MAX_RETENTION_MS) {
             format!("soak and grace must be at most {}", Time(MAX_RETENTION_MS))
@@ -175,10 +183,13 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
     let mut difference = Difference::default();
     difference.add("create", &file.ring);
     let layout = file.layout.as_deref().unwrap_or("slots");
-    let default_rf = if layout == "jump" { 1 } else { 3 };
+    let exclusive = file.is_exclusive();
+    let kind = file.kind.as_deref().or(exclusive.then_some("cache"));
+    let window_ms = file.safety_window.and_then(|limit| limit.0);
+    let default_rf = if exclusive || layout == "jump" { 1 } else { 3 };
     let replication = quorums(file, file.rf.unwrap_or(default_rf));
     difference.check_quorums(replication, file.safety_window)?;
-    if file.kind.as_deref() == Some("cache") {
+    if kind == Some("cache") {
         // A new cache may have weak quorums.
         difference.risks.clear();
     }
@@ -208,13 +219,14 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         soak_ms: file.soak.map(|time| time.0),
         grace_ms: file.grace.map(|time| time.0),
         accept,
-        kind: file.kind.clone().unwrap_or_default(),
+        kind: kind.unwrap_or_default().to_owned(),
+        exclusive,
         warm_up: warm_up.map(|limit_ms| v1::WarmUp {
             limit_ms,
             hit_ratio_permille,
         }),
         serve_when_isolated: file.stop_when_isolated.map(|stops| !stops),
-        safety_window_ms: file.safety_window.and_then(|limit| limit.0),
+        safety_window_ms: window_ms.or(exclusive.then_some(EXCLUSIVE_WINDOW_MS)),
         layout: layout.to_owned(),
         tokens: token_count(file, layout, None)?,
     };
@@ -295,11 +307,17 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
 
 /// Rejects a difference in a setting that is fixed, or whose change stops the ring.
 fn check_fixed(file: &RingFile, found: &RingFile) -> Result {
-    fn same<T: PartialEq + Display>(key: &str, file: &Option<T>, found: &Option<T>) -> Result {
+    fn same<T: PartialEq + Display>(
+        key: &str,
+        file: &Option<T>,
+        found: &Option<T>,
+        exclusive: bool,
+    ) -> Result {
         let Some(to) = file.as_ref().filter(|_| file != found) else {
             return Ok(());
         };
         let next = match key {
+            _ if exclusive => "correct the file; an exclusive ring keeps this setting".to_owned(),
             "hash" => format!("correct the file, or run `annulus ring convert RING --hash {to}`"),
             "seed" => format!("correct the file, or run `annulus ring convert RING --seed {to}`"),
             "slot_bits" => "correct the file; `annulus ring convert RING --double` adds one bit, \
@@ -311,16 +329,31 @@ fn check_fixed(file: &RingFile, found: &RingFile) -> Result {
         let message = format!("apply does not change {key}: the ring has {found}, the file {to}");
         Err(Failure::refused(message, next))
     }
-    same("kind", &file.kind, &found.kind)?;
-    same("slot_bits", &file.slot_bits, &found.slot_bits)?;
-    same("hash", &file.hash, &found.hash)?;
-    same("seed", &file.seed, &found.seed)?;
-    same("hash_tags", &file.hash_tags, &found.hash_tags)?;
-    same("safety_window", &file.safety_window, &found.safety_window)?;
-    same("warm_up", &file.warm_up, &found.warm_up)?;
-    same("hit_ratio", &file.hit_ratio, &found.hit_ratio)?;
+    let exclusive = found.is_exclusive();
+    same("exclusive", &file.exclusive, &found.exclusive, exclusive)?;
+    if exclusive {
+        same("rf", &file.rf, &found.rf, exclusive)?;
+    }
+    same("kind", &file.kind, &found.kind, exclusive)?;
+    same("slot_bits", &file.slot_bits, &found.slot_bits, exclusive)?;
+    same("hash", &file.hash, &found.hash, exclusive)?;
+    same("seed", &file.seed, &found.seed, exclusive)?;
+    same("hash_tags", &file.hash_tags, &found.hash_tags, exclusive)?;
+    same(
+        "safety_window",
+        &file.safety_window,
+        &found.safety_window,
+        exclusive,
+    )?;
+    same("warm_up", &file.warm_up, &found.warm_up, exclusive)?;
+    same("hit_ratio", &file.hit_ratio, &found.hit_ratio, exclusive)?;
     let stops = &file.stop_when_isolated;
-    same("stop_when_isolated", stops, &found.stop_when_isolated)
+    same(
+        "stop_when_isolated",
+        stops,
+        &found.stop_when_isolated,
+        exclusive,
+    )
 }
 
 /// The changes of members, grouped by their place in the order.

@@ -23,6 +23,7 @@ const KEYS: &[&str] = &[
     "ring",
     "cluster_id",
     "kind",
+    "exclusive",
     "slot_bits",
     "hash",
     "seed",
@@ -54,6 +55,7 @@ pub struct RingFile {
     pub ring: RingName,
     pub cluster_id: Option<String>,
     pub kind: Option<String>,
+    pub exclusive: Option<bool>,
     pub slot_bits: Option<u32>,
     pub hash: Option<String>,
     #[serde(default, deserialize_with = "seed")]
@@ -239,6 +241,9 @@ impl RingFile {
         if self.slot_bits == Some(0) {
             return Err("slot_bits is 0, expected 1 or more".to_owned());
         }
+        if self.is_exclusive() {
+            self.check_exclusive()?;
+        }
         let mut seen = BTreeSet::new();
         for Member { node, weight, .. } in self.listed() {
             if !seen.insert(node) {
@@ -251,6 +256,27 @@ impl RingFile {
             }
         }
         Ok(())
+    }
+
+    fn check_exclusive(&self) -> Result<(), String> {
+        let off = Some(Limit(None));
+        let problem = if self.kind.as_deref().is_some_and(|kind| kind != "cache") {
+            "kind must be \"cache\""
+        } else if self.rf.is_some_and(|rf| rf != 1) {
+            "rf must be 1"
+        } else if self.safety_window == off {
+            "safety_window cannot be \"off\""
+        } else if self.warm_up == off {
+            "warm_up cannot be \"off\""
+        } else {
+            return Ok(());
+        };
+        Err(format!("exclusive is true, so {problem}"))
+    }
+
+    /// Whether the file says `exclusive = true`.
+    pub fn is_exclusive(&self) -> bool {
+        self.exclusive == Some(true)
     }
 
     /// The members, or none if the key is omitted.
@@ -277,6 +303,7 @@ impl RingFile {
             ring: name.clone(),
             cluster_id: None,
             kind: Some(view.kind.clone()),
+            exclusive: Some(view.exclusive),
             slot_bits: Some(view.slot_bits),
             hash: Some(hash.clone()),
             seed: Some(seed),
@@ -347,6 +374,9 @@ mod tests {
             ("hash = 'xxh3'", "nearest is"),
             ("layout = 'token'", "unknown layout"),
             ("slot_bits = 0", "1 or more"),
+            ("exclusive = true\nkind = 'durable'", "kind must be"),
+            ("exclusive = true\nrf = 3", "rf must be 1"),
+            ("exclusive = true\nsafety_window = 'off'", "cannot be"),
             ("-----BEGIN PRIVATE KEY-----", "contains a private key"),
         ] {
             let error = RingFile::parse(&format!("ring = 'users'\n{line}")).expect_err(line);

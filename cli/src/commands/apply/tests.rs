@@ -120,6 +120,35 @@ fn a_printed_ring_file_matches_its_ring() {
 }
 
 #[test]
+fn an_exclusive_ring_is_a_cache_with_one_replica_and_a_safety_window() {
+    let settings = "exclusive = true\nauto_remove = '5s'";
+    let (request, _) = creation(&file(settings, ""), false).expect("valid");
+    assert!(request.exclusive);
+    assert_eq!((request.kind.as_str(), request.rf), ("cache", 1));
+    assert_eq!(request.safety_window_ms, Some(10_000));
+
+    let ring = v1::RingStatus {
+        kind: request.kind,
+        exclusive: true,
+        rf: 1,
+        w: 1,
+        r: 1,
+        ..status()
+    };
+    let found = difference("auto_remove = '1s'", "", ring.clone()).expect("comparable");
+    assert_eq!(found.lines.len(), 1);
+    for (settings, expected) in [
+        ("auto_remove = '500ms'", "at least 1s"),
+        ("exclusive = false", "keeps this setting"),
+        ("slot_bits = 15", "keeps this setting"),
+        ("rf = 2", "keeps this setting"),
+    ] {
+        let failure = difference(settings, "", ring.clone()).expect_err(settings);
+        assert!(failure.to_string().contains(expected), "{failure}");
+    }
+}
+
+#[test]
 fn omitted_settings_and_members_are_left_alone() {
     let found = difference("grace = '7d'", "", status()).expect("comparable");
     let expected = Times {

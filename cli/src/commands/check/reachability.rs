@@ -81,6 +81,7 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
     });
     let is_awaited = ring.condition(Code::RebuildPending, &node.node).is_some();
     let can_rebuild = ring.can_rebuild() && node.replica_ranges > 0;
+    let holds_state = ring.exclusive && node.replica_ranges > 0;
     let (name, ring) = (&node.node, Some(ring.ring.as_str()));
     if let Some((_, condition)) = stalled {
         let remedy = "check the disk and the kernel log; if the disk has failed, stop the node and see \
@@ -126,6 +127,13 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         _ if is_awaited => (
             "node_down",
             "start it with an empty directory, which begins its rebuild".to_owned(),
+        ),
+        _ if holds_state => (
+            "node_down",
+            format!(
+                "check its process and network; to give up its state and restart its slots empty, run \
+                 `annulus node remove RING {name} --dead`"
+            ),
         ),
         _ if can_rebuild => (
             "node_down",

@@ -26,6 +26,8 @@ pub(super) async fn run(
     node: &NodeId,
 ) -> Result {
     let risk = admin.slots_at_risk(ring, node).await?;
+    let status = ring_view(admin, ring).await?;
+    let owner = status.node(node).filter(|_| status.exclusive);
     let set = |spans: &[v1::SlotSpan], digest| SlotSet {
         count: spans
             .iter()
@@ -38,6 +40,7 @@ pub(super) async fn run(
         lost: set(&risk.lost, risk.lost_digest),
         begin_empty: set(&risk.empty, risk.empty_digest),
         running: risk.running,
+        exclusive_slots: owner.map(|owner| owner.owned_ranges),
     };
     render::print(global.output, &view)
 }
@@ -54,6 +57,16 @@ impl ForcedRemovalArgs {
         let status = view.node(node);
         if status.is_some_and(|it| it.recovering_left_ms.is_some()) {
             eprintln!("warning: {node} is running and recovering; to keep it, abort this change");
+        }
+        if let Some(owner) = status.filter(|it| view.exclusive && it.down && it.owned_ranges > 0) {
+            eprintln!(
+                "warning: the {} slot(s) of {node} lose their state, and restart empty once the safety \
+                 window has run out",
+                owner.owned_ranges
+            );
+        }
+        if view.exclusive && self.stopped.is_some() {
+            eprintln!("note: --stopped does not shorten the wait on an exclusive ring");
         }
         let has_digest = [&self.lost, &self.begin_empty]
             .iter()
@@ -92,6 +105,8 @@ struct AtRisk {
     begin_empty: SlotSet,
     /// Nodes that hold replicas of these slots and are running, but are still marked down.
     running: Vec<String>,
+    /// Exclusive rings: the number of slots whose state is lost. They need no confirmation.
+    exclusive_slots: Option<u32>,
 }
 
 #[derive(Serialize)]
@@ -112,6 +127,12 @@ fn abridged(slots: &str) -> String {
 
 impl Render for AtRisk {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        if let Some(count) = self.exclusive_slots {
+            return writeln!(
+                out,
+                "{count} slot(s) lose the state that the node holds, and restart empty on other nodes"
+            );
+        }
         for (set, risk, flag) in [
             (&self.lost, "may lose acknowledged writes", "--lost"),
             (&self.begin_empty, "have no live replica", "--begin-empty"),

@@ -142,15 +142,23 @@ fn check_replicas(view: &RingView, node: &NodeId) -> Result {
         return Ok(());
     }
     let ring = &view.ring;
+    let next = if view.exclusive {
+        format!(
+            "restart {node} and its service, or run `annulus node remove {ring} {node} --dead` to \
+             restart its slots empty on other nodes"
+        )
+    } else {
+        format!(
+            "start {node} on its old directory or on a backup of it; to abandon the data, see \
+             `annulus node at-risk {ring} {node}` and run `annulus node remove {ring} {node} --dead`"
+        )
+    };
     Err(Failure::rejected(
         "CannotRebuild",
         &format!(
             "cannot rebuild {node}: ring {ring} has one replica, so no other node has its data"
         ),
-        &format!(
-            "start {node} on its old directory or on a backup of it; to abandon the data, see \
-             `annulus node at-risk {ring} {node}` and run `annulus node remove {ring} {node} --dead`"
-        ),
+        &next,
     ))
 }
 
@@ -223,16 +231,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rebuild_needs_another_replica_unless_the_ring_is_a_cache() {
+    fn a_rebuild_needs_another_replica_unless_the_ring_is_a_plain_cache() {
         let node = "n1".parse::<NodeId>().unwrap();
-        for (rf, kind, is_allowed) in [
-            (3, "durable", true),
-            (1, "durable", false),
-            (1, "cache", true),
+        for (rf, kind, exclusive, is_allowed) in [
+            (3, "durable", false, true),
+            (1, "durable", false, false),
+            (1, "cache", false, true),
+            (1, "cache", true, false),
         ] {
             let view = RingView {
                 rf,
                 kind: kind.to_owned(),
+                exclusive,
                 nodes: vec![NodeView {
                     node: node.to_string(),
                     replica_ranges: 8,

@@ -11,7 +11,10 @@ use crate::{
     admin::ring_view,
     exit::{Failure, Result},
     input::Global,
-    output::render::{self, Render},
+    output::{
+        render::{self, Render},
+        views::RingView,
+    },
 };
 
 #[derive(Serialize)]
@@ -70,11 +73,18 @@ impl Answer {
         }
     }
 
-    /// The next step for the blocked nodes. `rf` is the ring's replication factor, if it is known.
-    fn advice(&self, rf: Option<u32>) -> String {
+    /// The next step for the blocked nodes. `view` is the ring, if it could be read.
+    fn advice(&self, view: Option<&RingView>) -> String {
         let ring = &self.ring;
-        let needs_all = |one: &&Blocked| rf.is_some_and(|rf| one.need >= rf);
-        if let Some(Blocked { node, .. }) = self.blocked.iter().find(needs_all) {
+        let needs_all = |one: &&Blocked| view.is_some_and(|view| one.need >= view.rf);
+        if let Some(Blocked { node, .. }) = self.blocked.first()
+            && view.is_some_and(|view| view.exclusive)
+        {
+            format!(
+                "only {node} holds the state of its slots, so waiting does not help; move them first \
+                 with `annulus node drain {ring} {node}`"
+            )
+        } else if let Some(Blocked { node, .. }) = self.blocked.iter().find(needs_all) {
             format!(
                 "the ring's quorums need every replica, so waiting does not help; stop {node} and \
                  accept that its slots are unavailable meanwhile, or add replicas first: see `annulus \
@@ -131,10 +141,10 @@ pub async fn run(
     render::print(global.output, &answer)?;
     let blocked: Vec<&str> = answer.blocked.iter().map(|one| one.node.as_str()).collect();
     if !blocked.is_empty() {
-        let rf = ring_view(admin, ring).await.ok().map(|view| view.rf);
+        let view = ring_view(admin, ring).await.ok();
         return Err(Failure::refused(
             format!("{} cannot be stopped now", blocked.join(", ")),
-            answer.advice(rf),
+            answer.advice(view.as_ref()),
         ));
     }
     if let Some(HandingOver { node, .. }) = answer.handing_over.first() {
@@ -160,10 +170,11 @@ mod tests {
 
     #[test]
     fn waiting_is_not_advised_with_a_full_disk_or_one_replica() {
-        for (rf, need, full, expected) in [
-            (3, 2, None, "wait for the other nodes"),
-            (3, 2, Some("n3"), "free up disk space on n3"),
-            (1, 1, None, "waiting does not help"),
+        for (rf, exclusive, need, full, expected) in [
+            (3, false, 2, None, "wait for the other nodes"),
+            (3, false, 2, Some("n3"), "free up disk space on n3"),
+            (1, false, 1, None, "waiting does not help"),
+            (1, true, 1, None, "annulus node drain users"),
         ] {
             let response = OkToRestartResponse {
                 blocked: vec![ok_to_restart_response::Blocked {
@@ -174,7 +185,12 @@ mod tests {
                 ..OkToRestartResponse::default()
             };
             let ring = "users".parse::<RingName>().unwrap();
-            let advice = Answer::new(&ring, response).advice(Some(rf));
+            let view = RingView {
+                rf,
+                exclusive,
+                ..RingView::default()
+            };
+            let advice = Answer::new(&ring, response).advice(Some(&view));
             assert!(advice.contains(expected), "{advice}");
         }
     }

@@ -276,6 +276,8 @@ fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
         differs(flag, text(found), text(asked))
     };
     let warm_up = view.warm_up.clone().unwrap_or_default();
+    // The server chooses an exclusive ring's default warm-up, and how it behaves in isolation.
+    let compares_warm_up = !args.exclusive || args.warm_up.is_some();
     let asked_warm_up = asked.warm_up.unwrap_or_default();
     [
         differs("--slot-bits", view.slot_bits, asked.slot_bits),
@@ -286,12 +288,14 @@ fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
         differs("--hash", &view.hash, &asked.hash),
         differs("--seed", view.seed, asked.seed),
         differs("--hash-tags", view.hash_tags, asked.hash_tags),
+        differs("--exclusive", view.exclusive, asked.exclusive),
         differs("--kind", &view.kind, &asked.kind),
         time(
             "--warm-up",
             Some(warm_up.limit_ms.0),
             Some(asked_warm_up.limit_ms),
-        ),
+        )
+        .filter(|_| compares_warm_up),
         differs(
             "--hit-ratio",
             warm_up.hit_ratio_permille,
@@ -301,7 +305,8 @@ fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
             "--stop-when-isolated",
             !view.serve_when_isolated,
             args.stop_when_isolated,
-        ),
+        )
+        .filter(|_| !args.exclusive),
         time(
             "--safety-window",
             view.safety_window_ms.map(|ms| ms.0),

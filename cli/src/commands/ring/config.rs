@@ -15,8 +15,11 @@ pub(super) async fn print(global: &Global, admin: &AdminClient, name: &RingName)
     let cluster = admin.cluster_status(Read::Linearizable).await?;
     let mut file = RingFile::of(name, &ring);
     file.cluster_id = Some(hex::encode(&cluster.cluster_id));
-    // Omit the settings of the other kind of ring.
-    if ring.view.kind == "cache" {
+    // Omit the settings of other kinds of ring.
+    file.exclusive = ring.view.exclusive.then_some(true);
+    if ring.view.exclusive {
+        file.stop_when_isolated = None;
+    } else if ring.view.kind == "cache" {
         file.safety_window = None;
     } else {
         (file.warm_up, file.hit_ratio, file.stop_when_isolated) = (None, None, None);

@@ -2,25 +2,36 @@
 
 use std::time::Duration;
 
-use annulus_client::AdminClient;
+use annulus_client::{AdminClient, AdminError};
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingKind, RingName};
 use clap::{Args, ValueEnum, builder::NonEmptyStringValueParser, value_parser};
 
 use super::print_done;
 use crate::{
-    exit::Result,
+    exit::{Failure, Result},
     input::{
         Global,
         values::{millis, parse_duration, token_count, trimmed},
     },
 };
 
+/// An exclusive ring's default safety window. Requests always carry a window, so that a server that does
+/// not know the mode refuses them instead of creating a plain cache ring.
+pub const EXCLUSIVE_WINDOW_MS: u64 = 10_000;
+
 /// `annulus ring create`.
 #[derive(Clone, Debug, Args)]
 pub struct CreateArgs {
     /// Ring name
     pub ring: RingName,
+    /// At most one node serves a slot, and planned moves lose nothing; implies --kind cache --rf 1
+    ///
+    /// The nodes are services behind `annulus agent --hooks`. They stop serving when the safety window
+    /// passes without the control plane, and a dead node's state is lost. The slot count, the hash and
+    /// the replication never change.
+    #[arg(long)]
+    pub exclusive: bool,
     /// Divide the hash space into 2^K slots
     #[arg(long, value_name = "K", default_value_t = 14, value_parser = value_parser!(u8).range(slot_bits()))]
     pub slot_bits: u8,
@@ -30,8 +41,9 @@ pub struct CreateArgs {
     /// With --layout tokens: tokens of a node of weight 100 [default: 256]
     #[arg(long, value_name = "N", value_parser = token_count)]
     pub tokens: Option<u32>,
-    /// Replication factor: replicas per slot; 1 with --layout jump
-    #[arg(long, default_value_t = 3, default_value_if("layout", "jump", "1"), value_parser = value_parser!(u8).range(1..=7))]
+    /// Replication factor: replicas per slot; 1 with --layout jump or --exclusive
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..=7))]
+    #[arg(default_value_ifs = [("layout", "jump", "1"), ("exclusive", "true", "1")])]
     pub rf: u8,
     /// Write quorum: replicas that must store a write before it is acknowledged [default: a
     /// majority]
@@ -50,7 +62,7 @@ pub struct CreateArgs {
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
     /// How long outgoing replicas keep receiving writes after a switch [default: 10m; 0s for a
-    /// cache]
+    /// cache; 10s with --exclusive]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub soak: Option<Duration>,
     /// How long nodes keep tombstones, and replicas of slots that moved away [default: 24h; 0s for a cache]
@@ -58,8 +70,9 @@ pub struct CreateArgs {
     pub grace: Option<Duration>,
     /// Ring kind; a cache ring moves slots without verifying the data
     #[arg(long, value_enum, default_value_t = Kind::Durable)]
+    #[arg(default_value_if("exclusive", "true", "cache"))]
     pub kind: Kind,
-    /// Cache only: maximum warm-up time of incoming replicas [default: no warm-up]
+    /// Cache only: maximum warm-up time of incoming replicas [default: no warm-up; 10m with --exclusive]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub warm_up: Option<Duration>,
     /// Cache only: end the warm-up early at this many hits per 1,000 lookups
@@ -68,7 +81,8 @@ pub struct CreateArgs {
     /// Cache only: nodes stop serving when they lose contact with the control plane
     #[arg(long)]
     pub stop_when_isolated: bool,
-    /// Nodes serve only stale reads after this long without the control plane [default: no limit]
+    /// After this long without the control plane, durable nodes serve only stale reads, and exclusive
+    /// nodes serve nothing; at least 5s [default: no limit; 10s with --exclusive]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub safety_window: Option<Duration>,
     /// Also bootstrap the ring with these registered nodes
@@ -105,6 +119,7 @@ fn slot_bits() -> std::ops::RangeInclusive<i64> {
 pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
     let w = args.w.unwrap_or(args.rf / 2 + 1);
     let r = args.r.unwrap_or((args.rf + 1).saturating_sub(w));
+    let default_window = args.exclusive.then_some(EXCLUSIVE_WINDOW_MS);
     v1::CreateRingRequest {
         request_id: Default::default(),
         ring: args.ring.to_string(),
@@ -128,7 +143,8 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
             hit_ratio_permille: args.hit_ratio.map_or(0, u32::from),
         }),
         serve_when_isolated: args.stop_when_isolated.then_some(false),
-        safety_window_ms: args.safety_window.map(millis),
+        safety_window_ms: args.safety_window.map(millis).or(default_window),
+        exclusive: args.exclusive,
         layout: args.layout.clone(),
         tokens: args.tokens,
     }
@@ -144,8 +160,41 @@ pub fn bootstrap_request(ring: &RingName, nodes: &[NodeId], accept: bool) -> v1:
     }
 }
 
+/// The failure of a request for an exclusive ring in a cluster that does not support the mode.
+pub fn exclusive_unsupported(ring: &RingName) -> Failure {
+    Failure::rejected(
+        "FeatureLevelTooLow",
+        &format!("ring {ring} was not created: an exclusive ring needs feature level 3"),
+        "upgrade the servers, then run `annulus cluster upgrade finalize`",
+    )
+}
+
+/// Rejects the flags that contradict `--exclusive`.
+fn check_exclusive(args: &CreateArgs) -> Result {
+    let (flag, found, expected) = if args.kind != Kind::Cache {
+        ("--kind", "durable".to_owned(), "cache")
+    } else if args.rf != 1 {
+        ("--rf", args.rf.to_string(), "1")
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(
+        format!("{flag} is {found}, but --exclusive implies {flag} {expected}"),
+        format!("omit {flag} or --exclusive"),
+    ))
+}
+
 pub(super) async fn create(global: &Global, admin: &AdminClient, args: &CreateArgs) -> Result {
-    let created = admin.create_ring(create_request(args)).await?;
+    if args.exclusive {
+        check_exclusive(args)?;
+    }
+    let created = match admin.create_ring(create_request(args)).await {
+        // An older server sees a cache ring with a safety window.
+        Err(AdminError::Refused { name, .. }) if args.exclusive && name == "NotDurable" => {
+            return Err(exclusive_unsupported(&args.ring));
+        }
+        created => created?,
+    };
     if args.bootstrap_with.is_empty() {
         return print_done(global, &args.ring, "created", &created);
     }

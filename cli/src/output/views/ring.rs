@@ -55,6 +55,8 @@ pub struct RingView {
     pub r: u32,
     /// `durable` or `cache`.
     pub kind: String,
+    /// Whether at most one node serves each slot. Such a ring's kind is `cache`.
+    pub exclusive: bool,
     /// Cache rings: the warm-up of incoming replicas before the switch. If absent, they start cold.
     pub warm_up: Option<WarmUpView>,
     /// Cache rings: whether a node keeps serving when it loses contact with the control plane.
@@ -165,7 +167,17 @@ impl RingView {
     /// Whether the ring can refill a node that has lost its disk. A cache starts cold instead.
     #[must_use]
     pub fn can_rebuild(&self) -> bool {
-        self.rf > 1 || self.kind == "cache"
+        self.rf > 1 || self.mode() == "cache"
+    }
+
+    /// `durable`, `cache` or `exclusive`.
+    #[must_use]
+    pub fn mode(&self) -> &str {
+        if self.exclusive {
+            "exclusive"
+        } else {
+            &self.kind
+        }
     }
 
     /// Returns the change with this ID.
@@ -208,7 +220,11 @@ impl RingView {
             self.rf,
             self.w,
             self.r,
-            if self.kind == "cache" { "  cache" } else { "" }
+            match self.mode() {
+                "cache" => "  cache",
+                "exclusive" => "  exclusive",
+                _ => "",
+            }
         )
     }
 
@@ -357,12 +373,13 @@ impl Render for RingView {
                     (hits, limit) => format!("until {hits} hits per 1000, {limit} at most"),
                 },
             };
-            let isolated = if self.serve_when_isolated {
+            let isolated = if self.serve_when_isolated && !self.exclusive {
                 "serves"
             } else {
                 "stops"
             };
-            writeln!(out, "  cache       warm-up {warm_up}  isolated {isolated}")?;
+            let mode = self.mode();
+            writeln!(out, "  {mode:<10}  warm-up {warm_up}  isolated {isolated}")?;
         }
         if let (Some(suspect), Some(down)) = (self.suspect_ms, self.down_ms) {
             writeln!(

@@ -55,7 +55,7 @@ export function summary(ring, cluster) {
       `${count(up.length)} / ${count(members.length)}`,
       plural(new Set(members.map((node) => node.zone)).size, 'zone'),
     ),
-    stat('Epoch', ring.epoch, `${ring.kind} · rf ${ring.rf}, w ${ring.w}, r ${ring.r}`),
+    stat('Epoch', ring.epoch, `${ring.exclusive ? 'exclusive' : ring.kind} · rf ${ring.rf}, w ${ring.w}, r ${ring.r}`),
     load,
   );
 }

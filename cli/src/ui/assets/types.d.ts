@@ -30,6 +30,7 @@ export interface Ring {
   slot_bits: number;
   strategy: string;
   kind: string;
+  exclusive: boolean;
   rf: number;
   w: number;
   r: number;
