@@ -279,7 +279,7 @@ fn url(service: &Endpoint, target: &str) -> Result<Uri, RemoteError> {
 }
 
 /// Reports the root cause, because the outer errors of hyper and tonic say little.
-fn explain(context: &str, mut error: &dyn std::error::Error) -> String {
+pub(crate) fn explain(context: &str, mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
