@@ -96,20 +96,24 @@ pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Sl
         }
     }
     let before: Vec<_> = choices.iter().map(|choice| choice.owner).collect();
-    let uneven = unevenness(nodes, &owned);
-    settle(nodes, &replicas, &mut owned, &mut choices);
-    cancel_cycles(&before, &mut choices, nodes.len());
-    // Propose handovers only if they improve the balance. Otherwise a caller that repeats until the
-    // result is empty would keep sealing slots forever.
-    if before.iter().all(Option::is_some) && unevenness(nodes, &owned) >= uneven {
-        return Vec::new();
+    let mut best = before.clone();
+    // Quotas round by the current counts, so one pass may leave an improvement for the next.
+    loop {
+        let uneven = unevenness(nodes, &owned);
+        settle(nodes, &replicas, &mut owned, &mut choices);
+        // Propose handovers only if they improve the balance. Otherwise a caller that repeats until the
+        // result is empty would keep sealing slots forever.
+        if best.iter().all(Option::is_some) && unevenness(nodes, &owned) >= uneven {
+            break;
+        }
+        cancel_cycles(&before, &mut choices, nodes.len());
+        cancel_swaps(nodes, &before, &mut choices, &mut owned);
+        best = choices.iter().map(|choice| choice.owner).collect();
     }
-    let changed = choices
-        .iter()
-        .zip(before)
-        .filter(|(choice, before)| choice.owner != *before);
-    changed
-        .filter_map(|(choice, _)| Some((choice.slot, nodes[usize::from(choice.owner?)].handle)))
+    let owners = choices.iter().zip(before.into_iter().zip(best));
+    owners
+        .filter(|(_, (before, best))| before != best)
+        .filter_map(|(choice, (_, best))| Some((choice.slot, nodes[usize::from(best?)].handle)))
         .collect()
 }
 
@@ -151,6 +155,42 @@ fn cancel_cycles(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
             }
             node = to;
             place[node] = Some(path.len());
+        }
+    }
+}
+
+/// Cancels paths of handovers that only swap the counts of two nodes of equal weight. Quotas round in
+/// favor of whichever holds more, so such a path could be proposed back and forth forever.
+fn cancel_swaps(nodes: &[Node], before: &[Option<u16>], choices: &mut [Choice], owned: &mut [u32]) {
+    let mut leaves: Vec<Vec<usize>> = vec![Vec::new(); nodes.len()];
+    for (at, (choice, before)) in choices.iter().zip(before).enumerate() {
+        if let Some(was) = before.filter(|was| choice.owner != Some(*was)) {
+            leaves[usize::from(was)].push(at);
+        }
+    }
+    for start in 0..nodes.len() {
+        // For each node that the handovers reach: the last one on the way, and the node that it leaves.
+        let mut reached: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
+        let (mut queue, mut end) = (VecDeque::from([start]), None);
+        while let Some(node) = queue.pop_front().filter(|_| end.is_none()) {
+            for at in &leaves[node] {
+                let Some(to) = choices[*at].owner.map(usize::from) else {
+                    continue;
+                };
+                if to != node && to != start && !reached.contains_key(&to) {
+                    reached.insert(to, (*at, node));
+                    queue.push_back(to);
+                    if nodes[to].weight == nodes[start].weight && owned[to] == owned[start] + 1 {
+                        end = Some(to);
+                    }
+                }
+            }
+        }
+        let Some(mut node) = end else { continue };
+        owned.swap(start, node);
+        while let Some((at, from)) = reached.get(&node).copied() {
+            choices[at].owner = before[at];
+            node = from;
         }
     }
 }

@@ -28,16 +28,15 @@ fn table(lists: &[Vec<u16>]) -> SlotTable {
     table
 }
 
-/// The total number of proposed handovers, and the batch for the first (owner, successor) pair.
-fn first_batch(table: &SlotTable, candidates: &[Candidate]) -> (usize, Vec<(Slot, Handle)>) {
+/// The batch for the first (owner, successor) pair.
+fn first_batch(table: &SlotTable, candidates: &[Candidate]) -> Vec<(Slot, Handle)> {
     let moves = place::even_owners_with(table, candidates, &[]);
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<(Slot, Handle)>> = BTreeMap::new();
     for (slot, to) in &moves {
         let pair = (table.list(*slot)[0], *to);
         by_pair.entry(pair).or_default().push((*slot, *to));
     }
-    let first = by_pair.into_values().next().unwrap_or_default();
-    (moves.len(), first)
+    by_pair.into_values().next().unwrap_or_default()
 }
 
 fn hand_over(table: &mut SlotTable, batch: &[(Slot, Handle)]) {
@@ -86,6 +85,25 @@ fn primary_rebalancing_never_swaps_slots_between_two_nodes() {
     }
 }
 
+/// Applies the first batch of each proposal, and returns whether the proposals end in time. Each slot
+/// should move about once, because every extra handover seals it for no benefit.
+fn terminates(lists: &[Vec<u16>], weights: &[u32]) -> bool {
+    let (candidates, mut table) = (candidates(weights), table(lists));
+    (0..=2 << BITS).any(|_| {
+        let batch = first_batch(&table, &candidates);
+        hand_over(&mut table, &batch);
+        batch.is_empty()
+    })
+}
+
+#[test]
+fn two_nodes_of_equal_weight_do_not_pass_a_spare_slot_back_and_forth() {
+    let owners = [3, 1, 0, 0, 0, 0, 2, 2, 3, 3, 0, 0, 1, 0, 3, 4];
+    let others = [4, 3, 1, 1, 1, 3, 4, 3, 4, 4, 3, 1, 2, 2, 2, 3];
+    let lists = Vec::from_iter(owners.into_iter().zip(others).map(|(a, b)| vec![a, b]));
+    assert!(terminates(&lists, &[100, 50, 50, 200, 200]));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(2_000) })]
 
@@ -99,18 +117,6 @@ proptest! {
         }),
         weights in prop::collection::vec(prop::sample::select(vec![50, 100, 200]), usize::from(NODES)),
     ) {
-        let candidates = candidates(&weights);
-        let mut table = table(&lists);
-        let mut batches = 0;
-        loop {
-            let (left, batch) = first_batch(&table, &candidates);
-            if batch.is_empty() {
-                break;
-            }
-            hand_over(&mut table, &batch);
-            batches += 1;
-            // Each slot should move about once, because every extra handover seals it for no benefit.
-            prop_assert!(batches <= 2 << BITS, "{left} hand-overs are still asked for");
-        }
+        prop_assert!(terminates(&lists, &weights));
     }
 }
