@@ -51,7 +51,11 @@ pub(crate) struct Batches {
 
 impl Batches {
     fn len(&self) -> usize {
-        self.sealed.len() + self.confirmed.len() + self.fenced.len() + self.succeeded.len() + self.moves.len()
+        self.sealed.len()
+            + self.confirmed.len()
+            + self.fenced.len()
+            + self.succeeded.len()
+            + self.moves.len()
     }
 }
 

@@ -57,7 +57,9 @@ impl Window {
         // A relaxed load is safe, because a stale value only ends the window earlier.
         match self.renewed_ns.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            renewed_ns => window.saturating_sub(Duration::from_nanos(now.0.saturating_sub(renewed_ns))),
+            renewed_ns => {
+                window.saturating_sub(Duration::from_nanos(now.0.saturating_sub(renewed_ns)))
+            }
         }
     }
 }

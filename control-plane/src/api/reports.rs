@@ -1,8 +1,8 @@
 //! Decodes agents' reports and encodes their directives.
 
 use annulus_membership::{
-    BatchId, BatchOrder, Directive, Held, MAX_HANDOVER_SLOTS, MAX_MEMBERS, MoveProgress, Report, RingState,
-    SlotReport, TransitionState,
+    BatchId, BatchOrder, Directive, Held, MAX_HANDOVER_SLOTS, MAX_MEMBERS, MoveProgress, Report,
+    RingState, SlotReport, TransitionState,
     reports::{Address, Probe, ProbeFailure, Problem, Severity},
 };
 use annulus_proto::{convert, v1};
@@ -97,7 +97,10 @@ pub(super) fn problem(problem: v1::Problem) -> Problem {
 fn move_progress(message: v1::MoveReport) -> Result<(BatchId, MoveProgress), ApiError> {
     const MAX_CURSOR_BYTES: usize = 1_024;
     if let Some(cursor) = (message.cursor.as_ref()).filter(|one| one.len() > MAX_CURSOR_BYTES) {
-        let reason = format!("{} bytes, expected at most {MAX_CURSOR_BYTES}", cursor.len());
+        let reason = format!(
+            "{} bytes, expected at most {MAX_CURSOR_BYTES}",
+            cursor.len()
+        );
         return Err(ApiError::field("moves.cursor", reason));
     }
     let progress = MoveProgress {

@@ -354,7 +354,9 @@ impl RingState {
             Event::BatchCommitted { batch, lists } => {
                 for (slot, list) in lists {
                     self.slots.set(*slot, list);
-                    if let Some(transition) = self.transition.as_mut().filter(|_| self.config.exclusive) {
+                    if let Some(transition) =
+                        self.transition.as_mut().filter(|_| self.config.exclusive)
+                    {
                         transition.target.remove(slot);
                         self.begun_empty.remove(slot);
                     }

@@ -75,7 +75,8 @@ pub use recovery::Recovery;
 pub use rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault};
 pub use repartition::{Cutover, Repartition};
 pub use reports::{
-    Digest, Held, LivenessState, MoveProgress, NodeReport, ReplicaProgress, Report, Reports, SlotReport,
+    Digest, Held, LivenessState, MoveProgress, NodeReport, ReplicaProgress, Report, Reports,
+    SlotReport,
 };
 pub use restart::{Blocked, Restart};
 pub use rules::liveness::{LIVENESS_MS, Liveness};

@@ -2,7 +2,9 @@
 
 use std::{future::ready, path::PathBuf, sync::Arc};
 
-use annulus_agent::{AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services, exclusive::Exclusive};
+use annulus_agent::{
+    AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services, exclusive::Exclusive,
+};
 use annulus_security::Limits;
 use futures::FutureExt;
 use tokio::net::TcpListener;
@@ -106,7 +108,12 @@ impl Sidecar {
 }
 
 /// Runs the hooks of a plain cache ring, until the first view shows that the ring is exclusive.
-async fn call_hooks(service: Arc<impl Service>, shared: Arc<Shared>, agent: Exclusive, dir: PathBuf) {
+async fn call_hooks(
+    service: Arc<impl Service>,
+    shared: Arc<Shared>,
+    agent: Exclusive,
+    dir: PathBuf,
+) {
     let mut assignments = agent.assignments();
     tokio::select! {
         biased;

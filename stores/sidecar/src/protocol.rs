@@ -149,7 +149,9 @@ impl Routes {
     /// A slot's owner and its service's address.
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<(&NodeId, &Endpoint)> {
-        let owner = self.nodes.get(usize::from(*self.owners.get(slot.index())?))?;
+        let owner = self
+            .nodes
+            .get(usize::from(*self.owners.get(slot.index())?))?;
         Some((&owner.node, &owner.service))
     }
 }

@@ -16,7 +16,10 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::{Batch, Error, Service, Source, Usage, protocol::{Call, Reply}};
+use crate::{
+    Batch, Error, Service, Source, Usage,
+    protocol::{Call, Reply},
+};
 
 /// The response header with which a service identifies its running instance.
 const INSTANCE: &str = "annulus-instance";
@@ -135,7 +138,11 @@ impl Remote {
         let mut reply = Vec::new();
         while let Some(frame) = body.frame().await {
             let data = frame.map_err(|error| explain(&call, &error))?.into_data();
-            reply.extend(data.unwrap_or_default().iter().take(REPLY_BYTES - reply.len()));
+            reply.extend(
+                data.unwrap_or_default()
+                    .iter()
+                    .take(REPLY_BYTES - reply.len()),
+            );
         }
         Ok((head.headers, reply))
     }
@@ -149,7 +156,9 @@ impl Remote {
             .header(CONTENT_TYPE, "application/json")
             .body(body.into())?;
         let response = tokio::time::timeout(*timeout, self.send(request)).await;
-        Ok(response.map_err(|_| format!("no response within {timeout:?}"))??.1)
+        Ok(response
+            .map_err(|_| format!("no response within {timeout:?}"))??
+            .1)
     }
 
     async fn post(&self, hook: &str, batch: &Batch, source: Option<&Source>) -> Result<(), Error> {
@@ -165,7 +174,9 @@ impl Remote {
             "slots": batch.slots,
             "source": source,
         });
-        self.post_json(hook, body.to_string().into()).await.map(drop)
+        self.post_json(hook, body.to_string().into())
+            .await
+            .map(drop)
     }
 
     async fn check_grpc(&self, service: String) -> Result<HeaderMap, Error> {
@@ -248,7 +259,9 @@ impl Service for Remote {
     }
 
     async fn exclusive(&self, call: Call) -> Result<Reply, Error> {
-        let body = self.post_json(call.name(), serde_json::to_vec(&call)?).await?;
+        let body = self
+            .post_json(call.name(), serde_json::to_vec(&call)?)
+            .await?;
         if body.trim_ascii().is_empty() {
             return Ok(Reply::default());
         }

@@ -58,7 +58,12 @@ impl CacheStore for Shared {
             return Health::Down(error);
         }
         let faults = [&self.lease_fault, &self.slots_fault, &self.routes_fault];
-        let fault = match faults.map(|fault| fault.borrow().clone()).into_iter().max().flatten() {
+        let fault = match faults
+            .map(|fault| fault.borrow().clone())
+            .into_iter()
+            .max()
+            .flatten()
+        {
             Some(Fault::Down(error)) => return Health::Down(error),
             Some(Fault::Blocked(error)) => return Health::Blocked(error),
             Some(Fault::Warning(error)) => Some(error),

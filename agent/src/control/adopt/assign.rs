@@ -20,7 +20,10 @@ impl Adopter {
             assignment.send_if_modified(|known| known.take().is_some());
             return;
         };
-        let (view, directive) = (self.shared.guard.view(), self.shared.directive.borrow().clone());
+        let (view, directive) = (
+            self.shared.guard.view(),
+            self.shared.directive.borrow().clone(),
+        );
         if self.inherited_batches.is_none() && !directive.epoch.is_zero() {
             self.inherited_batches = Some(directive.horizon);
             // An earlier process may have confirmed these, so they may be committed at any moment, and
@@ -41,7 +44,11 @@ impl Adopter {
             let same = |known: &Arc<Assignment>| known.view.seq == view.seq && known.moves == moves;
             let changed = !known.as_ref().is_some_and(same);
             if changed {
-                *known = Some(Arc::new(Assignment { view, reassigned, moves }));
+                *known = Some(Arc::new(Assignment {
+                    view,
+                    reassigned,
+                    moves,
+                }));
             }
             changed
         });

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use annulus_membership::{Rejection, 
+use annulus_membership::{
     Boot, Hello as MembershipHello, Registration, Rejection, reports::Problem,
 };
 use annulus_proto::{

@@ -148,7 +148,8 @@ fn begin(
         }
         if ring.config.exclusive {
             let running = ring.transition.as_ref();
-            if old == new || sets.new != [new] || !running.is_some_and(|one| one.switches_batches()) {
+            if old == new || sets.new != [new] || !running.is_some_and(|one| one.switches_batches())
+            {
                 return fault(BatchFault::NotInTarget);
             }
             continue;

@@ -28,7 +28,9 @@ pub(crate) use advance::{leaving_owners, required_handovers, soak_left_ms};
 pub(crate) use change::decide as change;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
-pub(crate) use hand_over::{abort_all as abort_batches, may_succeed_while_moving, passes as hand_over_passes, reordered};
+pub(crate) use hand_over::{
+    abort_all as abort_batches, may_succeed_while_moving, passes as hand_over_passes, reordered,
+};
 pub(crate) use permit::PossibleSpread;
 pub(crate) use start::check_target;
 pub(crate) use suspension::checked_reason;

@@ -626,7 +626,9 @@ impl RingState {
         let trusts_operator = !self.config.exclusive;
         self.changes.values().any(|record| {
             let confirmed = record.removal().filter(|(dead, _)| *dead == node);
-            confirmed.is_some_and(|(_, removal)| record.ran_out || (removal.stopped.is_some() && trusts_operator))
+            confirmed.is_some_and(|(_, removal)| {
+                record.ran_out || (removal.stopped.is_some() && trusts_operator)
+            })
         })
     }
 

@@ -45,10 +45,16 @@ pub fn check_abort(
         if dead && ring.config.exclusive {
             // The switched slots cannot move back to it, so the rollback would wait.
             let switched = ring.switched_slots();
-            let ranges = switched.filter(|(_, origin)| *origin == member.handle).count();
+            let ranges = switched
+                .filter(|(_, origin)| *origin == member.handle)
+                .count();
             if ranges > 0 {
                 let node = node.clone();
-                return Err(Rejection::RestoresDeadNode { node, change, ranges });
+                return Err(Rejection::RestoresDeadNode {
+                    node,
+                    change,
+                    ranges,
+                });
             }
         }
         if !dead || !(transition.step == Step::Switched || leaves && !ring.is_force_removed(node)) {

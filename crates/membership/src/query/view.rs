@@ -167,7 +167,8 @@ impl RingState {
     /// The warning for a change that gives slots to a node of a cache ring without a warm-up.
     #[must_use]
     pub fn cold_start_warning(&self) -> Option<String> {
-        let is_cold = self.founded && !self.config.seals_handovers() && self.config.warm_up.is_none();
+        let is_cold =
+            self.founded && !self.config.seals_handovers() && self.config.warm_up.is_none();
         is_cold.then(|| {
             "this ring has no warm-up, so the slots that move start empty and their keys miss"
                 .to_owned()

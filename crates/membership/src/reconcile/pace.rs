@@ -61,7 +61,9 @@ impl Pace {
         let fitting = (slots as u64 * CATCH_UP_MS / took_ms.max(1)) as usize;
         let limits = Limits {
             slots: fitting.clamp(1, MAX_HANDOVER_SLOTS.min(2 * slots)),
-            budget_ms: took_ms.saturating_mul(2).clamp(SEAL_BUDGET_MS, MAX_BUDGET_MS),
+            budget_ms: took_ms
+                .saturating_mul(2)
+                .clamp(SEAL_BUDGET_MS, MAX_BUDGET_MS),
             ..Limits::default()
         };
         self.owners.insert(batch.owner.clone(), limits);
@@ -108,7 +110,11 @@ mod tests {
                 let batch = next_batch(&pace);
                 pace.succeeded(&batch, batch.slots.len() as u64 * slot_us / 1_000);
             }
-            assert_eq!(next_batch(&pace).slots.len(), expected, "{slot_us} us per slot");
+            assert_eq!(
+                next_batch(&pace).slots.len(),
+                expected,
+                "{slot_us} us per slot"
+            );
         }
     }
 
@@ -122,7 +128,12 @@ mod tests {
             let limits = pace.of(&batch.owner);
             seen.push((limits.slots, limits.budget_ms, limits.not_before_ms));
         }
-        let expected = [(1, 2_000, 1_000), (1, 4_000, 2_000), (1, 4_000, 4_000), (1, 8_000, 8_000)];
+        let expected = [
+            (1, 2_000, 1_000),
+            (1, 4_000, 2_000),
+            (1, 4_000, 4_000),
+            (1, 8_000, 8_000),
+        ];
         assert_eq!(seen, expected);
     }
 }

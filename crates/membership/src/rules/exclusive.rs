@@ -60,9 +60,9 @@ pub(crate) fn check_command(ring: &RingState, command: &RingCommand) -> Result<(
         RingCommand::Convert { .. } | RingCommand::Repartition { .. } => {
             unsupported("another hash or slot count, because services keep their state by slot")
         }
-        RingCommand::Rebuild { .. } => {
-            unsupported("rebuilding a node; remove it with `annulus node remove RING NODE --dead`, then join it")
-        }
+        RingCommand::Rebuild { .. } => unsupported(
+            "rebuilding a node; remove it with `annulus node remove RING NODE --dead`, then join it",
+        ),
         RingCommand::Requeue { .. } | RingCommand::Replan { .. } if ring.has_switched_slots() => {
             unsupported("restarting a transition that has switched slots")
         }
@@ -109,7 +109,11 @@ impl RingState {
             // An abort removes the joiners, but those that own slots must remain members.
             transition.joining.retain(|node| {
                 let member = self.members.get_mut(node);
-                let owner = member.filter(|one| self.slots.flat().contains(&one.handle));
+                let owner = member.filter(|one| {
+                    self.slots
+                        .slots()
+                        .any(|slot| self.slots.list(slot) == [one.handle])
+                });
                 if let Some(member) = owner {
                     member.state = MemberState::Active;
                     stay.push(node.clone());

@@ -70,7 +70,9 @@ impl Holder {
                 file.write_all(text.as_bytes())
             })
         };
-        let written = simulated::spawn_blocking(write).await.map_err(io::Error::other);
+        let written = simulated::spawn_blocking(write)
+            .await
+            .map_err(io::Error::other);
         let failed = |error| format!("cannot write {}: {error}", self.path.display());
         written.flatten().map_err(failed)?;
         self.instance = Some(instance.to_owned());
@@ -115,6 +117,7 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
                     // This is read after the service asked, so the lease ends before the window does.
                     let left = driver.agent.lease_left();
                     holder.granted(left);
+                    driver.holder.send_replace(Some(ask.instance.clone()));
                     lease = Lease {
                         instance: ask.instance,
                         asked_ms: ask.now_ms,
@@ -134,7 +137,10 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
             }
             Err(error) => fault = Some(Fault::Down(format!("the lease hook failed: {error}"))),
         }
-        if let (Some(fault), None) = (&fault, driver.shared.lease_fault.send_replace(fault.clone())) {
+        if let (Some(fault), None) = (
+            &fault,
+            driver.shared.lease_fault.send_replace(fault.clone()),
+        ) {
             warn!("{}", fault.message());
         }
         // A new instance should not wait for its first lease.
@@ -142,7 +148,10 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
         let was_attached = instance.as_ref() == attached;
         let mut changes = driver.session.subscribe();
         let attaches = changes.wait_for(|one| {
-            !was_attached && one.as_ref().is_some_and(|one| Some(&one.instance) == instance.as_ref())
+            !was_attached
+                && one
+                    .as_ref()
+                    .is_some_and(|one| Some(&one.instance) == instance.as_ref())
         });
         drop(timeout(INTERVAL, attaches).await);
     }

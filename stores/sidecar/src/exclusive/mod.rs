@@ -29,6 +29,8 @@ struct Driver<S> {
     shared: Arc<Shared>,
     agent: Exclusive,
     session: watch::Sender<Option<Session>>,
+    /// The only instance that may hold a lease, once it has asked this process for one.
+    holder: watch::Sender<Option<String>>,
 }
 
 impl<S> Driver<S> {
@@ -44,12 +46,18 @@ impl<S> Driver<S> {
 }
 
 /// Runs until it is dropped. `dir` is the agent's directory.
-pub(crate) async fn run(service: Arc<impl Service>, shared: Arc<Shared>, agent: Exclusive, dir: PathBuf) {
+pub(crate) async fn run(
+    service: Arc<impl Service>,
+    shared: Arc<Shared>,
+    agent: Exclusive,
+    dir: PathBuf,
+) {
     let driver = Driver {
         service,
         shared,
         agent,
         session: watch::Sender::new(None),
+        holder: watch::Sender::new(None),
     };
     tokio::join!(biased; lease::run(&driver, &dir), slots::run(&driver), routes::run(&driver));
 }

@@ -59,7 +59,9 @@ impl Progress {
         };
         let is_incoming = |slot| view.sets(slot).gainers().any(|one| Some(one) == view.own);
         let gained = || {
-            select(&|slot, known| assignment.may_serve(slot) && known != Known::Served(view.reign(slot)))
+            select(&|slot, known| {
+                assignment.may_serve(slot) && known != Known::Served(view.reign(slot))
+            })
         };
         let mut moves = assignment.moves.iter();
         // An incoming slot may hold the state of a confirmed batch, which has no other copy after its commit.
@@ -80,7 +82,12 @@ impl Progress {
             Some(Step::Prepare(session, first, slots))
         };
         (gained().map(Step::Gained))
-            .or_else(|| moves.find(|one| !self.called.contains(&one.id)).cloned().map(Step::Move))
+            .or_else(|| {
+                moves
+                    .find(|one| !self.called.contains(&one.id))
+                    .cloned()
+                    .map(Step::Move)
+            })
             .or_else(|| lost().map(Step::Lost))
             .or_else(prepare)
     }

@@ -48,9 +48,13 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
             && let Some(routes) = view.and_then(|view| routes(&view))
         {
             let reply = timeout(TIMEOUT, driver.service.exclusive(Call::Routes(routes))).await;
-            let reply = reply.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}").into()));
-            let error = reply.err().map(|error| format!("the routes hook failed: {error}"));
-            let previous = (driver.shared.routes_fault).send_replace(error.clone().map(Fault::Warning));
+            let reply =
+                reply.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}").into()));
+            let error = reply
+                .err()
+                .map(|error| format!("the routes hook failed: {error}"));
+            let previous =
+                (driver.shared.routes_fault).send_replace(error.clone().map(Fault::Warning));
             if let Some(error) = error {
                 if previous.is_none() {
                     warn!("{error}");

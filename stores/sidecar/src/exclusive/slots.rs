@@ -65,10 +65,15 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
                 Duration::MAX
             }
             Err(fault) => {
-                if driver.shared.slots_fault.send_replace(Some(fault.clone())) != Some(fault.clone()) {
+                if driver.shared.slots_fault.send_replace(Some(fault.clone()))
+                    != Some(fault.clone())
+                {
                     warn!("{}", fault.message());
                 }
-                driver.shared.released.send_replace(left && matches!(fault, Fault::Down(_)));
+                driver
+                    .shared
+                    .released
+                    .send_replace(left && matches!(fault, Fault::Down(_)));
                 driver.end_session();
                 sessions.mark_unchanged();
                 // Attach at once after the first failure, because sealed slots may be waiting to resume.
@@ -121,16 +126,23 @@ impl<S: Service> Hooks<'_, S> {
         match step {
             Step::Gained(slots) => {
                 let mut args = args(&slots);
-                let is_reassigned = |slot: &Slot| assignment.reassigned.get(slot) == Some(&view.reign(*slot));
+                let is_reassigned =
+                    |slot: &Slot| assignment.reassigned.get(slot) == Some(&view.reign(*slot));
                 args.reassigned = slots.iter().copied().filter(is_reassigned).collect();
                 self.progress.set(&slots, Known::Unknown);
-                self.call(Call::Gained(args), pending()).await.map_err(Fault::Down)?;
+                self.call(Call::Gained(args), pending())
+                    .await
+                    .map_err(Fault::Down)?;
                 for slot in slots {
                     self.progress.set(&[slot], Known::Served(view.reign(slot)));
                 }
             }
             Step::Move(batch) => {
                 self.progress.called.insert(batch.id);
+                if batch.role == Role::Release && !self.may_release(assignment, &session, &batch) {
+                    driver.agent.failed(batch.id);
+                    return Ok(true);
+                }
                 self.progress.set(&batch.slots, Known::Unknown);
                 if let Err(error) = self.hand_over(&batch, view, args(&batch.slots)).await {
                     driver.agent.failed(batch.id);
@@ -139,7 +151,9 @@ impl<S: Service> Hooks<'_, S> {
                 driver.shared.slots_fault.send_replace(None);
             }
             Step::Lost(slots) => {
-                self.call(Call::Lost(args(&slots)), pending()).await.map_err(Fault::Warning)?;
+                self.call(Call::Lost(args(&slots)), pending())
+                    .await
+                    .map_err(Fault::Warning)?;
                 self.progress.set(&slots, Known::Absent);
             }
             Step::Prepare(transition, owner, slots) => {
@@ -148,7 +162,11 @@ impl<S: Service> Hooks<'_, S> {
                 args.source = member.and_then(|member| source(view, &member.node_id));
                 let mut inputs = driver.shared.input.subscribe();
                 let ended = async {
-                    drop(inputs.wait_for(|input| input.warming() != Some(transition)).await);
+                    drop(
+                        inputs
+                            .wait_for(|input| input.warming() != Some(transition))
+                            .await,
+                    );
                     "the warm-up ended first"
                 };
                 self.progress.set(&slots, Known::Unknown);
@@ -171,8 +189,11 @@ impl<S: Service> Hooks<'_, S> {
     async fn attach(&mut self, assignment: &Assignment) -> Result<(), String> {
         let (driver, view) = (self.driver, &assignment.view);
         let all = (0..).map(Slot).take(view.slot_count());
-        let served = all.filter(|slot| assignment.may_serve(*slot)).collect();
-        let reply = self.call(Call::Attach(arguments(view, "", served)), pending()).await?;
+        // This includes sealed slots, so that a slow request that outlasted a release can still respond.
+        let served = all.filter(|slot| view.owns(*slot)).collect();
+        let reply = self
+            .call(Call::Attach(arguments(view, "", served)), pending())
+            .await?;
         let (Some(instance), Some(id)) = (reply.instance, reply.session) else {
             return Err("the attach hook returned no instance or session; the service needs the middleware \
                         for exclusive rings".to_owned());
@@ -187,7 +208,9 @@ impl<S: Service> Hooks<'_, S> {
                 driver.agent.failed(batch.id);
             }
         }
-        self.progress.slots.resize(view.slot_count(), Known::Unknown);
+        self.progress
+            .slots
+            .resize(view.slot_count(), Known::Unknown);
         for known in &mut self.progress.slots {
             if matches!(known, Known::Served(_)) {
                 *known = Known::Unknown;
@@ -195,17 +218,42 @@ impl<S: Service> Hooks<'_, S> {
         }
         self.generation = view.generation();
         let is_over = false;
-        driver.session.send_replace(Some(Session { instance, id, is_over }));
+        driver.session.send_replace(Some(Session {
+            instance,
+            id,
+            is_over,
+        }));
         Ok(())
     }
 
+    /// Whether a release would stop the slots. After a restart of the service, its previous process may
+    /// still serve them. And a reassigned slot may hold an outdated copy until `gained` has deleted it.
+    fn may_release(&self, assignment: &Assignment, session: &Session, batch: &Move) -> bool {
+        let is_ready = |slot: &Slot| {
+            let term = assignment.view.reign(*slot);
+            assignment.reassigned.get(slot) != Some(&term)
+                || self.progress.slots[slot.index()] == Known::Served(term)
+        };
+        self.driver.holder.borrow().as_ref() == Some(&session.instance)
+            && batch.slots.iter().all(is_ready)
+    }
+
     /// Runs this node's part in a batch, and reports its success.
-    async fn hand_over(&self, batch: &Move, view: &NodeView, mut args: Slots) -> Result<(), String> {
+    async fn hand_over(
+        &self,
+        batch: &Move,
+        view: &NodeView,
+        mut args: Slots,
+    ) -> Result<(), String> {
         let agent = &self.driver.agent;
         let mut assignments = agent.assignments();
         let aborted = async {
             let is_running = |one: &Assignment| one.moves.iter().any(|one| one.id == batch.id);
-            drop(assignments.wait_for(|one| !one.as_deref().is_some_and(is_running)).await);
+            drop(
+                assignments
+                    .wait_for(|one| !one.as_deref().is_some_and(is_running))
+                    .await,
+            );
             "the batch was aborted before the service responded"
         };
         match &batch.role {
@@ -219,7 +267,10 @@ impl<S: Service> Hooks<'_, S> {
                 }
                 agent.released(batch, cursor);
             }
-            Role::CatchUp { source: node, cursor } => {
+            Role::CatchUp {
+                source: node,
+                cursor,
+            } => {
                 (args.source, args.cursor) = (source(view, node), cursor.clone());
                 let started = Instant::now();
                 self.call(Call::CatchUp(args), aborted).await?;
@@ -230,7 +281,11 @@ impl<S: Service> Hooks<'_, S> {
     }
 
     /// Calls a hook, unless `obsolete` resolves first with the reason.
-    async fn call(&self, call: Call, obsolete: impl Future<Output = &'static str>) -> Result<Reply, String> {
+    async fn call(
+        &self,
+        call: Call,
+        obsolete: impl Future<Output = &'static str>,
+    ) -> Result<Reply, String> {
         let hook = call.name();
         let result: Result<Reply, Error> = tokio::select! {
             biased;

@@ -82,9 +82,12 @@ pub(crate) fn progress<'a>(
 pub(super) fn finish(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
     let mut steps = Vec::new();
     for running in ring.batches.values() {
-        let failed = [&running.owner, &running.successor].into_iter().any(|node| {
-            ring.is_down(node) || progress(ring, reports, node, running).is_some_and(|one| one.failed)
-        });
+        let failed = [&running.owner, &running.successor]
+            .into_iter()
+            .any(|node| {
+                ring.is_down(node)
+                    || progress(ring, reports, node, running).is_some_and(|one| one.failed)
+            });
         let budget_ms = reports.pace.of(&running.owner).budget_ms;
         let commit = batch::commit(ring, running, reports);
         if let Some(commit) = commit.filter(|step| !failed && hand_over_passes(ring, step)) {
@@ -102,9 +105,17 @@ pub(super) fn finish(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Ve
 
 /// The reassignment of a dead member's slots, once its safety window has expired and another member is up.
 pub(super) fn reassign(ring: &RingState) -> Option<RingCommand> {
-    let mut expired = ring.changes.iter().filter(|(_, one)| one.ran_out && ring.config.exclusive);
-    let (change, dead) = expired.find_map(|(id, one)| Some((*id, ring.handle(one.removal()?.0)?)))?;
-    let mut heirs = Vec::from_iter(ring.members.values().filter(|one| may_inherit(ring, one.handle)));
+    let mut expired = ring
+        .changes
+        .iter()
+        .filter(|(_, one)| one.ran_out && ring.config.exclusive);
+    let (change, dead) =
+        expired.find_map(|(id, one)| Some((*id, ring.handle(one.removal()?.0)?)))?;
+    let mut heirs = Vec::from_iter(
+        ring.members
+            .values()
+            .filter(|one| may_inherit(ring, one.handle)),
+    );
     if heirs.iter().any(|one| one.state != MemberState::Draining) {
         heirs.retain(|one| one.state != MemberState::Draining);
     }

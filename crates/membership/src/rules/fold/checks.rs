@@ -4,8 +4,8 @@ use annulus_ring::{NodeId, Weight, Zone};
 
 use super::{projection::apply, slot_held_only_by};
 use crate::{
-    Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, exclusive, expected::Expected,
-    preflight as rules, removal, strategy,
+    Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, exclusive,
+    expected::Expected, preflight as rules, removal, strategy,
 };
 
 /// Warnings about the consequences of a change that passed preflight on `expected`, one sentence each.
@@ -61,6 +61,10 @@ pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Resu
     let mut after = expected.clone();
     apply(ring, &mut after, change);
     strategy::preflight(ring, expected, change, &after)?;
+    if ring.config.exclusive && change.forced_removal().is_some() {
+        // Its slots are unavailable until they are reassigned, which drops its pins.
+        return Ok(());
+    }
     let pinned = |then: &Expected| {
         let (bits, rf) = (ring.config.slot_bits, then.replication.rf);
         then.pins.check(bits, rf, &then.members)
