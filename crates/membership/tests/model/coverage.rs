@@ -30,12 +30,12 @@ const UNREACHABLE: &[(&str, &str)] = &[
 /// Commands that are always rejected.
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
-/// Commands and rejections that the main run leaves to the restore episodes and to
-/// `tests/lifecycle/{audit,recovery}.rs`.
+/// Commands and rejections that the main run leaves to the restore episodes, to the model of exclusive
+/// rings, to `tests/lifecycle/{audit,exclusive,recovery}.rs`, and to the API's handshake.
 const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecovery Adopt Recovering \
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
-    NotRevoked";
+    NotRevoked Reassign NotForExclusive ExclusiveUnsupported";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

@@ -15,6 +15,7 @@ mod client;
 mod coverage;
 mod data_plane;
 mod episode;
+mod exclusive;
 mod golden;
 mod intake;
 mod invariants;

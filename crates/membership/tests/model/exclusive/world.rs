@@ -1,0 +1,442 @@
+//! The leader, the nodes and the clients, and one round of their ordinary work.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use annulus_membership::{
+    Command, Entry, HandOver, HandshakeAction, Hello, Outcome, Rejection, Reports, RingCommand,
+    RingConfig, RingState, State, WarmUp, bootstrap_command, directive, founders, handshake,
+    next_step, tick_due,
+};
+use annulus_ring::{
+    ClusterId, FeatureLevel, NodeId, Replication, RingKind, RingName, Step, Strategy,
+};
+
+use super::{
+    invariants::{self, History},
+    node::{Node, Stream, ToAgent},
+    service::{Clock, Hook, Service},
+    sidecar::WINDOW_MS,
+};
+use crate::variants;
+
+pub struct World {
+    pub rng: fastrand::Rng,
+    pub state: State,
+    pub name: RingName,
+    pub reports: Reports,
+    pub nodes: Vec<Node>,
+    pub now_ms: u64,
+    /// The average number of rounds between faults.
+    pub calm: u32,
+    /// Whether faults and delays have stopped.
+    pub is_healed: bool,
+    pub history: History,
+    /// How often each kind of event happened.
+    pub seen: BTreeMap<String, u64>,
+    /// The ring as of its last epoch.
+    published: Option<Rc<RingState>>,
+    last_tick_ms: u64,
+    last_id: u64,
+    trace: Vec<String>,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!(
+                "{}\nfailed at {} ms: {}",
+                self.trace.join("\n"),
+                self.now_ms,
+                self.trace[0]
+            );
+        }
+    }
+}
+
+impl World {
+    /// A bootstrapped ring with three members and two spare nodes.
+    pub fn new(seed: u64, episode: u64) -> Self {
+        let mut world = Self {
+            rng: fastrand::Rng::with_seed(seed.rotate_left(32) ^ episode),
+            state: State::new(),
+            name: RingName::new("test").unwrap(),
+            reports: Reports::default(),
+            nodes: Vec::new(),
+            now_ms: 0,
+            calm: [6, 15, 40][(episode % 3) as usize],
+            is_healed: false,
+            history: History::default(),
+            seen: BTreeMap::new(),
+            published: None,
+            last_tick_ms: 0,
+            last_id: 100,
+            trace: vec![format!(
+                "ANNULUS_MODEL_SEED={seed} ANNULUS_MODEL_EPISODE={episode}"
+            )],
+        };
+        world
+            .apply(Command::Init {
+                cluster_id: ClusterId(7),
+            })
+            .unwrap();
+        world
+            .apply(Command::RaiseLevel {
+                level: FeatureLevel(3),
+            })
+            .unwrap();
+        let config = RingConfig {
+            exclusive: true,
+            kind: RingKind::Cache,
+            slot_bits: 4,
+            replication: Replication { rf: 1, w: 1, r: 1 },
+            safety_window_ms: Some(WINDOW_MS),
+            warm_up: WarmUp::Time { time_ms: 2_000 },
+            soak_ms: 2_000,
+            grace_ms: 0,
+            strategy: if world.one_in(4) {
+                Strategy::Rendezvous
+            } else {
+                Strategy::Slots
+            },
+            ..RingConfig::default()
+        };
+        world
+            .propose(RingCommand::Create {
+                config,
+                accept: true,
+            })
+            .unwrap();
+        for number in 0..5 {
+            let node = Node::new(number, world.new_clock(), world.new_service());
+            world.nodes.push(node);
+            world.connect(number as usize);
+        }
+        let first = Vec::from_iter(world.nodes[..3].iter().map(Node::id));
+        let first = founders(&world.state, &world.name, &first, &world.reports, 0).unwrap();
+        world
+            .propose(bootstrap_command(world.ring(), first, true).unwrap())
+            .unwrap();
+        if world.one_in(2) {
+            world
+                .propose(RingCommand::AutoRemove {
+                    after_ms: Some(1_000),
+                })
+                .unwrap();
+        }
+        world
+    }
+
+    pub fn ring(&self) -> &RingState {
+        &self.state.rings[&self.name]
+    }
+
+    pub fn index(&self, id: &NodeId) -> usize {
+        self.nodes
+            .iter()
+            .position(|node| node.registration.node == *id)
+            .unwrap()
+    }
+
+    pub fn one_in(&mut self, count: u32) -> bool {
+        self.rng.u32(..count) == 0
+    }
+
+    /// Whether an action that is ready happens in this round.
+    fn is_prompt(&mut self) -> bool {
+        self.is_healed || !self.one_in(6)
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Two such clocks differ by less than the 10% that leases allow for.
+    fn new_clock(&mut self) -> Clock {
+        Clock(self.rng.u64(96..=104))
+    }
+
+    pub fn new_service(&mut self) -> Service {
+        Service::new(self.new_id(), self.new_clock())
+    }
+
+    pub fn count(&mut self, row: &str) {
+        *self.seen.entry(row.to_owned()).or_default() += 1;
+    }
+
+    pub fn note(&mut self, row: &str, detail: &dyn std::fmt::Debug) {
+        self.count(row);
+        self.trace
+            .push(format!("{} {row}: {detail:?}", self.now_ms));
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), Rejection> {
+        let effect = self.state.apply(&Entry {
+            wall_ms: self.now_ms,
+            request_id: None,
+            command,
+        });
+        if let Outcome::Rejected(rejection) = effect.outcome {
+            return Err(rejection);
+        }
+        if effect.published.is_some() {
+            self.published = Some(Rc::new(self.ring().clone()));
+        }
+        Ok(())
+    }
+
+    /// Applies a command, and checks the invariants of the state if it is accepted.
+    pub fn propose(&mut self, command: RingCommand) -> Result<(), Rejection> {
+        let (ring, before) = (self.name.clone(), self.published.clone());
+        self.apply(Command::Ring {
+            ring,
+            command: command.clone(),
+        })?;
+        self.note(&variants::name(&command), &command);
+        if let Some(before) = before.filter(|ring| ring.founded) {
+            self.count_kinds(&before, &command);
+            invariants::after_entry(self, &before, &command);
+        }
+        Ok(())
+    }
+
+    fn count_kinds(&mut self, before: &RingState, command: &RingCommand) {
+        let running = before.transition.as_ref();
+        let rolls_back = running.is_some_and(|one| one.step == Step::FlippingBack);
+        let rows = match command {
+            RingCommand::HandOvers(steps) => Vec::from_iter(steps.iter().map(|step| match step {
+                HandOver::Begin { .. } => ("Begin", true),
+                HandOver::Commit { .. } => ("Commit", true),
+                _ => ("batch abort", true),
+            })),
+            RingCommand::Advance { from_step, .. } => {
+                vec![("finished rollback", *from_step == Step::FlippingBack)]
+            }
+            RingCommand::Abort { change } => {
+                let removal = self.ring().changes[change].change.forced_removal();
+                vec![("aborted removal", removal.is_some())]
+            }
+            RingCommand::Reassign { change, .. } => {
+                let dead = self.ring().changes[change].change.vacates();
+                let roles = running.zip(dead);
+                vec![
+                    ("reassignment in a transition", running.is_some()),
+                    (
+                        "reassignment after a switch",
+                        invariants::has_switched(before),
+                    ),
+                    ("reassignment in a rollback", rolls_back),
+                    (
+                        "reassignment of a joiner",
+                        roles.is_some_and(|(one, dead)| one.joining.contains(dead)),
+                    ),
+                    (
+                        "reassignment of a drainer",
+                        roles.is_some_and(|(one, dead)| one.draining.contains(dead)),
+                    ),
+                    (
+                        "reassignment beside another removal",
+                        self.ring().forced_removals().next().is_some(),
+                    ),
+                ]
+            }
+            _ => Vec::new(),
+        };
+        for (row, _) in rows.into_iter().filter(|(_, applies)| *applies) {
+            self.count(row);
+        }
+    }
+
+    pub fn change_leader(&mut self) {
+        self.reports = Reports::default();
+        let streams = self
+            .nodes
+            .iter_mut()
+            .filter_map(|node| node.stream.as_mut());
+        streams.for_each(|stream| stream.is_closed = true);
+    }
+
+    /// Performs one step of a node's handshake, or two if it must register first.
+    fn connect(&mut self, at: usize) {
+        let (now_ms, id) = (self.now_ms, self.nodes[at].id());
+        let hello = Hello {
+            registration: self.nodes[at].registration.clone(),
+            incarnation: self.nodes[at].sidecar.disk.incarnation,
+            empty: true,
+        };
+        match handshake(self.ring(), &hello) {
+            HandshakeAction::Propose(command) => {
+                if self.propose(command).is_ok() {
+                    self.connect(at);
+                }
+            }
+            HandshakeAction::Refuse(Rejection::TakenForDead { .. }) => {
+                self.nodes[at].restart_sidecar(now_ms);
+            }
+            HandshakeAction::Refuse(_) | HandshakeAction::Welcome { discard: true, .. } => {
+                assert!(
+                    !self.ring().members.contains_key(&id),
+                    "member {id} was refused"
+                );
+                self.note("new directory", &id);
+                let birth = self.new_id();
+                self.nodes[at].wipe(birth, now_ms);
+            }
+            HandshakeAction::Welcome { incarnation, .. } => {
+                let node = &mut self.nodes[at];
+                node.sidecar.disk.incarnation = incarnation;
+                node.sidecar.renew(node.clock.at(now_ms));
+                node.stream = Some(Stream::default());
+                self.reports
+                    .hello(id, incarnation, true, node.sidecar.adopted(), now_ms);
+            }
+        }
+    }
+
+    /// The leader takes a node's heartbeats, and responds.
+    fn serve_stream(&mut self, at: usize) {
+        let (ring, node) = (&self.state.rings[&self.name], &mut self.nodes[at]);
+        let id = &node.registration.node;
+        let Some(stream) = node.stream.as_mut().filter(|one| !one.is_closed) else {
+            return;
+        };
+        if stream.to_leader.is_empty() {
+            return;
+        }
+        // A removed incarnation must get no lease, although its removal is no longer pending.
+        let incarnation = ring.registered(id).map(|one| one.incarnation);
+        if ring.is_force_removed(id) || incarnation != Some(node.sidecar.disk.incarnation) {
+            stream.is_closed = true;
+            self.reports.unlink(id);
+            return;
+        }
+        for heartbeat in stream.to_leader.drain(..) {
+            self.reports.set_problem(id, heartbeat.problem, self.now_ms);
+            self.reports.take(id, heartbeat.report, self.now_ms);
+            stream.to_agent.push_back(ToAgent::Ack(heartbeat.sent_ms));
+        }
+        stream
+            .to_agent
+            .extend(self.published.clone().map(ToAgent::View));
+        let orders = directive(&self.state, ring, &mut self.reports, id);
+        stream.to_agent.push_back(ToAgent::Directive(orders));
+    }
+
+    fn control_stream_acts(&mut self, at: usize) {
+        if self.nodes[at].stream.is_none() {
+            self.connect(at);
+        }
+        self.nodes[at].send_heartbeat(self.now_ms);
+        if self.is_prompt() {
+            self.serve_stream(at);
+        }
+        if self.is_prompt() {
+            while (self.is_healed || !self.one_in(12)) && self.nodes[at].receive() {}
+        }
+    }
+
+    /// The service runs some of the calls and leases that are in flight, in any order.
+    fn service_acts(&mut self, at: usize) {
+        for call in std::mem::take(&mut self.nodes[at].calls) {
+            let is_late = !self.nodes[at].sidecar.awaits(call.id);
+            if !self.is_prompt() || (is_late && !self.is_healed && !self.one_in(8)) {
+                self.nodes[at].calls.push(call);
+                continue;
+            }
+            let mut exported = None;
+            if let Hook::Import {
+                source,
+                slots,
+                cursor,
+            } = &call.hook
+            {
+                let source = &self.nodes[self.index(source)];
+                if self.now_ms >= source.faults.service_ms {
+                    exported = source.service.export(slots, cursor.as_deref());
+                }
+            }
+            let reply = self.nodes[at].service.run(&call, exported);
+            self.nodes[at].replies.push((call.id, reply));
+            if is_late && reply.is_none() {
+                self.count("late call refused");
+            }
+            invariants::one_service_per_slot(self);
+        }
+        for grant in std::mem::take(&mut self.nodes[at].grants) {
+            match self.is_prompt() {
+                true => self.nodes[at].service.grant(&grant),
+                false => self.nodes[at].grants.push(grant),
+            }
+        }
+    }
+
+    fn node_acts(&mut self, at: usize) {
+        let (now_ms, faults) = (self.now_ms, &self.nodes[at].faults);
+        let (sidecar_runs, service_runs) =
+            (now_ms >= faults.sidecar_ms, now_ms >= faults.service_ms);
+        if sidecar_runs && now_ms >= faults.partition_ms {
+            self.control_stream_acts(at);
+        }
+        let own_ms = self.nodes[at].clock.at(now_ms);
+        if sidecar_runs {
+            let node = &mut self.nodes[at];
+            node.grants.extend(node.sidecar.grant(own_ms));
+            if service_runs {
+                node.sidecar
+                    .asked_by(&node.service, node.service.clock.at(now_ms));
+            }
+        }
+        for _ in 0..2 {
+            if sidecar_runs && self.is_prompt() {
+                let id = self.new_id();
+                let node = &mut self.nodes[at];
+                for (call, reply) in node.replies.drain(..) {
+                    node.sidecar.replied(call, reply);
+                }
+                node.calls.extend(node.sidecar.next_call(id, own_ms));
+            }
+            if service_runs {
+                self.service_acts(at);
+            }
+        }
+        invariants::one_service_per_slot(self);
+        if service_runs {
+            for (slot, term) in Vec::from_iter(self.nodes[at].service.serving(now_ms)) {
+                if self.is_healed || self.one_in(4) {
+                    invariants::increment(self, at, slot, term);
+                }
+            }
+        }
+    }
+
+    fn leader_acts(&mut self) {
+        if let Some(tick) = tick_due(&self.state, self.now_ms - self.last_tick_ms) {
+            self.apply(tick).unwrap();
+            self.last_tick_ms = self.now_ms;
+        }
+        let Some(command) = next_step(&self.state, &self.name, &mut self.reports, self.now_ms)
+        else {
+            return;
+        };
+        if matches!(command, RingCommand::Change { .. }) {
+            self.count("automatic removal");
+        }
+        if let Err(rejection) = self.propose(command.clone()) {
+            panic!("the leader proposed {command:?}, which was rejected: {rejection}");
+        }
+    }
+
+    pub fn round(&mut self) {
+        // Time passes slowly while slots are sealed, or every batch would time out.
+        self.now_ms += if self.ring().batches.is_empty() {
+            500
+        } else {
+            100
+        };
+        let first = self.rng.usize(..self.nodes.len());
+        for turn in 0..self.nodes.len() {
+            self.node_acts((first + turn) % self.nodes.len());
+        }
+        self.leader_acts();
+    }
+}
