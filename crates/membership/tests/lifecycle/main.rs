@@ -11,6 +11,7 @@ mod availability;
 mod batches;
 mod begin_empty;
 mod conversion;
+mod exclusive;
 mod expiry;
 mod failover;
 mod failures;

@@ -1,0 +1,552 @@
+//! Exclusive rings: what a dead member does to the running changes, and what such a ring refuses.
+
+use std::collections::BTreeSet;
+
+use annulus_membership::{
+    Birth, Change, ChangeId, ChangePhase, Command, Entry, ForcedRemoval, HandOver, Outcome,
+    Registration, Rejection, Report, Reports, RingCommand, RingConfig, RingState, SlotReport,
+    State, WarmUp, bootstrap_command, directive, founders, next_step, tick_due,
+};
+use annulus_ring::{
+    Availability, ClusterId, Endpoint, FeatureLevel, List, MemberState, NodeId, Position,
+    Replication, RingKind, RingName, SlotChange, Step, Strategy, Weight, Zone,
+};
+
+use crate::support::World;
+
+const ROUND_MS: u64 = 200;
+
+fn id(node: &str) -> NodeId {
+    NodeId::new(node).unwrap()
+}
+
+fn config() -> RingConfig {
+    RingConfig {
+        exclusive: true,
+        safety_window_ms: Some(5_000),
+        soak_ms: 1_000,
+        ..World::cache(6, 1, WarmUp::None)
+    }
+}
+
+/// A ring with the members a, b and c and the spare node d, whose services never fail a hook.
+struct Ring {
+    state: State,
+    name: RingName,
+    reports: Reports,
+    silent: BTreeSet<NodeId>,
+    now_ms: u64,
+}
+
+impl Ring {
+    fn uncreated(level: FeatureLevel) -> Self {
+        let mut ring = Self {
+            state: State::new(),
+            name: RingName::new("test").unwrap(),
+            reports: Reports::default(),
+            silent: BTreeSet::new(),
+            now_ms: 0,
+        };
+        ring.apply(Command::Init {
+            cluster_id: ClusterId(7),
+        })
+        .unwrap();
+        ring.apply(Command::RaiseLevel { level }).unwrap();
+        ring
+    }
+
+    fn new() -> Self {
+        let mut ring = Self::uncreated(FeatureLevel(3));
+        ring.propose(RingCommand::Create {
+            config: config(),
+            accept: true,
+        })
+        .unwrap();
+        for (birth, node) in (1..).zip(["a", "b", "c", "d"]) {
+            let registration = Registration {
+                node: id(node),
+                birth: Birth(birth),
+                endpoint: Endpoint::new(format!("{node}:1")).unwrap(),
+                zone: Zone::new("z").unwrap(),
+                weight: Weight::new(100).unwrap(),
+            };
+            ring.propose(RingCommand::Register(registration)).unwrap();
+            let incarnation = ring.get().registered(&id(node)).unwrap().incarnation;
+            let epoch = ring.get().epoch;
+            ring.reports.hello(id(node), incarnation, true, epoch, 0);
+        }
+        let first = founders(
+            &ring.state,
+            &ring.name,
+            &["a", "b", "c"].map(id),
+            &ring.reports,
+            0,
+        );
+        ring.propose(bootstrap_command(ring.get(), first.unwrap(), true).unwrap())
+            .unwrap();
+        ring
+    }
+
+    fn get(&self) -> &RingState {
+        &self.state.rings[&self.name]
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), Rejection> {
+        let entry = Entry {
+            wall_ms: self.now_ms,
+            request_id: None,
+            command,
+        };
+        match self.state.apply(&entry).outcome {
+            Outcome::Applied(_) => Ok(()),
+            Outcome::Rejected(rejection) => Err(rejection),
+        }
+    }
+
+    fn propose(&mut self, command: RingCommand) -> Result<(), Rejection> {
+        self.apply(Command::Ring {
+            ring: self.name.clone(),
+            command,
+        })?;
+        self.state.snapshot(&self.name).unwrap().check().unwrap();
+        Ok(())
+    }
+
+    fn change(&mut self, change: Change) -> ChangeId {
+        let next = self.get().next_change;
+        self.propose(RingCommand::Change {
+            change,
+            expected_layout_epoch: None,
+        })
+        .unwrap();
+        next
+    }
+
+    fn round(&mut self) {
+        self.now_ms += ROUND_MS;
+        let ring = &self.state.rings[&self.name];
+        for node in ring
+            .roster
+            .keys()
+            .filter(|node| !self.silent.contains(*node))
+        {
+            let mut report = Report {
+                adopted: ring.epoch,
+                ..Report::default()
+            };
+            if let Some(transition) = &ring.transition {
+                report
+                    .slots
+                    .extend(transition.target.keys().map(|slot| SlotReport {
+                        slot: *slot,
+                        session: transition.session(),
+                        staged: true,
+                        ..SlotReport::default()
+                    }));
+            }
+            for order in directive(&self.state, ring, &mut self.reports, node).batches {
+                if order.batch.owner == *node {
+                    let terms = order
+                        .batch
+                        .slots
+                        .iter()
+                        .map(|slot| ring.reigns[slot.index()]);
+                    let positions = terms.map(|term| Position::new(term, 0));
+                    report.sealed.insert(order.batch.id, positions.collect());
+                } else if !order.sealed.is_empty() {
+                    report.confirmed.insert(order.batch.id, order.sealed);
+                }
+            }
+            self.reports.take(node, report, self.now_ms);
+        }
+        if tick_due(&self.state, u64::MAX).is_some() {
+            self.apply(Command::Tick {
+                elapsed_ms: ROUND_MS,
+            })
+            .unwrap();
+        }
+        if let Some(command) = next_step(&self.state, &self.name, &mut self.reports, self.now_ms) {
+            self.propose(command).unwrap();
+        }
+    }
+
+    fn until(&mut self, done: impl Fn(&RingState) -> bool) {
+        for _ in 0..2_000 {
+            if done(self.get()) {
+                return;
+            }
+            self.round();
+        }
+        panic!("not reached: {:?}", self.get());
+    }
+
+    fn until_idle(&mut self) {
+        self.until(|ring| {
+            let has_ended = ring.changes.values().all(|record| record.phase.ended());
+            has_ended && ring.transition.is_none() && ring.chain.is_none()
+        });
+    }
+
+    /// Requests a change, and runs until its first batches have switched.
+    fn half_done(&mut self, change: Change) -> ChangeId {
+        let change = self.change(change);
+        let before = self.get().slots.clone();
+        self.until(|ring| ring.slots != before);
+        assert!(!self.get().transition.as_ref().unwrap().target.is_empty());
+        change
+    }
+
+    fn pause(&mut self) {
+        self.propose(RingCommand::Pause {
+            reason: Some("a look".to_owned()),
+        })
+        .unwrap();
+    }
+
+    fn falls_silent(&mut self, node: &str) {
+        self.silent.insert(id(node));
+        self.reports.unlink(&id(node));
+        self.until(|ring| ring.members[&id(node)].availability == Availability::Down);
+    }
+
+    /// Declares a member dead, and confirms that it has stopped.
+    fn declare_dead(&mut self, node: &str) -> ChangeId {
+        self.falls_silent(node);
+        let removal = ForcedRemoval {
+            stopped: Some("seen".to_owned()),
+            ..ForcedRemoval::default()
+        };
+        self.change(Change::Remove {
+            node: id(node),
+            removal,
+        })
+    }
+
+    /// Runs until the epoch that reassigns a dead member's slots.
+    fn dies(&mut self, node: &str) -> ChangeId {
+        let removal = self.declare_dead(node);
+        self.until(|ring| !ring.members.contains_key(&id(node)));
+        assert!(self.get().transition.is_none());
+        removal
+    }
+
+    fn phase(&self, change: ChangeId) -> ChangePhase {
+        self.get().changes[&change].phase.clone()
+    }
+
+    /// Finishes all changes, and checks that exactly these members remain, in balance.
+    fn ends_with(&mut self, members: &[&str]) {
+        self.until_idle();
+        let shares = self.get().shares();
+        assert_eq!(
+            Vec::from_iter(self.get().members.keys().map(NodeId::as_str)),
+            members
+        );
+        for node in members {
+            let owned = shares[&id(node)].1 as usize;
+            assert!(owned.abs_diff(64 / members.len()) <= 1, "{shares:?}");
+        }
+    }
+
+    /// The command that gives all slots of c to `heir`.
+    fn reassign(&self, change: ChangeId, heir: &str) -> RingCommand {
+        let ring = self.get();
+        let [dead, heir] = ["c", heir].map(|node| ring.members[&id(node)].handle);
+        let owned = ring
+            .slots
+            .slots()
+            .filter(|slot| ring.slots.list(*slot)[0] == dead);
+        let lists = owned.map(|slot| SlotChange {
+            slot,
+            to: List::from_slice(&[heir]),
+        });
+        RingCommand::Reassign {
+            change,
+            lists: lists.collect(),
+        }
+    }
+}
+
+fn join() -> Change {
+    Change::Join {
+        node: id("d"),
+        zone: None,
+        weight: None,
+        accept: true,
+    }
+}
+
+fn replace() -> Change {
+    Change::Replace {
+        node: id("c"),
+        by: id("d"),
+        removal: None,
+    }
+}
+
+fn drain(node: &str) -> Change {
+    Change::Drain { node: id(node) }
+}
+
+fn is_unsupported(result: Result<(), Rejection>) -> bool {
+    matches!(result, Err(Rejection::NotForExclusive { .. }))
+}
+
+#[test]
+fn an_abort_moves_the_switched_slots_back_even_during_a_pause() {
+    let mut ring = Ring::new();
+    let before = ring.get().slots.clone();
+    let change = ring.half_done(join());
+    ring.pause();
+    ring.propose(RingCommand::Abort { change }).unwrap();
+    ring.ends_with(&["a", "b", "c"]);
+    assert_eq!(ring.get().slots, before);
+    assert_eq!(ring.phase(change), ChangePhase::Aborted);
+}
+
+#[test]
+fn a_joiner_that_owns_slots_stays_when_another_member_dies() {
+    let mut ring = Ring::new();
+    let change = ring.half_done(join());
+    let removal = ring.dies("c");
+    assert_eq!(
+        [change, removal].map(|one| ring.phase(one)),
+        [ChangePhase::Done, ChangePhase::Done]
+    );
+    assert_eq!(ring.get().members[&id("d")].state, MemberState::Active);
+    ring.ends_with(&["a", "b", "d"]);
+}
+
+#[test]
+fn a_joiner_that_dies_is_refused_and_its_directory_cannot_return() {
+    let mut ring = Ring::new();
+    let change = ring.half_done(join());
+    ring.dies("d");
+    assert!(matches!(
+        ring.phase(change),
+        ChangePhase::Refused(Rejection::JoinerSilent { .. })
+    ));
+    assert!(
+        ring.get().roster[&id("d")]
+            .births
+            .iter()
+            .all(|known| !known.aborted)
+    );
+    ring.ends_with(&["a", "b", "c"]);
+}
+
+#[test]
+fn an_aborted_replacement_becomes_a_drain_when_its_slots_cannot_move_back() {
+    let mut ring = Ring::new();
+    let change = ring.half_done(replace());
+    ring.propose(RingCommand::Abort { change }).unwrap();
+    ring.dies("c");
+    assert_eq!(ring.get().changes[&change].change, drain("d"));
+    ring.ends_with(&["a", "b"]);
+}
+
+#[test]
+fn an_aborted_drain_stays_aborted_when_a_member_dies_during_the_rollback() {
+    let mut ring = Ring::new();
+    let change = ring.half_done(drain("c"));
+    ring.until(|ring| ring.transition.as_ref().unwrap().step == Step::Switched);
+    ring.propose(RingCommand::Abort { change }).unwrap();
+    ring.dies("a");
+    assert_eq!(ring.phase(change), ChangePhase::Aborted);
+    ring.ends_with(&["b", "c"]);
+}
+
+#[test]
+fn a_drain_or_replacement_is_done_when_the_leaving_member_dies() {
+    for (change, members) in [
+        (drain("c"), &["a", "b"][..]),
+        (replace(), &["a", "b", "d"][..]),
+    ] {
+        let mut ring = Ring::new();
+        let change = ring.half_done(change);
+        ring.dies("c");
+        assert_eq!(ring.phase(change), ChangePhase::Done);
+        ring.ends_with(members);
+    }
+}
+
+#[test]
+fn a_drain_or_replacement_continues_as_a_drain_when_another_member_dies() {
+    for (change, members) in [(drain("c"), &["b"][..]), (replace(), &["b", "d"][..])] {
+        let mut ring = Ring::new();
+        let change = ring.half_done(change);
+        ring.pause();
+        ring.dies("a");
+        assert_eq!(ring.get().changes[&change].change, drain("c"));
+        assert_eq!(ring.phase(change), ChangePhase::Queued);
+        ring.propose(RingCommand::Pause { reason: None }).unwrap();
+        ring.ends_with(members);
+    }
+}
+
+#[test]
+fn a_replacement_that_has_not_started_becomes_a_join_when_the_member_dies() {
+    let mut ring = Ring::new();
+    ring.pause();
+    let change = ring.change(replace());
+    ring.dies("c");
+    assert_eq!(ring.get().changes[&change].change, join());
+    ring.propose(RingCommand::Pause { reason: None }).unwrap();
+    ring.ends_with(&["a", "b", "d"]);
+}
+
+#[test]
+fn slots_are_reassigned_only_after_the_safety_window_even_if_the_node_was_seen_stopped() {
+    let mut ring = Ring::new();
+    let removal = ring.declare_dead("c");
+    let declared_ms = ring.now_ms;
+    let early = ring.propose(ring.reassign(removal, "a"));
+    assert!(matches!(early, Err(Rejection::NoWindow { .. })));
+    ring.until(|ring| !ring.members.contains_key(&id("c")));
+    assert!(ring.now_ms - declared_ms >= 6_500);
+}
+
+#[test]
+fn a_reassignment_must_give_all_slots_to_live_members() {
+    let mut ring = Ring::new();
+    let change = ring.declare_dead("c");
+    ring.until(|ring| ring.changes[&change].ran_out);
+    let to_the_dead = ring.propose(ring.reassign(change, "c"));
+    assert!(matches!(to_the_dead, Err(Rejection::BadTarget { .. })));
+    let partial = ring.propose(RingCommand::Reassign {
+        change,
+        lists: Vec::new(),
+    });
+    assert_eq!(partial, Err(Rejection::StaleTarget));
+    ring.propose(ring.reassign(change, "a")).unwrap();
+}
+
+#[test]
+fn a_batch_starts_only_toward_the_target_and_commits_only_with_a_release() {
+    let mut ring = Ring::new();
+    ring.change(replace());
+    ring.until(|ring| ring.transition.is_some());
+    let slot = *ring
+        .get()
+        .transition
+        .as_ref()
+        .unwrap()
+        .target
+        .keys()
+        .next()
+        .unwrap();
+    let begin = |successor: &str| {
+        let (owner, successor) = (id("c"), id(successor));
+        RingCommand::HandOvers(vec![HandOver::Begin {
+            owner,
+            successor,
+            slots: vec![slot],
+        }])
+    };
+    assert!(
+        ring.propose(begin("d")).is_err(),
+        "before the catch-up step"
+    );
+    ring.until(|ring| ring.transition.as_ref().unwrap().step == Step::CatchingUp);
+    assert!(ring.propose(begin("a")).is_err(), "to another node");
+    ring.propose(begin("d")).unwrap();
+    let commit = HandOver::Commit {
+        batch: ring.get().last_batch,
+        sealed: Vec::new(),
+        confirmed: Vec::new(),
+        owner_incarnation: ring.get().members[&id("c")].incarnation,
+        successor_incarnation: ring.get().members[&id("d")].incarnation,
+    };
+    assert!(ring.propose(RingCommand::HandOvers(vec![commit])).is_err());
+}
+
+#[test]
+fn a_transition_that_has_switched_slots_cannot_restart() {
+    let mut ring = Ring::new();
+    ring.half_done(join());
+    ring.falls_silent("d");
+    let transition = ring.get().last_transition;
+    assert!(is_unsupported(
+        ring.propose(RingCommand::Requeue { transition })
+    ));
+    assert!(is_unsupported(ring.propose(RingCommand::Replan {
+        transition,
+        without: id("d")
+    })));
+}
+
+#[test]
+fn an_exclusive_ring_refuses_what_would_bypass_a_release() {
+    let mut ring = Ring::new();
+    let two = Replication { rf: 2, w: 2, r: 1 };
+    let change = |change| RingCommand::Change {
+        change,
+        expected_layout_epoch: None,
+    };
+    for command in [
+        RingCommand::Convert {
+            hash: None,
+            layout: None,
+            double: true,
+        },
+        RingCommand::Repartition {
+            hash: None,
+            seed: Some(1),
+            capable: Vec::new(),
+        },
+        RingCommand::Rebuild {
+            node: id("a"),
+            stopped: None,
+        },
+        change(Change::Replication {
+            to: two,
+            accept: true,
+        }),
+        change(Change::Layout { to: Strategy::Jump }),
+    ] {
+        assert!(is_unsupported(ring.propose(command.clone())), "{command:?}");
+    }
+}
+
+#[test]
+fn an_exclusive_ring_needs_level_three_one_replica_and_a_safety_window() {
+    let create = |level, config| {
+        Ring::uncreated(FeatureLevel(level)).propose(RingCommand::Create {
+            config,
+            accept: true,
+        })
+    };
+    assert!(create(2, config()).is_err());
+    let hits = WarmUp::HitRatio {
+        hit_ratio_permille: 500,
+        limit_ms: 1_000,
+    };
+    for refused in [
+        RingConfig {
+            kind: RingKind::Durable,
+            ..config()
+        },
+        RingConfig {
+            replication: Replication { rf: 2, w: 2, r: 1 },
+            ..config()
+        },
+        RingConfig {
+            strategy: Strategy::Jump,
+            ..config()
+        },
+        RingConfig {
+            safety_window_ms: None,
+            ..config()
+        },
+        RingConfig {
+            warm_up: hits,
+            ..config()
+        },
+        RingConfig {
+            serve_when_isolated: false,
+            ..config()
+        },
+    ] {
+        assert!(is_unsupported(create(3, refused.clone())), "{refused:?}");
+    }
+}
