@@ -1,0 +1,148 @@
+"""Runs the tests of exclusive rings, each case in its own process."""
+
+import argparse
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pause_benchmark
+from counters import LANGUAGES, build_go_counter
+from test_faults import FaultTest
+
+CI_FAULTS = [
+    "freeze_source_service_at_catch_up_then_recover",
+    "kill_target_sidecar_at_gained_then_recover",
+    "frozen_service_cannot_acknowledge_after_reassignment",
+]
+
+EXAMPLES = """examples:
+  tests/exclusive/run                               the cases that CI runs
+  tests/exclusive/run --full 'kill_*_at_release'    part of the fault matrix
+  tests/exclusive/run conformance/go -k Lease       some tests of one case
+  tests/exclusive/run --counter 'ruby counter.rb'   your own middleware
+
+The command of --counter gets a port as its last argument, and must listen on
+127.0.0.1 in that same process. POST / increments the counter that the header X-Key
+names, and GET / reads it. Both respond with
+{"count": 1, "port": 9001, "generation": "1", "term": "5"}. The header X-Sleep-Ms
+delays the handler before it counts. A slot's export is the JSON object {key: count},
+or no bytes if it is empty. The hook prefix is /annulus, and the hold time is 10 s.
+If your middleware copies state in its own way, pass `conformance -k Hook`.
+"""
+
+
+@dataclass(frozen=True)
+class Case:
+    name: str
+    test: str
+    environment: dict[str, str] = field(default_factory=dict)
+
+
+def cases(full: bool, counter: str | None) -> list[Case]:
+    if counter:
+        # Services run in a temporary directory.
+        command = shlex.join(
+            os.path.abspath(word) if os.path.isfile(word) else word
+            for word in shlex.split(counter)
+        )
+        peers = {"ANNULUS_COUNTER": command, "ANNULUS_PEERS": "go"}
+        return [
+            Case("conformance", "test_conformance", peers),
+            Case("interoperation", "test_interoperation", peers),
+        ]
+    methods = unittest.TestLoader().getTestCaseNames(FaultTest)
+    faults = [name.removeprefix("test_") for name in methods] if full else CI_FAULTS
+    return [
+        Case("lifecycle", "test_lifecycle"),
+        *(
+            Case(f"conformance/{name}", "test_conformance", {"ANNULUS_COUNTER": name})
+            for name in LANGUAGES
+        ),
+        *(
+            Case(f"faults/{name}", f"test_faults.FaultTest.test_{name}")
+            for name in faults
+        ),
+        Case("interoperation", "test_interoperation"),
+        Case("checker", "test_history"),
+    ]
+
+
+def run(case: Case, options: list[str]) -> bool:
+    """Deletes the case's logs if it passes."""
+    logs = tempfile.mkdtemp(prefix="annulus-exclusive-")
+    start = time.monotonic()
+    result = subprocess.run(
+        [sys.executable, "-m", "unittest", *options, case.test],
+        env=os.environ | case.environment | {"TMPDIR": logs},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    line = f"{case.name} ({time.monotonic() - start:.1f} s)"
+    if result.returncode == 0:
+        shutil.rmtree(logs)
+        print(f"ok      {line}", flush=True)
+    else:
+        Path(logs, "output.log").write_text(result.stdout)
+        print(f"FAILED  {line}\n{result.stdout}logs are in {logs}\n", flush=True)
+    return result.returncode == 0
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="tests/exclusive/run",
+        description=__doc__,
+        epilog=EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--full", action="store_true", help="include every fault")
+    mode.add_argument("--benchmark", action="store_true", help="measure the pause")
+    mode.add_argument("--counter", metavar="COMMAND", help="test this service")
+    parser.add_argument("--list", action="store_true", help="print the cases' names")
+    parser.add_argument("--jobs", type=int, default=4, help="cases at a time (4)")
+    parser.add_argument("-k", metavar="TEST", help="only tests with this in the name")
+    parser.add_argument("case", nargs="*", help="part of a name; * is a wildcard")
+    arguments = parser.parse_args()
+
+    chosen = [
+        case
+        for case in cases(arguments.full, arguments.counter)
+        if any(fnmatch(case.name, f"*{part}*") for part in arguments.case or [""])
+    ]
+    if not chosen:
+        parser.error("no case matches; see `tests/exclusive/run --full --list`")
+    if arguments.jobs < 1:
+        parser.error(f"--jobs must be at least 1, not {arguments.jobs}")
+    if arguments.list:
+        print(*(case.name for case in chosen), sep="\n")
+        return 0
+    if not arguments.counter and not os.path.isfile(os.getenv("ANNULUS_BIN", "")):
+        parser.error("set ANNULUS_BIN to the path of the annulus binary")
+
+    with tempfile.TemporaryDirectory() as built:
+        if not arguments.counter or any("interop" in case.name for case in chosen):
+            build_go_counter(Path(built))
+        if arguments.benchmark:
+            pause_benchmark.main()
+            return 0
+        options = ["-k", arguments.k] if arguments.k else []
+        with ThreadPoolExecutor(arguments.jobs) as pool:
+            passed = list(pool.map(lambda case: run(case, options), chosen))
+    failed = [case.name for case, ok in zip(chosen, passed, strict=True) if not ok]
+    print(f"{sum(passed)} of {len(chosen)} cases passed", *failed, sep="\nFAILED  ")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
