@@ -1,0 +1,109 @@
+"""Pooled HTTP/1.1 connections to other services. Nothing here retries a request."""
+
+from __future__ import annotations
+
+import asyncio
+from urllib.parse import urlsplit
+
+import h11
+
+CONNECT_TIMEOUT = 2.0
+# Servers close idle connections after 5 s, and a request that met the close is lost.
+IDLE_TIMEOUT = 1.0
+READ_SIZE = 64 * 1024
+
+TRANSPORT_ERRORS = (OSError, asyncio.TimeoutError, h11.ProtocolError)
+
+
+class Connection:
+    def __init__(
+        self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self.address = address
+        self._reader = reader
+        self._writer = writer
+        self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=1 << 20)
+
+    async def send(self, *events: h11.Event) -> None:
+        if self._writer.is_closing():
+            # uvloop would raise RuntimeError.
+            raise ConnectionError("the connection is closed")
+        self._writer.write(b"".join(self._http.send(event) or b"" for event in events))
+        await self._writer.drain()
+
+    async def response(self) -> h11.Response:
+        while not isinstance(event := await self._next_event(), h11.Response):
+            pass
+        return event
+
+    async def read(self) -> bytes:
+        """The next part of the response body, or no bytes at its end."""
+        event = await self._next_event()
+        return bytes(event.data) if isinstance(event, h11.Data) else b""
+
+    async def _next_event(self) -> object:
+        while (event := self._http.next_event()) is h11.NEED_DATA:
+            self._http.receive_data(await self._reader.read(READ_SIZE))
+        if event is h11.PAUSED or isinstance(event, h11.ConnectionClosed):
+            raise ConnectionError("the connection closed before the response")
+        return event
+
+    def is_open(self) -> bool:
+        return not (self._reader.at_eof() or self._writer.is_closing())
+
+    def reset(self) -> bool:
+        """Prepares for another request, if the last exchange ended cleanly."""
+        http = self._http
+        if http.our_state is http.their_state is h11.DONE and not http.trailing_data[0]:
+            http.start_next_cycle()
+            return True
+        return False
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+class Pool:
+    def __init__(self) -> None:
+        self._idle: dict[str, dict[Connection, asyncio.TimerHandle]] = {}
+
+    async def acquire(self, address: str) -> Connection:
+        """Raises one of ``TRANSPORT_ERRORS`` if ``address`` accepts no connection."""
+        while address in self._idle:
+            connection = next(reversed(self._idle[address]))
+            # The timer is late if the process was frozen.
+            fresh = self._remove(connection) > asyncio.get_running_loop().time()
+            if fresh and connection.is_open():
+                return connection
+            connection.close()
+        try:
+            url = urlsplit("//" + address)
+            if not url.hostname or not url.port:
+                raise ValueError(address)
+            opening = asyncio.open_connection(url.hostname, url.port)
+            streams = await asyncio.wait_for(opening, CONNECT_TIMEOUT)
+        except ValueError:
+            raise OSError(f"the address {address!r} is not HOST:PORT") from None
+        return Connection(address, *streams)
+
+    def release(self, connection: Connection) -> None:
+        if not connection.reset():
+            connection.close()
+            return
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(IDLE_TIMEOUT, self._expire, connection)
+        self._idle.setdefault(connection.address, {})[connection] = timer
+
+    def _expire(self, connection: Connection) -> None:
+        self._remove(connection)
+        connection.close()
+
+    def _remove(self, connection: Connection) -> float:
+        """Returns the loop time at which the idle connection expires."""
+        idle = self._idle[connection.address]
+        timer = idle.pop(connection)
+        if not idle:
+            del self._idle[connection.address]
+        expiry = timer.when()
+        timer.cancel()
+        return expiry

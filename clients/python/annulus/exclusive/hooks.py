@@ -1,0 +1,115 @@
+"""Serves the hook protocol of docs/reference/hooks.md."""
+
+from __future__ import annotations
+
+import json
+
+from . import asgi, transfer
+from .connections import Pool
+from .messages import (
+    Fields,
+    HookError,
+    Identity,
+    Node,
+    Routes,
+    decimal,
+    integer,
+    optional_text,
+    text,
+)
+from .state import Ownership, State, now_ms
+
+MAX_BODY = 8 << 20
+MAX_SLOTS = 1024
+MAX_REASON = 200
+
+_ON_SLOTS = ("prepare", "release", "catch_up", "gained", "lost")
+_NAMES = ("attach", "lease", "routes", "export", *_ON_SLOTS)
+
+
+async def serve(
+    state: State,
+    pool: Pool,
+    prefix: str,
+    scope: asgi.Scope,
+    receive: asgi.Receive,
+    send: asgi.Send,
+) -> None:
+    name = asgi.local_path(scope)[len(prefix) + 1 :]
+    try:
+        if name not in _NAMES:
+            raise HookError(404, f"unknown hook {name!r:.60}")
+        if scope["method"] != "POST":
+            await asgi.respond(send, 405, "hooks use POST", [(b"allow", b"POST")])
+            return
+        body = Fields.parse(await _read_body(receive))
+        result: dict[str, object] = {}
+        if name == "export":
+            await transfer.serve_export(state, body, send)
+            return
+        if name == "lease":
+            result = _lease(state, body)
+        elif name == "routes":
+            state.update_routes(Routes.parse(body))
+        elif name == "attach":
+            result = await _attach(state, body)
+        else:
+            result = await _on_slots(state, pool, prefix, name, body)
+    except HookError as error:
+        reason = str(error).encode(errors="replace")[:MAX_REASON]
+        await asgi.respond(send, error.status, reason.decode(errors="ignore"))
+        return
+    await asgi.respond(send, 200, json.dumps(result), content_type=b"application/json")
+
+
+async def _read_body(receive: asgi.Receive) -> bytes:
+    body = bytearray()
+    while True:
+        message = await receive()
+        if message["type"] != "http.request":
+            raise HookError(400, "the body is incomplete")
+        body += message.get("body", b"")
+        if len(body) > MAX_BODY:
+            raise HookError(400, f"the body is larger than {MAX_BODY >> 20} MiB")
+        if not message.get("more_body"):
+            return bytes(body)
+
+
+def _lease(state: State, body: Fields) -> dict[str, object]:
+    now = now_ms()
+    if body.get("instance", optional_text) == state.instance:
+        # This instance cannot have asked at a time that is still to come.
+        asked = integer("asked_ms", body.raw.get("asked_ms"), now + 1)
+        state.extend_lease(asked + body.get("lease_ms", integer))
+    return {"instance": state.instance, "session": state.session, "now_ms": now}
+
+
+async def _attach(state: State, body: Fields) -> dict[str, object]:
+    identity = Identity.parse(body)
+    slots = body.slots(identity.slot_bits, 1 << identity.slot_bits)
+    session = await state.attach(identity, body.per_slot("terms", decimal, slots))
+    return {"instance": state.instance, "session": session}
+
+
+async def _on_slots(
+    state: State, pool: Pool, prefix: str, name: str, body: Fields
+) -> dict[str, object]:
+    session = body.get("session", text)
+    slot_bits = state.check_session(session).slot_bits
+    slots = body.slots(slot_bits, MAX_SLOTS)
+    if name == "release":
+        await state.release(session, slots)
+        return {"cursor": state.instance}
+    if name == "gained":
+        generation = body.get("generation", decimal)
+        terms = body.per_slot("terms", decimal, slots)
+        gained = [Ownership(slot, generation, term) for slot, term in terms.items()]
+        reassigned = set(body.indexes("reassigned", 1 << slot_bits))
+        await state.gain(session, gained, reassigned)
+    elif name == "lost":
+        await state.lose(session, slots)
+    else:
+        source = body.get("source", Node.parse)
+        cursor = body.get("cursor", optional_text) if name == "catch_up" else None
+        await transfer.copy_slots(state, pool, prefix, session, source, slots, cursor)
+    return {}

@@ -1,0 +1,224 @@
+"""The public API, and the path of an application's request."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+
+from . import asgi, hooks
+from .asgi import App, Message, Receive, Scope, Send
+from .connections import Pool
+from .forward import forward
+from .state import Admission, Callbacks, Ownership, State, log
+from .tasks import to_completion
+
+_ownership: ContextVar[Ownership] = ContextVar("annulus.exclusive.ownership")
+
+
+def ownership() -> Ownership:
+    """The slot and fencing token of the current request.
+
+    Works in async and sync handlers, dependencies and background tasks. Raises
+    ``LookupError`` anywhere else, including in a request without a key.
+    """
+    try:
+        return _ownership.get()
+    except LookupError:
+        raise LookupError(
+            "ownership() needs a request that ExclusiveMiddleware admitted: check that "
+            "the middleware is installed and that its key function returned a key"
+        ) from None
+
+
+class Slots:
+    """The slots of this process, and the callbacks that move one slot's state.
+
+    ``export(slot)`` returns the state as bytes, or ``b""`` if there is none.
+    ``import_(slot, data)`` loads it, after ``drop(slot)`` has deleted the old state.
+    ``drop`` is also called for slots without state. An exception fails the hook, which
+    the sidecar retries.
+
+    An ``async def`` callback runs on the event loop and must not block it. Any other
+    callback runs in a thread. A slot's callbacks never overlap with each other or with
+    its requests, so state that is kept by slot needs no lock against them.
+
+    The exception is an async ``export``, which may run while the slot has requests in
+    flight. It is safe if the handlers are async too and it reads the state without an
+    ``await``. If handlers run in threads, use a plain ``def``: the slot's new requests
+    are then held while it runs, and it first waits up to 2 s for those in flight.
+    """
+
+    def __init__(
+        self,
+        *,
+        export: Callable[[int], bytes | Awaitable[bytes]] | None = None,
+        import_: Callable[[int, bytes], object] | None = None,
+        drop: Callable[[int], object] | None = None,
+    ) -> None:
+        self._callbacks = Callbacks(export, import_, drop)
+        for name, callback in vars(self._callbacks).items():
+            if callback is not None and not callable(callback):
+                raise TypeError(f"{name} must be a function, found {callback!r}")
+        self._state = State(self._callbacks)
+        self._pool = Pool()
+
+    def served(self) -> dict[int, Ownership]:
+        """The slots that are served now: none while the lease is expired.
+
+        Any thread may call this. The result does not delay a handover, so work outside
+        a request must pass the fencing token to the store that it writes to.
+        """
+        state = self._state
+        served = state.served.copy()
+        return served if state.pid == os.getpid() and state.leased() else {}
+
+    def _in_this_process(self) -> tuple[State, Pool]:
+        # A forked child is a new instance, without the parent's lease or connections.
+        if self._state.pid != os.getpid():
+            self._state, self._pool = State(self._callbacks), Pool()
+        return self._state, self._pool
+
+
+class ExclusiveMiddleware:
+    """Runs each request on the one process that owns its key's slot.
+
+    ``key`` maps an ASGI scope to the request's key (a string is encoded as UTF-8), or
+    to None if the request bypasses the middleware. ``prefix`` is the sidecar's
+    ``--hooks`` path. ``hold`` is how many seconds a request may wait for an owner.
+
+    A request is in flight, and delays its slot's handover, until ``app`` returns. That
+    includes streamed responses and Starlette's background tasks, but not tasks that the
+    handler starts itself. Handlers are never cancelled. A WebSocket with a key is
+    refused with 403, because it would block the handover for as long as it is open.
+
+    Needs asyncio, and one process with one event loop for each service address.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        *,
+        key: Callable[[Scope], str | bytes | None],
+        slots: Slots | None = None,
+        prefix: str = "/annulus",
+        hold: float = 10.0,
+    ) -> None:
+        if not callable(key):
+            raise TypeError(f"key must be a function of the ASGI scope, found {key!r}")
+        if not prefix.startswith("/") or not prefix.strip("/"):
+            raise ValueError(f"prefix must be a path like '/annulus', found {prefix!r}")
+        if not 0 <= hold < math.inf:
+            raise ValueError(f"hold must be 0 or more seconds, found {hold!r}")
+        self.app = app
+        self.slots = slots or Slots()
+        self._key = key
+        self._prefix = prefix.rstrip("/")
+        self._hold = hold
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        kind = scope["type"]
+        if kind == "http" and asgi.local_path(scope).startswith(self._prefix + "/"):
+            state, pool = self.slots._in_this_process()
+            await hooks.serve(state, pool, self._prefix, scope, receive, send)
+            return
+        key = self._key(scope) if kind in ("http", "websocket") else None
+        if key is None:
+            await self.app(scope, receive, send)
+        elif not isinstance(key, (str, bytes)):
+            raise TypeError(f"key must return str, bytes or None, found {key!r:.60}")
+        elif kind == "websocket":
+            log.warning("refused a WebSocket at %r, as it has a key", scope["path"])
+            await receive()
+            await send({"type": "websocket.close", "code": 1008})
+        else:
+            encoded = key.encode() if isinstance(key, str) else key
+            await self._route(encoded, scope, receive, send)
+
+    async def _route(
+        self, key: bytes, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        state, pool = self.slots._in_this_process()
+        deadline = time.monotonic() + self._hold
+        while True:
+            if state.identity is None:
+                reason = "no sidecar has attached to this service"
+            elif admission := state.admit(slot := state.identity.slot(key)):
+                await _Handler(state, admission, receive, send).run(self.app, scope)
+                return
+            elif slot in state.served and state.leased():
+                reason = f"slot {slot} is being exported"
+            elif _sender_version(scope) > state.routes.version:
+                reason = "the request's epoch is newer than this node's routes"
+            elif owner := state.other_owner(slot):
+                await forward(pool, owner, state.routes, scope, receive, send)
+                return
+            elif state.leased():
+                reason = f"slot {slot} is being handed over, or has no owner yet"
+            else:
+                reason = "this node's lease has expired"
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                await asgi.refuse(send, f"{reason} (waited {self._hold:g} s)")
+                return
+            await state.changed(remaining)
+
+
+def _sender_version(scope: Scope) -> tuple[int, int]:
+    generation = asgi.number_header(scope, b"annulus-generation", 0)
+    return generation, asgi.number_header(scope, b"annulus-epoch", 0)
+
+
+class _Handler:
+    """Runs an admitted request, and checks ownership again before the response."""
+
+    def __init__(
+        self, state: State, admission: Admission, receive: Receive, send: Send
+    ) -> None:
+        self._state = state
+        self._admission = admission
+        self._server_receive = receive
+        self._server_send = send
+        # The application sees a client that has gone, and its response is discarded.
+        self._disconnected = False
+        self._interrupted = False
+
+    async def run(self, app: App, scope: Scope) -> None:
+        try:
+            await to_completion(self._run(app, scope))
+        finally:
+            self._disconnected = True
+
+    async def _run(self, app: App, scope: Scope) -> None:
+        _ownership.set(self._admission.ownership)
+        try:
+            await app(scope, self._receive, self._send)
+        except Exception:
+            # Frameworks translate the error from `_send` into types of their own.
+            if not self._interrupted:
+                raise
+            log.debug("a discarded response ended with an error", exc_info=True)
+        finally:
+            self._state.finish(self._admission)
+
+    async def _receive(self) -> Message:
+        if self._disconnected:
+            return {"type": "http.disconnect"}
+        return await self._server_receive()
+
+    async def _send(self, message: Message) -> None:
+        if self._disconnected:
+            if message.get("more_body"):
+                self._interrupted = True
+                raise ConnectionAbortedError("the response was discarded")
+        elif message["type"] == "http.response.start" and (
+            self._admission.revoked or not self._state.leased()
+        ):
+            self._disconnected = True
+            slot = self._admission.ownership.slot
+            reason = f"ownership of slot {slot} ended while the request was running"
+            await asgi.respond(self._server_send, 502, reason)
+        else:
+            await self._server_send(message)

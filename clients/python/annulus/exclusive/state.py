@@ -1,0 +1,302 @@
+"""The session, lease, routes and slots of one process.
+
+Everything runs on one event loop, so the code between two awaits is atomic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+import sys
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import asdict, dataclass
+
+from .messages import HookError, Identity, Node, Routes
+from .tasks import invoke, is_async, to_completion
+
+log = logging.getLogger("annulus.exclusive")
+
+# The sidecar allows a batch as long, so a slower request also prevents the handover.
+EXPORT_DRAIN_TIMEOUT = 2.0
+
+
+def now_ms() -> int:
+    """The lease clock, which counts system sleep on Linux and macOS."""
+    if sys.platform == "linux":
+        nanoseconds = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+    elif sys.platform == "darwin":
+        nanoseconds = time.clock_gettime_ns(time.CLOCK_MONOTONIC)
+    else:
+        nanoseconds = time.monotonic_ns()
+    return nanoseconds // 1_000_000
+
+
+@dataclass(frozen=True)
+class Ownership:
+    """A slot that this process serves. (generation, term) is its fencing token."""
+
+    slot: int
+    generation: int
+    term: int
+
+
+@dataclass(eq=False)
+class Admission:
+    """A request in flight. Once ``revoked``, it must not be acknowledged."""
+
+    ownership: Ownership
+    revoked: bool = False
+
+
+@dataclass(frozen=True)
+class Callbacks:
+    export: Callable[[int], object] | None
+    import_: Callable[[int, bytes], object] | None
+    drop: Callable[[int], object] | None
+
+
+class State:
+    def __init__(self, callbacks: Callbacks) -> None:
+        self.pid = os.getpid()
+        self.instance = secrets.token_hex(16)
+        self.session = ""
+        self.identity: Identity | None = None
+        self.routes = Routes(0, 0, [])
+        self.served: dict[int, Ownership] = {}
+        # Of the last import, for slots that were not served or deleted since.
+        self.digests: dict[int, str] = {}
+        self._callbacks = callbacks
+        self._sessions = 0
+        self._lease_end_ms = 0
+        # The term that a slot's state belongs to. None: a copy, or partly deleted.
+        self._state_terms: dict[int, int | None] = {}
+        self._in_flight: dict[int, set[Admission]] = {}
+        # The lock that `attach` waits for: the slot being imported or deleted.
+        self._changing: int | None = None
+        self._exporting: set[int] = set()
+        # Slots that admit no request because a thread is exporting them.
+        self._paused: set[int] = set()
+        self._waiters: set[asyncio.Future[None]] = set()
+
+    async def changed(self, timeout: float | None = None) -> None:
+        """Returns when the state may have changed, or after ``timeout`` seconds."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.add(waiter)
+        try:
+            await asyncio.wait([waiter], timeout=timeout)
+        finally:
+            self._waiters.discard(waiter)
+
+    def _notify(self) -> None:
+        while self._waiters:
+            self._waiters.pop().set_result(None)
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self.changed()
+
+    async def _until_in_session(
+        self, session: str, condition: Callable[[], bool]
+    ) -> None:
+        await self._until(lambda: session != self.session or condition())
+        self.check_session(session)
+
+    # Lease and routes
+
+    def leased(self) -> bool:
+        return now_ms() < self._lease_end_ms
+
+    def extend_lease(self, end_ms: int) -> None:
+        self._lease_end_ms = max(self._lease_end_ms, end_ms)
+        self._notify()
+
+    def update_routes(self, routes: Routes) -> None:
+        if routes.version >= self.routes.version:
+            self.routes = routes
+            self._notify()
+
+    # Requests
+
+    def admit(self, slot: int) -> Admission | None:
+        """Counts a request as in flight until ``finish``, if it may run now."""
+        if slot not in self.served or slot in self._paused or not self.leased():
+            return None
+        admission = Admission(self.served[slot])
+        self._in_flight.setdefault(slot, set()).add(admission)
+        return admission
+
+    def finish(self, admission: Admission) -> None:
+        slot = admission.ownership.slot
+        self._in_flight[slot].remove(admission)
+        if not self._in_flight[slot]:
+            del self._in_flight[slot]
+            if slot not in self.served or slot in self._paused:
+                self._notify()
+
+    def other_owner(self, slot: int) -> Node | None:
+        """The node to which the routes send the slot, unless that is this node."""
+        owners, identity = self.routes.owners, self.identity
+        if identity is None or len(owners) != 1 << identity.slot_bits:
+            return None
+        return None if owners[slot].name == identity.node else owners[slot]
+
+    # Hooks
+
+    def check_session(self, session: str) -> Identity:
+        if self.identity is None or session != self.session:
+            raise HookError(
+                409, f"session {session!r:.60} is not the current one, {self.session!r}"
+            )
+        return self.identity
+
+    def check_not_served(self, slots: Iterable[int]) -> None:
+        for slot in slots:
+            if slot in self.served:
+                raise HookError(409, f"slot {slot} is being served")
+
+    def check_released(self, slots: Iterable[int]) -> None:
+        for slot in slots:
+            self.check_not_served([slot])
+            if slot in self._in_flight:
+                raise HookError(409, f"slot {slot} has a request in flight")
+
+    async def attach(self, identity: Identity, terms: dict[int, int]) -> str:
+        first = asdict(self.identity or identity)
+        for name, value in asdict(identity).items():
+            if value != first[name]:
+                raise HookError(
+                    409,
+                    f"{name} is {value!r:.50}, but was {first[name]!r:.50} at the "
+                    "first attach: restart the service to change it",
+                )
+        self.identity = identity
+        self._sessions += 1
+        session = self.session = f"{self.instance}-{self._sessions}"
+        for slot, owned in list(self.served.items()):
+            if terms.get(slot) != owned.term:
+                del self.served[slot]
+        # This covers released slots too: their requests may outlast the term.
+        for slot, admissions in self._in_flight.items():
+            if terms.get(slot) != self._state_terms.get(slot):
+                for admission in admissions:
+                    admission.revoked = True
+        self._notify()
+        await self._until(lambda: self._changing is None)
+        return session
+
+    async def release(self, session: str, slots: list[int]) -> None:
+        self.check_session(session)
+        for slot in slots:
+            self.served.pop(slot, None)
+        self._notify()
+        await self._until_in_session(
+            session, lambda: self._in_flight.keys().isdisjoint(slots)
+        )
+
+    async def gain(
+        self, session: str, gained: list[Ownership], reassigned: set[int]
+    ) -> None:
+        outdated = [
+            owned.slot
+            for owned in gained
+            if owned.slot in reassigned
+            and self._state_terms.get(owned.slot, owned.term) != owned.term
+        ]
+        await self.lose(session, outdated)
+        await self._until_in_session(session, lambda: self._changing is None)
+        for owned in gained:
+            self.served[owned.slot] = owned
+            self._state_terms[owned.slot] = owned.term
+            self.digests.pop(owned.slot, None)
+        self._notify()
+
+    async def lose(self, session: str, slots: list[int]) -> None:
+        self.check_session(session)
+        for slot in slots:
+            self.served.pop(slot, None)
+            for admission in self._in_flight.get(slot, ()):
+                admission.revoked = True
+        self._notify()
+        for slot in slots:
+            await self.replace(session, slot, b"", None)
+
+    async def replace(
+        self, session: str, slot: int, data: bytes, digest: str | None
+    ) -> None:
+        """Deletes the slot's state, then imports ``data`` unless it is empty."""
+
+        def idle() -> bool:
+            in_use = slot in self._in_flight or slot in self._exporting
+            return slot in self.served or (self._changing is None and not in_use)
+
+        await self._until_in_session(session, idle)
+        self.check_not_served([slot])
+        if data and self._callbacks.import_ is None:
+            raise HookError(500, f"slot {slot} has state, but import_ is not set")
+        self._changing = slot
+        self._state_terms[slot] = None
+        self.digests.pop(slot, None)
+        await to_completion(self._replace(slot, data, digest))
+
+    async def _replace(self, slot: int, data: bytes, digest: str | None) -> None:
+        try:
+            await _call("drop", self._callbacks.drop, slot)
+            if data:
+                await _call("import", self._callbacks.import_, slot, data)
+            if digest is not None:
+                self.digests[slot] = digest
+        finally:
+            self._changing = None
+            self._notify()
+
+    async def export(self, slot: int) -> bytes:
+        if self._callbacks.export is None:
+            return b""
+        await self._until(
+            lambda: self._changing != slot and slot not in self._exporting
+        )
+        self._exporting.add(slot)
+        return await to_completion(self._export(slot, self._callbacks.export))
+
+    async def _export(self, slot: int, export: Callable[[int], object]) -> bytes:
+        try:
+            if not is_async(export):
+                await self._pause(slot)
+            data = await _call("export", export, slot)
+        finally:
+            self._exporting.remove(slot)
+            self._paused.discard(slot)
+            self._notify()
+        if not isinstance(data, (bytes, bytearray, memoryview)):
+            found = type(data).__name__
+            raise HookError(500, f"export of slot {slot} returned {found}, not bytes")
+        return bytes(data)
+
+    async def _pause(self, slot: int) -> None:
+        """Keeps handlers away from a slot whose state a thread is about to read."""
+        self._paused.add(slot)
+        drained = self._until(lambda: slot not in self._in_flight)
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(drained, EXPORT_DRAIN_TIMEOUT)
+        if slot in self._in_flight:
+            raise HookError(
+                503,
+                f"cannot export slot {slot}: a request is still in flight after "
+                f"{EXPORT_DRAIN_TIMEOUT:g} s",
+            )
+
+
+async def _call(
+    name: str, callback: Callable[..., object] | None, slot: int, *args: object
+) -> object:
+    if callback is None:
+        return None
+    try:
+        return await invoke(callback, slot, *args)
+    except Exception as error:
+        log.exception("%s of slot %d failed", name, slot)
+        raise HookError(500, f"{name} of slot {slot} failed: {error!r:.150}") from error
