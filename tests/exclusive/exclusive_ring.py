@@ -35,10 +35,14 @@ class Daemon:
 
     def restart(self) -> None:
         self.process = self._processes.spawn(self._name, self.port, self._command)
+        if self.link:
+            self.link.listen()
 
     def kill(self) -> None:
         self.process.kill()
         self.process.wait()
+        if self.link:
+            self.link.close()
 
 
 class Node:
@@ -70,7 +74,6 @@ class Ring:
             self._start(server, f"serve --id {number} --data-dir server-{number}")
         self.run("cluster init")
         self.run(f"ring create {RING} --exclusive {flags}")
-        processes.callback(self._log_state)
 
     def _command(self, line: str) -> list[str]:
         return [self._binary, *line.split(), "--endpoints", ",".join(self._endpoints)]
@@ -91,8 +94,7 @@ class Ring:
             log.write(f"$ annulus {line}\n{result.stdout}{result.stderr}")
         return result
 
-    def _log_state(self) -> None:
-        """The sidecars have been killed by now, but the leader has not yet noticed."""
+    def log_state(self) -> None:
         for line in ["status", f"change list {RING}", "audit"]:
             self._execute(f"{line} --timeout 1s")
 
@@ -119,17 +121,17 @@ class Ring:
     def bootstrap(self, *names: str) -> None:
         """Returns once the services have been told to serve every slot."""
 
-        def ready() -> bool:
+        def connected() -> bool:
             nodes = self.show()["nodes"]
-            return {node["node"] for node in nodes if node["ready"]} == set(self.nodes)
+            return {node["node"] for node in nodes if node["linked"]} == set(self.nodes)
 
         def serving() -> bool:
             gained = (self.nodes[name].hooks.slots("gained") for name in names)
             return sum(map(len, gained)) == slots
 
-        wait_until("the sidecars to connect", ready)
+        wait_until("the sidecars to connect", connected)
         self.run(f"ring bootstrap {RING} {' '.join(names)}")
-        slots = 1 << self.show()["slot_bits"]
+        slots = 1 << int(self.show()["slot_bits"])
         wait_until("the services to gain their slots", serving)
 
     def start_haproxy(self) -> int:

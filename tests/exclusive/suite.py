@@ -73,6 +73,7 @@ def cases(full: bool, counter: str | None) -> list[Case]:
         ),
         Case("interoperation", "test_interoperation"),
         Case("checker", "test_history"),
+        Case("tcp-link", "test_tcp_link"),
     ]
 
 

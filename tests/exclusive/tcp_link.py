@@ -32,8 +32,13 @@ class Link:
         self._healed = threading.Event()
         self._healed.set()
         self._only: int | None = None
+        self._listener: socket.socket | None = None
+
+    def listen(self) -> None:
         self._listener = socket.create_server((HOST, self.port), backlog=256)
-        threading.Thread(target=self._accept, daemon=True).start()
+        threading.Thread(
+            target=self._accept, args=[self._listener], daemon=True
+        ).start()
 
     def cut(self, only: int | None = None) -> None:
         """Cuts off every caller, or only the process with this ID.
@@ -47,14 +52,17 @@ class Link:
         self._healed.set()
 
     def close(self) -> None:
+        """Refuses connections until the next `listen`, as a dead target would."""
         self.heal()
-        self._listener.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
+        if self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)
+            self._listener.close()
+            self._listener = None
 
-    def _accept(self) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         with suppress(OSError):
             while True:
-                caller, (_, port) = self._listener.accept()
+                caller, (_, port) = listener.accept()
                 threading.Thread(
                     target=self._serve, args=[caller, port], daemon=True
                 ).start()

@@ -36,6 +36,7 @@ class FaultTest(unittest.TestCase):
         processes = self.enterContext(LoggedProcesses("faults"))
         flags = f"--slot-bits {SLOT_BITS} --safety-window 5s --soak 10m"
         ring = self.ring = Ring(processes, 1, flags, linked=True)
+        self.addCleanup(ring.log_state)
         counters = iter((["go", "node", "python"] * 2)[languages:])
         self.source = ring.add("n1", next(counters))
         self.target = ring.add("n2", next(counters), weight=200)
@@ -131,15 +132,16 @@ class FaultTest(unittest.TestCase):
             time.sleep(OUTAGE)
             end_fault()
         wait_until("the join to end", partial(self.end_soak, change))
-        ring.finish(change, [0, 1] if ending == "remove" else [0])
+        # A removal may abort or refuse the join.
+        ring.finish(change, [0, 1, 3] if ending == "remove" else [0])
         killed = fault == "kill" and daemon is node.service
         self.verify(node if killed or ending == "remove" else None)
 
     def end_soak(self, change: str) -> bool:
         """Ends the soak if it has begun. Returns whether the change has ended."""
         self.ring.run(f"node settle {RING}", [0, 3])
-        [state] = self.ring.run(f"change show {RING} {change}")["changes"]
-        return state["state"] not in ("queued", "running")
+        state = self.ring.run(f"change show {RING} {change}")["state"]
+        return state not in ("queued", "running")
 
     def start_with_reassignment(self) -> None:
         self.start()

@@ -76,6 +76,7 @@ class LifecycleTest(unittest.TestCase):
     def start(self) -> None:
         processes = self.enterContext(LoggedProcesses("lifecycle"))
         ring = self.ring = Ring(processes, 3, "--soak 1s")
+        self.addCleanup(ring.log_state)
         for name, counter in [("n1", "go"), ("n2", "python"), ("n3", "node")]:
             ring.add(name, counter)
         # A low weight keeps each change to about 20 batches.
