@@ -1,0 +1,103 @@
+package exclusive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"net/http/httputil"
+	"net/url"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	dialTimeout = 2 * time.Second
+	// Servers close idle connections after 5 s. A request that meets such a close would have an unknown outcome.
+	idleTimeout      = time.Second
+	idleConnsPerPeer = 256
+)
+
+// connectedKey is the context key of a forwarded request's flag, which is set once it has had a connection.
+type connectedKey struct{}
+
+func newTransport() *http.Transport {
+	return &http.Transport{
+		// Transport resends a GET whose reused connection broke, and has no option against that. It does ask for the
+		// proxy before each attempt.
+		Proxy: func(r *http.Request) (*url.URL, error) {
+			if connected, ok := r.Context().Value(connectedKey{}).(*atomic.Bool); ok && connected.Load() {
+				return nil, errors.New("the connection broke")
+			}
+			return nil, nil
+		},
+		DialContext:         (&net.Dialer{Timeout: dialTimeout}).DialContext,
+		IdleConnTimeout:     idleTimeout,
+		MaxIdleConnsPerHost: idleConnsPerPeer,
+		DisableCompression:  true,
+	}
+}
+
+func (s *Service) forward(w http.ResponseWriter, r *http.Request, to *Forward) {
+	var connected atomic.Bool
+	ctx := httptrace.WithClientTrace(context.WithValue(r.Context(), connectedKey{}, &connected),
+		&httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }})
+	r = r.WithContext(ctx)
+	body := &watchedBody{ReadCloser: r.Body}
+	if r.ContentLength != 0 {
+		r.Body = body
+	}
+	proxy := httputil.ReverseProxy{
+		Transport:     s.transport,
+		FlushInterval: -1,
+		Rewrite: func(p *httputil.ProxyRequest) {
+			p.Out.URL.Scheme, p.Out.URL.Host = "http", to.Address
+			// ReverseProxy has removed these, but the owner must see the request as it arrived.
+			p.Out.URL.RawQuery = p.In.URL.RawQuery
+			for _, name := range [...]string{"Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto"} {
+				if values, ok := p.In.Header[name]; ok {
+					p.Out.Header[name] = values
+				}
+			}
+			// The server fills in this map when the body ends.
+			p.Out.Trailer = p.In.Trailer
+			p.Out.Header.Set(HeaderGeneration, to.Generation)
+			p.Out.Header.Set(HeaderEpoch, to.Epoch)
+			p.Out.Header.Set(HeaderHops, to.Hops)
+		},
+		ModifyResponse: func(response *http.Response) error {
+			response.Header.Set(HeaderEpoch, to.Epoch)
+			if r.ProtoMajor == 1 && r.ContentLength != 0 && !body.ended.Load() {
+				// The owner responds while it reads. The server would discard the rest of the body to reuse the connection.
+				_ = http.NewResponseController(w).EnableFullDuplex()
+				response.Header.Set("Connection", "close")
+			}
+			return nil
+		},
+		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
+			w.Header().Set(HeaderEpoch, to.Epoch)
+			if connected.Load() {
+				http.Error(w, fmt.Sprintf("the owner %s did not respond (%v): the request may have been applied", to.Node, err), http.StatusBadGateway)
+			} else {
+				refuse(w, fmt.Errorf("cannot connect to the owner %s (%v): %w", to.Node, err, ErrUnavailable))
+			}
+		},
+	}
+	proxy.ServeHTTP(w, r)
+}
+
+type watchedBody struct {
+	io.ReadCloser
+	ended atomic.Bool
+}
+
+func (b *watchedBody) Read(data []byte) (int, error) {
+	n, err := b.ReadCloser.Read(data)
+	if err == io.EOF {
+		b.ended.Store(true)
+	}
+	return n, err
+}
