@@ -1,0 +1,53 @@
+import type { IncomingMessage, ServerResponse } from 'node:http';
+
+import type { Key } from './index.js';
+
+/** Callbacks may return promises. The application keeps its state by slot. */
+export interface ExclusiveOptions<Request extends IncomingMessage = IncomingMessage> {
+  /** The request's key, or null or undefined to bypass the middleware. Must not read the body. */
+  key(request: Request): Key | null | undefined | Promise<Key | null | undefined>;
+  /** Serializes one slot; nothing if it is empty. During the bulk copy, the slot's requests still run. */
+  export?(slot: number): Exported | Promise<Exported>;
+  /** Loads one slot's exported bytes, which are never empty. `drop` runs first. */
+  import?(slot: number, bytes: Buffer): unknown;
+  /** Deletes one slot's state, if it has any. */
+  drop?(slot: number): unknown;
+  /** The sidecar's `--hooks` path. Default `/annulus`. */
+  prefix?: string;
+  /** Longest wait of a request for a handover or a lease. Default 10,000. */
+  holdMs?: number;
+  /**
+   * How long a request stays in flight after its client has left, if its handler returned no promise and never
+   * ends the response. Default 60,000.
+   */
+  abandonMs?: number;
+}
+
+/** Strings are encoded as UTF-8. */
+export type Exported = Uint8Array | string | null | undefined;
+
+/** The slot of an admitted request. (`generation`, `term`) is its fencing token. */
+export interface Ownership {
+  readonly slot: number;
+  readonly generation: bigint;
+  readonly term: bigint;
+}
+
+/** Serves the hooks of an exclusive ring, and admits, holds or forwards requests. Create one per process. */
+export class Exclusive<Request extends IncomingMessage = IncomingMessage> {
+  /** Throws `TypeError` or `RangeError` for an invalid option. */
+  constructor(options: ExclusiveOptions<Request>);
+  /**
+   * Wraps a `node:http` handler. A request is in flight until the handler's promise, if any, has settled and its
+   * response has ended. An error in the handler or in `key` is logged and gives 500.
+   */
+  wrap<Response extends ServerResponse>(
+    handler: (request: Request, response: Response) => unknown,
+  ): (request: Request, response: Response) => void;
+  /** For Express and Connect, before any body parser. A request is in flight until a handler ends its response. */
+  readonly middleware: (request: Request, response: ServerResponse, next: (error?: unknown) => void) => void;
+  /** Undefined for a request that had no key. */
+  ownership(request: IncomingMessage): Ownership | undefined;
+  /** The slots that are served now, ascending; none without a lease. O(slots log slots). */
+  servedSlots(): number[];
+}
