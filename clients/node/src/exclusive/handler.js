@@ -56,7 +56,9 @@ function endOf(response, closed) {
     Object.defineProperty(response, 'end', {
       configurable: true,
       get: () => end,
-      set: (replacement) => (end = observed(replacement, () => closed.then(resolve))),
+      set(replacement) {
+        end = observed(replacement, () => closed.then(resolve));
+      },
     });
     // A stream that is piped to a closed response never ends it.
     response.on('unpipe', () => (response.destroyed || response.writableEnded) && resolve(null));
