@@ -12,7 +12,7 @@ import time
 import unittest
 from collections.abc import Callable
 from contextlib import closing
-from typing import ClassVar
+from functools import cache
 
 from annulus import hashes
 from counters import LoggedProcesses
@@ -27,24 +27,22 @@ HOLD_TIME = 10
 SLOT_HOOKS = ["prepare", "release", "catch_up", "gained", "lost"]
 
 
-def start(processes: LoggedProcesses, node: str, **settings: object) -> Service:
+def start(node: str, **settings: object) -> Service:
+    processes = unittest.enterModuleContext(LoggedProcesses(node))
     return Service(processes, os.environ["ANNULUS_COUNTER"], node, **settings)
 
 
-class ServiceTest(unittest.TestCase):
-    """A class shares one service. Each test gets a new session, slot and fake peer."""
+shared_service = cache(start)
 
-    processes: ClassVar[LoggedProcesses]
-    service: ClassVar[Service]
+
+class ServiceTest(unittest.TestCase):
+    """Tests share a service. Each gets a new session, slot and fake peer."""
+
     slots = itertools.count()
     leased = True
 
-    @classmethod
-    def setUpClass(cls) -> None:
-        cls.processes = cls.enterClassContext(LoggedProcesses(cls.__name__))
-        cls.service = start(cls.processes, "n1")
-
     def setUp(self) -> None:
+        self.service = shared_service("leased" if self.leased else "unleased")
         self.slot = next(self.slots)
         self.service.call("attach", [])
         self.service.route(self.service.address)
@@ -97,7 +95,7 @@ class ServiceTest(unittest.TestCase):
 
 class HookStartTest(ServiceTest):
     def test_new_instance_has_no_session_no_slots_and_no_lease(self) -> None:
-        fresh = start(self.processes, "n2")
+        fresh = start("n2")
         state, other = fresh.lease(), self.service.lease()
         self.assertEqual(state["session"], "")
         self.assertNotIn(state["instance"], ["", other["instance"]])
@@ -109,17 +107,13 @@ class HookStartTest(ServiceTest):
         fresh.grant()
         self.assertEqual(call.response().json()["count"], 1)
 
-    def test_sessions_differ_between_instances(self) -> None:
-        services = [start(self.processes, "n3") for _ in range(2)]
-        first, second = (service.call("attach", [])["session"] for service in services)
-        self.assertNotEqual(first, second)
-
-    def test_every_hash_places_keys_by_its_seed_and_hash_tags(self) -> None:
+    def test_instances_have_distinct_sessions_and_support_every_hash(self) -> None:
+        sessions = []
         for name in hashes.NAMES:
             with self.subTest(name):
                 ring = {"hash": name, "seed": str(2**63 + 1), "hash_tags": True}
-                service = start(self.processes, name, slot_bits=4, **ring)
-                service.call("attach", [])
+                service = start("n3", slot_bits=4, **ring)
+                sessions.append(service.call("attach", [])["session"])
                 service.grant()
                 # The term reveals which slot the service computed.
                 terms = [str(slot + 1) for slot in range(16)]
@@ -128,9 +122,10 @@ class HookStartTest(ServiceTest):
                     for key in [service.key(slot), f"a{{{service.key(slot)}}}b"]:
                         reply = service.send(slot, {"X-Key": key}).response().json()
                         self.assertEqual(reply["term"], term, key)
+        self.assertCountEqual(sessions, set(sessions))
 
     def test_attach_may_list_every_slot_of_a_default_ring(self) -> None:
-        service = start(self.processes, "n4", slot_bits=14)
+        service = start("n4", slot_bits=14)
         service.call("attach", [])
         service.grant()
         service.route(service.address)
