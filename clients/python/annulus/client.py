@@ -15,6 +15,7 @@ from .servers import Servers
 from .snapshot import EpochRef, Expect, Member, endpoint_is_good, name_is_good
 from .table import Lookup, Table
 from .tls import HANDSHAKE_SECONDS, Tls, open_channel
+from .waiting import Waiters
 from .wire import Malformed
 
 _BYE = {
@@ -116,6 +117,9 @@ class Client:
     that older knowledge must raise ``Stale``. Times are in seconds. ``tls`` enables mutual TLS.
     """
 
+    # False in a subclass that offers its own snapshots.
+    _needs_source = True
+
     def __init__(
         self,
         endpoints: Sequence[str],
@@ -139,7 +143,7 @@ class Client:
         endpoints = parse_endpoints(endpoints)
         self._servers = Servers(endpoints)
         self._outage = Outage(ring, endpoints)
-        if not endpoints and file is None:
+        if not endpoints and file is None and self._needs_source:
             raise ValueError("neither an endpoint nor a file")
         if len(name.encode()) > 128 or not name.isprintable():
             raise ValueError("name: at most 128 printable bytes")
@@ -150,6 +154,7 @@ class Client:
         self._silence, self._connect_timeout, self._backoff = silence, connect_timeout, backoff
         self._table: Optional[Table] = None
         self._changed = threading.Condition()
+        self._waiters = Waiters()
         self._closed = threading.Event()
         self._source, self._endpoint, self._last_error = "none", None, None
         self._confirmed: Optional[float] = None
@@ -199,6 +204,7 @@ class Client:
         forking.unregister(self)
         with self._changed:
             self._changed.notify_all()
+        self._waiters.notify_all()
         self._stop_watch()
 
     def table(self) -> Table:
@@ -236,7 +242,7 @@ class Client:
         """
 
         def arrived() -> bool:
-            return self._table is not None and self._table.place[:2] > newer_than[:2]
+            return self._has_newer(newer_than)
 
         def switch_server() -> None:
             if self._synced.is_set() and not arrived():
@@ -322,6 +328,7 @@ class Client:
         if child:
             # Threads that no longer exist may have held the old locks.
             self._changed = threading.Condition()
+            self._waiters = Waiters()
             self._pid = os.getpid()
             self._resume_by = time.monotonic() + self._silence
         self._stop.clear()
@@ -332,6 +339,9 @@ class Client:
 
     def _has(self, epoch: int) -> bool:
         return self._table is not None and self._table.place.epoch >= epoch
+
+    def _has_newer(self, place: EpochRef) -> bool:
+        return self._table is not None and self._table.place[:2] > place[:2]
 
     def _age(self) -> Optional[float]:
         moments = [one for one in (self._confirmed, self._assumed) if one is not None]
@@ -383,6 +393,7 @@ class Client:
                 self._confirm(confirmed)
             self._accepted += 1
             self._changed.notify_all()
+        self._waiters.notify_all()
 
     def _confirm(self, moment: float) -> None:
         """What is held was the newest at ``moment``. What was known of a later one stays known."""

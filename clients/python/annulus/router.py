@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
+import inspect
+import socket
 import time
-from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+import warnings
+from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple, NoReturn, TypeVar, cast
 
+from .async_client import AsyncClient, as_async, require_sync
 from .client import Client
 from .deadline import Deadline
 from .route import Key, key_bytes
-from .snapshot import Member
+from .snapshot import EpochRef, Member
 from .table import Table
+from .waiting import within
 
 T = TypeVar("T")
 
@@ -42,7 +49,7 @@ class Target(NamedTuple):
     service: str | None
     slot: int
     stamp: Stamp
-    # Seconds. The attempt must enforce this limit: the router cannot interrupt it.
+    # Seconds. ``AsyncRouter`` enforces this limit. With ``Router``, the attempt must.
     timeout: float
 
 
@@ -70,14 +77,25 @@ class OutcomeUnknown(Exception):
     """The request may have been applied."""
 
 
+_RETRYABLE = (
+    EpochMismatch,
+    Sealed,
+    Unavailable,
+    OutcomeUnknown,
+    ConnectionError,
+    TimeoutError,
+    # Aliases of TimeoutError only since Python 3.10 and 3.11.
+    socket.timeout,
+    asyncio.TimeoutError,
+)
+
+
 class Router:
     """Routes requests by a client's newest snapshot. Thread-safe."""
 
     def __init__(self, client: Client, *, max_attempts: int = 8) -> None:
-        if max_attempts < 1:
-            raise ValueError(f"max_attempts is {max_attempts}, expected at least 1")
-        self._client, self._max_attempts = client, max_attempts
-        self._avoid_until: dict[str, float] = {}
+        self._client = require_sync(client, "Router")
+        self._policy = _Policy(max_attempts)
 
     def call(
         self,
@@ -96,72 +114,210 @@ class Router:
 
         When it gives up, it raises ``OutcomeUnknown`` if any attempt may have been
         applied, and otherwise ``Unavailable``. The cause is the last attempt's error.
-        """
-        deadline = Deadline(timeout, 0.01, 0.5)
-        self._client.wait_for(1, timeout)
-        table = self._client.table()
-        tried: set[str] = set()
-        hinted: list[Member] = []
-        attempts, awaited, unknown = 0, 0, False
-        while True:
-            found = table.lookup(key)
-            eligible = found.nodes if any_replica else found.nodes[:1]
-            untried = [node for node in eligible if node.node_id not in tried]
-            node, *others = hinted or sorted(untried or eligible, key=self._rank)
-            stamp = Stamp(
-                table.snapshot.ring, found.generation, found.epoch, 2 if hinted else 1
-            )
-            # A hung node must leave time for the other replicas.
-            share = deadline.left() / (1 + len(others) if idempotent else 1)
-            service = table.services.get(node.node_id)
-            error: Exception
-            try:
-                result = attempt(
-                    Target(node, service, found.slot, stamp, max(share, 0.001))
-                )
-            except (EpochMismatch, Sealed) as rejected:
-                error = rejected
-            except (
-                Unavailable,
-                OutcomeUnknown,
-                ConnectionError,
-                TimeoutError,
-            ) as failed:
-                error = failed
-                unknown |= not isinstance(error, (Unavailable, ConnectionRefusedError))
-                self._avoid_until[node.node_id] = (
-                    time.monotonic() + _AVOID_FAILED_SECONDS
-                )
-            else:
-                self._avoid_until.pop(node.node_id, None)
-                return result
-            attempts += 1
-            if attempts >= self._max_attempts or (unknown and not idempotent):
-                break
 
-            tried.add(node.node_id)
-            hinted = []
-            if isinstance(error, EpochMismatch) and error.epoch > found.epoch:
-                if error.epoch > awaited:
-                    awaited = error.epoch
-                    wait = min(_REFRESH_WAIT_SECONDS, deadline.left() / 2)
-                    self._client.refresh(table.place._replace(epoch=awaited - 1), wait)
-                if stamp.hops == 1 and error.owner not in tried:
-                    hinted = _members_named(table, error.owner)
-            if not hinted and not others:
-                tried.clear()
-                self._client.refresh(table.place, deadline.next_pause())
-            if not deadline.left():
+        If ``attempt`` returns a coroutine or an asyncio future, so does this method, and
+        awaiting it applies the same rules. Unlike ``AsyncRouter``, it never cancels an attempt.
+        """
+        client = self._client
+        call = _Call(self._policy, key, timeout, any_replica, idempotent)
+        if inspect.iscoroutinefunction(attempt):
+            return cast(T, _run(call, AsyncClient(client), attempt))
+        client.wait_for(1, timeout)
+        while True:
+            target = call.next_target(client.table())
+            try:
+                result = attempt(target)
+            except _RETRYABLE as error:
+                waits = call.failed(error)
+            else:
                 break
-            if (newest := self._client.table()) is not table:
-                table, tried, hinted = newest, set(), []
-        raise (OutcomeUnknown if unknown else Unavailable)(
-            f"attempt {attempts}, to {node.node_id} for slot {found.slot} at epoch "
-            f"{found.epoch}, failed: {str(error) or type(error).__name__}"
+            for place, seconds in waits:
+                client.refresh(place, seconds)
+        if inspect.iscoroutine(result) or asyncio.isfuture(result):
+            again = cast("Callable[[Target], Awaitable[object]]", attempt)
+            rest = _run(call, AsyncClient(client), again, result)
+            if asyncio.isfuture(result):
+                return cast(T, result.get_loop().create_task(rest))
+            return cast(T, rest)
+        if (
+            inspect.isawaitable(result)
+            or isinstance(result, concurrent.futures.Future)
+            or inspect.isasyncgenfunction(attempt)
+            or inspect.isgeneratorfunction(attempt)
+        ):
+            warnings.warn(
+                f"the attempt returned a {type(result).__name__}, whose later errors the router "
+                "cannot retry; await or read it inside the attempt",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        call.succeeded()
+        return result
+
+
+class AsyncRouter:
+    """``Router`` for asyncio."""
+
+    def __init__(self, client: AsyncClient | Client, *, max_attempts: int = 8) -> None:
+        self._client = as_async(client)
+        self._policy = _Policy(max_attempts)
+
+    async def call(
+        self,
+        key: Key,
+        attempt: Callable[[Target], Awaitable[T]],
+        *,
+        timeout: float = 5.0,
+        any_replica: bool = False,
+        idempotent: bool = False,
+    ) -> T:
+        """Awaits ``attempt`` by the rules of ``Router.call``.
+
+        An attempt that outlasts ``target.timeout`` is cancelled, and counts as a
+        ``TimeoutError``. Cancelling the call cancels the attempt, and starts no other.
+        """
+        call = _Call(self._policy, key, timeout, any_replica, idempotent)
+        return await _run(
+            call,
+            self._client,
+            lambda target: within(target.timeout, _awaitable(attempt(target))),
+        )
+
+
+class _Policy:
+    """What the calls of one router share."""
+
+    def __init__(self, max_attempts: int) -> None:
+        if max_attempts < 1:
+            raise ValueError(f"max_attempts is {max_attempts}, expected at least 1")
+        self.max_attempts = max_attempts
+        self.avoid_until: dict[str, float] = {}
+
+    def rank(self, node: Member) -> tuple[bool, bool]:
+        return self.avoid_until.get(node.node_id, 0) > time.monotonic(), not node.up
+
+
+class _Call:
+    """The retry rules of one request. It does no I/O and never waits."""
+
+    _target: Target
+    _error: Exception
+
+    def __init__(
+        self,
+        policy: _Policy,
+        key: Key,
+        timeout: float,
+        any_replica: bool,
+        idempotent: bool,
+    ) -> None:
+        self._policy, self._key = policy, key
+        self._any_replica, self._idempotent = any_replica, idempotent
+        self._timeout = timeout
+        self.restart()
+        self._table: Table | None = None
+        self._tried: set[str] = set()
+        self._hinted: list[Member] = []
+        self._attempts, self._awaited = 0, 0
+        self._unknown, self._last_replica = False, False
+
+    def restart(self) -> None:
+        """Starts the deadline. A coroutine may be awaited long after it was created."""
+        self.deadline = Deadline(self._timeout, 0.01, 0.5)
+
+    def next_target(self, table: Table) -> Target:
+        """Chooses the node of the next attempt."""
+        if table is not self._table:
+            self._table, self._tried, self._hinted = table, set(), []
+        found = table.lookup(self._key)
+        eligible = found.nodes if self._any_replica else found.nodes[:1]
+        untried = [node for node in eligible if node.node_id not in self._tried]
+        node, *others = self._hinted or sorted(
+            untried or eligible, key=self._policy.rank
+        )
+        self._last_replica = not others
+        hops = 2 if self._hinted else 1
+        stamp = Stamp(table.snapshot.ring, found.generation, found.epoch, hops)
+        # A hung node must leave time for the other replicas.
+        share = self.deadline.left() / (1 + len(others) if self._idempotent else 1)
+        service = table.services.get(node.node_id)
+        self._target = Target(node, service, found.slot, stamp, max(share, 0.001))
+        return self._target
+
+    def succeeded(self) -> None:
+        self._policy.avoid_until.pop(self._target.node.node_id, None)
+
+    def failed(self, error: Exception) -> Iterator[tuple[EpochRef, float]]:
+        """Yields the refreshes to wait for before the next attempt, or raises to give up."""
+        table, node_id = self._table, self._target.node.node_id
+        assert table is not None
+        self._error = error
+        if not isinstance(error, (EpochMismatch, Sealed)):
+            self._unknown |= not isinstance(
+                error, (Unavailable, ConnectionRefusedError)
+            )
+            self._policy.avoid_until[node_id] = time.monotonic() + _AVOID_FAILED_SECONDS
+        self._attempts += 1
+        if self._attempts >= self._policy.max_attempts or (
+            self._unknown and not self._idempotent
+        ):
+            self._give_up()
+
+        self._tried.add(node_id)
+        self._hinted = []
+        if isinstance(error, EpochMismatch) and error.epoch > table.place.epoch:
+            if error.epoch > self._awaited:
+                self._awaited = error.epoch
+                wait = min(_REFRESH_WAIT_SECONDS, self.deadline.left() / 2)
+                yield table.place._replace(epoch=error.epoch - 1), wait
+            if self._target.stamp.hops == 1 and error.owner not in self._tried:
+                self._hinted = _members_named(table, error.owner)
+        if not self._hinted and self._last_replica:
+            self._tried.clear()
+            yield table.place, self.deadline.next_pause()
+        if not self.deadline.left():
+            self._give_up()
+
+    def _give_up(self) -> NoReturn:
+        target, error = self._target, self._error
+        raise (OutcomeUnknown if self._unknown else Unavailable)(
+            f"attempt {self._attempts}, to {target.node.node_id} for slot {target.slot} at "
+            f"epoch {target.stamp.epoch}, failed: {str(error) or type(error).__name__}"
         ) from error
 
-    def _rank(self, node: Member) -> tuple[bool, bool]:
-        return self._avoid_until.get(node.node_id, 0) > time.monotonic(), not node.up
+
+async def _run(
+    call: _Call,
+    client: AsyncClient,
+    attempt: Callable[[Target], Awaitable[T]],
+    started: Awaitable[T] | None = None,
+) -> T:
+    """Drives a call on the event loop. ``started`` is an attempt that ``Router`` has made."""
+    call.restart()
+    if started is None:
+        await client.wait_for(1, call.deadline.left())
+    while True:
+        if started is None:
+            target = call.next_target(client.table())
+        try:
+            result = await (attempt(target) if started is None else started)
+        except _RETRYABLE as error:
+            waits = call.failed(error)
+        else:
+            call.succeeded()
+            return result
+        started = None
+        for place, seconds in waits:
+            await client.refresh(place, seconds)
+
+
+def _awaitable(result: Awaitable[T]) -> Awaitable[T]:
+    if not inspect.isawaitable(result):
+        raise TypeError(
+            f"the attempt returned {type(result).__name__}, which cannot be awaited; "
+            "define it with async def, or use Router"
+        )
+    return result
 
 
 def _members_named(table: Table, node_id: str | None) -> list[Member]:
