@@ -12,6 +12,7 @@ import redis
 
 from .deadline import Deadline
 from .redis_fence import FENCE, Command, Identity
+from .redis_io import Pool, resolve
 
 ROLE_CHECK = ("INFO", "replication")
 # REPLICAOF keeps connections open, so the role is checked again after this time.
@@ -23,11 +24,11 @@ class Unanswered(Exception):
 
 
 class Link:
-    """Sends pipelines over a redis-py connection. Used by one thread at a time."""
+    """Sends pipelines over a redis-py connection. Has one user at a time."""
 
-    def __init__(self, connection: Any, socket_timeout: float) -> None:
+    def __init__(self, connection: Any, pool: Pool) -> None:
         self._connection = weakref.proxy(connection)
-        self._socket_timeout = socket_timeout
+        self._pool = weakref.proxy(pool)
         self._identity: Identity | None = None
         self._checked = 0.0
         # redis-py reconnects silently. Its release 5.0.1 made this hook private.
@@ -37,27 +38,27 @@ class Link:
     def _forget(self, _connection: object) -> None:
         self._identity = None
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Disconnects. The next call connects again."""
         self._identity = None
-        self._connection.disconnect()
+        await self._pool.disconnect(self._connection)
 
-    def identify(self) -> Identity | None:
+    async def identify(self) -> Identity | None:
         """The server's identity, or None for a replica. Asks once per connection."""
-        self._connection.check_health()
+        await resolve(self._connection.check_health())
         if self._identity is None:
             self._checked = time.monotonic()
             # EXISTS raises while the server loads its data. A pipeline of writes must not
             # be the first to learn that, because redis-py then drops the other replies.
             commands = [("INFO", "server"), ROLE_CHECK, ("EXISTS", FENCE)]
-            server, replication, _ = self._send(commands, None)
+            server, replication, _ = await self._send(commands, None)
             for reply in (server, replication):
                 if isinstance(reply, Exception):
                     raise reply
             self._identity = _primary(_field(server, b"run_id"), replication)
         return self._identity
 
-    def exchange(
+    async def exchange(
         self, commands: Sequence[Command], write_deadline: Deadline | None = None
     ) -> tuple[list[Any], bool]:
         """The replies, and whether the identity from ``identify`` still holds.
@@ -68,7 +69,7 @@ class Link:
         known, now = self._identity, time.monotonic()
         recheck = now - self._checked > _RECHECK_SECONDS
         try:
-            replies = self._send(
+            replies = await self._send(
                 [*commands, ROLE_CHECK] if recheck else commands, write_deadline
             )
         except (redis.ConnectionError, redis.TimeoutError) as error:
@@ -86,26 +87,23 @@ class Link:
             self._identity, self._checked = known if same else None, now
         return replies, self._identity is not None
 
-    def _send(
+    async def _send(
         self, commands: Sequence[Command], deadline: Deadline | None
     ) -> list[Any]:
         connection = self._connection
         packed = connection.pack_commands(commands)
         replies = []
         try:
-            connection.send_packed_command(packed, check_health=False)
+            await resolve(connection.send_packed_command(packed, check_health=False))
             for _ in commands:
-                if deadline is not None:
-                    # A write cannot be repeated, so it outwaits the socket's timeout.
-                    wait = deadline.left() - self._socket_timeout
-                    connection.can_read(max(0.0, wait))
                 try:
-                    replies.append(connection.read_response())
+                    # A write cannot be repeated, so it outwaits the socket's timeout.
+                    replies.append(await self._pool.read(connection, deadline))
                 except redis.ResponseError as error:
                     replies.append(error)
         except BaseException:
             # The next caller must not read these commands' replies.
-            self.close()
+            await self.close()
             raise
         return replies
 

@@ -26,20 +26,20 @@ from .route import Route
 from .snapshot import Member
 
 
-def read(ring: Ring, keys: list[bytes]) -> dict[bytes, bytes | None]:
+async def read(ring: Ring, keys: list[bytes]) -> dict[bytes, bytes | None]:
     """The values by key. A key that missed is absent or None."""
-    deadline = ring.start()
+    deadline = await ring.start()
     while True:
-        view = ring.view()
+        view = await ring.view()
         try:
-            return _attempt(ring, view, deadline, keys)
+            return await _attempt(ring, view, deadline, keys)
         except Retryable as error:
-            ring.client.refresh(view.table.place, deadline.next_pause())
+            await ring.io.refresh(view.table.place, deadline.next_pause())
             if not deadline.left():
                 raise ring.timed_out(error) from error.__cause__
 
 
-def _attempt(
+async def _attempt(
     ring: Ring, view: View, deadline: Deadline, keys: list[bytes]
 ) -> dict[bytes, bytes | None]:
     table = view.table
@@ -56,14 +56,14 @@ def _attempt(
             _check(deadline, target)
             names = [entry.key for entry in batch]
             try:
-                found = ring.server(target).read(target, batch, deadline)
+                found = await ring.server(target).read(target, batch, deadline)
                 values.update(zip(names, found))
             except Unready:
                 unready.update(names)
             except Unreachable as error:
                 dead[target] = error
     if unanswered := candidates.keys() - values.keys():
-        if ring.client.refresh(table.place, 0):
+        if await ring.io.refresh(table.place, 0):
             raise Stale("the ring changed during the read")
         for failure in dead.values():
             if isinstance(failure, Queued):
@@ -73,11 +73,11 @@ def _attempt(
     transition = table.snapshot.transition
     if transition is not None and transition.step == COPYING:
         hits = [entry for entry in entries if values.get(entry.key) is not None]
-        _probe(ring, view, deadline, hits)
+        await _probe(ring, view, deadline, hits)
     return values
 
 
-def _probe(ring: Ring, view: View, deadline: Deadline, hits: list[Entry]) -> None:
+async def _probe(ring: Ring, view: View, deadline: Deadline, hits: list[Entry]) -> None:
     """Lets incoming servers measure the hit ratio they would have."""
     incoming = (
         (node, entry)
@@ -88,7 +88,7 @@ def _probe(ring: Ring, view: View, deadline: Deadline, hits: list[Entry]) -> Non
     for target, batch in _batches(view, incoming):
         with contextlib.suppress(Retryable, redis.RedisError):
             _check(deadline, target)
-            ring.server(target).run(target, [Request(b"probe", batch)], deadline)
+            await ring.server(target).run(target, [Request(b"probe", batch)], deadline)
 
 
 def _check(deadline: Deadline, target: Target) -> None:

@@ -7,9 +7,9 @@ from typing import Any
 
 import redis
 
-from .client import Client
 from .deadline import Deadline
 from .redis_fence import Target
+from .redis_io import Io
 from .redis_server import Server
 from .snapshot import Member
 from .table import Table
@@ -36,43 +36,43 @@ class View:
 
 
 class Ring:
-    """A client's snapshots and the connections to their servers. Thread-safe."""
+    """A client's snapshots and the connections to their servers."""
 
     def __init__(
         self,
-        client: Client,
+        io: Io,
         timeout: float,
         addresses: Mapping[str, str],
         options: Mapping[str, Any],
     ) -> None:
-        self.client, self._timeout = client, timeout
+        self.io, self._timeout = io, timeout
         self._addresses, self._options = addresses, options
         self._servers: dict[str, Server] = {}
         self._view: View | None = None
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Closes all connections."""
         while self._servers:
-            self._servers.popitem()[1].close()
+            await self._servers.popitem()[1].pool.close()
 
-    def start(self) -> Deadline:
+    async def start(self) -> Deadline:
         """Starts an operation's deadline, and waits for the first snapshot."""
         deadline = Deadline(self._timeout, 0.005, 0.1)
-        self.client.wait_for(1, self._timeout)
+        await self.io.wait_for(1, self._timeout)
         return deadline
 
     def timed_out(self, reason: object) -> Exception:
         """The error of an operation that reached its deadline."""
         return redis.TimeoutError(f"gave up after {self._timeout} s: {reason}")
 
-    def view(self) -> View:
+    async def view(self) -> View:
         """The latest snapshot. Disconnects from servers that have left the ring."""
-        table, view = self.client.table(), self._view
+        table, view = self.io.table(), self._view
         if view is None or view.table is not table:
             self._view = view = View(table, self._addresses)
             for address in self._servers.copy().keys() - view.addresses.values():
                 if server := self._servers.pop(address, None):
-                    server.close_idle()
+                    await server.pool.retire()
         return view
 
     def server(self, target: Target) -> Server:
@@ -83,5 +83,5 @@ class Ring:
                 "or pass addresses to RedisCache"
             )
         return self._servers.get(address) or self._servers.setdefault(
-            address, Server(address, self._options)
+            address, Server(self.io, address, self._options)
         )

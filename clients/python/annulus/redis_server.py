@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
-import os
-import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Union
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar, Union
 
 import redis
 from redis.exceptions import ExecAbortError, MasterDownError, NoScriptError
@@ -17,8 +14,10 @@ from redis.exceptions import ExecAbortError, MasterDownError, NoScriptError
 from . import redis_fence as fence
 from .deadline import Deadline
 from .redis_fence import Entry, Request, Target
+from .redis_io import Io
 from .redis_link import Link, Unanswered
 
+T = TypeVar("T")
 # A request's results, or its failure.
 Outcome = Union[Sequence[Any], Exception]  # noqa: UP007 (evaluated on Python 3.9)
 
@@ -39,74 +38,63 @@ class WriteTimeout(redis.TimeoutError):
 
 
 class Server:
-    """A pool whose callers wait for a free connection. Thread-safe."""
+    """One server's pool, whose callers wait for a free connection."""
 
-    def __init__(self, address: str, options: Mapping[str, Any]) -> None:
+    def __init__(self, io: Io, address: str, options: Mapping[str, Any]) -> None:
         host, _, port = address.rpartition(":")
-        self._redis: Any = redis.Redis(host.strip("[]"), int(port), **options)
-        self._pool: Any = self._redis.connection_pool
-        self._socket_timeout: float = options["socket_timeout"] or 0.0
+        self.pool = io.pool(host.strip("[]"), int(port), options)
         self._database = options.get("db") or 0
         self._reconnected = self._fell_back = -math.inf
         # When reads began to find a node unfenced; infinity after the warning.
         self._unfenced_since: dict[str, float] = {}
-        # By process ID, because a child has none of its parent's other threads.
-        self._free: dict[int, threading.Semaphore] = {}
 
-    def close(self) -> None:
-        """Closes all connections."""
-        self._redis.close()
-
-    def close_idle(self) -> None:
-        """Closes the connections that are not in use."""
-        self._pool.disconnect(inuse_connections=False)
-
-    def read(
+    async def read(
         self, target: Target, entries: Sequence[Entry], deadline: Deadline
     ) -> Sequence[Any]:
         """The entries' values; raises ``Retryable`` or one of redis-py's errors."""
         request = Request(b"get", entries, [int(target.down)])
-        with self._link(target, deadline) as link:
-            outcome = self._transact(link, target, request)
+
+        async def ask(link: Link) -> Outcome:
+            outcome = await self._transact(link, target, request)
             if outcome is None:
-                (outcome,) = self._evaluate(link, target, [request], None)
-        self._track_fence(target, [outcome])
+                (outcome,) = await self._evaluate(link, target, [request], None)
+            return outcome
+
+        outcome = await self._with_link(target, deadline, ask)
+        await self._track_fence(target, [outcome])
         if isinstance(outcome, fence.Unfenced):
             self._warn_if_lasting(target, outcome)
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
-    def run(
+    async def run(
         self, target: Target, requests: Sequence[Request], deadline: Deadline
     ) -> list[Outcome]:
         """Runs the script for each request, in one pipeline. Raises if that fails as a whole."""
-        is_write = requests[0].op != b"probe"
-        with self._link(target, deadline) as link:
-            outcomes = self._evaluate(
-                link, target, requests, deadline if is_write else None
-            )
-        self._track_fence(target, outcomes)
+        write_deadline = None if requests[0].op == b"probe" else deadline
+        outcomes = await self._with_link(
+            target,
+            deadline,
+            lambda link: self._evaluate(link, target, requests, write_deadline),
+        )
+        await self._track_fence(target, outcomes)
         return outcomes
 
-    @contextlib.contextmanager
-    def _link(self, target: Target, deadline: Deadline) -> Iterator[Link]:
-        limit = self._pool.max_connections
-        free = self._free.get(os.getpid()) or self._free.setdefault(
-            os.getpid(), threading.Semaphore(limit)
-        )
-        if not free.acquire(timeout=min(deadline.left(), _QUEUE_SECONDS)):
-            raise fence.Queued(f"{target}: all {limit} connections are in use")
+    async def _with_link(
+        self, target: Target, deadline: Deadline, use: Callable[[Link], Awaitable[T]]
+    ) -> T:
+        pool = self.pool
         try:
-            # The pool connects, or replaces a connection that the server has closed.
-            names = () if tuple(redis.VERSION[:2]) >= (5, 3) else ("EVALSHA",)
-            connection = self._pool.get_connection(*names)
+            connection = await pool.acquire(min(deadline.left(), _QUEUE_SECONDS))
+            if connection is None:
+                raise fence.Queued(f"{target}: all {pool.limit} connections are in use")
             try:
                 if not hasattr(connection, "annulus_link"):
-                    connection.annulus_link = Link(connection, self._socket_timeout)
-                yield connection.annulus_link
+                    connection.annulus_link = Link(connection, pool)
+                return await use(connection.annulus_link)
             finally:
-                self._pool.release(connection)
+                await pool.release(connection)
         except Unanswered as error:
             raise WriteTimeout(
                 f"{target} did not reply, and the write may still be applied: {error}"
@@ -115,41 +103,41 @@ class Server:
             if (failure := self._classify(target, error)) is error:
                 raise
             raise failure from error
-        finally:
-            free.release()
 
-    def _transact(self, link: Link, target: Target, request: Request) -> Outcome | None:
+    async def _transact(
+        self, link: Link, target: Target, request: Request
+    ) -> Outcome | None:
         """Reads without the script; None if the script is needed."""
         if time.monotonic() - self._fell_back < _FALLBACK_SECONDS:
             return None
-        if (identity := link.identify()) is None:
+        if (identity := await link.identify()) is None:
             return self._unfenced(target)
-        replies, verified = link.exchange(fence.transaction(request.entries))
+        replies, verified = await link.exchange(fence.transaction(request.entries))
         began, executed = replies[0] == b"OK", replies[-1]
         if began and not isinstance(executed, (list, ExecAbortError)):
             # The transaction may still be open, as when EXEC was renamed.
-            link.close()
+            await link.close()
         reply = fence.check_read(identity, target, request.entries[0].route, executed)
         if reply is None:
             self._fell_back = time.monotonic()
             return None
         return self._outcome(target, request, reply, verified)
 
-    def _evaluate(
+    async def _evaluate(
         self,
         link: Link,
         target: Target,
         requests: Sequence[Request],
         write_deadline: Deadline | None,
     ) -> list[Outcome]:
-        if (identity := link.identify()) is None:
+        if (identity := await link.identify()) is None:
             return [self._unfenced(target)] * len(requests)
         calls = [fence.script_call(identity, target, request) for request in requests]
-        replies, verified = link.exchange(calls, write_deadline)
+        replies, verified = await link.exchange(calls, write_deadline)
         unknown = [at for at, r in enumerate(replies) if isinstance(r, NoScriptError)]
         if unknown and verified:
             first, *rest = (calls[at] for at in unknown)
-            again, verified = link.exchange(
+            again, verified = await link.exchange(
                 [("EVAL", fence.SCRIPT, *first[2:]), *rest], write_deadline
             )
             for at, reply in zip(unknown, again):
@@ -211,7 +199,7 @@ class Server:
             "and that the server's role is master"
         )
 
-    def _track_fence(self, target: Target, outcomes: Sequence[Outcome]) -> None:
+    async def _track_fence(self, target: Target, outcomes: Sequence[Outcome]) -> None:
         now = time.monotonic()
         if not any(isinstance(outcome, fence.Unfenced) for outcome in outcomes):
             self._unfenced_since.pop(target.node_id, None)
@@ -220,7 +208,7 @@ class Server:
         if now - self._reconnected >= _REDIAL_SECONDS:
             # A stale DNS record may have led the connections to another server.
             self._reconnected = now
-            self.close_idle()
+            await self.pool.close_idle()
 
     def _warn_if_lasting(self, target: Target, error: Exception) -> None:
         """Reads report an unfenced server only as misses, which would hide the cause."""

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-import queue
-import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from .deadline import Deadline
 from .redis_fence import MAX_KEYS, Discarded, Entry, Request, Retryable, Target
+from .redis_io import Jobs
 from .redis_ring import Ring
 from .redis_server import Outcome, WriteTimeout
 
@@ -30,6 +29,7 @@ class _Attempt:
 
 # An attempt and the owner's version, which is None in the request to the owner.
 _Step = tuple[_Attempt, "bytes | None"]
+_Reply = tuple[Target, "list[Outcome] | Exception"]
 
 
 class Batch:
@@ -40,44 +40,38 @@ class Batch:
     """
 
     def __init__(
-        self, ring: Ring, op: bytes, values: Mapping[bytes, bytes], ttl_ms: int
+        self,
+        ring: Ring,
+        deadline: Deadline,
+        op: bytes,
+        values: Mapping[bytes, bytes],
+        ttl_ms: int,
     ) -> None:
         self._ring, self._op, self._values, self._ttl_ms = ring, op, values, ttl_ms
-        self._deadline: Deadline = ring.start()
+        self._deadline = deadline
         self._queues: dict[Target, deque[_Step]] = defaultdict(deque)
         # Sent first: a copy that a later write to its slot overtakes only invalidates.
         self._copies: dict[Target, deque[_Step]] = defaultdict(deque)
         self._in_flight: dict[Target, list[_Step]] = {}
-        self._replies: queue.Queue[tuple[Target, list[Outcome] | Exception]]
-        self._replies = queue.Queue()
+        self._pipelines: Jobs[_Reply] = ring.io.jobs()
         self._to_retry: list[bytes] = []
         self._retry_at = 0.0
         self._versioned: set[bytes] = set()
         self._unfinished = len(values)
-        self._applied = True
+        self._applied, self._abandoned = True, False
         self._obstacle: Exception | None = None
         self._fatal: Exception | None = None
 
-    def run(self) -> bool:
+    def abandon(self) -> None:
+        """Starts no further key or retry. Started keys still go on to their replicas."""
+        self._abandoned = True
+
+    async def run(self) -> bool:
         """Writes every key that it can. Returns False if ``add`` or ``touch`` did not apply."""
-        self._route(list(self._values))
-        while True:
-            if self._deadline.left():
-                if self._to_retry and time.monotonic() >= self._retry_at:
-                    self._route(self._to_retry)
-                    self._to_retry = []
-                self._send_queued()
-            retrying = self._to_retry and self._deadline.left()
-            pause = max(0.0, self._retry_at - time.monotonic())
-            if self._in_flight:
-                with contextlib.suppress(queue.Empty):
-                    self._receive(
-                        *self._replies.get(timeout=pause if retrying else None)
-                    )
-            elif not retrying:
-                break
-            elif self._ring.client.refresh(self._place, pause):
-                self._retry_at = 0.0
+        try:
+            await self._send_all()
+        finally:
+            await self._pipelines.cancel()
         if self._fatal is not None:
             raise self._fatal
         if self._unfinished:
@@ -88,8 +82,31 @@ class Batch:
             raise self._ring.timed_out(reason) from (error and error.__cause__)
         return self._applied
 
-    def _route(self, keys: Sequence[bytes]) -> None:
-        view = self._ring.view()
+    async def _send_all(self) -> None:
+        await self._route(list(self._values))
+        while True:
+            if self._abandoned:
+                self._queues.clear()
+                self._to_retry.clear()
+            if self._deadline.left():
+                if self._to_retry and time.monotonic() >= self._retry_at:
+                    await self._route(self._to_retry)
+                    self._to_retry = []
+                await self._send_queued()
+            retrying = self._to_retry and self._deadline.left()
+            pause = max(0.0, self._retry_at - time.monotonic())
+            if self._in_flight:
+                if reply := await self._pipelines.next_result(
+                    pause if retrying else None
+                ):
+                    await self._receive(*reply)
+            elif not retrying:
+                break
+            elif await self._ring.io.refresh(self._place, pause):
+                self._retry_at = 0.0
+
+    async def _route(self, keys: Sequence[bytes]) -> None:
+        view = await self._ring.view()
         self._place = view.table.place
         for key in keys:
             route = view.table.route(key)
@@ -98,21 +115,14 @@ class Batch:
             attempt = _Attempt(Entry(key, route), self._values[key], others)
             self._queues[view.target(owner)].append((attempt, None))
 
-    def _send_queued(self) -> None:
+    async def _send_queued(self) -> None:
         for target in (
             self._copies.keys() | self._queues.keys()
         ) - self._in_flight.keys():
             self._in_flight[target] = steps = self._take(target)
             requests = [self._request(target, *step) for step in steps]
-            if len(self._values) > 1:
-                thread = threading.Thread(
-                    target=self._send, args=(target, requests), daemon=True
-                )
-                # A process that is exiting cannot start threads.
-                with contextlib.suppress(RuntimeError):
-                    thread.start()
-                    continue
-            self._send(target, requests)
+            send = partial(self._send, target, requests)
+            await self._pipelines.start(send, inline=len(self._values) == 1)
             if not self._deadline.left():
                 return
 
@@ -145,15 +155,14 @@ class Batch:
             args.append(int(attempt.entry.key in self._versioned))
         return Request(op, entries, args)
 
-    def _send(self, target: Target, requests: list[Request]) -> None:
-        result: list[Outcome] | Exception
+    async def _send(self, target: Target, requests: list[Request]) -> _Reply:
         try:
-            result = self._ring.server(target).run(target, requests, self._deadline)
-        except Exception as error:  # noqa: BLE001 (run raises it in the caller's thread)
-            result = error
-        self._replies.put((target, result))
+            server = self._ring.server(target)
+            return target, await server.run(target, requests, self._deadline)
+        except Exception as error:  # noqa: BLE001 (run raises it for the caller)
+            return target, error
 
-    def _receive(self, target: Target, result: list[Outcome] | Exception) -> None:
+    async def _receive(self, target: Target, result: list[Outcome] | Exception) -> None:
         steps = self._in_flight.pop(target)
         if isinstance(result, Exception):
             # The server's other pipelines would fail in the same way.
@@ -170,7 +179,7 @@ class Batch:
             if attempt.error is None:
                 self._unfinished -= 1
             elif isinstance(attempt.error, Retryable):
-                self._retry_later(attempt.entry.key)
+                await self._retry_later(attempt.entry.key)
 
     def _forward(self, attempt: _Attempt, version: bytes, held: bytes = b"") -> None:
         """Passes the owner's decision on to the other servers."""
@@ -196,8 +205,8 @@ class Batch:
         if self._fatal is None or isinstance(error, WriteTimeout):
             self._fatal = error
 
-    def _retry_later(self, key: bytes) -> None:
+    async def _retry_later(self, key: bytes) -> None:
         if not self._to_retry:
-            self._ring.client.refresh(self._place, 0)
+            await self._ring.io.refresh(self._place, 0)
             self._retry_at = time.monotonic() + self._deadline.next_pause()
         self._to_retry.append(key)
