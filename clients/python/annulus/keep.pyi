@@ -1,0 +1,13 @@
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+def read(path: Path) -> dict[str, Any]: ...
+
+class Keep:
+    directory: Path
+    newest: Path
+    previous: Path
+    def __init__(self, directory: str | PathLike[str], ring: str) -> None: ...
+    def paths(self) -> list[Path]: ...
+    def store(self, message: dict[str, Any], age: float = 0.0) -> None: ...

@@ -1,0 +1,9 @@
+from array import array
+from collections.abc import Sequence
+
+NONE: int
+
+class Damage(ValueError): ...
+
+def unpack(data: bytes, bits: int, rf: int, lists: int) -> array[int]: ...
+def pack(flat: Sequence[int]) -> tuple[int, bytes]: ...

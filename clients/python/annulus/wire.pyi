@@ -1,0 +1,16 @@
+from typing import Any, NamedTuple
+
+class Malformed(ValueError): ...
+
+class Field(NamedTuple):
+    name: str
+    kind: str | Shape
+    most: int = 0
+
+class Shape:
+    name: str
+    fields: dict[int, Field]
+    def __init__(self, name: str, fields: dict[int, Field]) -> None: ...
+    def empty(self) -> dict[str, Any]: ...
+    def decode(self, data: bytes) -> dict[str, Any]: ...
+    def encode(self, message: dict[str, Any]) -> bytes: ...
