@@ -1,0 +1,91 @@
+package dial
+
+import (
+	"errors"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+)
+
+// ErrClosed reports the use of a client after Close.
+var ErrClosed = errors.New("the client is closed")
+
+// A Pool keeps one connection per endpoint. Calls in flight finish on a connection that was dropped.
+type Pool struct {
+	Dialer Dialer
+
+	mu     sync.Mutex
+	open   map[string]*pooled
+	closed bool
+}
+
+type pooled struct {
+	conn    *grpc.ClientConn
+	created time.Time
+	// references counts the calls in flight, plus one while the pool holds the connection.
+	references int
+}
+
+func (c *pooled) release() {
+	if c.references--; c.references == 0 {
+		c.conn.Close()
+	}
+}
+
+// Acquire returns the connection to an endpoint. Call release once, when the call has ended.
+func (p *Pool) Acquire(endpoint string) (conn *grpc.ClientConn, release func(), err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.closed {
+		return nil, nil, ErrClosed
+	}
+	entry := p.open[endpoint]
+	if entry == nil {
+		conn, err := p.Dialer.Dial(endpoint)
+		if err != nil {
+			return nil, nil, err
+		}
+		if p.open == nil {
+			p.open = map[string]*pooled{}
+		}
+		entry = &pooled{conn: conn, created: time.Now(), references: 1}
+		p.open[endpoint] = entry
+	}
+	entry.references++
+	return entry.conn, func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		entry.release()
+	}, nil
+}
+
+// Drop drops the connection to an endpoint if it is at least minAge old.
+func (p *Pool) Drop(endpoint string, minAge time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if entry := p.open[endpoint]; entry != nil && time.Since(entry.created) >= minAge {
+		delete(p.open, endpoint)
+		entry.release()
+	}
+}
+
+// Retain drops the connections to all other endpoints.
+func (p *Pool) Retain(endpoints map[string]bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for endpoint, entry := range p.open {
+		if !endpoints[endpoint] {
+			delete(p.open, endpoint)
+			entry.release()
+		}
+	}
+}
+
+// Close drops every connection and makes Acquire fail.
+func (p *Pool) Close() {
+	p.mu.Lock()
+	p.closed = true
+	p.mu.Unlock()
+	p.Retain(nil)
+}
