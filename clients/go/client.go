@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/zeebo/xxh3"
+
 	"annulus.invalid/client/annulusv1"
 	"annulus.invalid/client/internal/dial"
 	"annulus.invalid/client/internal/snapshot"
@@ -143,12 +145,18 @@ func (c *Client) Table() (*Table, error) {
 
 // Lookup returns the nodes that serve key. It does no I/O and does not allocate. It fails with
 // [ErrNoSnapshot], [ErrStale] or [ErrNoOwner].
-func (c *Client) Lookup(key []byte) (route Route, err error) {
-	table := c.table.Load()
-	if table == nil || c.config.MaxAge > 0 {
-		if table, err = c.Table(); err != nil {
-			return Route{}, err
+func (c *Client) Lookup(key []byte) (Route, error) {
+	// The default configuration skips two calls, which cost as much as the hash.
+	if table := c.table.Load(); table != nil && c.config.MaxAge == 0 {
+		if seed, ok := table.hasher.PlainXXH3(); ok {
+			if route := table.route(xxh3.HashSeed(key, seed)); route.Owner != nil {
+				return route, nil
+			}
 		}
+	}
+	table, err := c.Table()
+	if err != nil {
+		return Route{}, err
 	}
 	return table.Lookup(key)
 }

@@ -118,13 +118,16 @@ func newTable(s *snapshot.Snapshot) *Table {
 
 // Lookup returns the nodes that serve key, or [ErrNoOwner]. It does not allocate.
 func (t *Table) Lookup(key []byte) (Route, error) {
-	hash := t.hasher.Sum(key)
-	slot := int(hash >> (t.shift & 63))
-	owner := t.owners[slot]
-	if owner == nil {
-		return Route{}, t.noOwner(slot)
+	route := t.route(t.hasher.Sum(key))
+	if route.Owner == nil {
+		return Route{}, t.noOwner(route.Slot)
 	}
-	return Route{Owner: owner, Slot: slot, Hash: hash, Table: t}, nil
+	return route, nil
+}
+
+func (t *Table) route(hash uint64) Route {
+	slot := int(hash >> (t.shift & 63))
+	return Route{Owner: t.owners[slot], Slot: slot, Hash: hash, Table: t}
 }
 
 // LookupString is [Table.Lookup] for a string key.

@@ -263,7 +263,7 @@ func TestServicesAndHashTagsMatchTheVectorsWithoutAllocating(t *testing.T) {
 	for _, v := range cases[vector]("services.json") {
 		message := new(annulusv1.SnapshotBytes)
 		equal(t, v.Name, proto.Unmarshal(v.Snapshot, message), nil)
-		c := must(newClient(Config{Ring: v.Ring, MaxAge: time.Hour}))
+		c := must(newClient(Config{Ring: v.Ring}))
 		equal(t, v.Name, c.apply(message, "test", time.Now()), nil)
 		for _, member := range must(c.Table()).Members() {
 			equal(t, v.Name, member.Service, v.Services[member.NodeID])

@@ -73,6 +73,11 @@ func (h Hasher) Sum(key []byte) uint64 {
 	}
 }
 
+// PlainXXH3 reports whether Sum is xxh3.HashSeed of the whole key, and with which seed.
+func (h Hasher) PlainXXH3() (seed uint64, ok bool) {
+	return h.seed, h.function == xxh3Hash && !h.hashTags
+}
+
 func (h Hasher) md5(key []byte) uint64 {
 	var buffer [md5.Size]byte
 	digest := md5.New()
