@@ -558,6 +558,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::Permit { .. }
         | RingCommand::Released { .. }
         | RingCommand::WindowRanOut { .. }
+        | RingCommand::Reassign { .. }
         | RingCommand::BeginEmpty { .. }
         | RingCommand::StorePlan { .. }
         | RingCommand::CommitPlan { .. }

@@ -273,9 +273,15 @@ impl Session {
     /// Requests a leadership confirmation for a heartbeat, if the ring has a safety window. A heartbeat
     /// extends the window only if a majority confirmed this leader after it arrived.
     fn await_round(&mut self, seq: u64) {
-        let ring = &self.hello.ring;
+        let hello = &self.hello;
         let has_window = self.context.read_state(|state| {
-            let known = state.rings.get(ring);
+            // A stream may outlast its node's removal, and must not renew a lease on reassigned slots.
+            let known = state.rings.get(&hello.ring).filter(|known| {
+                let registered = known.registered(&hello.node_id);
+                registered.is_some_and(|one| {
+                    one.birth.0 == hello.birth || one.incarnation == hello.incarnation
+                })
+            });
             known.is_some_and(|known| known.config.safety_window_ms.is_some())
         });
         if !has_window {
