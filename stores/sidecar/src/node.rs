@@ -1,11 +1,22 @@
 //! Starts and supervises the agent, its listener, the health monitor, the address probe and the hooks.
 
-use std::{future::ready, path::PathBuf, sync::Arc};
+use std::{
+    future::{Ready, ready},
+    io,
+    path::PathBuf,
+    sync::Arc,
+};
 
-use annulus_agent::{AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services, exclusive::Exclusive};
+use annulus_agent::{
+    AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services, exclusive::Exclusive,
+};
 use annulus_security::Limits;
-use futures::FutureExt;
-use tokio::net::TcpListener;
+use futures::{FutureExt, Stream};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpListener,
+};
+use tonic::transport::server::Connected;
 
 use crate::{Service, exclusive, hooks::Hooks, monitor, probe, shared::Shared};
 
@@ -39,6 +50,47 @@ impl Sidecar {
         listener: TcpListener,
         service: impl Service,
     ) -> Result<Self, StartError> {
+        let sidecar = Self::assemble(config, service)?;
+        let check = sidecar.readiness();
+        sidecar.server.serve(listener, Services::default(), check);
+        Ok(sidecar)
+    }
+
+    /// As [`Self::start`], on the connections of a simulated network.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    ///
+    /// # Panics
+    /// If `config` has TLS credentials, because no handshake is performed.
+    #[doc(hidden)]
+    pub fn start_on<IO>(
+        config: AgentConfig,
+        incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,
+        service: impl Service,
+    ) -> Result<Self, StartError>
+    where
+        IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
+        assert!(config.dial.credentials().is_none(), "TLS needs a listener");
+        let sidecar = Self::assemble(config, service)?;
+        let check = sidecar.readiness();
+        sidecar
+            .server
+            .serve_incoming(incoming, Services::default(), check);
+        Ok(sidecar)
+    }
+
+    fn readiness(&self) -> impl Fn() -> Ready<Result<(), &'static str>> + Send + use<> {
+        let input = self.shared.input.subscribe();
+        move || {
+            let healthy = input.borrow().healthy.then_some(());
+            ready(healthy.ok_or("the service fails its health check"))
+        }
+    }
+
+    /// Starts everything but the listener.
+    fn assemble(config: AgentConfig, service: impl Service) -> Result<Self, StartError> {
         let gate = config.gate(Limits::default())?;
         let shared = Arc::new(Shared {
             address: Some(service.address()),
@@ -50,11 +102,6 @@ impl Sidecar {
         let guard = shared.guard.get_or_init(|| server.agent().guard());
         shared.catalog.follow(guard.clone());
         server.fail_on(reject_durable_ring(guard.clone()));
-        let input = shared.input.subscribe();
-        server.serve(listener, Services::default(), move || {
-            let healthy = input.borrow().healthy.then_some(());
-            ready(healthy.ok_or("the service fails its health check"))
-        });
         let service = Arc::new(service);
         let checks = monitor::run(service.clone(), shared.clone());
         server.spawn("health check", checks.boxed());
@@ -106,7 +153,12 @@ impl Sidecar {
 }
 
 /// Runs the hooks of a plain cache ring, until the first view shows that the ring is exclusive.
-async fn call_hooks(service: Arc<impl Service>, shared: Arc<Shared>, agent: Exclusive, dir: PathBuf) {
+async fn call_hooks(
+    service: Arc<impl Service>,
+    shared: Arc<Shared>,
+    agent: Exclusive,
+    dir: PathBuf,
+) {
     let mut assignments = agent.assignments();
     tokio::select! {
         biased;
