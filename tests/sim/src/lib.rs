@@ -18,6 +18,7 @@ pub mod clock;
 pub mod copies;
 pub mod damage;
 pub mod disk;
+pub mod exclusive;
 pub mod export;
 pub mod extras;
 pub mod faults;

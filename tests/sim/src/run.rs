@@ -5,6 +5,7 @@
 //! ```
 
 use std::{
+    any::Any,
     collections::{BTreeMap, BTreeSet},
     fmt,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -262,11 +263,7 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     }));
     let broken = match outcome {
         Ok(outcome) => outcome.err(),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().cloned();
-            let text = text.or_else(|| Some((*panic.downcast_ref::<&str>()?).to_owned()));
-            Some(format!("a panic: {}", text.unwrap_or_default()))
-        }
+        Err(panic) => Some(describe_panic(&*panic)),
     };
     let changes = world.progress().epoch.0;
     let broken = broken.or_else(|| vacuous(changes, schedule.injected.len()));
@@ -329,6 +326,12 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     run
 }
 
+pub(crate) fn describe_panic(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().cloned();
+    let text = text.or_else(|| Some((*panic.downcast_ref::<&str>()?).to_owned()));
+    format!("a panic: {}", text.unwrap_or_default())
+}
+
 fn power_cycle_all_nodes(world: &mut World<'_>, random: &mut fastrand::Rng) -> turmoil::Result {
     world.run_for(BLACKOUT_PHASE)?;
     let cuts = Vec::from_iter(world.node_hosts().into_iter().map(Fault::PowerCut));
@@ -344,7 +347,7 @@ fn vacuous(changes: u64, faults: usize) -> Option<String> {
 }
 
 /// Returns this thread's CPU time.
-fn cpu() -> Duration {
+pub(crate) fn cpu() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     let nanos = u32::try_from(now.tv_nsec).unwrap_or_default();
     Duration::new(u64::try_from(now.tv_sec).unwrap_or_default(), nanos)

@@ -3,7 +3,7 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     rc::Rc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -121,6 +121,12 @@ impl World<'_> {
     pub fn control(&self) -> Vec<Endpoint> {
         let hosts = self.servers.iter().map(ServerPlan::host);
         hosts.map(|host| net::endpoint(&host)).collect()
+    }
+
+    /// A directory for the nodes' files, which is deleted with the world.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Starts one more server.

@@ -2,11 +2,12 @@
 //!
 //! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
 //! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
+//! Every third seed also simulates an exclusive ring.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::Write,
     sync::{
         Mutex,
@@ -16,6 +17,7 @@ use std::{
 };
 
 use annulus_sim::{
+    exclusive::{self, SEED_STRIDE},
     record::Record,
     run::{Disks, Run, everything, run, run_with},
 };
@@ -72,6 +74,11 @@ struct Sum {
 fn every_promise_holds() {
     if let Some(seed) = env_number("ANNULUS_SIM_SEED") {
         annulus_sim::logs::print();
+        if seed.is_multiple_of(SEED_STRIDE) {
+            let run = run_exclusive(seed, Record::printed());
+            println!("{run}");
+            assert_eq!(run.broken, None);
+        }
         let run = run_on_new_thread(seed, Record::printed());
         explain(&run, 0);
         assert_eq!(run.broken, None);
@@ -79,11 +86,58 @@ fn every_promise_holds() {
     }
     let required = env_number("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
     let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(1);
+    sweep_exclusive(first, required);
     let sum = sweep(first, required);
     if sum.counted >= FULL_COVERAGE {
         let was_drawn = |name: &&str| sum.runs.iter().any(|run| run.drawn.contains(name));
         let missing: Vec<_> = everything().filter(|name| !was_drawn(name)).collect();
         assert!(missing.is_empty(), "never occurred in any run: {missing:?}");
+    }
+}
+
+fn run_exclusive(seed: u64, record: Record) -> exclusive::Run {
+    let thread = std::thread::spawn(move || exclusive::run(seed, record));
+    thread.join().unwrap()
+}
+
+/// Simulates an exclusive ring for every third of `count` seeds.
+fn sweep_exclusive(first: u64, count: u64) {
+    let next = AtomicU64::new(first.next_multiple_of(SEED_STRIDE));
+    let (drawn, broken) = (
+        Mutex::new(BTreeSet::<&str>::new()),
+        Mutex::new(Vec::<u64>::new()),
+    );
+    let seeds = || Some(next.fetch_add(SEED_STRIDE, Ordering::Relaxed));
+    let work = || {
+        for seed in std::iter::from_fn(seeds).take_while(|seed| *seed < first + count) {
+            let run = run_exclusive(seed, Record::default());
+            println!("{run}");
+            if let Some(violation) = run.broken {
+                let tail = &run.record[run.record.len().saturating_sub(LOG_TAIL_LINES)..];
+                println!("{}\nseed {seed}: {violation}", tail.join("\n"));
+                println!("reproduce with: cargo x sim {seed}");
+                broken.lock().unwrap().push(seed);
+            }
+            drawn.lock().unwrap().extend(run.drawn);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..CONCURRENT_RUNS {
+            scope.spawn(work);
+        }
+    });
+    let broken = broken.into_inner().unwrap();
+    assert!(
+        broken.is_empty(),
+        "seeds {broken:?} violated an invariant of exclusive rings"
+    );
+    if count >= FULL_COVERAGE {
+        let drawn = drawn.into_inner().unwrap();
+        let missing = Vec::from_iter(exclusive::everything().filter(|name| !drawn.contains(name)));
+        assert!(
+            missing.is_empty(),
+            "never occurred on an exclusive ring: {missing:?}"
+        );
     }
 }
 
@@ -222,4 +276,14 @@ fn the_same_seed_gives_the_same_run() {
         assert_eq!(one.history, other.history, "seed {seed}");
         assert!(one.record.len() > 100, "seed {seed}: {:?}", one.record);
     }
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run_on_an_exclusive_ring() {
+    let [one, other] = [6, 6].map(|seed| run_exclusive(seed, Record::default()).record);
+    for (at, (one, other)) in one.iter().zip(&other).enumerate() {
+        assert_eq!(one, other, "event {at}");
+    }
+    assert_eq!(one.len(), other.len());
+    assert!(one.len() > 100, "{one:?}");
 }

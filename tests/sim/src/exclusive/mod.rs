@@ -1,0 +1,185 @@
+//! Simulates an exclusive ring: real servers, sidecars and middleware, each on a host of its own.
+
+mod checker;
+mod client;
+mod driver;
+mod operator;
+mod service;
+mod sidecar;
+mod wire;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use annulus_proto::v1;
+
+use crate::{
+    admin::AdminRequest,
+    record::Record,
+    run::{cpu, describe_panic},
+    world::World,
+};
+use checker::{Checker, Instance};
+use driver::Driver;
+
+/// The seeds that are multiples of this simulate an exclusive ring too.
+pub const SEED_STRIDE: u64 = 3;
+
+const SLOT_BITS: u32 = 5;
+const SLOTS: usize = 1 << SLOT_BITS;
+const INITIAL_MEMBERS: usize = 3;
+/// The steps of a move. All but the last are hooks.
+const STEPS: [&str; 5] = ["prepare", "release", "catch_up", "gained", "soak"];
+
+/// The name of every operation, fault and aimed step that can occur in a run.
+pub fn everything() -> impl Iterator<Item = &'static str> {
+    let operations = [
+        "join",
+        "drain",
+        "abort",
+        "forced removal",
+        "automatic removal",
+    ];
+    let faults = ["leader kill", "kill", "freeze", "partition", "replacement"];
+    let all = operations.into_iter().chain(faults).chain(STEPS);
+    all.chain(["forwarded request"])
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// Every node returns after its fault.
+    Faults,
+    /// Only leaders are killed, so no request may fail.
+    Calm,
+    ForcedRemoval,
+    AutoRemoval,
+}
+
+/// What the driver and the simulated hosts tell each other.
+#[derive(Default)]
+struct State {
+    checker: Checker,
+    drawn: BTreeSet<&'static str>,
+    /// The hooks on slots that services have received since the driver last cleared this.
+    hooks: BTreeSet<&'static str>,
+    /// The source and the target of the last `prepare` or `catch_up`.
+    last_copy: Option<(String, String)>,
+    /// The number of each node's newest instance.
+    instances: BTreeMap<String, u32>,
+    frozen: Option<String>,
+    /// Client requests that have not ended.
+    in_flight: usize,
+    /// Whether clients have stopped sending requests.
+    is_ending: bool,
+    /// The request that the operator must send.
+    order: Option<AdminRequest>,
+    /// The change that the last request started, unless it was rejected.
+    accepted: Option<u64>,
+    /// The ring's status, if it was read after the last request.
+    status: Option<v1::RingStatus>,
+}
+
+impl State {
+    fn start_instance(&mut self, node: &str) -> Instance {
+        let number = self.instances.entry(node.to_owned()).or_default();
+        *number += 1;
+        Instance {
+            node: node.to_owned(),
+            number: *number,
+        }
+    }
+
+    /// Marks the newest instance as ended. A host that still runs replaces it with the next call.
+    fn retire(&mut self, node: &str) {
+        let number = self.instances.get(node).copied().unwrap_or_default();
+        let node = node.to_owned();
+        self.checker.retired.insert(Instance { node, number });
+    }
+}
+
+#[derive(Clone)]
+struct Shared {
+    state: Arc<Mutex<State>>,
+    record: Record,
+    is_calm: bool,
+}
+
+impl Shared {
+    fn with<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
+        access(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// The result of simulating one seed.
+#[derive(Clone, Debug)]
+pub struct Run {
+    /// The run's seed.
+    pub seed: u64,
+    /// The items of [`everything`] that occurred.
+    pub drawn: BTreeSet<&'static str>,
+    /// The run's duration in simulated time.
+    pub lasted: Duration,
+    /// The CPU time that the run took.
+    pub cpu: Duration,
+    /// The first invariant violation or other failure.
+    pub broken: Option<String>,
+    /// The run's event log, with every hook on slots and every acknowledgement.
+    pub record: Vec<String>,
+}
+
+impl fmt::Display for Run {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            seed,
+            drawn,
+            lasted,
+            cpu,
+            ..
+        } = self;
+        write!(
+            f,
+            "seed {seed} (exclusive): {drawn:?}, {lasted:.1?} simulated in {cpu:.2?}"
+        )
+    }
+}
+
+/// Runs one seed on this thread.
+#[must_use]
+pub fn run(seed: u64, record: Record) -> Run {
+    let began = cpu();
+    let mode = match seed / SEED_STRIDE % 4 {
+        0 => Mode::Faults,
+        1 => Mode::Calm,
+        2 => Mode::ForcedRemoval,
+        _ => Mode::AutoRemoval,
+    };
+    let shared = Shared {
+        state: Arc::default(),
+        record: record.clone(),
+        is_calm: mode == Mode::Calm,
+    };
+    let mut driver = Driver {
+        world: World::new(seed, record),
+        shared: shared.clone(),
+        mode,
+        random: fastrand::Rng::with_seed(seed ^ 0xe8c1),
+        nodes: Vec::new(),
+    };
+    driver
+        .world
+        .say(&format!("seed {seed}: an exclusive ring, {mode:?}"));
+    let outcome = catch_unwind(AssertUnwindSafe(|| driver.play()));
+    Run {
+        seed,
+        drawn: shared.with(|state| state.drawn.clone()),
+        lasted: driver.world.sim.elapsed(),
+        cpu: cpu() - began,
+        broken: outcome.map_or_else(|panic| Some(describe_panic(&*panic)), Result::err),
+        record: shared.record.all(),
+    }
+}
