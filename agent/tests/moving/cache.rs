@@ -18,6 +18,7 @@ pub fn terms(copies: bool, serves_when_isolated: bool) -> v1::RingTerms {
         kind: "cache".to_owned(),
         copies,
         serves_when_isolated,
+        exclusive: false,
         safety_window_ms: None,
     }
 }

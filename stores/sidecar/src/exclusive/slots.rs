@@ -287,10 +287,17 @@ impl<S: Service> Hooks<'_, S> {
         obsolete: impl Future<Output = &'static str>,
     ) -> Result<Reply, String> {
         let hook = call.name();
+        // Otherwise a restarted service could wait for the timeout of a call to its previous process.
+        let mut sessions = self.driver.session.subscribe();
+        let in_session = !matches!(call, Call::Attach(_));
+        let replaced = async {
+            drop(sessions.wait_for(|one| one.as_ref().is_some_and(|one| one.is_over)).await);
+        };
         let result: Result<Reply, Error> = tokio::select! {
             biased;
             result = self.driver.service.exclusive(call) => result,
             reason = obsolete => Err(reason.into()),
+            () = replaced, if in_session => Err("the service has restarted".into()),
         };
         debug!(hook, ok = result.is_ok(), "called a hook");
         result.map_err(|error| format!("the {hook} hook failed: {error}"))

@@ -20,6 +20,7 @@ const MANUAL: &[&str] = &[
     "SECURITY.md",
     "docs",
     "deploy",
+    "clients/go/README.md",
     "clients/node/README.md",
     "clients/python/README.md",
     "proto/vectors/README.md",
