@@ -321,7 +321,8 @@ type CreateRingRequest struct {
 	WarmUp *WarmUp `protobuf:"bytes,31,opt,name=warm_up,json=warmUp,proto3" json:"warm_up,omitempty"`
 	// Cache rings: nodes keep serving without the control plane. Absent = true.
 	ServeWhenIsolated *bool `protobuf:"varint,32,opt,name=serve_when_isolated,json=serveWhenIsolated,proto3,oneof" json:"serve_when_isolated,omitempty"`
-	// Durable rings: how long a node may serve without the control plane. Absent = no limit.
+	// How long a node may serve without the control plane. Absent = no limit, or 10 s on an exclusive ring.
+	// Other cache rings have none.
 	SafetyWindowMs *uint64 `protobuf:"varint,33,opt,name=safety_window_ms,json=safetyWindowMs,proto3,oneof" json:"safety_window_ms,omitempty"`
 	// "slots", "tokens", "rendezvous" or "jump"; empty = slots. The others need feature level 2.
 	// Version 0.1.0 ignores this field, so check ClusterStatus.feature_level first.
@@ -329,7 +330,11 @@ type CreateRingRequest struct {
 	// Token rings: the tokens of a node of weight 100. Absent = 256.
 	Tokens *uint32 `protobuf:"varint,35,opt,name=tokens,proto3,oneof" json:"tokens,omitempty"`
 	// Hash only the {hash tag} of keys that have one. Needs feature level 2, and never changes.
-	HashTags      bool `protobuf:"varint,36,opt,name=hash_tags,json=hashTags,proto3" json:"hash_tags,omitempty"`
+	HashTags bool `protobuf:"varint,36,opt,name=hash_tags,json=hashTags,proto3" json:"hash_tags,omitempty"`
+	// A cache ring with rf 1 on which at most one sidecar's service serves a slot, and moves lose nothing. By
+	// default it has a warm-up of 10 minutes and a soak of 10 s. Needs feature level 3. Older servers ignore
+	// this field, but refuse a safety window on a cache ring, so set `kind` and `safety_window_ms` too.
+	Exclusive     bool `protobuf:"varint,37,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -486,6 +491,13 @@ func (x *CreateRingRequest) GetTokens() uint32 {
 func (x *CreateRingRequest) GetHashTags() bool {
 	if x != nil {
 		return x.HashTags
+	}
+	return false
+}
+
+func (x *CreateRingRequest) GetExclusive() bool {
+	if x != nil {
+		return x.Exclusive
 	}
 	return false
 }
@@ -2672,8 +2684,10 @@ type RingStatus struct {
 	WarmUp *WarmUp `protobuf:"bytes,61,opt,name=warm_up,json=warmUp,proto3" json:"warm_up,omitempty"`
 	// Cache rings: nodes keep serving without the control plane.
 	ServeWhenIsolated bool `protobuf:"varint,62,opt,name=serve_when_isolated,json=serveWhenIsolated,proto3" json:"serve_when_isolated,omitempty"`
-	// Durable rings: how long a node may serve without the control plane. Absent = no limit.
+	// Durable and exclusive rings: how long a node may serve without the control plane. Absent = no limit.
 	SafetyWindowMs *uint64 `protobuf:"varint,63,opt,name=safety_window_ms,json=safetyWindowMs,proto3,oneof" json:"safety_window_ms,omitempty"`
+	// As in CreateRingRequest.
+	Exclusive bool `protobuf:"varint,64,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	// The epoch that began the running change of hash or slot count, 0 = none; then the epoch at which the last
 	// such change took effect.
 	ConvertingSinceEpoch uint64 `protobuf:"varint,70,opt,name=converting_since_epoch,json=convertingSinceEpoch,proto3" json:"converting_since_epoch,omitempty"`
@@ -2972,6 +2986,13 @@ func (x *RingStatus) GetSafetyWindowMs() uint64 {
 		return *x.SafetyWindowMs
 	}
 	return 0
+}
+
+func (x *RingStatus) GetExclusive() bool {
+	if x != nil {
+		return x.Exclusive
+	}
+	return false
 }
 
 func (x *RingStatus) GetConvertingSinceEpoch() uint64 {
@@ -4632,7 +4653,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\r_heard_ms_agoB\n" +
 	"\n" +
 	"\b_troubleB\x12\n" +
-	"\x10_probe_timed_out\"\xd5\x04\n" +
+	"\x10_probe_timed_out\"\xf3\x04\n" +
 	"\x11CreateRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -4653,7 +4674,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x10safety_window_ms\x18! \x01(\x04H\x03R\x0esafetyWindowMs\x88\x01\x01\x12\x16\n" +
 	"\x06layout\x18\" \x01(\tR\x06layout\x12\x1b\n" +
 	"\x06tokens\x18# \x01(\rH\x04R\x06tokens\x88\x01\x01\x12\x1b\n" +
-	"\thash_tags\x18$ \x01(\bR\bhashTagsB\n" +
+	"\thash_tags\x18$ \x01(\bR\bhashTags\x12\x1c\n" +
+	"\texclusive\x18% \x01(\bR\texclusiveB\n" +
 	"\n" +
 	"\b_soak_msB\v\n" +
 	"\t_grace_msB\x16\n" +
@@ -4871,7 +4893,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05rings\x18\x02 \x03(\v2\x16.annulus.v1.RingStatusR\x05rings\"N\n" +
 	"\x0eGetRingRequest\x12(\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xd8\x12\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xf6\x12\n" +
 	"\n" +
 	"RingStatus\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x1e\n" +
@@ -4911,7 +4933,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x04kind\x18< \x01(\tR\x04kind\x12+\n" +
 	"\awarm_up\x18= \x01(\v2\x12.annulus.v1.WarmUpR\x06warmUp\x12.\n" +
 	"\x13serve_when_isolated\x18> \x01(\bR\x11serveWhenIsolated\x12-\n" +
-	"\x10safety_window_ms\x18? \x01(\x04H\x04R\x0esafetyWindowMs\x88\x01\x01\x124\n" +
+	"\x10safety_window_ms\x18? \x01(\x04H\x04R\x0esafetyWindowMs\x88\x01\x01\x12\x1c\n" +
+	"\texclusive\x18@ \x01(\bR\texclusive\x124\n" +
 	"\x16converting_since_epoch\x18F \x01(\x04R\x14convertingSinceEpoch\x12'\n" +
 	"\x0fconverted_epoch\x18G \x01(\x04R\x0econvertedEpoch\x125\n" +
 	"\badoption\x18H \x01(\v2\x14.annulus.v1.AdoptionH\x05R\badoption\x88\x01\x01\x12\x16\n" +

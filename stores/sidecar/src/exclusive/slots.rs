@@ -291,7 +291,11 @@ impl<S: Service> Hooks<'_, S> {
         let mut sessions = self.driver.session.subscribe();
         let in_session = !matches!(call, Call::Attach(_));
         let replaced = async {
-            drop(sessions.wait_for(|one| one.as_ref().is_some_and(|one| one.is_over)).await);
+            drop(
+                sessions
+                    .wait_for(|one| one.as_ref().is_some_and(|one| one.is_over))
+                    .await,
+            );
         };
         let result: Result<Reply, Error> = tokio::select! {
             biased;
