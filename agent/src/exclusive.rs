@@ -3,68 +3,18 @@
 //! The agent persists seals and talks to the leader. It publishes an [`Assignment`], and its owner calls
 //! the service until that matches. `annulus-sidecar` is such an owner.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use annulus_proto::v1::MoveReport;
-use annulus_ring::{Epoch, NodeId, Position, Slot};
 use tokio::sync::watch;
 
-use crate::{
-    context::Shared,
-    guard::{NodeView, window::Moment},
-};
+pub use crate::context::assignment::{Assignment, Move, Role};
+use crate::{context::Shared, guard::window::Moment};
 
 /// The clock of leases: the time since boot, which keeps running during system sleep.
 #[must_use]
 pub fn now() -> Duration {
     Moment::now().since_boot()
-}
-
-/// The slots that a service may serve, and the batches that wait for it.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Assignment {
-    /// The node's view, with its seals.
-    pub view: Arc<NodeView>,
-    /// The slots whose owner died, each with the term in which it started empty.
-    pub reassigned: Arc<BTreeMap<Slot, Epoch>>,
-    /// This node's part in running batches, oldest first.
-    pub moves: Vec<Move>,
-}
-
-impl Assignment {
-    /// Whether the service may serve the slot: this node owns it, and has not sealed it for a batch.
-    #[must_use]
-    pub fn may_serve(&self, slot: Slot) -> bool {
-        self.view.owns(slot) && self.view.seals.get(&slot) != Some(&self.view.reign(slot))
-    }
-}
-
-/// One node's part in a batch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Move {
-    /// The batch's ID.
-    pub id: u64,
-    /// The slots, in ascending order.
-    pub slots: Vec<Slot>,
-    /// What the service must do.
-    pub role: Role,
-    pub(crate) positions: Vec<Position>,
-}
-
-/// What a batch needs from a service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// Stop serving the slots, and finish their requests.
-    Release,
-    /// Copy the final state of the slots, which their owner has released.
-    CatchUp {
-        /// The owner.
-        source: NodeId,
-        /// What the owner's service returned.
-        cursor: Option<String>,
-    },
 }
 
 /// A handle to the agent of an exclusive ring. Clones are cheap.
@@ -125,9 +75,6 @@ impl Exclusive {
 
     /// Asks the leader to abort a batch.
     pub fn failed(&self, batch: u64) {
-        self.0.board.progress(|progress| {
-            let report = progress.moves.entry(batch).or_default();
-            (report.wave, report.failed) = (batch, true);
-        });
+        self.0.board.fail_move(batch);
     }
 }

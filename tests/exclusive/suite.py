@@ -111,7 +111,7 @@ def main() -> int:
     mode.add_argument("--benchmark", action="store_true", help="measure the pause")
     mode.add_argument("--counter", metavar="COMMAND", help="test this service")
     parser.add_argument("--list", action="store_true", help="print the cases' names")
-    parser.add_argument("--jobs", type=int, default=5, help="cases at a time (5)")
+    parser.add_argument("--jobs", type=int, default=3, help="cases at a time (3)")
     parser.add_argument("-k", metavar="TEST", help="only tests with this in the name")
     parser.add_argument("case", nargs="*", help="part of a name; * is a wildcard")
     arguments = parser.parse_args()

@@ -47,7 +47,7 @@ class FaultTest(unittest.TestCase):
         self.traffic = self.enterContext(closing(Traffic(SLOT_BITS, ring.directory)))
         # With a thread for each pair, a blocked request delays no other slot or service.
         for node, slot in itertools.product(ring.nodes.values(), self.slots):
-            self.traffic.repeat(partial(self.increment, node, slot), pause=0.6)
+            self.traffic.repeat(partial(self.increment, node, slot), pause=1.5)
         self.wait_for_service()
 
     def increment(self, node: Node, slot: int) -> None:

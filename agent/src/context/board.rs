@@ -200,6 +200,14 @@ impl Board {
         });
     }
 
+    /// Asks the leader to abort a batch of an exclusive ring.
+    pub(crate) fn fail_move(&self, batch: u64) {
+        self.progress(|progress| {
+            let report = progress.moves.entry(batch).or_default();
+            (report.wave, report.failed) = (batch, true);
+        });
+    }
+
     pub(crate) fn has_fenced(&self, batch: u64) -> bool {
         lock(&self.state).summary.batches.fenced.contains(&batch)
     }

@@ -18,11 +18,10 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, damage::Damage, faults::Faults, intake::Intake, reachability::Detours,
-        read_back::ReadBacks, restart::Restart, space::DiskSpace, suspect::SuspectReplicas,
-        telemetry::Telemetry, throttle::Throttles,
+        assignment::Assignment, board::Board, damage::Damage, faults::Faults, intake::Intake,
+        reachability::Detours, read_back::ReadBacks, restart::Restart, space::DiskSpace,
+        suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
-    exclusive::Assignment,
     guard::{EpochGuard, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
     store::{Copy, Finish, RangeStore, Record, StoreError, Watermark},
@@ -32,6 +31,7 @@ use crate::{
     },
 };
 
+pub(crate) mod assignment;
 pub(crate) mod board;
 pub(crate) mod damage;
 mod faults;

@@ -29,7 +29,7 @@ use crate::{
 /// `annulus agent`.
 #[derive(Clone, Debug, Args)]
 #[command(
-    mut_arg("ring", |arg| arg.help("Name of a ring created with `--kind cache`")),
+    mut_arg("ring", |arg| arg.help("Name of a ring created with `--kind cache` or `--exclusive`")),
     mut_arg("listen", |arg| arg.help("Address to listen on for other agents [default: a free port on the service's host]")),
     mut_arg("advertise", |arg| arg.help("Address that other agents connect to [default: the listen address]")),
     mut_arg("data_dir", |arg| arg.help("Directory for the node's identity [default: annulus-agent/RING/NODE]")),
@@ -58,7 +58,7 @@ struct ServiceArgs {
     #[arg(long, value_name = "CHECK")]
     #[serde(deserialize_with = "check")]
     health: Option<Check>,
-    /// POST to prepare, gained and lost under this HTTP path or URL [default: no hooks]
+    /// HTTP path or URL under which the service has its hooks; an exclusive ring needs them [default: no hooks]
     #[arg(long, value_name = "URL")]
     hooks: Option<String>,
     /// Time limit of one hook call [default: 1m]

@@ -450,6 +450,13 @@ pub(crate) fn progress(
             );
         }
     }
+    if running.step != Step::FlippingBack {
+        // On an exclusive ring, slots leave the target as they switch.
+        let switched = count(running.origin.len().saturating_sub(running.target.len()));
+        progress.copies += switched;
+        progress.copied += switched;
+        progress.verified += switched;
+    }
     for report in ring.members.keys().filter_map(current_report) {
         progress.copied_bytes += report.copied_bytes;
     }

@@ -4,7 +4,7 @@ use std::{str::FromStr, time::Duration};
 
 use annulus_ring::Endpoint;
 use bytes::Bytes;
-use http::{HeaderMap, Request, Uri, header::CONTENT_TYPE, uri::Authority};
+use http::{HeaderMap, Method, Request, StatusCode, Uri, header::CONTENT_TYPE, uri::Authority};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
@@ -120,6 +120,7 @@ impl Remote {
         let uri = request.uri();
         let host = uri.authority().map_or("", Authority::as_str);
         let call = format!("{} {} at {host}", request.method(), uri.path());
+        let is_hook = request.method() == Method::POST;
         let response = self.http.request(request).await;
         let (head, mut body) = response
             .map_err(|error| explain(&call, &error))?
@@ -127,8 +128,14 @@ impl Remote {
         if !head.status.is_success() {
             let body = Limited::new(body, QUOTED_BYTES).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            let hint = match head.status {
+                StatusCode::NOT_FOUND if is_hook => {
+                    " (does the service serve its hooks under this path?)"
+                }
+                _ => "",
+            };
             let text = format!(
-                "{call} returned {}: {}",
+                "{call} returned {}{hint}: {}",
                 head.status,
                 body.trim_ascii().escape_ascii()
             );

@@ -39,7 +39,7 @@ async fn an_empty_dev_cluster_takes_an_exclusive_ring_at_once_and_leaves_nothing
         ("ring create c --exclusive", 0, "created"),
         ("ring create c --exclusive --if-needed", 0, ""),
         ("ring list", 0, "exclusive"),
-        ("ring show c", 0, "safety window 10s"),
+        ("ring show c", 0, "safety window 10.0 s"),
         ("ring show c -o json", 0, "\"exclusive\": true"),
         ("ring config c", 0, "exclusive = true"),
     ] {

@@ -6,7 +6,7 @@ use annulus_ring::{Position, Slot};
 
 use super::Adopter;
 use crate::{
-    exclusive::{Assignment, Exclusive, Move, Role},
+    context::assignment::{Assignment, Move, Role},
     guard::NodeView,
     types::directive::HandoverBatch,
 };
@@ -30,7 +30,7 @@ impl Adopter {
             // the source may then delete the state that a second catch-up would read.
             let batches = directive.batches.values();
             for batch in batches.filter(|batch| batch.successor == view.node) {
-                Exclusive::new(self.shared.clone()).failed(batch.id);
+                self.shared.board.fail_move(batch.id);
             }
         }
         let is_inherited = |batch: &HandoverBatch| Some(batch.id) <= self.inherited_batches;

@@ -95,6 +95,10 @@ fn restore_replicas(ring: &RingView) -> String {
             .to_owned()
     } else if conditions(ring).any(|(code, _)| code == Code::DiskFull) {
         "free up space on the nodes whose disks are full; they then resume by themselves".to_owned()
+    } else if ring.exclusive {
+        "restart the services that `annulus status RING` reports as failing; a restarted one serves once its \
+         old lease has expired. `annulus node remove RING NODE --dead` reassigns a node's slots without their state"
+            .to_owned()
     } else {
         "the nodes are running; resolve the findings about their disks, data and network".to_owned()
     }

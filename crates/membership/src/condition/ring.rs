@@ -56,7 +56,7 @@ impl Observed<'_> {
                     .with_since(Some(Since::WallMs(maintenance.since_ms))),
             );
         }
-        if ring.auto_remove_ms.is_some() && auto_remove::frozen(ring) {
+        if ring.auto_remove_ms.is_some() && auto_remove::frozen(ring, reports) {
             found.push(Condition::new(Detail::AutoRemoveSuspended));
         }
         if let Some(dead) = auto_remove::overdue(ring, reports, self.now_ms)

@@ -11,8 +11,10 @@ use crate::{
 
 /// The slots of an owner's first batch.
 const FIRST_SLOTS: usize = 4;
-/// How long a catch-up should take, in ms.
+/// How long a catch-up should take beyond the quickest one, in ms.
 const CATCH_UP_MS: u64 = 50;
+/// The most time that counts as the fixed cost of a catch-up, in ms.
+const MAX_OVERHEAD_MS: u64 = 200;
 /// The longest timeout, in ms. It exceeds the default timeout of a hook.
 const MAX_BUDGET_MS: u64 = 64_000;
 
@@ -31,6 +33,8 @@ pub(crate) struct Limits {
     pub not_before_ms: u64,
     /// How long to wait after the next failure.
     delay_ms: u64,
+    /// The quickest catch-up so far. Smaller batches cannot save this time, which is mostly latency.
+    overhead_ms: u64,
 }
 
 impl Default for Limits {
@@ -40,6 +44,7 @@ impl Default for Limits {
             budget_ms: SEAL_BUDGET_MS,
             not_before_ms: 0,
             delay_ms: BATCH_RETRY_DELAY_MS,
+            overhead_ms: MAX_OVERHEAD_MS,
         }
     }
 }
@@ -58,9 +63,20 @@ impl Pace {
     /// Scales the next batch by how long this one's catch-up took.
     pub(crate) fn succeeded(&mut self, batch: &HandoverBatch, took_ms: u64) {
         let slots = batch.slots.len();
-        let fitting = (slots as u64 * CATCH_UP_MS / took_ms.max(1)) as usize;
+        let overhead_ms = self.of(&batch.owner).overhead_ms.min(took_ms);
+        let goal_ms = overhead_ms + CATCH_UP_MS;
+        let fitting = (slots as u64 * goal_ms).div_ceil(took_ms.max(1)) as usize;
+        let next = if took_ms <= goal_ms {
+            fitting.min(2 * slots)
+        } else if took_ms <= 2 * goal_ms {
+            // A busy machine varies this much at any size.
+            slots
+        } else {
+            fitting.min(slots / 2)
+        };
         let limits = Limits {
-            slots: fitting.clamp(1, MAX_HANDOVER_SLOTS.min(2 * slots)),
+            slots: next.clamp(1, MAX_HANDOVER_SLOTS),
+            overhead_ms,
             budget_ms: took_ms
                 .saturating_mul(2)
                 .clamp(SEAL_BUDGET_MS, MAX_BUDGET_MS),
@@ -103,12 +119,21 @@ mod tests {
     }
 
     #[test]
-    fn batches_shrink_as_slots_grow_so_that_the_catch_up_takes_the_same_time() {
-        for (slot_us, expected) in [(100, 64), (1_000, 50), (10_000, 5), (1_000_000, 1)] {
+    fn batches_shrink_as_slots_grow_but_not_as_latency_does() {
+        for (latency_ms, slot_us, expected) in [
+            (0, 100, 64),
+            (150, 100, 64),
+            (0, 1_000, 54),
+            (0, 10_000, 9),
+            (0, 1_000_000, 1),
+        ] {
             let mut pace = Pace::default();
-            for _ in 0..8 {
+            for _ in 0..20 {
                 let batch = next_batch(&pace);
-                pace.succeeded(&batch, batch.slots.len() as u64 * slot_us / 1_000);
+                pace.succeeded(
+                    &batch,
+                    latency_ms + batch.slots.len() as u64 * slot_us / 1_000,
+                );
             }
             assert_eq!(
                 next_batch(&pace).slots.len(),

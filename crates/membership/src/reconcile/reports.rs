@@ -49,6 +49,8 @@ pub struct Reports {
     /// When this leader first saw each change that declares a member dead. The safety window counts from
     /// then.
     declared_dead_since: BTreeMap<ChangeId, u64>,
+    /// When this leader saw each member's forced removal end without removing it.
+    pub(crate) spared: BTreeMap<NodeId, u64>,
     /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
     /// from then.
     excused: BTreeMap<NodeId, u64>,
@@ -109,6 +111,18 @@ impl Reports {
         self.problems
             .retain(|node, _| ring.roster.contains_key(node));
         self.note_departures(ring, now_ms);
+        let declared = self.declared_dead_since.keys();
+        for record in declared.filter_map(|id| ring.changes.get(id)) {
+            if let Some((node, _)) = record
+                .change
+                .forced_removal()
+                .filter(|_| record.phase.ended())
+            {
+                self.spared.insert(node.clone(), now_ms);
+            }
+        }
+        self.spared
+            .retain(|node, _| ring.members.contains_key(node));
         let removals = ring.changes.iter();
         let removals = removals.filter(|(_, record)| record.removal().is_some());
         let since = |id: &ChangeId| self.declared_dead_since.get(id).copied().unwrap_or(now_ms);

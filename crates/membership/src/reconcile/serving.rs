@@ -8,6 +8,7 @@ use annulus_ring::{Availability, Handle, Member, NodeId, Quorums, RangeSets, Slo
 use crate::{
     LivenessState, NodeReport, Reports, RingState,
     decide::needed,
+    reports::Severity,
     steps::{current, failover},
 };
 
@@ -47,7 +48,8 @@ pub(crate) struct Replica<'a> {
     pub report: Option<&'a NodeReport>,
     pub liveness: LivenessState,
     stalled: bool,
-    /// Whether it is stopped for maintenance, and so not marked down.
+    /// Whether it serves nothing although it is not marked down: it is stopped for maintenance, or its
+    /// service on an exclusive ring is failing or waits for a lease.
     absent: bool,
 }
 
@@ -91,7 +93,11 @@ impl<'a> Fleet<'a> {
             member,
             report: current(ring, reports, &member.node_id),
             liveness: reports.liveness_of(member, now_ms),
-            absent: reports.is_absent(&member.node_id),
+            absent: reports.is_absent(&member.node_id)
+                || (ring.config.exclusive
+                    && reports
+                        .problem(&member.node_id)
+                        .is_some_and(|one| one.severity != Severity::Warning)),
             stalled: reports.stalled_ms(&member.node_id, now_ms)
                 >= Some(ring.config.liveness.down_ms),
         };

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use annulus_membership::{
     Birth, Change, ChangeId, ChangePhase, Command, Entry, ForcedRemoval, HandOver, Outcome,
     Registration, Rejection, Report, Reports, RingCommand, RingConfig, RingState, SlotReport,
-    State, WarmUp, bootstrap_command, directive, founders, next_step, tick_due,
+    State, WarmUp, bootstrap_command, directive, founders, next_step, outages,
+    reports::{Problem, Severity},
+    tick_due,
 };
 use annulus_ring::{
     Availability, ClusterId, Endpoint, FeatureLevel, List, MemberState, NodeId, Position,
@@ -549,4 +551,57 @@ fn an_exclusive_ring_needs_level_three_one_replica_and_a_safety_window() {
     ] {
         assert!(is_unsupported(create(3, refused.clone())), "{refused:?}");
     }
+}
+
+fn with_automatic_removal() -> Ring {
+    let mut ring = Ring::new();
+    let after_ms = Some(1_000);
+    ring.propose(RingCommand::AutoRemove { after_ms }).unwrap();
+    ring
+}
+
+#[test]
+fn a_node_whose_automatic_removal_is_aborted_has_time_to_reconnect() {
+    let mut ring = with_automatic_removal();
+    let change = ring.get().next_change;
+    ring.falls_silent("c");
+    ring.until(|ring| ring.is_force_removed(&id("c")));
+    ring.round();
+    ring.propose(RingCommand::Abort { change }).unwrap();
+    let aborted_ms = ring.now_ms;
+    ring.until(|ring| ring.is_force_removed(&id("c")));
+    assert!(ring.now_ms - aborted_ms >= 30_000);
+}
+
+#[test]
+fn a_recovering_node_does_not_suspend_the_removal_of_a_dead_one() {
+    let mut ring = Ring::new();
+    ring.falls_silent("b");
+    ring.silent.clear();
+    let (incarnation, epoch) = (ring.get().members[&id("b")].incarnation, ring.get().epoch);
+    ring.reports
+        .hello(id("b"), incarnation, false, epoch, ring.now_ms);
+    let after_ms = Some(1_000);
+    ring.propose(RingCommand::AutoRemove { after_ms }).unwrap();
+    ring.falls_silent("c");
+    ring.until(|ring| ring.is_force_removed(&id("c")));
+    assert_eq!(
+        ring.get().members[&id("b")].availability,
+        Availability::Down
+    );
+}
+
+#[test]
+fn the_slots_of_a_service_without_a_lease_count_as_unavailable() {
+    let mut ring = Ring::new();
+    let problem = Problem {
+        severity: Severity::Blocked,
+        message: "the service has restarted".to_owned(),
+    };
+    ring.reports
+        .set_problem(&id("c"), Some(problem), ring.now_ms);
+    ring.round();
+    let found = outages(ring.get(), &ring.reports, ring.now_ms);
+    let found = Vec::from_iter(found.iter().map(|one| (one.node.clone(), one.slots.len())));
+    assert_eq!(found, [(id("c"), ring.get().shares()[&id("c")].1 as usize)]);
 }

@@ -15,6 +15,8 @@ use crate::{
 const MAX_DOWN_PER_ZONE: usize = 1;
 /// Automatic removal is suspended if several members are down, and they exceed one in this many.
 const MEMBERS_PER_DOWN_NODE: usize = 4;
+/// How long a member whose removal was aborted has to reconnect, in ms. It was refused until then.
+const RECONNECT_MS: u64 = 30_000;
 
 /// The removal of the member that has been down longest, if its delay has passed and the removal is safe.
 pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
@@ -51,13 +53,17 @@ pub(crate) fn overdue<'a>(
         true => record.removal().is_some(),
         false => !record.phase.ended() && !record.is_chained(),
     };
-    if ring.changes.values().any(waits) || frozen(ring) {
+    if ring.changes.values().any(waits) || frozen(ring, reports) {
         return None;
     }
     let members = ring.members.values();
     let missed = members.filter(|member| !ring.maintenance.contains_key(&member.node_id));
     // An unreachable member that still sends heartbeats is not dead.
     let missed = missed.filter(|member| reports.unreachable(&member.node_id).is_none());
+    let missed = missed.filter(|member| {
+        let spared_ms = reports.spared.get(&member.node_id);
+        spared_ms.is_none_or(|at_ms| now_ms.saturating_sub(*at_ms) >= RECONNECT_MS)
+    });
     let overdue = missed.filter_map(|member| {
         let down_ms = reports.down_ms(&member.node_id, now_ms)?;
         (down_ms >= after_ms).then_some((down_ms, member))
@@ -67,10 +73,15 @@ pub(crate) fn overdue<'a>(
 }
 
 /// Whether so many members are down that automatic removal is suspended.
-pub(crate) fn frozen(ring: &RingState) -> bool {
+pub(crate) fn frozen(ring: &RingState, reports: &Reports) -> bool {
     let mut down: BTreeMap<&Zone, usize> = BTreeMap::new();
     let members = ring.members.values();
-    for member in members.filter(|member| member.availability == Availability::Down) {
+    // A recovering member of an exclusive ring already serves, and a dead one's slots are unavailable.
+    let serves =
+        |member: &Member| ring.config.exclusive && reports.down_ms(&member.node_id, 0).is_none();
+    for member in
+        members.filter(|member| member.availability == Availability::Down && !serves(member))
+    {
         *down.entry(&member.zone).or_default() += 1;
     }
     let all: usize = down.values().sum();
