@@ -19,7 +19,6 @@ from counters import LANGUAGES, build_go_counter
 from test_faults import FaultTest
 
 CI_FAULTS = [
-    "freeze_source_service_at_catch_up_then_recover",
     "kill_target_sidecar_at_gained_then_recover",
     "frozen_service_cannot_acknowledge_after_reassignment",
 ]

@@ -67,6 +67,10 @@ class FaultTest(unittest.TestCase):
             lambda: not self.ring.status(node.name).get("member"),
         )
         self.assertNotIn(node.name, self.ring.owners())
+        # The other threads may wait for requests that were forwarded to a frozen service.
+        for slot in self.slots:
+            step = partial(self.increment, self.bystander, slot)
+            self.traffic.repeat(step, pause=1.5)
         self.wait_for_service()
 
     def verify(self, lost: Node | None) -> None:
