@@ -133,7 +133,10 @@ class Tasks(RedisCase, unittest.IsolatedAsyncioTestCase):
         self.fence(0, 20)
         cache = self.cache(self.ring(10, [0]), timeout=60)
         write = await started(cache.set("a", "1"))
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + 30
         while not calls(self.servers[0], "eval"):
+            self.assertLess(loop.time(), deadline, "the write never reached Redis")
             await asyncio.sleep(0.001)
         with mock.patch("annulus.redis_asyncio._CANCEL_GRACE_SECONDS", 60):
             self.assertTrue(await asyncio.wait_for(cancel(write), 10))
