@@ -133,6 +133,7 @@ func (t *Table) route(hash uint64) Route {
 // LookupString is [Table.Lookup] for a string key.
 func (t *Table) LookupString(key string) (Route, error) { return t.Lookup(readOnlyBytes(key)) }
 
+// readOnlyBytes avoids a copy of the key.
 //
 // SAFETY: the slice shares the string's memory, so callers must neither change nor keep it.
 func readOnlyBytes(s string) []byte { return unsafe.Slice(unsafe.StringData(s), len(s)) }
