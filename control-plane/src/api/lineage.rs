@@ -33,13 +33,16 @@ pub(super) fn origin(context: &Context, ring: Option<&RingName>) -> v1::Origin {
     })
 }
 
-/// Rejects a node that names another cluster.
+/// Rejects a node that names another cluster. A new cluster has a leader before it has an ID, and cannot
+/// judge any node until then.
 pub(super) fn check_cluster(context: &Context, claimed: Option<&[u8]>) -> Result<(), ApiError> {
     let claimed = claimed
         .map(|id| convert::cluster_id("cluster_id", id))
         .transpose()?;
-    match claimed.zip(context.read_state(|state| state.cluster_id)) {
-        Some((node, server)) if node != server => Err(ApiError::WrongCluster { node, server }),
+    let server = context.read_state(|state| state.cluster_id);
+    let server = server.ok_or(ApiError::NotInitialised)?;
+    match claimed {
+        Some(node) if node != server => Err(ApiError::WrongCluster { node, server }),
         _ => Ok(()),
     }
 }

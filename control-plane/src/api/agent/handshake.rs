@@ -222,7 +222,10 @@ async fn screen(
     let ring = &hello.ring;
     let claimed = claimed.unwrap_or_else(|| lineage::inferred(context, hello));
     let claim = Claim::decode(context, ring, membership_hello(hello), build, claimed)
-        .map_err(|error| End::refused(error, true))?;
+        .map_err(|error| match error {
+            ApiError::NotInitialised => End::Leader,
+            error => End::refused(error, true),
+        })?;
     match claim.screen(context, ring).await {
         Ok(Screened::Current(generation)) => Ok(generation),
         Ok(Screened::Recovering { reason, ack }) => Err(End::recovering(ring.clone(), reason, ack)),
