@@ -6,6 +6,7 @@
 pub(crate) mod admin;
 pub(crate) mod agent;
 mod availability;
+pub(crate) mod balance;
 mod changes;
 pub(crate) mod cluster_id;
 mod conditions;

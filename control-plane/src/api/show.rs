@@ -134,6 +134,7 @@ pub(super) fn ring(
             down_ms: Some(ring.config.liveness.down_ms),
             auto_remove_ms: Some(ring.auto_remove_ms.unwrap_or(0)),
             projected: Some(projected(ring)),
+            balance: Some(super::balance::status(name, ring, reports, now_ms, false)),
             batches: count(ring.batches.len()),
             // Use the starting epoch, which stays the same while a client waits for its conversion to
             // end.
@@ -395,7 +396,7 @@ pub(super) fn transition(
     v1::TransitionStatus {
         id: running.id.0,
         step: running.step.number().into(),
-        changed_ranges: count(running.target.len().max(running.origin.len())),
+        changed_ranges: count(changed_slots(ring, running)),
         copies: progress.copies,
         copied: progress.copied,
         verified: progress.verified,
@@ -404,7 +405,15 @@ pub(super) fn transition(
         changes: running.changes.iter().map(|change| change.0).collect(),
         bytes_per_second: None,
         idle_ms: None,
+        balances: running.balances,
     }
+}
+
+/// How many slots a transition changes, including those of an exclusive ring that have switched.
+fn changed_slots(ring: &RingState, running: &TransitionState) -> usize {
+    let round = ring.balance.rounds.back().filter(|_| running.balances);
+    let at_start = round.map_or(running.origin.len(), |round| round.moves.slot_count());
+    at_start.max(running.target.len())
 }
 
 /// The copy progress of a transition.
@@ -452,7 +461,7 @@ pub(crate) fn progress(
     }
     if running.step != Step::FlippingBack {
         // On an exclusive ring, slots leave the target as they switch.
-        let switched = count(running.origin.len().saturating_sub(running.target.len()));
+        let switched = count(changed_slots(ring, running) - running.target.len());
         progress.copies += switched;
         progress.copied += switched;
         progress.verified += switched;

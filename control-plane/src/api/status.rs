@@ -382,6 +382,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::Replication(_)
         | Rejection::TickTooLong { .. }
         | Rejection::BadLiveness { .. }
+        | Rejection::BadRoundLength { .. }
         | Rejection::TimeTooLong { .. }
         | Rejection::BadSteps { .. }
         | Rejection::NoSteps { .. }
@@ -423,6 +424,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::FeatureLevelTooLow { .. }
         | Rejection::SingleReplica
         | Rejection::NotForExclusive { .. }
+        | Rejection::CannotBalance { .. }
         | Rejection::ExclusiveUnsupported { .. }
         | Rejection::LocksOut { .. }
         | Rejection::NotFounded { .. }

@@ -76,6 +76,8 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Pause { .. } => "pause",
         RingCommand::Hold { .. } => "hold",
         RingCommand::AutoRemove { .. } => "auto_remove",
+        RingCommand::SetBalance { .. } => "set_balance",
+        RingCommand::Balance { .. } => "balance",
         RingCommand::DiscardRetained { .. } => "discard_retained",
         RingCommand::Settle => "settle",
         RingCommand::Replan { .. } => "replan",

@@ -2,6 +2,7 @@
 //!
 //! None of its state is persistent. A new leader rebuilds it from the log and from agents' reports.
 
+mod audit;
 pub(crate) mod confirm;
 pub(crate) mod reconcile;
 pub(crate) mod registration;

@@ -11,13 +11,12 @@ use std::{
 
 use annulus_membership::{
     Command, HandOver, MAX_TICK_MS, Next, Outcome, Request, RingCommand, State,
-    audit::{Action, SYSTEM},
     next, starting, tick_due,
 };
 use annulus_ring::{Epoch, Generation, NodeId, RingName, Step};
 use tokio::{sync::Mutex, task::JoinSet, time::Instant};
 
-use super::STALL_THRESHOLD;
+use super::{STALL_THRESHOLD, audit};
 use crate::{
     config::ms,
     context::{Context, clock::whole_ms, counters},
@@ -362,7 +361,7 @@ impl Reconciler {
             ring: name.clone(),
             command,
         };
-        let command = audit_automatic(&self.context, command);
+        let command = audit::automatic(&self.context, command);
         self.tasks.spawn(async move {
             // No request ID is needed: the state machine rejects a step that was already taken.
             let request = Request {
@@ -451,43 +450,6 @@ impl Reconciler {
     }
 }
 
-/// Attaches an audit record to a change that the leader starts by itself, such as an automatic removal.
-/// Other commands are returned unchanged.
-fn audit_automatic(context: &Context, command: Command) -> Command {
-    match &command {
-        Command::Ring {
-            ring,
-            command: RingCommand::Change { change, .. },
-        } if !context.node.shared().level().is_first() => {
-            let action = Action {
-                actor: SYSTEM.to_owned(),
-                name: format!("auto_{}", change.kind()),
-                ring: Some(ring.clone()),
-                details: change
-                    .node()
-                    .map(|node| format!("node={node}"))
-                    .unwrap_or_default(),
-                ..Action::default()
-            };
-            command.audited(action)
-        }
-        Command::Ring {
-            ring,
-            command: RingCommand::Forget { node },
-        } => {
-            let action = Action {
-                actor: SYSTEM.to_owned(),
-                name: "auto_forget".to_owned(),
-                ring: Some(ring.clone()),
-                details: format!("node={node}"),
-                ..Action::default()
-            };
-            command.audited(action)
-        }
-        _ => command,
-    }
-}
-
 /// Logs a proposal's outcome. Returns whether the ring should back off.
 fn log_outcome(ring: &RingName, kind: &str, answer: &Answer) -> bool {
     match answer {
@@ -554,6 +516,8 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::Pause { .. }
         | RingCommand::Hold { .. }
         | RingCommand::AutoRemove { .. }
+        | RingCommand::SetBalance { .. }
+        | RingCommand::Balance { .. }
         | RingCommand::DiscardRetained { .. }
         | RingCommand::Permit { .. }
         | RingCommand::Released { .. }

@@ -14,6 +14,7 @@ use crate::{
     RequestId, RetainedCopies, RingConfig, RingState, RosterEntry, RunningBatches, State,
     Suspension, TransitionState,
     audit::Verdict,
+    balance::Balance,
     decide::{Decision, applied},
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
 };
@@ -182,6 +183,7 @@ impl RingState {
             repartition: None,
             cutover: None,
             moves_single_replicas: false,
+            balance: Balance::default(),
         }
     }
 
@@ -316,6 +318,7 @@ impl RingState {
                     afterwards: afterwards.clone(),
                     requorum: *requorum,
                     origin: origin.collect(),
+                    balances: false,
                 });
             }
             Event::StepEntered { step } => self.enter(*step, now_ms),
@@ -371,7 +374,10 @@ impl RingState {
                     self.last_changes[slot.index()] = self.epoch;
                 }
                 self.layout_epoch = self.epoch;
-                self.batches.0.remove(batch);
+                let ended = self.batches.0.remove(batch);
+                if let Some(one) = ended.filter(|one| one.intent.is_none()) {
+                    (self.balance).note_handover(&one.owner, &one.successor, &one.slots, self.epoch);
+                }
             }
             Event::BatchAborted { batch } => {
                 self.batches.0.remove(batch);
@@ -426,6 +432,14 @@ impl RingState {
             }
             Event::PauseSet { reason } => self.paused = suspension(reason.as_ref(), wall_ms),
             Event::AutoRemoveSet { after_ms } => self.auto_remove_ms = *after_ms,
+            Event::BalanceSet(settings) => self.balance.settings = *settings,
+            Event::BalanceRoundStarted(moves) => {
+                self.balance.start_round(moves.clone(), wall_ms);
+                if let Some(transition) = &mut self.transition {
+                    transition.balances = true;
+                    transition.origin.clear();
+                }
+            }
             Event::HoldSet { reason } => self.held = suspension(reason.as_ref(), wall_ms),
             Event::MaintenanceSet {
                 node,

@@ -45,10 +45,10 @@ pub mod recovery;
 mod rules;
 
 // Modules are addressed from the crate root, so the folders are not part of the API.
-pub use model::{access, audit, command, event, outcome, pins, rejection, spans, state};
+pub use model::{access, audit, balance, command, event, outcome, pins, rejection, spans, state};
 pub use query::{kept, progress, view};
-pub use reconcile::{directives, handshake, reports, steps};
-pub use rules::{conversion, evidence, expected, fold, removal, repartition, restart};
+pub use reconcile::{directives, handshake, loads, reports, steps};
+pub use rules::{balancing, conversion, evidence, expected, fold, removal, repartition, restart};
 
 use model::{members, packed};
 use reconcile::{assignments, batches, leaving, serving};

@@ -116,7 +116,7 @@ fn admin(method: &str) -> Option<Policy> {
         "GetRing" => read(VIEWERS, Scope::RingInField2),
         "OkToRestart" | "GetSlotsAtRisk" | "ListChanges" | "WaitChange" | "ListPlans"
         | "GetPlan" | "ExplainRange" | "ExplainChange" | "WhyKept" | "ListEpochs"
-        | "GetRecovery" | "PlanRepartition" => read(VIEWERS, Scope::RingInField1),
+        | "GetRecovery" | "GetBalance" | "PlanRepartition" => read(VIEWERS, Scope::RingInField1),
 
         "ListAudit" => read(OPERATORS, Scope::Handler),
         "CreateRing" | "FoundRing" | "JoinNode" | "DrainNode" | "ReplaceNode" | "RemoveNode"
@@ -124,7 +124,7 @@ fn admin(method: &str) -> Option<Policy> {
         | "PinRanges" | "UnpinRanges" | "MaintainNode" | "AbortChange" | "SettleTransition"
         | "PauseRing" | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness"
         | "DeleteRing" | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan"
-        | "AdoptRing" | "AbortRepartition" => change(OPERATORS, Scope::RingInField2),
+        | "AdoptRing" | "AbortRepartition" | "SetBalance" => change(OPERATORS, Scope::RingInField2),
 
         "ListRevoked" => read(&[Admin], Scope::Cluster),
         "InitCluster" | "FinalizeUpgrade" | "VerifyState" | "AddServer" | "RemoveServer"

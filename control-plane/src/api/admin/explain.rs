@@ -15,7 +15,7 @@ use annulus_ring::{Handle, NodeId, RingName, Slot, TransitionId};
 
 use super::{Admin, decode_stored, unknown_ring};
 use crate::api::{
-    check_not_recovering,
+    balance, check_not_recovering,
     forwarding::{Call, Place, forward},
     known_slot, show,
     status::ApiError,
@@ -74,7 +74,7 @@ pub(super) async fn range(
             step: sets.step.map_or(0, |step| step.number().into()),
             old_list: list(sets.old),
             new_list: list(sets.new),
-            history: history(ring, &lists),
+            history: history(ring, slot, &lists),
             oldest_epoch: oldest,
             token: token.map(|(token, _)| token.0),
             token_node: token.map_or_else(String::new, |(_, node)| node.to_string()),
@@ -181,7 +181,7 @@ fn names(ring: &RingState, list: &[Handle]) -> Vec<String> {
 }
 
 /// A slot's past replica sets and the event that produced each, as far back as the snapshot store goes.
-fn history(ring: &RingState, lists: &[KeptList]) -> Vec<v1::RangeEvent> {
+fn history(ring: &RingState, slot: Slot, lists: &[KeptList]) -> Vec<v1::RangeEvent> {
     let mut before: Option<&KeptList> = None;
     let mut events = Vec::new();
     for kept in lists {
@@ -199,6 +199,9 @@ fn history(ring: &RingState, lists: &[KeptList]) -> Vec<v1::RangeEvent> {
             cause: cause.into(),
             transition: transition.map(|transition| transition.0),
             changes: changes_of(ring, transition),
+            balance: (ring.balance.cause(slot, kept.epoch))
+                .filter(|_| kept.generation == ring.generation)
+                .map(|(round, transfer)| balance::transfer(round, transfer)),
         });
     }
     events

@@ -5,6 +5,7 @@
 mod access;
 mod audit;
 mod backup;
+mod balance;
 mod change;
 mod cluster;
 mod earlier;

@@ -4,7 +4,7 @@ use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Admin, access, audit, backup, change, cluster, explain, node, plan, recovery, repartition,
+    Admin, access, audit, backup, balance, change, cluster, explain, node, plan, recovery, repartition,
     ring, risk, servers, upgrade, verify,
 };
 use crate::api::forwarding::Call;
@@ -91,6 +91,7 @@ service! {
         get_recovery(GetRecoveryRequest) -> RecoveryStatus = recovery::status;
         ok_to_restart(OkToRestartRequest) -> OkToRestartResponse = node::ok_to_restart;
         get_slots_at_risk(SlotsAtRiskRequest) -> SlotsAtRisk = risk::slots_at_risk;
+        get_balance(GetBalanceRequest) -> BalanceStatus = balance::get;
         list_changes(ListChangesRequest) -> ListChangesResponse = change::list;
         wait_change(WaitChangeRequest) -> ChangeStatus = change::wait;
         list_plans(ListPlansRequest) -> ListPlansResponse = plan::list;
@@ -112,6 +113,7 @@ service! {
         transfer_leadership(TransferLeadershipRequest) -> ServerChangeResponse = servers::transfer_leadership;
         found_ring(FoundRingRequest) -> MutationResponse = ring::bootstrap;
         convert_ring(ConvertRequest) -> MutationResponse = ring::convert;
+        set_balance(SetBalanceRequest) -> MutationResponse = balance::set;
         adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
         replace_node(ReplaceNodeRequest) -> MutationResponse = node::replace;

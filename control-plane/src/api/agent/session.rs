@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 
 use super::end::End;
 use crate::{
-    api::{lineage, load, reports, security, status::ApiError},
+    api::{balance, lineage, load, reports, security, status::ApiError},
     config::ms,
     context::{Context, confirmer::Confirmed, streams::ControlStream},
     leader::STALL_THRESHOLD,
@@ -234,6 +234,12 @@ impl Session {
                 }
                 if let Some(reported) = renew.load {
                     self.stream.set_load(load::sanitized(reported));
+                }
+                if let Some(report) = renew.slot_load.map(balance::report) {
+                    self.context.read_state(|state| {
+                        let (ring, node) = (self.ring(state)?, &self.hello.node_id);
+                        (self.stream).with_reports(|all| all.take_load(ring, node, &report, now_ms))
+                    });
                 }
                 self.stream.renew(now_ms)
             }

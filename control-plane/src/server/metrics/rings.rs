@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 use annulus_membership::{ChangePhase, Reports, RingState};
 use annulus_ring::{Availability, Member, RingName};
 use prometheus_client::{
-    metrics::{family::Family, gauge::Gauge},
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
 
@@ -23,15 +23,19 @@ macro_rules! ring_gauges {
         #[derive(Debug, Default)]
         pub(super) struct RingGauges {
             $($name: Gauges,)*
+            balance_moves: Family<Labels, Counter>,
         }
 
         impl RingGauges {
             pub(super) fn register(&self, registry: &mut Registry) {
                 $(registry.register(stringify!($name), $help, self.$name.clone());)*
+                let help = "Slots that the load balancer has moved";
+                registry.register("balance_moves", help, self.balance_moves.clone());
             }
 
             pub(super) fn clear(&self) {
                 $(self.$name.clear();)*
+                self.balance_moves.clear();
             }
         }
     };
@@ -57,6 +61,8 @@ ring_gauges! {
     member_hottest_range_requests_per_second: "Recent request rate of the member's busiest slot (leader only)",
     load_max_over_mean: "Highest load divided by the mean load of active members (leader only)",
     load_coefficient_of_variation: "Standard deviation divided by the mean load of active members (leader only)",
+    balance_skew: "Highest smoothed load of a member divided by its weighted share (leader only)",
+    balance_expected_skew: "The same after the load balancer's planned moves (leader only)",
     migration_backlog_ranges: "Slot replicas that the running transition has yet to copy (leader only)",
     migration_bytes_per_second: "Copy rate of the running transition over the last 10 s (leader only)",
     migration_idle_seconds: "Time since the running transition last made progress (leader only)",
@@ -102,10 +108,16 @@ impl RingGauges {
         set(&self.lagging_watchers, labels, lagging as f64);
 
         self.add_load(name, ring, RingLoad::of(context, name, ring));
+        (self.balance_moves.get_or_create(labels)).inc_by(ring.balance.moved);
         let activity = context.streams.migration(name, now_ms).unwrap_or_default();
         context.streams.while_leading(name, |reports| {
             let Some(reports) = reports else { return };
             self.add_members(name, ring, reports, now_ms);
+            if let Some(plan) = reports.loads().plan() {
+                let ratio = api::balance::from_thousandths;
+                set(&self.balance_skew, labels, ratio(plan.before_permille));
+                set(&self.balance_expected_skew, labels, ratio(plan.after_permille));
+            }
             let backlog = progress.copies - progress.copied;
             let rate = activity.bytes_per_second as f64;
             let idle_seconds = activity.idle_ms as f64 / 1e3;

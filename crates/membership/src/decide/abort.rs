@@ -60,13 +60,15 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
     }
 }
 
-/// Undoes the running transition without withdrawing any of its changes.
+/// Undoes the running transition without withdrawing any of its changes. The balancer's transition ends where
+/// it stands.
 pub(super) fn requeue(ring: &RingState, id: TransitionId) -> Result<Decision, Rejection> {
-    match ring.running(id)?.step {
+    let transition = ring.running(id)?;
+    match transition.step {
         Step::FlippingBack => Err(Rejection::FlipsBack),
         // The new owners of single replicas already serve. Only an operator moves those slots back.
         step @ Step::Switched if ring.seals_at_switch() => Err(Rejection::TooLateToReplan { step }),
-        Step::Switched => Ok(vec![Event::RollbackBegun].into()),
+        Step::Switched if !transition.balances => Ok(vec![Event::RollbackBegun].into()),
         _ => {
             let mut events = super::hand_over::abort_all(ring);
             events.push(Event::TransitionAborted { change: None });

@@ -6,6 +6,7 @@
 mod abort;
 mod access;
 mod advance;
+mod balance;
 mod begin;
 mod change;
 mod convert;
@@ -314,6 +315,11 @@ fn decide_ring(
         }
         RingCommand::Pause { reason } => suspension::pause(ring, reason.as_ref()),
         RingCommand::AutoRemove { after_ms } => suspension::auto_remove(ring, *after_ms),
+        RingCommand::SetBalance { mode, every_ms } => balance::configure(ring, *mode, *every_ms),
+        RingCommand::Balance {
+            base_layout_epoch,
+            moves,
+        } => balance::start_round(name, ring, *base_layout_epoch, moves),
         RingCommand::Hold { reason } => suspension::hold(ring, reason.as_ref()),
         RingCommand::DiscardRetained { node } => permit::discard(ring, node.as_ref()),
         RingCommand::Permit { copies, evidence } => permit::permit(ring, now_ms, copies, evidence),
@@ -368,6 +374,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::Released { .. }
         | RingCommand::BeginEmpty { .. }
         | RingCommand::Reassign { .. }
+        | RingCommand::Balance { .. }
         | RingCommand::StorePlan { .. }
         | RingCommand::CommitPlan { .. } => true,
         RingCommand::Create { .. }
@@ -396,6 +403,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::Pause { .. }
         | RingCommand::Hold { .. }
         | RingCommand::AutoRemove { .. }
+        | RingCommand::SetBalance { .. }
         | RingCommand::DiscardRetained { .. }
         | RingCommand::WindowRanOut { .. }
         | RingCommand::DropPlan { .. } => false,

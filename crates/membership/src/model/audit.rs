@@ -15,6 +15,10 @@ pub const MAX_RING_RECORDS: usize = 5_000;
 pub const MAX_CLUSTER_RECORDS: usize = 1_000;
 /// How many records of rejected requests are kept.
 pub const MAX_REJECTED_RECORDS: usize = 1_000;
+/// How many records of the load balancer's rounds are kept.
+pub const MAX_BALANCE_RECORDS: usize = 1_000;
+/// The name of the action that starts a round of the load balancer.
+pub const AUTO_BALANCE: &str = "auto_balance";
 /// The actor of an action that has no caller.
 pub const SYSTEM: &str = "system";
 
@@ -96,7 +100,7 @@ pub struct Record {
     pub epoch: Option<(Generation, Epoch)>,
 }
 
-/// The newest records. Each class has its own bound, so that rejected requests cannot evict
+/// The newest records. Each class has its own bound, so that rejected requests and the balancer cannot evict
 /// changes, and ring changes cannot evict access changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trail {
@@ -104,6 +108,8 @@ pub struct Trail {
     rings: VecDeque<Record>,
     cluster: VecDeque<Record>,
     rejected: VecDeque<Record>,
+    #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
+    balancer: VecDeque<Record>,
 }
 
 impl Trail {
@@ -116,7 +122,7 @@ impl Trail {
     /// All kept records, oldest first, in O(records).
     #[must_use]
     pub fn records(&self) -> Vec<&Record> {
-        let classes = [&self.rings, &self.cluster, &self.rejected];
+        let classes = [&self.rings, &self.cluster, &self.rejected, &self.balancer];
         let mut records: Vec<_> = classes.into_iter().flatten().collect();
         records.sort_by_key(|record| record.id);
         records
@@ -144,6 +150,7 @@ impl State {
         let trail = &mut self.audit;
         let (class, limit) = match (&verdict, &action.ring) {
             (Verdict::Rejected { .. }, _) => (&mut trail.rejected, MAX_REJECTED_RECORDS),
+            _ if action.name == AUTO_BALANCE => (&mut trail.balancer, MAX_BALANCE_RECORDS),
             (_, Some(_)) => (&mut trail.rings, MAX_RING_RECORDS),
             (_, None) => (&mut trail.cluster, MAX_CLUSTER_RECORDS),
         };

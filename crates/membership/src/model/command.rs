@@ -363,6 +363,21 @@ pub enum RingCommand {
         /// default, disables automatic removal.
         after_ms: Option<u64>,
     },
+    /// Configures the load balancer.
+    SetBalance {
+        /// The mode.
+        mode: crate::balance::Mode,
+        /// The length of a round in ms, within [`crate::balance::ROUND_MS`]. `None` keeps it.
+        every_ms: Option<u64>,
+    },
+    /// Starts a round of the load balancer. On an exclusive ring, a transition makes its moves. Elsewhere
+    /// the leader follows it with handovers.
+    Balance {
+        /// The layout epoch for which the moves were planned.
+        base_layout_epoch: Epoch,
+        /// The moves.
+        moves: crate::balance::Moves,
+    },
     /// Ends the grace period of retained replicas. Their deletion permits still need all other evidence.
     DiscardRetained {
         /// The node that holds the replicas; `None` means every node.

@@ -12,6 +12,7 @@ use crate::{
     Plan, PlanId, QuorumChange, Registered, Rejection, Repartition, RingConfig, RingState,
     access::Revocation,
     audit::{Action, Verdict},
+    balance,
 };
 
 /// A fact about the whole control plane or one ring.
@@ -237,6 +238,10 @@ pub enum Event {
         /// The delay in ms; `None` disables automatic removal.
         after_ms: Option<u64>,
     },
+    /// The load balancer was configured.
+    BalanceSet(balance::Settings),
+    /// A round of the load balancer started. On an exclusive ring, this follows the start of its transition.
+    BalanceRoundStarted(balance::Moves),
     /// A conversion started. Members stop serving until it completes or is canceled.
     ConversionBegun {
         /// The new hash function and slot count.
@@ -395,6 +400,8 @@ impl Event {
             | Self::PauseSet { .. }
             | Self::HoldSet { .. }
             | Self::AutoRemoveSet { .. }
+            | Self::BalanceSet(_)
+            | Self::BalanceRoundStarted(_)
             | Self::MaintenanceSet { .. }
             | Self::DirectoryLost { .. }
             | Self::RebuildFinished { .. }

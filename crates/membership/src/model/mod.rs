@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod audit;
+pub mod balance;
 pub(crate) mod batches;
 pub mod command;
 pub(crate) mod deleted;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     BatchId, Birth, Chain, Change, ChangeId, Conversion, CopySet, Cutover, DeletedRings,
     ForcedRemoval, Members, Outcome, Pins, Plan, PlanId, Recovery, Registration, Rejection,
-    Repartition, RequestId, RingConfig, RunningBatches, access::Revocations, audit::Trail,
+    Repartition, RequestId, RingConfig, RunningBatches, access::Revocations, audit::Trail, balance::Balance,
 };
 
 /// Everything the control plane has decided.
@@ -191,6 +191,9 @@ pub struct RingState {
     /// Whether a durable ring with rf 1 may move slots. Follows from the feature level.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub moves_single_replicas: bool,
+    /// The load balancer's settings and recent rounds.
+    #[serde(default, skip_serializing_if = "Balance::is_unused")]
+    pub balance: Balance,
 }
 
 /// A period in which a member is expected to be stopped.
@@ -383,6 +386,10 @@ pub struct TransitionState {
     /// `target` there as they switch, and a rollback returns them to these owners.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub origin: BTreeMap<Slot, Handle>,
+    /// Whether the load balancer started it. Such a transition has no changes and no `origin`: it never
+    /// soaks or rolls back, and may end with only some of its slots switched.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub balances: bool,
 }
 
 /// rf, w and r before a transition and after it.

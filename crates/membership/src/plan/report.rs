@@ -472,6 +472,7 @@ fn hand_overs(ring: &RingState, plan: &Plan, moves: &Moves, table: &SlotTable) -
         .values()
         .map(|ranges| ranges.div_ceil(MAX_HANDOVER_SLOTS));
     let rebalanced = match plan.strategy(ring.config.strategy) {
+        Strategy::Slots if ring.balances_load() => 0,
         Strategy::Slots => place::even_owners(table, &plan.candidates()).len(),
         Strategy::Jump => 0,
         strategy => {

@@ -47,7 +47,15 @@ pub(super) fn warnings(
         warnings.push(format!("some slots keep none of their replicas, so the plan runs as a chain of {} transitions, \
              each with its own soak; an abort after the first copies data back", left + 1));
     }
-    let uneven = match is_current {
+    let is_balancing = ring.transition.as_ref().is_some_and(|one| one.balances)
+        || (ring.balances_load() && !ring.batches.is_empty());
+    if is_current && is_balancing {
+        warnings.push(
+            "the load balancer is moving slots, which changes the layout; it stops now, so plan again"
+                .to_owned(),
+        );
+    }
+    let uneven = match is_current && !ring.balances_load() {
         true => steps::even_owners(ring, &mut Default::default()).len(),
         false => 0,
     };

@@ -1,11 +1,11 @@
 //! Which members should own no slots although they run, and which replicas can take their slots.
 
-use annulus_ring::{Availability, Handle, Member, Slot};
+use annulus_ring::{Availability, Handle, List, Member, Slot};
 
 use crate::{
     Reports, RingState, TransitionState,
     decide::{may_succeed_while_moving, required_handovers},
-    steps::current,
+    steps::{balance, current},
 };
 
 /// Whether a member is about to be stopped: its process says so, or an operator's maintenance does.
@@ -87,27 +87,32 @@ pub(crate) fn owned(ring: &RingState, owner: Handle) -> impl Iterator<Item = Slo
 
 /// The handovers that give each slot of an outgoing owner to a replica that stays. A member that is about
 /// to be stopped gets none, because it would hand them straight back.
-pub(crate) fn from_outgoing_owners<'a>(
-    ring: &'a RingState,
-    transition: &'a TransitionState,
-    reports: &'a Reports,
-) -> impl Iterator<Item = (Slot, Handle)> + 'a {
-    required_handovers(ring, transition).filter_map(move |(slot, first)| {
-        if !reports.plans_restarts {
-            return Some((slot, first));
-        }
+pub(crate) fn from_outgoing_owners(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+) -> Vec<(Slot, Handle)> {
+    let required = required_handovers(ring, transition);
+    if !reports.plans_restarts {
+        return required.collect();
+    }
+    let has_room = |one: &Handle| {
+        ring.by_handle(*one)
+            .is_some_and(|one| !is_full(ring, reports, one))
+    };
+    let choices = required.map(|(slot, _)| {
         let sets = ring.sets(slot);
-        let kept = sets
-            .new
-            .iter()
-            .copied()
-            .filter(|one| sets.old.contains(one));
-        let staying = kept.filter(|one| is_staying(ring, reports, *one));
-        let is_full = |one: &Handle| {
-            ring.by_handle(*one)
-                .is_some_and(|one| is_full(ring, reports, one))
-        };
-        let successor = staying.min_by_key(is_full)?;
-        Some((slot, successor))
-    })
+        let mut staying = List::from_slice(sets.new);
+        staying.retain(|one| sets.old.contains(one) && is_staying(ring, reports, *one));
+        if staying.iter().any(has_room) {
+            staying.retain(|one| has_room(one));
+        }
+        (slot, staying)
+    });
+    match reports.loads.replaces_counts(ring) {
+        true => balance::spread(ring, reports, choices.collect()),
+        false => choices
+            .filter_map(|(slot, staying)| Some((slot, *staying.first()?)))
+            .collect(),
+    }
 }

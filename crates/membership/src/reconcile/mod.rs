@@ -5,6 +5,7 @@ pub(crate) mod batches;
 pub mod directives;
 pub mod handshake;
 pub(crate) mod leaving;
+pub mod loads;
 pub(crate) mod pace;
 mod probes;
 mod problems;

@@ -33,8 +33,9 @@ pub struct Reports {
     /// The ring's failure-detection times, as of the last refresh.
     liveness: Liveness,
     /// The layout epoch and the unavailable members at which replica sets were last found complete and
-    /// owners balanced.
-    tidy_at: Option<(Epoch, Vec<Unavailable>)>,
+    /// owners balanced, and whether they were balanced by load.
+    tidy_at: Option<(Epoch, Vec<Unavailable>, bool)>,
+    pub(crate) loads: super::loads::Loads,
     /// When this leader last proposed a deletion permit.
     pub(crate) last_permit_ms: u64,
     /// When this leader first examined the ring. Every member gets a full timeout from then.
@@ -142,6 +143,7 @@ impl Reports {
         self.end_needed_hold_downs(ring, now_ms);
         self.judge_restarts(ring, now_ms);
         self.assignments.see(state, ring);
+        self.see_loads(ring, now_ms);
     }
 
     /// Tracks the registered non-members that are disconnected, and drops all data about forgotten nodes.
@@ -206,13 +208,14 @@ impl Reports {
     #[must_use]
     pub fn is_tidy(&self, ring: &RingState) -> bool {
         let known = self.tidy_at.as_ref();
-        known.is_some_and(|(epoch, unavailable)| {
-            *epoch == ring.layout_epoch && *unavailable == unavailable_members(ring, self)
+        known.is_some_and(|(epoch, unavailable, by_load)| {
+            *epoch == ring.layout_epoch && *unavailable == unavailable_members(ring, self) && *by_load == self.loads.replaces_counts(ring)
         })
     }
 
     pub(crate) fn note_tidy(&mut self, ring: &RingState) {
-        self.tidy_at = Some((ring.layout_epoch, unavailable_members(ring, self)));
+        let by_load = self.loads.replaces_counts(ring);
+        self.tidy_at = Some((ring.layout_epoch, unavailable_members(ring, self), by_load));
     }
 
     /// Drops what belongs to sessions that have ended, so that memory stays bounded.

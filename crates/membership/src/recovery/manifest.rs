@@ -14,6 +14,7 @@ use super::{cannot_adopt, roster::Roster};
 use crate::{
     Chain, ChangeId, ChangeRecord, Conversion, Cutover, Pins, PlanId, Rejection, Repartition,
     RetainedCopies, RingConfig, RingState, TransitionState,
+    balance::{self, Balance},
 };
 
 /// A view as a node has persisted it.
@@ -58,6 +59,8 @@ struct Manifest {
     repartition: Option<Repartition>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cutover: Option<Cutover>,
+    #[serde(default, skip_serializing_if = "balance::Settings::is_default")]
+    balance: balance::Settings,
 }
 
 /// Node, incarnation, session, the epoch that ended it, and the gaps between successive slots.
@@ -148,6 +151,7 @@ impl RingState {
             deleted_generation: self.deleted_generation,
             repartition: self.repartition.clone(),
             cutover: self.cutover,
+            balance: self.balance.settings,
         };
         serde_json::to_vec(&manifest).expect("the state is serializable")
     }
@@ -223,6 +227,10 @@ impl HeldView {
             cutover: manifest.cutover,
             // Set from the feature level when the recovery completes.
             moves_single_replicas: false,
+            balance: Balance {
+ settings: manifest.balance,
+ ..Balance::default()
+ },
         };
         ring.members.extend(snapshot.members.iter().cloned());
         manifest.roster.restore(&mut ring, &self.services);

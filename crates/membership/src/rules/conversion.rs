@@ -73,6 +73,7 @@ impl RingState {
         self.last_changes = vec![self.epoch; slots];
         // These refer to the old slot numbers, and every member has acknowledged their epochs.
         self.plans.clear();
+        self.balance.rounds.clear();
         self.begun_empty.clear();
         self.layout_epoch = self.epoch;
         self.converted = self.epoch;

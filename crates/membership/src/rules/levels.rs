@@ -147,6 +147,8 @@ impl RingCommand {
             | Self::Adopt(_) => FeatureLevel(2),
             Self::Requeue { .. }
             | Self::Reassign { .. }
+            | Self::SetBalance { .. }
+            | Self::Balance { .. }
             | Self::Restart { .. }
             | Self::Rebuild { .. }
             | Self::CancelRebuild { .. }

@@ -1,5 +1,6 @@
 //! Rules shared by `decide`, the reconciler and the planner.
 
+pub mod balancing;
 pub(crate) mod cache;
 pub(crate) mod chain;
 pub mod conversion;

@@ -118,6 +118,26 @@ impl Value for &str {
     }
 }
 
+impl Describe for v1::SetBalanceRequest {
+    fn details(&self) -> String {
+        let mode = match self.mode() {
+            v1::BalanceMode::Unspecified => "unknown",
+            v1::BalanceMode::Off => "off",
+            v1::BalanceMode::Suggest => "suggest",
+            v1::BalanceMode::On => "on",
+        };
+        join(&[("mode", &mode), ("every_ms", &self.every_ms)])
+    }
+
+    fn ring(&self) -> &str {
+        &self.ring
+    }
+
+    fn request_id(&self) -> &[u8] {
+        &self.request_id
+    }
+}
+
 impl Value for v1::SlotSpan {
     fn text(&self) -> String {
         format!("{}-{}", self.first, self.last)

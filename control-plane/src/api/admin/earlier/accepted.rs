@@ -136,6 +136,12 @@ fn replaced(history: &History<'_>, ring: &RingState, command: &RingCommand) -> V
             let old = old.map(|old| format!("automatic removal {old}{}", history.origin(record)));
             prefixed("replaces", old)
         }
+        RingCommand::SetBalance { mode, .. } if *mode != ring.balance.settings.mode => {
+            let record = history.last(&["set_balance"], "");
+            let old = ring.balance.settings.mode.as_str();
+            let old = record.map(|_| format!("balance mode {old}{}", history.origin(record)));
+            prefixed("replaces", old)
+        }
         RingCommand::Abort { change } => {
             let mut notes = prefixed("aborts", history.change(*change));
             let running = ring.transition.as_ref();

@@ -1141,6 +1141,18 @@ pub enum Rejection {
         /// The maximum time, in ms.
         limit_ms: u64,
     },
+    /// The ring's layout, replication or stores rule out balancing by load.
+    #[error("cannot balance this ring by load: {reason}")]
+    CannotBalance {
+        /// Why, and what would work.
+        reason: String,
+    },
+    /// The length of the load balancer's rounds is out of range.
+    #[error("a round of {found_ms} ms is out of range, expected 2 seconds to 1 hour")]
+    BadRoundLength {
+        /// The requested length, in ms.
+        found_ms: u64,
+    },
     /// An exclusive ring does not support this setting or operation.
     #[error("an exclusive ring does not support {what}")]
     NotForExclusive {

@@ -9,7 +9,7 @@ use annulus_ring::{
 use super::{batch, current};
 use crate::{
     HandOver, HandoverBatch, LivenessState, MAX_SEALED, MoveProgress, Reports, RingCommand,
-    RingState, TransitionState, decide::hand_over_passes, exclusive::may_inherit, leaving,
+    RingState, TransitionState, balancing, decide::hand_over_passes, exclusive::may_inherit, leaving,
     reports::Severity,
 };
 
@@ -120,6 +120,7 @@ pub(super) fn reassign(ring: &RingState) -> Option<RingCommand> {
         heirs.retain(|one| one.state != MemberState::Draining);
     }
     let candidates = Vec::from_iter(heirs.into_iter().map(Candidate::from));
+    let candidates = balancing::keeping_balance(ring, &ring.slots, &candidates);
     let placed = place::assign_with(&ring.slots, &candidates, &place::Rules::default());
     let table = placed.ok()?.table;
     let lists = leaving::owned(ring, dead).map(|slot| SlotChange {

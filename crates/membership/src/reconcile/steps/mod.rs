@@ -2,6 +2,7 @@
 //! leaves no pending side effects, so a new leader simply continues from the same state.
 
 pub(crate) mod auto_remove;
+pub(crate) mod balance;
 mod batch;
 mod delete;
 pub(crate) mod exclusive;
@@ -105,6 +106,7 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
             None => tidy::tidy(state, ring, reports, now_ms),
         })
         .or_else(|| expire::next_step(state, ring, reports, now_ms))
+        .or_else(|| balance::next_step(state, ring, reports, now_ms))
         .map(Next::Propose)
 }
 
@@ -135,6 +137,7 @@ fn priority_work(
     // A pause must not leave slots without an owner either, or a transition unable to end.
     if let Some(command) = window::next_step(ring, reports, now_ms)
         .or_else(|| exclusive::reassign(ring))
+        .or_else(|| balance::give_way(ring, reports, now_ms))
         .or_else(|| {
             let failovers = failover::next_step(state, ring, reports, now_ms);
             start_batches(state, ring, failovers)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_ring::{Handle, Slot, place};
 
-use super::{batch, start_batches};
+use super::{balance, batch, start_batches};
 use crate::{
     HandOver, Reports, RingCommand, RingState, State,
     decide::{check_target, reordered},
@@ -52,8 +52,12 @@ fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
     })
 }
 
-/// [`even_owners`] among the members that [take slots](leaving::takes_slots).
+/// [`even_owners`] among the members that [take slots](leaving::takes_slots). While the load balancer is on, only
+/// the handovers that are needed whatever the load.
 pub(super) fn balanced_owners(ring: &RingState, reports: &mut Reports) -> Vec<(Slot, Handle)> {
+    if reports.loads.replaces_counts(ring) {
+        return balance::forced_handovers(ring, reports);
+    }
     let members = ring.members.values();
     let takers = members.filter(|member| leaving::takes_slots(ring, reports, member));
     let takers: BTreeSet<Handle> = takers.map(|member| member.handle).collect();

@@ -9,7 +9,7 @@ use annulus_ring::{
 };
 
 use super::Fold;
-use crate::{QuorumChange, Rejection, RingState, view};
+use crate::{QuorumChange, Rejection, RingState, balancing, view};
 
 impl Fold {
     /// Computes the replica sets that carry out the accepted changes. O(slots x rf) plus the cost of
@@ -22,7 +22,10 @@ impl Fold {
             return self.prescribed_target(ring);
         }
         let rules = self.rules(ring);
-        let assign = |base: &SlotTable| place::assign_with(base, &self.candidates, &rules);
+        let assign = |base: &SlotTable| {
+            let candidates = balancing::keeping_balance(ring, base, &self.candidates);
+            place::assign_with(base, &candidates, &rules)
+        };
         let mut table = assign(&self.base(ring))?.table;
         if !self.put_holders_first(ring, &rules, &mut table) {
             // Other changes left a replacement's slot with no current replica, so treat it as a join and

@@ -1,0 +1,65 @@
+//! Configures and shows a ring's load balancer. Both need the nodes' reports, which only the leader has.
+
+use annulus_membership::{Rejection, RingCommand, balance::Mode};
+use annulus_proto::{convert, v1};
+
+use super::{Admin, request_id_of, unknown_ring};
+use crate::api::{
+    balance, check_not_recovering,
+    forwarding::{Call, Place, forward},
+    status::ApiError,
+};
+
+pub(super) async fn set(
+    admin: &Admin,
+    call: &Call,
+    mut request: v1::SetBalanceRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let request_id = request_id_of(&request.request_id)?;
+    let name = convert::ring_name("ring", &request.ring)?;
+    let mode = match request.mode() {
+        v1::BalanceMode::Off => Mode::Off,
+        v1::BalanceMode::Suggest => Mode::Suggest,
+        v1::BalanceMode::On => Mode::On,
+        v1::BalanceMode::Unspecified => {
+            let found = request.mode;
+            let reason = format!("found {found}, expected 1 (off), 2 (suggest) or 3 (on)");
+            return Err(ApiError::field("mode", reason));
+        }
+    };
+    if let Place::Leader(leader) = call.place(&admin.context).await? {
+        request.request_id = convert::id128_bytes(request_id.0);
+        return forward!(admin, call, leader.set_balance(request), Write);
+    }
+    let unsupported = admin.context.read_state(|state| {
+        let is_new = mode != Mode::Off && state.answer(request_id).is_none();
+        let ring = state.rings.get(&name).filter(|_| is_new)?;
+        let streams = &admin.context.streams;
+        streams.while_leading(&name, |reports| reports?.loads().unsupported(ring))
+    });
+    if let Some(reason) = unsupported {
+        return Err(Rejection::from(reason).into());
+    }
+    let every_ms = request.every_ms;
+    let command = RingCommand::SetBalance { mode, every_ms };
+    admin.propose(call, request_id, name, command).await
+}
+
+pub(super) async fn get(
+    admin: &Admin,
+    call: &Call,
+    request: v1::GetBalanceRequest,
+) -> Result<v1::BalanceStatus, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    if let Place::Leader(leader) = call.place(&admin.context).await? {
+        return forward!(admin, call, leader.get_balance(request), Read);
+    }
+    check_not_recovering(&admin.context, &name)?;
+    let now_ms = admin.context.clock.now_ms();
+    admin.context.read_state(|state| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        Ok((admin.context.streams).while_leading(&name, |reports| {
+            balance::status(&name, ring, reports, now_ms, true)
+        }))
+    })
+}

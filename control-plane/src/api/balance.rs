@@ -1,0 +1,181 @@
+//! Decodes nodes' samples for the load balancer, and describes what the balancer does.
+
+use annulus_balance::{MAX_REPORTED_SLOTS, Plan, Sample};
+use annulus_membership::{
+    Reports, RingState,
+    balance::{Mode, Round, Transfer},
+    loads::{Activity, LoadReport, PLAN_HOLD_MS, Wait},
+};
+use annulus_proto::v1;
+use annulus_ring::{Handle, RingName, Slot};
+
+/// Decodes a sample, and bounds its size.
+pub(super) fn report(load: v1::SlotLoad) -> LoadReport {
+    let slots = load.slots.into_iter().map(Slot).zip(load.costs);
+    LoadReport {
+        sequence: load.sequence,
+        sample: Sample {
+            window_ms: load.window_ms,
+            slots: slots.take(MAX_REPORTED_SLOTS).collect(),
+            rest: load.rest,
+            fixed: load.fixed,
+            requests: load.requests,
+            busy_us: load.busy_us,
+        },
+        unknown: load.unknown,
+        immovable: load.immovable,
+    }
+}
+
+/// The value of a quantity that is stored in thousandths.
+pub(crate) fn from_thousandths(value: u64) -> f64 {
+    value as f64 / 1e3
+}
+
+/// The balancer's status. `reports` is `None` on a follower. With `lists_slots`, it names each slot of the plan and of
+/// the recent rounds.
+pub(super) fn status(
+    name: &RingName,
+    ring: &RingState,
+    reports: Option<&Reports>,
+    now_ms: u64,
+    lists_slots: bool,
+) -> v1::BalanceStatus {
+    let settings = ring.balance.settings;
+    let mode = match settings.mode {
+        Mode::Off => v1::BalanceMode::Off,
+        Mode::Suggest => v1::BalanceMode::Suggest,
+        Mode::On => v1::BalanceMode::On,
+    };
+    let rounds = ring.balance.rounds.iter();
+    let mut status = v1::BalanceStatus {
+        mode: mode.into(),
+        every_ms: settings.every_ms,
+        rounds: rounds.map(|one| round(one, lists_slots)).collect(),
+        ..v1::BalanceStatus::default()
+    };
+    let Some(loads) = reports.map(Reports::loads) else {
+        return status;
+    };
+    // The reconciler may not have seen a new mode yet.
+    let activity = match (settings.mode, loads.activity()) {
+        (Mode::Off, _) => &Activity::Off,
+        (_, Activity::Off) => &Activity::Measuring,
+        (_, activity) => activity,
+    };
+    let (state, waiting_for, reason) = describe(name, ring, activity);
+    (status.state, status.waiting_for) = (state.to_owned(), waiting_for.to_owned());
+    (status.reason, status.state_ms) = (reason, loads.activity_ms(now_ms));
+    if let Some(plan) = loads.plan().filter(|_| settings.mode != Mode::Off) {
+        add_plan(&mut status, ring, plan, lists_slots);
+    }
+    status
+}
+
+fn add_plan(status: &mut v1::BalanceStatus, ring: &RingState, plan: &Plan, lists_slots: bool) {
+    let name = |handle: Handle| Some(ring.by_handle(handle)?.node_id.to_string());
+    status.skew = Some(from_thousandths(plan.before_permille));
+    status.expected_skew = Some(from_thousandths(plan.after_permille));
+    status.bound = Some(from_thousandths(plan.bound_permille));
+    status.nodes.extend(plan.nodes.iter().filter_map(|node| {
+        Some(v1::NodeBalance {
+            node: name(node.handle)?,
+            load: from_thousandths(node.before),
+            expected_load: from_thousandths(node.after),
+            share: from_thousandths(node.share),
+            slow: node.is_slow,
+        })
+    }));
+    status.nodes.sort_by(|one, other| one.node.cmp(&other.node));
+    let moves = plan.moves.iter().filter(|_| lists_slots);
+    status.moves.extend(moves.filter_map(|one| {
+        Some(v1::SlotMove {
+            slot: one.slot.0,
+            from: name(one.from)?,
+            to: name(one.to)?,
+            load: from_thousandths(one.load),
+        })
+    }));
+}
+
+fn round(round: &Round, lists_slots: bool) -> v1::BalanceRound {
+    let transfers = round.moves.transfers.iter().filter(|_| lists_slots);
+    let with_slots = |one: &Transfer| v1::BalanceTransfer {
+        slots: one.slots.iter().map(|slot| slot.0).collect(),
+        ..transfer(round, one)
+    };
+    v1::BalanceRound {
+        id: round.id,
+        at_ms: round.at_ms,
+        skew: from_thousandths(round.moves.skew_permille),
+        expected_skew: from_thousandths(round.moves.expected_permille),
+        planned: round.moves.slot_count() as u32,
+        moved: round.moved.len() as u32,
+        transfers: transfers.map(with_slots).collect(),
+    }
+}
+
+/// A transfer, without its slots.
+pub(super) fn transfer(round: &Round, transfer: &Transfer) -> v1::BalanceTransfer {
+    v1::BalanceTransfer {
+        round: round.id,
+        from: transfer.from.to_string(),
+        to: transfer.to.to_string(),
+        from_ratio: from_thousandths(transfer.from_permille),
+        to_ratio: from_thousandths(transfer.to_permille),
+        slots: Vec::new(),
+    }
+}
+
+/// The stable names of the state and of what it waits for, and a sentence.
+fn describe(
+    name: &RingName,
+    ring: &RingState,
+    activity: &Activity,
+) -> (&'static str, &'static str, String) {
+    let (state, reason) = match activity {
+        Activity::Waiting(wait) => {
+            let (waiting_for, reason) = describe_wait(name, ring, wait);
+            return ("waiting", waiting_for, reason);
+        }
+        Activity::Unsupported(reason) => return ("unsupported", "", reason.to_string()),
+        Activity::Off => ("off", "slots are balanced by count"),
+        Activity::Measuring => ("measuring", "the first plan follows two measured rounds"),
+        Activity::Idle => ("idle", "there are too few requests to judge the load"),
+        Activity::Balanced => ("balanced", "no move is needed"),
+        Activity::Limited => (
+            "limited",
+            "the load is uneven, but no slot that may move now would relieve the busiest node",
+        ),
+        Activity::Suggesting => ("suggesting", "the planned moves are not carried out"),
+        Activity::Moving => ("moving", "the latest round moves slots"),
+    };
+    (state, "", reason.to_owned())
+}
+
+fn describe_wait(name: &RingName, ring: &RingState, wait: &Wait) -> (&'static str, String) {
+    match wait {
+        Wait::Change if !ring.founded => ("change", "the ring is not bootstrapped".to_owned()),
+        Wait::Change => ("change", "a change is queued or running".to_owned()),
+        Wait::Paused => (
+            "paused",
+            format!("the ring is paused; run `annulus ring resume {name}`"),
+        ),
+        Wait::Degraded(node) => (
+            "degraded",
+            format!("node {node} is not healthy; see `annulus check {name}`"),
+        ),
+        Wait::Unmeasured(node) => (
+            "unmeasured",
+            format!("node {node} does not report its load by slot"),
+        ),
+        Wait::Plan(id) => (
+            "plan",
+            format!(
+                "a move would outdate plan {id}, so moves wait up to {} minutes for its commit; to \
+                 continue now, run `annulus plan drop {name} {id}`",
+                PLAN_HOLD_MS / 60_000
+            ),
+        ),
+    }
+}

@@ -1,0 +1,108 @@
+//! Configuring the load balancer, and starting its rounds. The leader plans a round from measurements that
+//! other servers lack, so this checks only that the moves are allowed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_balance::MAX_MOVES;
+use annulus_ring::{Epoch, List, MemberState, RingName, SlotChange};
+
+use super::{Decision, start};
+use crate::{
+    Event, PendingSettings, Rejection, RingState, TargetFault,
+    balance::{Mode, Moves, ROUND_MS, Settings},
+    balancing::{self, Unsupported},
+    plan::nothing_pending,
+};
+
+pub(super) fn configure(
+    ring: &RingState,
+    mode: Mode,
+    every_ms: Option<u64>,
+) -> Result<Decision, Rejection> {
+    let every_ms = every_ms.unwrap_or(ring.balance.settings.every_ms);
+    if !ROUND_MS.contains(&every_ms) {
+        return Err(Rejection::BadRoundLength { found_ms: every_ms });
+    }
+    if let Some(reason) = Unsupported::of(ring).filter(|_| mode != Mode::Off) {
+        return Err(reason.into());
+    }
+    let mut decision = Decision::from(vec![Event::BalanceSet(Settings { mode, every_ms })]);
+    if ring.balances_load() && mode != Mode::On {
+        decision.notes.push(match ring.config.exclusive {
+            true => "slots stay where they are until the next change evens out their counts".into(),
+            false => "ownership now returns to equal slot counts by weight".into(),
+        });
+    }
+    Ok(decision)
+}
+
+pub(super) fn start_round(
+    name: &RingName,
+    ring: &RingState,
+    base_layout_epoch: Epoch,
+    moves: &Moves,
+) -> Result<Decision, Rejection> {
+    start::may_start(name, ring)?;
+    nothing_pending(ring)?;
+    let is_settled = ring.chain.is_none() && ring.repartition.is_none();
+    if !ring.balances_load()
+        || !is_settled
+        || base_layout_epoch != ring.layout_epoch
+        || !(1..=MAX_MOVES).contains(&moves.slot_count())
+    {
+        return Err(Rejection::StaleTarget);
+    }
+    let target = checked_target(ring, moves)?;
+    let mut events = Vec::new();
+    if ring.config.exclusive {
+        events.push(Event::TransitionStarted {
+            id: ring.last_transition.next(),
+            changes: Vec::new(),
+            joiners: Vec::new(),
+            leavers: Vec::new(),
+            weights: BTreeMap::new(),
+            afterwards: PendingSettings::default(),
+            requorum: None,
+            target,
+        });
+    }
+    events.push(Event::BalanceRoundStarted(moves.clone()));
+    Ok(events.into())
+}
+
+/// Each moving slot with its next owner, sorted.
+fn checked_target(ring: &RingState, moves: &Moves) -> Result<Vec<SlotChange>, Rejection> {
+    let pinned = balancing::pinned_slots(ring);
+    let (mut seen, mut target) = (BTreeSet::new(), Vec::new());
+    for transfer in &moves.transfers {
+        let (from, to) = (ring.member(&transfer.from)?, ring.member(&transfer.to)?);
+        let receives = to.state == MemberState::Active
+            && to.weight.get() > 0
+            && ring.is_up(to.handle)
+            && !ring.maintenance.contains_key(&to.node_id);
+        if transfer.slots.is_empty() {
+            return Err(Rejection::StaleTarget);
+        }
+        let is_sorted = transfer.slots.is_sorted();
+        for &slot in &transfer.slots {
+            let fault = |reason| Err(Rejection::BadTarget { slot, reason });
+            if !is_sorted || slot.index() >= ring.slots.slot_count() || !seen.insert(slot) {
+                return fault(TargetFault::Order);
+            }
+            let list = ring.slots.list(slot);
+            if list.first() != Some(&from.handle) || from.handle == to.handle {
+                return fault(TargetFault::Owner);
+            }
+            if pinned.contains(&slot) {
+                return fault(TargetFault::Unpinned(from.handle.0));
+            }
+            if !receives || !(ring.config.exclusive || list.contains(&to.handle)) {
+                return fault(TargetFault::NotEligible(to.handle.0));
+            }
+            let to = List::from_slice(&[to.handle]);
+            target.push(SlotChange { slot, to });
+        }
+    }
+    target.sort_by_key(|one| one.slot);
+    Ok(target)
+}

@@ -1,0 +1,270 @@
+//! The load that members report, in the leader's memory, and what the balancer is doing with it.
+
+use std::collections::BTreeMap;
+
+use annulus_balance::{Balancer, Plan, Sample};
+use annulus_ring::{Availability, Epoch, Member, MemberState, NodeId};
+
+use crate::{
+    LivenessState, PlanId, Reports, RingState, balance::Mode, balancing::Unsupported,
+    reports::Severity, steps::current,
+};
+
+/// The rounds that a leader measures before it plans.
+const WARM_UP_ROUNDS: u64 = 2;
+/// A member whose last sample is older than this has an unknown load, in ms.
+const SAMPLE_TIMEOUT_MS: u64 = 10_000;
+/// How long the balancer leaves the layout alone so that a stored plan can be committed, in ms.
+pub const PLAN_HOLD_MS: u64 = 15 * 60 * 1000;
+
+/// One sample of a member's load.
+#[derive(Clone, Debug, Default)]
+pub struct LoadReport {
+    /// The sample's number. A repeated sample has the same one.
+    pub sequence: u64,
+    /// The load.
+    pub sample: Sample,
+    /// The member serves requests that it cannot attribute to slots.
+    pub unknown: bool,
+    /// Its store keeps state that a handover would not carry over.
+    pub immovable: bool,
+}
+
+/// Why the balancer stands still.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// A change is queued or running, or the ring is not bootstrapped.
+    Change,
+    /// An operator has paused the ring.
+    Paused,
+    /// This member is down, is recovering, or has a problem.
+    Degraded(NodeId),
+    /// This stored plan may still be committed, which a move would prevent.
+    Plan(PlanId),
+    /// This member's load is unknown.
+    Unmeasured(NodeId),
+}
+
+/// What the balancer is doing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Activity {
+    /// It is turned off.
+    #[default]
+    Off,
+    /// It cannot work on this ring, which is balanced by count.
+    Unsupported(Unsupported),
+    /// It stands still.
+    Waiting(Wait),
+    /// It has not measured enough rounds to plan.
+    Measuring,
+    /// There are too few requests to judge the load.
+    Idle,
+    /// No node has too much load.
+    Balanced,
+    /// The load is uneven, and no move would help.
+    Limited,
+    /// It has a plan that it does not carry out.
+    Suggesting,
+    /// Its latest round moves slots.
+    Moving,
+}
+
+#[derive(Clone, Debug)]
+struct LastSample {
+    sequence: u64,
+    at_ms: u64,
+    unknown: bool,
+    immovable: bool,
+}
+
+/// One ring's measurements. A new leader starts without any.
+#[derive(Clone, Debug, Default)]
+pub struct Loads {
+    pub(crate) planner: Balancer,
+    last_samples: BTreeMap<NodeId, LastSample>,
+    /// The conversion under whose slot numbers the planner measures.
+    converted: Epoch,
+    round_began_ms: Option<u64>,
+    /// Whether a round has ended since the last plan.
+    pub(crate) is_due: bool,
+    pub(crate) plan: Option<Plan>,
+    /// The round that this leader proposed and still carries out.
+    pub(crate) own_round: Option<u64>,
+    /// The newest stored plan, and when this leader first saw it.
+    stored_plan: (PlanId, u64),
+    activity: Activity,
+    activity_since_ms: u64,
+}
+
+impl Loads {
+    /// The latest round's plan.
+    #[must_use]
+    pub fn plan(&self) -> Option<&Plan> {
+        self.plan.as_ref()
+    }
+
+    /// What the balancer was doing at the last refresh.
+    #[must_use]
+    pub fn activity(&self) -> &Activity {
+        &self.activity
+    }
+
+    /// How long it has been doing that, in ms.
+    #[must_use]
+    pub fn activity_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.activity_since_ms)
+    }
+
+    /// Why the ring cannot be balanced, by its settings or by what its members report.
+    #[must_use]
+    pub fn unsupported(&self, ring: &RingState) -> Option<Unsupported> {
+        let mut samples = self.last_samples.iter();
+        let immovable = samples.find(|(_, last)| last.immovable && !ring.config.exclusive);
+        Unsupported::of(ring).or(immovable.map(|(node, _)| Unsupported::Immovable(node.clone())))
+    }
+
+    /// Whether balancing by load replaces balancing by count.
+    pub(crate) fn replaces_counts(&self, ring: &RingState) -> bool {
+        ring.balances_load() && self.unsupported(ring).is_none()
+    }
+
+    /// Ends the round if its time is up, and forgets measurements that no longer apply.
+    fn advance(&mut self, ring: &RingState, now_ms: u64) {
+        self.last_samples
+            .retain(|node, _| ring.members.contains_key(node));
+        if self.stored_plan.0 != ring.last_plan {
+            self.stored_plan = (ring.last_plan, now_ms);
+        }
+        let is_off = ring.balance.settings.mode == Mode::Off || !ring.founded;
+        if is_off || self.converted != ring.converted {
+            self.converted = ring.converted;
+            self.planner = Balancer::default();
+            (self.round_began_ms, self.is_due) = (None, false);
+            (self.plan, self.own_round) = (None, None);
+            return;
+        }
+        let began_ms = *self.round_began_ms.get_or_insert(now_ms);
+        if now_ms.saturating_sub(began_ms) >= ring.balance.settings.every_ms {
+            self.planner.end_round(&ring.slots);
+            self.round_began_ms = Some(now_ms);
+            self.is_due = self.planner.rounds() >= WARM_UP_ROUNDS;
+            // The next plan replaces the moves that could not start.
+            self.own_round = None;
+        }
+    }
+}
+
+/// The members that should carry load.
+fn serving(ring: &RingState) -> impl Iterator<Item = &Member> {
+    let members = ring.members.values();
+    members.filter(|one| one.state != MemberState::Draining && one.weight.get() > 0)
+}
+
+impl Reports {
+    /// The ring's measured load.
+    #[must_use]
+    pub fn loads(&self) -> &Loads {
+        &self.loads
+    }
+
+    /// Records a sample of a member's load.
+    pub fn take_load(&mut self, ring: &RingState, node: &NodeId, report: &LoadReport, now_ms: u64) {
+        // A node that has not adopted the last conversion uses obsolete slot numbers.
+        let is_current = current(ring, self, node).is_some_and(|one| one.adopted >= ring.converted);
+        let Some(handle) = ring.handle(node).filter(|_| is_current) else {
+            return;
+        };
+        let sample = LastSample {
+            sequence: report.sequence,
+            at_ms: now_ms,
+            unknown: report.unknown,
+            immovable: report.immovable,
+        };
+        let last = self.loads.last_samples.insert(node.clone(), sample);
+        let is_new = last.is_none_or(|last| last.sequence != report.sequence);
+        if is_new && !report.unknown && self.loads.round_began_ms.is_some() {
+            self.loads.planner.record(handle, &report.sample);
+        }
+    }
+
+    /// Advances the balancer's rounds, and notes what it is doing.
+    pub(crate) fn see_loads(&mut self, ring: &RingState, now_ms: u64) {
+        self.loads.advance(ring, now_ms);
+        let activity = self.activity(ring, now_ms);
+        if activity != self.loads.activity {
+            (self.loads.activity, self.loads.activity_since_ms) = (activity, now_ms);
+        }
+        if matches!(self.loads.activity, Activity::Waiting(_)) {
+            self.loads.own_round = None;
+        }
+    }
+
+    fn activity(&self, ring: &RingState, now_ms: u64) -> Activity {
+        let (loads, mode) = (&self.loads, ring.balance.settings.mode);
+        if mode == Mode::Off {
+            return Activity::Off;
+        }
+        if let Some(reason) = loads.unsupported(ring) {
+            return Activity::Unsupported(reason);
+        }
+        if let Some(wait) = self.wait(ring, now_ms) {
+            return Activity::Waiting(wait);
+        }
+        if ring.transition.is_some() {
+            return Activity::Moving;
+        }
+        let is_measured = |member: &&Member| {
+            let last = loads.last_samples.get(&member.node_id);
+            last.is_some_and(|last| {
+                !last.unknown && now_ms.saturating_sub(last.at_ms) <= SAMPLE_TIMEOUT_MS
+            })
+        };
+        let unmeasured = serving(ring).find(|member| !is_measured(member));
+        match (unmeasured, &loads.plan) {
+            (Some(member), _) if loads.planner.rounds() >= WARM_UP_ROUNDS => {
+                Activity::Waiting(Wait::Unmeasured(member.node_id.clone()))
+            }
+            (_, None) => Activity::Measuring,
+            (_, Some(plan)) if !plan.moves.is_empty() && mode == Mode::On => Activity::Moving,
+            (_, Some(plan)) if !plan.moves.is_empty() => Activity::Suggesting,
+            (_, Some(plan)) if plan.is_idle => Activity::Idle,
+            (_, Some(plan)) if plan.is_uneven => Activity::Limited,
+            (_, Some(_)) => Activity::Balanced,
+        }
+    }
+
+    /// What keeps the balancer from moving slots, whatever the load.
+    pub(crate) fn wait(&self, ring: &RingState, now_ms: u64) -> Option<Wait> {
+        if !ring.founded
+            || ring.open_changes().next().is_some()
+            || ring.transition.as_ref().is_some_and(|one| !one.balances)
+            || ring.chain.is_some()
+            || ring.conversion.is_some()
+            || ring.repartition.is_some()
+        {
+            return Some(Wait::Change);
+        }
+        if ring.paused.is_some() {
+            return Some(Wait::Paused);
+        }
+        if let Some(member) = serving(ring).find(|one| self.is_degraded(ring, one, now_ms)) {
+            return Some(Wait::Degraded(member.node_id.clone()));
+        }
+        let (id, seen_ms) = self.loads.stored_plan;
+        let is_open = ring.plans.get(&id).is_some_and(|it| it.committed.is_empty());
+        let is_fresh = now_ms.saturating_sub(seen_ms) < PLAN_HOLD_MS;
+        (is_open && is_fresh && ring.balances_load()).then_some(Wait::Plan(id))
+    }
+
+    fn is_degraded(&self, ring: &RingState, member: &Member, now_ms: u64) -> bool {
+        let node = &member.node_id;
+        let lacks_data = current(ring, self, node).is_some_and(|report| {
+            report.catching_up > 0 || report.unheld > 0 || !report.untrusted.is_empty()
+        });
+        lacks_data
+            || member.availability == Availability::Down
+            || self.liveness_of(member, now_ms) != LivenessState::Up
+            || !ring.is_intact(member.handle)
+            || (self.problem(node)).is_some_and(|one| one.severity != Severity::Warning)
+    }
+}

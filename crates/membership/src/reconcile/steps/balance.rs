@@ -1,0 +1,180 @@
+//! The load balancer's commands: starting a round, carrying out its moves, and giving way to other work.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_balance::{Node, Plan, Ring};
+use annulus_ring::{Handle, List, MemberState, Slot};
+
+use super::{batch, start_batches};
+use crate::{
+    Reports, RingCommand, RingState, State,
+    balance::{Moves, Transfer},
+    balancing, leaving,
+    loads::{Activity, Wait},
+};
+
+/// Plans once after each measured round, and then starts the handovers that the plan needs. The caller has
+/// found no other work.
+pub(super) fn next_step(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Option<RingCommand> {
+    if let Activity::Off | Activity::Unsupported(_) | Activity::Waiting(_) = reports.loads.activity()
+    {
+        return None;
+    }
+    if reports.loads.is_due && ring.batches.is_empty() {
+        return start_round(ring, reports);
+    }
+    let is_own = reports.loads.own_round == Some(ring.balance.last_round);
+    if !is_own || !ring.balances_load() || !batch::should_start_round(ring, reports, now_ms) {
+        return None;
+    }
+    let handovers = pending_handovers(ring, reports);
+    if handovers.is_empty() {
+        reports.loads.own_round = None;
+        return None;
+    }
+    start_batches(state, ring, batch::round(ring, reports, handovers, now_ms))
+}
+
+fn start_round(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {
+    let plan = with_view(ring, reports, |view| reports.loads.planner.plan(view));
+    let moves = (ring.balances_load() && !plan.moves.is_empty()).then(|| moves_of(ring, &plan));
+    let loads = &mut reports.loads;
+    if moves.is_some() {
+        loads.planner.started(&plan);
+        // On an exclusive ring, the round's transition makes the moves.
+        loads.own_round = (!ring.config.exclusive).then_some(ring.balance.last_round + 1);
+    }
+    (loads.is_due, loads.plan) = (false, Some(plan));
+    Some(RingCommand::Balance {
+        base_layout_epoch: ring.layout_epoch,
+        moves: moves?,
+    })
+}
+
+fn moves_of(ring: &RingState, plan: &Plan) -> Moves {
+    let permille = BTreeMap::from_iter(plan.nodes.iter().map(|node| {
+        let permille = (u128::from(node.before) * 1_000).checked_div(node.share.into());
+        let permille = u64::try_from(permille.unwrap_or(0)).unwrap_or(u64::MAX);
+        (node.handle, permille)
+    }));
+    let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
+    for one in &plan.moves {
+        by_pair.entry((one.from, one.to)).or_default().push(one.slot);
+    }
+    let transfers = by_pair.into_iter().filter_map(|((from, to), slots)| {
+        Some(Transfer {
+            from: ring.by_handle(from)?.node_id.clone(),
+            to: ring.by_handle(to)?.node_id.clone(),
+            from_permille: permille.get(&from).copied().unwrap_or(0),
+            to_permille: permille.get(&to).copied().unwrap_or(0),
+            slots,
+        })
+    });
+    Moves {
+        skew_permille: plan.before_permille,
+        expected_permille: plan.after_permille,
+        transfers: transfers.collect(),
+    }
+}
+
+/// The last round's moves that have not happened and are still possible, in slot order.
+fn pending_handovers(ring: &RingState, reports: &Reports) -> Vec<(Slot, Handle)> {
+    let Some(round) = ring.balance.rounds.back() else {
+        return Vec::new();
+    };
+    let mut handovers = Vec::new();
+    for transfer in &round.moves.transfers {
+        let from = ring.handle(&transfer.from);
+        let to = ring.members.get(&transfer.to);
+        let Some(to) = to.filter(|to| leaving::takes_slots(ring, reports, to)) else {
+            continue;
+        };
+        let pending = transfer.slots.iter().filter(|slot| {
+            !round.moved.contains_key(slot) && ring.slots.list(**slot).first() == from.as_ref()
+        });
+        handovers.extend(pending.map(|slot| (*slot, to.handle)));
+    }
+    handovers.sort_unstable();
+    handovers
+}
+
+/// Stops a balancing transition where it stands if the balancer is off or must wait. A pause only suspends
+/// it.
+pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+    let transition = ring.transition.as_ref().filter(|one| one.balances)?;
+    let must_wait = (reports.wait(ring, now_ms)).is_some_and(|wait| wait != Wait::Paused);
+    let loses_receiver = || {
+        let members = ring.members.values();
+        let mut away = members.filter(|one| !leaving::takes_slots(ring, reports, one));
+        away.any(|one| transition.lists(one.handle))
+    };
+    (!ring.balances_load() || must_wait || loses_receiver()).then_some(RingCommand::Requeue {
+        transition: transition.id,
+    })
+}
+
+/// The handovers that the ring needs whatever the load: to pinned owners, and away from members that should
+/// own nothing. They replace balancing by count.
+pub(super) fn forced_handovers(ring: &RingState, reports: &Reports) -> Vec<(Slot, Handle)> {
+    let members = ring.members.values();
+    let takers = members.filter(|member| {
+        member.state != MemberState::Draining
+            && member.weight.get() > 0
+            && leaving::takes_slots(ring, reports, member)
+    });
+    let takers: BTreeSet<Handle> = takers.map(|member| member.handle).collect();
+    let (mut handovers, mut orphans) = (Vec::new(), Vec::new());
+    for slot in ring.slots.slots() {
+        let list = ring.slots.list(slot);
+        let Some(owner) = list.first() else { continue };
+        let pinned = ring.pins.owner(slot).and_then(|node| ring.handle(node));
+        match pinned.filter(|one| takers.contains(one) && list.contains(one)) {
+            Some(pinned) if pinned != *owner => handovers.push((slot, pinned)),
+            None if !takers.contains(owner) => {
+                let others = list.iter().copied().filter(|one| takers.contains(one));
+                orphans.push((slot, others.collect()));
+            }
+            Some(_) | None => {}
+        }
+    }
+    handovers.extend(spread(ring, reports, orphans));
+    handovers.sort_unstable();
+    handovers
+}
+
+/// Chooses each slot's next owner among its candidates, by load.
+pub(crate) fn spread(
+    ring: &RingState,
+    reports: &Reports,
+    slots: Vec<(Slot, List)>,
+) -> Vec<(Slot, Handle)> {
+    if slots.is_empty() {
+        return Vec::new();
+    }
+    with_view(ring, reports, |view| reports.loads.planner.spread(view, slots))
+}
+
+/// Runs `work` on the ring as the planner sees it.
+fn with_view<T>(ring: &RingState, reports: &Reports, work: impl FnOnce(&Ring<'_>) -> T) -> T {
+    let nodes = Vec::from_iter(ring.members.values().map(|member| {
+        let stays = member.state != MemberState::Draining;
+        Node {
+            handle: member.handle,
+            weight: if stays { member.weight.get() } else { 0 },
+            receives: member.state == MemberState::Active
+                && leaving::takes_slots(ring, reports, member)
+                && !reports.is_damped(&member.node_id),
+        }
+    }));
+    work(&Ring {
+        table: &ring.slots,
+        nodes: &nodes,
+        pinned: &balancing::pinned_slots(ring),
+        copies: ring.config.exclusive,
+    })
+}

@@ -1,0 +1,112 @@
+//! Which rings the load balancer supports, and how other changes preserve its work.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use annulus_ring::{Candidate, Handle, NodeId, Slot, SlotTable, Weight, node::MAX_WEIGHT};
+
+use crate::{PinKind, Rejection, RingState, balance::Mode};
+
+/// Why a ring cannot be balanced by load.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unsupported {
+    /// The layout prescribes every slot's owner.
+    Layout(&'static str),
+    /// The ring has one replica, and no lossless moves.
+    SingleReplica,
+    /// This member's store keeps state that a handover would leave behind.
+    Immovable(NodeId),
+}
+
+impl Unsupported {
+    /// The reason that follows from the ring's settings alone.
+    pub(crate) fn of(ring: &RingState) -> Option<Self> {
+        if !ring.config.strategy.is_slots() {
+            return Some(Self::Layout(ring.config.strategy.name()));
+        }
+        (ring.config.replication.rf == 1 && !ring.config.exclusive).then_some(Self::SingleReplica)
+    }
+}
+
+impl fmt::Display for Unsupported {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Layout(name) => write!(
+                f,
+                "the {name} layout prescribes each slot's owner; only the slots layout lets it move"
+            ),
+            Self::SingleReplica => f.write_str(
+                "with one replica, no other node holds a slot's data; use more replicas or an exclusive ring",
+            ),
+            Self::Immovable(node) => write!(
+                f,
+                "node {node} keeps state that a handover would lose; a service behind a sidecar needs an exclusive ring"
+            ),
+        }
+    }
+}
+
+impl From<Unsupported> for Rejection {
+    fn from(reason: Unsupported) -> Self {
+        let reason = reason.to_string();
+        Self::CannotBalance { reason }
+    }
+}
+
+impl RingState {
+    /// Whether the balancer is on, and the ring's settings support it.
+    #[must_use]
+    pub fn balances_load(&self) -> bool {
+        self.balance.settings.mode == Mode::On && Unsupported::of(self).is_none()
+    }
+}
+
+/// The slots whose owner the balancer must not change. With one replica, every pin names the owner.
+pub(crate) fn pinned_slots(ring: &RingState) -> BTreeSet<Slot> {
+    let pins = ring.pins.iter();
+    pins.filter(|(_, _, kind)| ring.config.exclusive || *kind == PinKind::Owner)
+        .map(|(slot, ..)| slot)
+        .collect()
+}
+
+/// The candidates with which to place slots, starting from `table`.
+///
+/// Placement gives each node a slot count in proportion to its weight, which on a balanced exclusive ring
+/// would move the balancer's slots back. There, each weight is scaled by the slots that the node now has per
+/// unit of weight, so only the slots that the change requires move.
+pub(crate) fn keeping_balance(
+    ring: &RingState,
+    table: &SlotTable,
+    candidates: &[Candidate],
+) -> Vec<Candidate> {
+    if !ring.config.exclusive || !ring.balances_load() {
+        return candidates.to_vec();
+    }
+    let mut counts: BTreeMap<Handle, u128> = BTreeMap::new();
+    for owner in table.slots().filter_map(|slot| table.list(slot).first()) {
+        *counts.entry(*owner).or_default() += 1;
+    }
+    let ring_weight: u128 = (ring.candidates().iter())
+        .map(|one| u128::from(one.weight.get()))
+        .sum();
+    let wanted = Vec::from_iter(candidates.iter().map(|one| {
+        // A replacement has the slots of the node that it replaces, and no earlier weight.
+        let before = ring.by_handle(one.handle).map_or(one.weight, |it| it.weight);
+        let (slots, weight) = match (counts.get(&one.handle), before.get()) {
+            (Some(count), before @ 1..) => (*count, u128::from(before)),
+            _ => (table.slot_count() as u128, ring_weight.max(1)),
+        };
+        ((u128::from(one.weight.get()) * slots) << 32) / weight
+    }));
+    let most = wanted.iter().copied().max().unwrap_or(0).max(1);
+    let scale = |(one, wanted): (&Candidate, u128)| {
+        let scaled = u32::try_from((wanted * u128::from(MAX_WEIGHT)).div_ceil(most)).ok();
+        Candidate {
+            weight: scaled.and_then(Weight::new).unwrap_or(one.weight),
+            ..one.clone()
+        }
+    };
+    candidates.iter().zip(wanted).map(scale).collect()
+}
