@@ -44,7 +44,7 @@ fn bytes(dir: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn server_disk_use_and_restart_time_stay_bounded_while_a_node_is_down() {
+async fn nightly_server_disk_use_and_restart_time_stay_bounded_while_a_node_is_down() {
     let setup = Setup {
         config: CONFIG.to_owned(),
         ..Setup::default()

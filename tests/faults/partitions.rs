@@ -58,7 +58,7 @@ async fn smoke_writes_continue_during_one_way_partitions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
-async fn a_partition_between_two_servers_causes_no_repeated_elections() {
+async fn nightly_a_partition_between_two_servers_causes_no_repeated_elections() {
     let mut fixture = setup::start().await;
     let network = |fixture: &LoadedCluster, way: &str, leader: &str, other: &str| {
         let network = fixture.cluster.network();

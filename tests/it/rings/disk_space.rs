@@ -110,7 +110,7 @@ async fn collected(kv: &KvClient, keys: &[Bytes]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn disk_use_levels_off_under_endless_create_and_delete() {
+async fn nightly_disk_use_levels_off_under_endless_create_and_delete() {
     let mut cluster = start_with_small_memtables().await;
     cluster
         .bootstrap_new_ring(RingPlan::small(RING), &NODES)
