@@ -3,7 +3,7 @@
 use annulus_proto::v1;
 use tonic::Code;
 
-use crate::support::{Agent, Cluster, cause, fresh_id, hello, join};
+use crate::support::{Agent, Cluster, cause, channel, fresh_id, hello, join, within};
 
 async fn refusal(cluster: &Cluster, lineage: v1::Lineage) -> v1::LinkRefused {
     let hello = v1::Hello {
@@ -100,4 +100,35 @@ async fn recovery_after_an_upgrade_accepts_nodes_that_saw_a_restore_dated_in_the
         .sees(adopted.epoch)
         .await;
     assert!(heard.views[0].1.manifest.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_of_another_cluster_that_connects_during_initialization_changes_nothing() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    let foreign = v1::Hello {
+        lineage: Some(v1::Lineage {
+            cluster_id: Some(fresh_id()),
+            generation: 1,
+            epoch: 9,
+            ..Default::default()
+        }),
+        ..hello("a")
+    };
+    // The server leads without a cluster ID for only one commit, so connect without a pause.
+    let connect_until_refused = || async {
+        let mut link = v1::link_client::LinkClient::new(channel(&cluster.endpoint(1)));
+        loop {
+            let message = Some(v1::from_agent::Message::Hello(foreign.clone()));
+            let sent = tokio_stream::once(v1::FromAgent { message });
+            let mut replies = link.open(sent).await.unwrap().into_inner();
+            let reply = replies.message().await.unwrap().and_then(|it| it.message);
+            if let Some(v1::to_agent::Message::Refused(refused)) = reply {
+                return refused.name;
+            }
+        }
+    };
+    let all = async { tokio::join!(connect_until_refused(), connect_until_refused(), cluster.init()) };
+    let (first, second, _) = within("refusals", all).await;
+    assert_eq!([first, second], ["WrongCluster"; 2]);
+    assert_eq!(snapshot(&cluster).await.unwrap_err().0, "UnknownRing");
 }

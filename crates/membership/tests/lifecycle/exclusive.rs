@@ -1,5 +1,7 @@
 //! Exclusive rings: what a dead member does to the running changes, and what such a ring refuses.
 
+mod balance;
+
 use std::collections::BTreeSet;
 
 use annulus_membership::{

@@ -8,6 +8,7 @@
 
 mod audit;
 mod availability;
+mod balance;
 mod batches;
 mod begin_empty;
 mod conversion;
