@@ -2289,6 +2289,50 @@ func (x *AutoRemoveRequest) GetAfterMs() uint64 {
 	return 0
 }
 
+type GetBalanceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ring          string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetBalanceRequest) Reset() {
+	*x = GetBalanceRequest{}
+	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetBalanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetBalanceRequest) ProtoMessage() {}
+
+func (x *GetBalanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetBalanceRequest.ProtoReflect.Descriptor instead.
+func (*GetBalanceRequest) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *GetBalanceRequest) GetRing() string {
+	if x != nil {
+		return x.Ring
+	}
+	return ""
+}
+
 type DiscardRetainedRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -2301,7 +2345,7 @@ type DiscardRetainedRequest struct {
 
 func (x *DiscardRetainedRequest) Reset() {
 	*x = DiscardRetainedRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	mi := &file_annulus_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2313,7 +2357,7 @@ func (x *DiscardRetainedRequest) String() string {
 func (*DiscardRetainedRequest) ProtoMessage() {}
 
 func (x *DiscardRetainedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	mi := &file_annulus_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2326,7 +2370,7 @@ func (x *DiscardRetainedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardRetainedRequest.ProtoReflect.Descriptor instead.
 func (*DiscardRetainedRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DiscardRetainedRequest) GetRequestId() []byte {
@@ -2362,7 +2406,7 @@ type BrakeRequest struct {
 
 func (x *BrakeRequest) Reset() {
 	*x = BrakeRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[30]
+	mi := &file_annulus_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2374,7 +2418,7 @@ func (x *BrakeRequest) String() string {
 func (*BrakeRequest) ProtoMessage() {}
 
 func (x *BrakeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[30]
+	mi := &file_annulus_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2387,7 +2431,7 @@ func (x *BrakeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrakeRequest.ProtoReflect.Descriptor instead.
 func (*BrakeRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BrakeRequest) GetRequestId() []byte {
@@ -2431,7 +2475,7 @@ type MutationResponse struct {
 
 func (x *MutationResponse) Reset() {
 	*x = MutationResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[31]
+	mi := &file_annulus_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2443,7 +2487,7 @@ func (x *MutationResponse) String() string {
 func (*MutationResponse) ProtoMessage() {}
 
 func (x *MutationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[31]
+	mi := &file_annulus_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2456,7 +2500,7 @@ func (x *MutationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MutationResponse.ProtoReflect.Descriptor instead.
 func (*MutationResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MutationResponse) GetChangeId() uint64 {
@@ -2503,7 +2547,7 @@ type ListRingsRequest struct {
 
 func (x *ListRingsRequest) Reset() {
 	*x = ListRingsRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[32]
+	mi := &file_annulus_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2515,7 +2559,7 @@ func (x *ListRingsRequest) String() string {
 func (*ListRingsRequest) ProtoMessage() {}
 
 func (x *ListRingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[32]
+	mi := &file_annulus_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2528,7 +2572,7 @@ func (x *ListRingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRingsRequest.ProtoReflect.Descriptor instead.
 func (*ListRingsRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListRingsRequest) GetMode() ReadMode {
@@ -2548,7 +2592,7 @@ type ListRingsResponse struct {
 
 func (x *ListRingsResponse) Reset() {
 	*x = ListRingsResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[33]
+	mi := &file_annulus_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2560,7 +2604,7 @@ func (x *ListRingsResponse) String() string {
 func (*ListRingsResponse) ProtoMessage() {}
 
 func (x *ListRingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[33]
+	mi := &file_annulus_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2573,7 +2617,7 @@ func (x *ListRingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRingsResponse.ProtoReflect.Descriptor instead.
 func (*ListRingsResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListRingsResponse) GetFreshness() *Freshness {
@@ -2600,7 +2644,7 @@ type GetRingRequest struct {
 
 func (x *GetRingRequest) Reset() {
 	*x = GetRingRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[34]
+	mi := &file_annulus_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2612,7 +2656,7 @@ func (x *GetRingRequest) String() string {
 func (*GetRingRequest) ProtoMessage() {}
 
 func (x *GetRingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[34]
+	mi := &file_annulus_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2625,7 +2669,7 @@ func (x *GetRingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRingRequest.ProtoReflect.Descriptor instead.
 func (*GetRingRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *GetRingRequest) GetMode() ReadMode {
@@ -2729,14 +2773,16 @@ type RingStatus struct {
 	// field.
 	AutoRemoveMs *uint64 `protobuf:"varint,120,opt,name=auto_remove_ms,json=autoRemoveMs,proto3,oneof" json:"auto_remove_ms,omitempty"`
 	// Absent from a server that predates the field.
-	Projected     *ProjectedRing `protobuf:"bytes,121,opt,name=projected,proto3" json:"projected,omitempty"`
+	Projected *ProjectedRing `protobuf:"bytes,121,opt,name=projected,proto3" json:"projected,omitempty"`
+	// Absent from a server that predates the field.
+	Balance       *BalanceStatus `protobuf:"bytes,122,opt,name=balance,proto3" json:"balance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RingStatus) Reset() {
 	*x = RingStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[35]
+	mi := &file_annulus_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2748,7 +2794,7 @@ func (x *RingStatus) String() string {
 func (*RingStatus) ProtoMessage() {}
 
 func (x *RingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[35]
+	mi := &file_annulus_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2761,7 +2807,7 @@ func (x *RingStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RingStatus.ProtoReflect.Descriptor instead.
 func (*RingStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RingStatus) GetRing() string {
@@ -3149,6 +3195,13 @@ func (x *RingStatus) GetProjected() *ProjectedRing {
 	return nil
 }
 
+func (x *RingStatus) GetBalance() *BalanceStatus {
+	if x != nil {
+		return x.Balance
+	}
+	return nil
+}
+
 // A ring as it will be once its queued and running changes have completed.
 type ProjectedRing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3167,7 +3220,7 @@ type ProjectedRing struct {
 
 func (x *ProjectedRing) Reset() {
 	*x = ProjectedRing{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[36]
+	mi := &file_annulus_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3179,7 +3232,7 @@ func (x *ProjectedRing) String() string {
 func (*ProjectedRing) ProtoMessage() {}
 
 func (x *ProjectedRing) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[36]
+	mi := &file_annulus_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3192,7 +3245,7 @@ func (x *ProjectedRing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProjectedRing.ProtoReflect.Descriptor instead.
 func (*ProjectedRing) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ProjectedRing) GetMembers() []*ProjectedMember {
@@ -3248,7 +3301,7 @@ type ProjectedMember struct {
 
 func (x *ProjectedMember) Reset() {
 	*x = ProjectedMember{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[37]
+	mi := &file_annulus_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3260,7 +3313,7 @@ func (x *ProjectedMember) String() string {
 func (*ProjectedMember) ProtoMessage() {}
 
 func (x *ProjectedMember) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[37]
+	mi := &file_annulus_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3273,7 +3326,7 @@ func (x *ProjectedMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProjectedMember.ProtoReflect.Descriptor instead.
 func (*ProjectedMember) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ProjectedMember) GetNode() string {
@@ -3318,7 +3371,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[38]
+	mi := &file_annulus_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3330,7 +3383,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[38]
+	mi := &file_annulus_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3343,7 +3396,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Condition) GetCode() string {
@@ -3416,7 +3469,7 @@ type Adoption struct {
 
 func (x *Adoption) Reset() {
 	*x = Adoption{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[39]
+	mi := &file_annulus_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3428,7 +3481,7 @@ func (x *Adoption) String() string {
 func (*Adoption) ProtoMessage() {}
 
 func (x *Adoption) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[39]
+	mi := &file_annulus_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3441,7 +3494,7 @@ func (x *Adoption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Adoption.ProtoReflect.Descriptor instead.
 func (*Adoption) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Adoption) GetEpoch() uint64 {
@@ -3513,7 +3566,7 @@ type Fork struct {
 
 func (x *Fork) Reset() {
 	*x = Fork{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[40]
+	mi := &file_annulus_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3525,7 +3578,7 @@ func (x *Fork) String() string {
 func (*Fork) ProtoMessage() {}
 
 func (x *Fork) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[40]
+	mi := &file_annulus_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3538,7 +3591,7 @@ func (x *Fork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fork.ProtoReflect.Descriptor instead.
 func (*Fork) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Fork) GetName() string {
@@ -3586,7 +3639,7 @@ type Watcher struct {
 
 func (x *Watcher) Reset() {
 	*x = Watcher{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[41]
+	mi := &file_annulus_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3598,7 +3651,7 @@ func (x *Watcher) String() string {
 func (*Watcher) ProtoMessage() {}
 
 func (x *Watcher) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[41]
+	mi := &file_annulus_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3611,7 +3664,7 @@ func (x *Watcher) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Watcher.ProtoReflect.Descriptor instead.
 func (*Watcher) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Watcher) GetName() string {
@@ -3661,7 +3714,7 @@ type PinStatus struct {
 
 func (x *PinStatus) Reset() {
 	*x = PinStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[42]
+	mi := &file_annulus_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3673,7 +3726,7 @@ func (x *PinStatus) String() string {
 func (*PinStatus) ProtoMessage() {}
 
 func (x *PinStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[42]
+	mi := &file_annulus_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3686,7 +3739,7 @@ func (x *PinStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinStatus.ProtoReflect.Descriptor instead.
 func (*PinStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PinStatus) GetNode() string {
@@ -3748,7 +3801,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[43]
+	mi := &file_annulus_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3760,7 +3813,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[43]
+	mi := &file_annulus_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3773,7 +3826,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *NodeStatus) GetNodeId() string {
@@ -3928,7 +3981,7 @@ type WaveStatus struct {
 
 func (x *WaveStatus) Reset() {
 	*x = WaveStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[44]
+	mi := &file_annulus_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3940,7 +3993,7 @@ func (x *WaveStatus) String() string {
 func (*WaveStatus) ProtoMessage() {}
 
 func (x *WaveStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[44]
+	mi := &file_annulus_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3953,7 +4006,7 @@ func (x *WaveStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaveStatus.ProtoReflect.Descriptor instead.
 func (*WaveStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *WaveStatus) GetId() uint64 {
@@ -3996,7 +4049,7 @@ type GetSnapshotRequest struct {
 
 func (x *GetSnapshotRequest) Reset() {
 	*x = GetSnapshotRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[45]
+	mi := &file_annulus_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4008,7 +4061,7 @@ func (x *GetSnapshotRequest) String() string {
 func (*GetSnapshotRequest) ProtoMessage() {}
 
 func (x *GetSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[45]
+	mi := &file_annulus_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4021,7 +4074,7 @@ func (x *GetSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*GetSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetSnapshotRequest) GetRing() string {
@@ -4055,7 +4108,7 @@ type GetSnapshotResponse struct {
 
 func (x *GetSnapshotResponse) Reset() {
 	*x = GetSnapshotResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[46]
+	mi := &file_annulus_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4067,7 +4120,7 @@ func (x *GetSnapshotResponse) String() string {
 func (*GetSnapshotResponse) ProtoMessage() {}
 
 func (x *GetSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[46]
+	mi := &file_annulus_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4080,7 +4133,7 @@ func (x *GetSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*GetSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GetSnapshotResponse) GetFreshness() *Freshness {
@@ -4107,7 +4160,7 @@ type ListEpochsRequest struct {
 
 func (x *ListEpochsRequest) Reset() {
 	*x = ListEpochsRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[47]
+	mi := &file_annulus_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4119,7 +4172,7 @@ func (x *ListEpochsRequest) String() string {
 func (*ListEpochsRequest) ProtoMessage() {}
 
 func (x *ListEpochsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[47]
+	mi := &file_annulus_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4132,7 +4185,7 @@ func (x *ListEpochsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEpochsRequest.ProtoReflect.Descriptor instead.
 func (*ListEpochsRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListEpochsRequest) GetRing() string {
@@ -4159,7 +4212,7 @@ type ListEpochsResponse struct {
 
 func (x *ListEpochsResponse) Reset() {
 	*x = ListEpochsResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[48]
+	mi := &file_annulus_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4171,7 +4224,7 @@ func (x *ListEpochsResponse) String() string {
 func (*ListEpochsResponse) ProtoMessage() {}
 
 func (x *ListEpochsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[48]
+	mi := &file_annulus_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4184,7 +4237,7 @@ func (x *ListEpochsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEpochsResponse.ProtoReflect.Descriptor instead.
 func (*ListEpochsResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListEpochsResponse) GetFreshness() *Freshness {
@@ -4216,7 +4269,7 @@ type SetLivenessRequest struct {
 
 func (x *SetLivenessRequest) Reset() {
 	*x = SetLivenessRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[49]
+	mi := &file_annulus_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4228,7 +4281,7 @@ func (x *SetLivenessRequest) String() string {
 func (*SetLivenessRequest) ProtoMessage() {}
 
 func (x *SetLivenessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[49]
+	mi := &file_annulus_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4241,7 +4294,7 @@ func (x *SetLivenessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLivenessRequest.ProtoReflect.Descriptor instead.
 func (*SetLivenessRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SetLivenessRequest) GetRequestId() []byte {
@@ -4282,7 +4335,7 @@ type InitClusterRequest_Server struct {
 
 func (x *InitClusterRequest_Server) Reset() {
 	*x = InitClusterRequest_Server{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[50]
+	mi := &file_annulus_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4294,7 +4347,7 @@ func (x *InitClusterRequest_Server) String() string {
 func (*InitClusterRequest_Server) ProtoMessage() {}
 
 func (x *InitClusterRequest_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[50]
+	mi := &file_annulus_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4350,7 +4403,7 @@ type ClusterStatus_Server struct {
 
 func (x *ClusterStatus_Server) Reset() {
 	*x = ClusterStatus_Server{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	mi := &file_annulus_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4362,7 +4415,7 @@ func (x *ClusterStatus_Server) String() string {
 func (*ClusterStatus_Server) ProtoMessage() {}
 
 func (x *ClusterStatus_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	mi := &file_annulus_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4450,7 +4503,7 @@ type OkToRestartResponse_Batch struct {
 
 func (x *OkToRestartResponse_Batch) Reset() {
 	*x = OkToRestartResponse_Batch{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	mi := &file_annulus_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4462,7 +4515,7 @@ func (x *OkToRestartResponse_Batch) String() string {
 func (*OkToRestartResponse_Batch) ProtoMessage() {}
 
 func (x *OkToRestartResponse_Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	mi := &file_annulus_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4498,7 +4551,7 @@ type OkToRestartResponse_Blocked struct {
 
 func (x *OkToRestartResponse_Blocked) Reset() {
 	*x = OkToRestartResponse_Blocked{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[53]
+	mi := &file_annulus_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4510,7 +4563,7 @@ func (x *OkToRestartResponse_Blocked) String() string {
 func (*OkToRestartResponse_Blocked) ProtoMessage() {}
 
 func (x *OkToRestartResponse_Blocked) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[53]
+	mi := &file_annulus_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4564,7 +4617,7 @@ type OkToRestartResponse_HandingOver struct {
 
 func (x *OkToRestartResponse_HandingOver) Reset() {
 	*x = OkToRestartResponse_HandingOver{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[54]
+	mi := &file_annulus_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4576,7 +4629,7 @@ func (x *OkToRestartResponse_HandingOver) String() string {
 func (*OkToRestartResponse_HandingOver) ProtoMessage() {}
 
 func (x *OkToRestartResponse_HandingOver) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[54]
+	mi := &file_annulus_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4611,7 +4664,7 @@ var File_annulus_v1_admin_proto protoreflect.FileDescriptor
 const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16annulus/v1/admin.proto\x12\n" +
-	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x18annulus/v1/upgrade.proto\"\xb0\x01\n" +
+	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x18annulus/v1/upgrade.proto\"\xb0\x01\n" +
 	"\x12InitClusterRequest\x12?\n" +
 	"\aservers\x18\x01 \x03(\v2%.annulus.v1.InitClusterRequest.ServerR\aservers\x12#\n" +
 	"\rfeature_level\x18\x02 \x01(\rR\ffeatureLevel\x1a4\n" +
@@ -4867,7 +4920,9 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x1e\n" +
 	"\bafter_ms\x18\x03 \x01(\x04H\x00R\aafterMs\x88\x01\x01B\v\n" +
-	"\t_after_ms\"_\n" +
+	"\t_after_ms\"'\n" +
+	"\x11GetBalanceRequest\x12\x12\n" +
+	"\x04ring\x18\x01 \x01(\tR\x04ring\"_\n" +
 	"\x16DiscardRetainedRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -4893,7 +4948,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05rings\x18\x02 \x03(\v2\x16.annulus.v1.RingStatusR\x05rings\"N\n" +
 	"\x0eGetRingRequest\x12(\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xf6\x12\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xab\x13\n" +
 	"\n" +
 	"RingStatus\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x1e\n" +
@@ -4961,7 +5016,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"conditions\x12)\n" +
 	"\x10conditions_known\x18p \x01(\bR\x0fconditionsKnown\x12)\n" +
 	"\x0eauto_remove_ms\x18x \x01(\x04H\rR\fautoRemoveMs\x88\x01\x01\x127\n" +
-	"\tprojected\x18y \x01(\v2\x19.annulus.v1.ProjectedRingR\tprojected\x1aM\n" +
+	"\tprojected\x18y \x01(\v2\x19.annulus.v1.ProjectedRingR\tprojected\x123\n" +
+	"\abalance\x18z \x01(\v2\x19.annulus.v1.BalanceStatusR\abalance\x1aM\n" +
 	"\rNodeLoadEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.annulus.v1.LoadR\x05value:\x028\x01B\r\n" +
@@ -5095,7 +5151,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\adown_ms\x18\x04 \x01(\x04H\x01R\x06downMs\x88\x01\x01B\r\n" +
 	"\v_suspect_msB\n" +
 	"\n" +
-	"\b_down_ms2\xae#\n" +
+	"\b_down_ms2\xc1$\n" +
 	"\x05Admin\x12N\n" +
 	"\vInitCluster\x12\x1e.annulus.v1.InitClusterRequest\x1a\x1f.annulus.v1.InitClusterResponse\x12O\n" +
 	"\x10GetClusterStatus\x12 .annulus.v1.ClusterStatusRequest\x1a\x19.annulus.v1.ClusterStatus\x12O\n" +
@@ -5143,7 +5199,11 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\tPauseRing\x12\x18.annulus.v1.BrakeRequest\x1a\x1c.annulus.v1.MutationResponse\x12B\n" +
 	"\bHoldRing\x12\x18.annulus.v1.BrakeRequest\x1a\x1c.annulus.v1.MutationResponse\x12S\n" +
 	"\x0fDiscardRetained\x12\".annulus.v1.DiscardRetainedRequest\x1a\x1c.annulus.v1.MutationResponse\x12L\n" +
-	"\rSetAutoRemove\x12\x1d.annulus.v1.AutoRemoveRequest\x1a\x1c.annulus.v1.MutationResponse\x12K\n" +
+	"\rSetAutoRemove\x12\x1d.annulus.v1.AutoRemoveRequest\x1a\x1c.annulus.v1.MutationResponse\x12I\n" +
+	"\n" +
+	"SetBalance\x12\x1d.annulus.v1.SetBalanceRequest\x1a\x1c.annulus.v1.MutationResponse\x12F\n" +
+	"\n" +
+	"GetBalance\x12\x1d.annulus.v1.GetBalanceRequest\x1a\x19.annulus.v1.BalanceStatus\x12K\n" +
 	"\vSetLiveness\x12\x1e.annulus.v1.SetLivenessRequest\x1a\x1c.annulus.v1.MutationResponse\x12I\n" +
 	"\n" +
 	"DeleteRing\x12\x1d.annulus.v1.DeleteRingRequest\x1a\x1c.annulus.v1.MutationResponse\x12I\n" +
@@ -5181,7 +5241,7 @@ func file_annulus_v1_admin_proto_rawDescGZIP() []byte {
 	return file_annulus_v1_admin_proto_rawDescData
 }
 
-var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_annulus_v1_admin_proto_goTypes = []any{
 	(*InitClusterRequest)(nil),              // 0: annulus.v1.InitClusterRequest
 	(*InitClusterResponse)(nil),             // 1: annulus.v1.InitClusterResponse
@@ -5212,270 +5272,278 @@ var file_annulus_v1_admin_proto_goTypes = []any{
 	(*SlotsAtRisk)(nil),                     // 26: annulus.v1.SlotsAtRisk
 	(*SettleRequest)(nil),                   // 27: annulus.v1.SettleRequest
 	(*AutoRemoveRequest)(nil),               // 28: annulus.v1.AutoRemoveRequest
-	(*DiscardRetainedRequest)(nil),          // 29: annulus.v1.DiscardRetainedRequest
-	(*BrakeRequest)(nil),                    // 30: annulus.v1.BrakeRequest
-	(*MutationResponse)(nil),                // 31: annulus.v1.MutationResponse
-	(*ListRingsRequest)(nil),                // 32: annulus.v1.ListRingsRequest
-	(*ListRingsResponse)(nil),               // 33: annulus.v1.ListRingsResponse
-	(*GetRingRequest)(nil),                  // 34: annulus.v1.GetRingRequest
-	(*RingStatus)(nil),                      // 35: annulus.v1.RingStatus
-	(*ProjectedRing)(nil),                   // 36: annulus.v1.ProjectedRing
-	(*ProjectedMember)(nil),                 // 37: annulus.v1.ProjectedMember
-	(*Condition)(nil),                       // 38: annulus.v1.Condition
-	(*Adoption)(nil),                        // 39: annulus.v1.Adoption
-	(*Fork)(nil),                            // 40: annulus.v1.Fork
-	(*Watcher)(nil),                         // 41: annulus.v1.Watcher
-	(*PinStatus)(nil),                       // 42: annulus.v1.PinStatus
-	(*NodeStatus)(nil),                      // 43: annulus.v1.NodeStatus
-	(*WaveStatus)(nil),                      // 44: annulus.v1.WaveStatus
-	(*GetSnapshotRequest)(nil),              // 45: annulus.v1.GetSnapshotRequest
-	(*GetSnapshotResponse)(nil),             // 46: annulus.v1.GetSnapshotResponse
-	(*ListEpochsRequest)(nil),               // 47: annulus.v1.ListEpochsRequest
-	(*ListEpochsResponse)(nil),              // 48: annulus.v1.ListEpochsResponse
-	(*SetLivenessRequest)(nil),              // 49: annulus.v1.SetLivenessRequest
-	(*InitClusterRequest_Server)(nil),       // 50: annulus.v1.InitClusterRequest.Server
-	(*ClusterStatus_Server)(nil),            // 51: annulus.v1.ClusterStatus.Server
-	(*OkToRestartResponse_Batch)(nil),       // 52: annulus.v1.OkToRestartResponse.Batch
-	(*OkToRestartResponse_Blocked)(nil),     // 53: annulus.v1.OkToRestartResponse.Blocked
-	(*OkToRestartResponse_HandingOver)(nil), // 54: annulus.v1.OkToRestartResponse.HandingOver
-	nil,                                     // 55: annulus.v1.RingStatus.NodeLoadEntry
-	(ReadMode)(0),                           // 56: annulus.v1.ReadMode
-	(*Freshness)(nil),                       // 57: annulus.v1.Freshness
-	(*Burial)(nil),                          // 58: annulus.v1.Burial
-	(*SlotSpan)(nil),                        // 59: annulus.v1.SlotSpan
-	(*ChangeStatus)(nil),                    // 60: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),                // 61: annulus.v1.TransitionStatus
-	(*EpochCount)(nil),                      // 62: annulus.v1.EpochCount
-	(*Skew)(nil),                            // 63: annulus.v1.Skew
-	(*RepartitionStatus)(nil),               // 64: annulus.v1.RepartitionStatus
-	(*EpochRef)(nil),                        // 65: annulus.v1.EpochRef
-	(MemberState)(0),                        // 66: annulus.v1.MemberState
-	(Availability)(0),                       // 67: annulus.v1.Availability
-	(*TlsStatus)(nil),                       // 68: annulus.v1.TlsStatus
-	(*SnapshotBytes)(nil),                   // 69: annulus.v1.SnapshotBytes
-	(*Load)(nil),                            // 70: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 71: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 72: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 73: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 74: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 75: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 76: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 77: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 78: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 79: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 80: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 81: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 82: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 83: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 84: annulus.v1.AbortRepartitionRequest
-	(*DeleteRingRequest)(nil),               // 85: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 86: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 87: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 88: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 89: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 90: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 91: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 92: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 93: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 94: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 95: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 96: annulus.v1.AdoptRingRequest
-	(*UpgradeStatus)(nil),                   // 97: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 98: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 99: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 100: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 101: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 102: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 103: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 104: annulus.v1.RepartitionPlan
-	(*ListPlansResponse)(nil),               // 105: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 106: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 107: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 108: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 109: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 110: annulus.v1.RecoveryStatus
+	(*GetBalanceRequest)(nil),               // 29: annulus.v1.GetBalanceRequest
+	(*DiscardRetainedRequest)(nil),          // 30: annulus.v1.DiscardRetainedRequest
+	(*BrakeRequest)(nil),                    // 31: annulus.v1.BrakeRequest
+	(*MutationResponse)(nil),                // 32: annulus.v1.MutationResponse
+	(*ListRingsRequest)(nil),                // 33: annulus.v1.ListRingsRequest
+	(*ListRingsResponse)(nil),               // 34: annulus.v1.ListRingsResponse
+	(*GetRingRequest)(nil),                  // 35: annulus.v1.GetRingRequest
+	(*RingStatus)(nil),                      // 36: annulus.v1.RingStatus
+	(*ProjectedRing)(nil),                   // 37: annulus.v1.ProjectedRing
+	(*ProjectedMember)(nil),                 // 38: annulus.v1.ProjectedMember
+	(*Condition)(nil),                       // 39: annulus.v1.Condition
+	(*Adoption)(nil),                        // 40: annulus.v1.Adoption
+	(*Fork)(nil),                            // 41: annulus.v1.Fork
+	(*Watcher)(nil),                         // 42: annulus.v1.Watcher
+	(*PinStatus)(nil),                       // 43: annulus.v1.PinStatus
+	(*NodeStatus)(nil),                      // 44: annulus.v1.NodeStatus
+	(*WaveStatus)(nil),                      // 45: annulus.v1.WaveStatus
+	(*GetSnapshotRequest)(nil),              // 46: annulus.v1.GetSnapshotRequest
+	(*GetSnapshotResponse)(nil),             // 47: annulus.v1.GetSnapshotResponse
+	(*ListEpochsRequest)(nil),               // 48: annulus.v1.ListEpochsRequest
+	(*ListEpochsResponse)(nil),              // 49: annulus.v1.ListEpochsResponse
+	(*SetLivenessRequest)(nil),              // 50: annulus.v1.SetLivenessRequest
+	(*InitClusterRequest_Server)(nil),       // 51: annulus.v1.InitClusterRequest.Server
+	(*ClusterStatus_Server)(nil),            // 52: annulus.v1.ClusterStatus.Server
+	(*OkToRestartResponse_Batch)(nil),       // 53: annulus.v1.OkToRestartResponse.Batch
+	(*OkToRestartResponse_Blocked)(nil),     // 54: annulus.v1.OkToRestartResponse.Blocked
+	(*OkToRestartResponse_HandingOver)(nil), // 55: annulus.v1.OkToRestartResponse.HandingOver
+	nil,                                     // 56: annulus.v1.RingStatus.NodeLoadEntry
+	(ReadMode)(0),                           // 57: annulus.v1.ReadMode
+	(*Freshness)(nil),                       // 58: annulus.v1.Freshness
+	(*Burial)(nil),                          // 59: annulus.v1.Burial
+	(*SlotSpan)(nil),                        // 60: annulus.v1.SlotSpan
+	(*ChangeStatus)(nil),                    // 61: annulus.v1.ChangeStatus
+	(*TransitionStatus)(nil),                // 62: annulus.v1.TransitionStatus
+	(*EpochCount)(nil),                      // 63: annulus.v1.EpochCount
+	(*Skew)(nil),                            // 64: annulus.v1.Skew
+	(*RepartitionStatus)(nil),               // 65: annulus.v1.RepartitionStatus
+	(*BalanceStatus)(nil),                   // 66: annulus.v1.BalanceStatus
+	(*EpochRef)(nil),                        // 67: annulus.v1.EpochRef
+	(MemberState)(0),                        // 68: annulus.v1.MemberState
+	(Availability)(0),                       // 69: annulus.v1.Availability
+	(*TlsStatus)(nil),                       // 70: annulus.v1.TlsStatus
+	(*SnapshotBytes)(nil),                   // 71: annulus.v1.SnapshotBytes
+	(*Load)(nil),                            // 72: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 73: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 74: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 75: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 76: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 77: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 78: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 79: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 80: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 81: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 82: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 83: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 84: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 85: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 86: annulus.v1.AbortRepartitionRequest
+	(*SetBalanceRequest)(nil),               // 87: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 88: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 89: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 90: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 91: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 92: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 93: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 94: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 95: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 96: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 97: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 98: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 99: annulus.v1.AdoptRingRequest
+	(*UpgradeStatus)(nil),                   // 100: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 101: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 102: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 103: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 104: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 105: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 106: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 107: annulus.v1.RepartitionPlan
+	(*ListPlansResponse)(nil),               // 108: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 109: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 110: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 111: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 112: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 113: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
-	50,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
-	56,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
-	57,  // 2: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
-	51,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
-	35,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
+	51,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
+	57,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
+	58,  // 2: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
+	52,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
+	36,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
 	5,   // 5: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
-	58,  // 6: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
-	58,  // 7: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
-	59,  // 8: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
-	59,  // 9: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
-	57,  // 10: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
-	52,  // 11: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
-	53,  // 12: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
-	54,  // 13: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	56,  // 14: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
-	57,  // 15: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
-	60,  // 16: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
-	59,  // 17: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
-	59,  // 18: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
-	56,  // 19: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
-	57,  // 20: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
-	35,  // 21: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
-	56,  // 22: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
-	43,  // 23: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
-	60,  // 24: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
-	61,  // 25: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
-	44,  // 26: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
-	57,  // 27: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
-	62,  // 28: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
-	62,  // 29: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
-	42,  // 30: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
+	59,  // 6: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
+	59,  // 7: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
+	60,  // 8: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
+	60,  // 9: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
+	58,  // 10: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
+	53,  // 11: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
+	54,  // 12: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
+	55,  // 13: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	57,  // 14: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
+	58,  // 15: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
+	61,  // 16: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
+	60,  // 17: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
+	60,  // 18: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
+	57,  // 19: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
+	58,  // 20: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
+	36,  // 21: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
+	57,  // 22: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
+	44,  // 23: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
+	61,  // 24: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
+	62,  // 25: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
+	45,  // 26: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
+	58,  // 27: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
+	63,  // 28: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
+	63,  // 29: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
+	43,  // 30: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
 	5,   // 31: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
-	39,  // 32: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
-	55,  // 33: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
-	63,  // 34: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
-	63,  // 35: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
-	63,  // 36: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
-	64,  // 37: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
-	38,  // 38: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
-	36,  // 39: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
-	37,  // 40: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
-	59,  // 41: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
-	41,  // 42: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
-	40,  // 43: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
-	65,  // 44: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
-	59,  // 45: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
-	66,  // 46: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
-	67,  // 47: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
-	68,  // 48: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
-	56,  // 49: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	57,  // 50: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	69,  // 51: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	56,  // 52: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	57,  // 53: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	65,  // 54: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	68,  // 55: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	70,  // 56: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	0,   // 57: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	2,   // 58: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	71,  // 59: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	72,  // 60: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	73,  // 61: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	74,  // 62: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	75,  // 63: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	76,  // 64: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	77,  // 65: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	78,  // 66: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	79,  // 67: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	80,  // 68: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	80,  // 69: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	81,  // 70: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	82,  // 71: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	4,   // 72: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	6,   // 73: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	32,  // 74: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	34,  // 75: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	7,   // 76: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	8,   // 77: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	9,   // 78: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	10,  // 79: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	11,  // 80: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	12,  // 81: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	13,  // 82: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	14,  // 83: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	15,  // 84: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	83,  // 85: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	84,  // 86: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	16,  // 87: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	17,  // 88: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	18,  // 89: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	19,  // 90: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	25,  // 91: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	22,  // 92: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	24,  // 93: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	21,  // 94: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	27,  // 95: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	30,  // 96: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	30,  // 97: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	29,  // 98: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	28,  // 99: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	49,  // 100: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	85,  // 101: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	86,  // 102: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	87,  // 103: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	88,  // 104: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	89,  // 105: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	90,  // 106: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	91,  // 107: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	91,  // 108: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	92,  // 109: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	93,  // 110: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	94,  // 111: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	45,  // 112: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	47,  // 113: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	95,  // 114: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	96,  // 115: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	1,   // 116: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	3,   // 117: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	97,  // 118: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	98,  // 119: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	99,  // 120: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	100, // 121: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	100, // 122: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	100, // 123: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	100, // 124: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	100, // 125: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	101, // 126: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	31,  // 127: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	31,  // 128: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	102, // 129: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	103, // 130: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	31,  // 131: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	31,  // 132: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	33,  // 133: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	35,  // 134: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	31,  // 135: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	31,  // 136: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	31,  // 137: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	31,  // 138: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	31,  // 139: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	31,  // 140: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	31,  // 141: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	31,  // 142: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	31,  // 143: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	104, // 144: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	31,  // 145: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	31,  // 146: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	31,  // 147: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	31,  // 148: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	20,  // 149: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	26,  // 150: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	23,  // 151: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	60,  // 152: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	31,  // 153: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	31,  // 154: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	31,  // 155: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	31,  // 156: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	31,  // 157: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	31,  // 158: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	31,  // 159: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	31,  // 160: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	31,  // 161: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	31,  // 162: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	31,  // 163: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	105, // 164: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	106, // 165: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	31,  // 166: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	31,  // 167: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	107, // 168: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	108, // 169: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	109, // 170: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	46,  // 171: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	48,  // 172: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	110, // 173: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	31,  // 174: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	116, // [116:175] is the sub-list for method output_type
-	57,  // [57:116] is the sub-list for method input_type
-	57,  // [57:57] is the sub-list for extension type_name
-	57,  // [57:57] is the sub-list for extension extendee
-	0,   // [0:57] is the sub-list for field type_name
+	40,  // 32: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
+	56,  // 33: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
+	64,  // 34: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
+	64,  // 35: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
+	64,  // 36: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
+	65,  // 37: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
+	39,  // 38: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
+	37,  // 39: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
+	66,  // 40: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
+	38,  // 41: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
+	60,  // 42: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
+	42,  // 43: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
+	41,  // 44: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
+	67,  // 45: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
+	60,  // 46: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
+	68,  // 47: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
+	69,  // 48: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
+	70,  // 49: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
+	57,  // 50: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	58,  // 51: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	71,  // 52: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	57,  // 53: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	58,  // 54: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	67,  // 55: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	70,  // 56: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	72,  // 57: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	0,   // 58: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	2,   // 59: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	73,  // 60: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	74,  // 61: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	75,  // 62: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	76,  // 63: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	77,  // 64: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	78,  // 65: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	79,  // 66: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	80,  // 67: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	81,  // 68: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	82,  // 69: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	82,  // 70: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	83,  // 71: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	84,  // 72: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	4,   // 73: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	6,   // 74: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	33,  // 75: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	35,  // 76: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	7,   // 77: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	8,   // 78: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	9,   // 79: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	10,  // 80: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	11,  // 81: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	12,  // 82: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	13,  // 83: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	14,  // 84: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	15,  // 85: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	85,  // 86: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	86,  // 87: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	16,  // 88: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	17,  // 89: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	18,  // 90: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	19,  // 91: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	25,  // 92: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	22,  // 93: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	24,  // 94: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	21,  // 95: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	27,  // 96: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	31,  // 97: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	31,  // 98: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	30,  // 99: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	28,  // 100: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	87,  // 101: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	29,  // 102: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	50,  // 103: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	88,  // 104: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	89,  // 105: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	90,  // 106: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	91,  // 107: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	92,  // 108: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	93,  // 109: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	94,  // 110: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	94,  // 111: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	95,  // 112: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	96,  // 113: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	97,  // 114: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	46,  // 115: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	48,  // 116: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	98,  // 117: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	99,  // 118: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	1,   // 119: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	3,   // 120: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	100, // 121: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	101, // 122: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	102, // 123: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	103, // 124: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	103, // 125: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	103, // 126: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	103, // 127: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	103, // 128: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	104, // 129: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	32,  // 130: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	32,  // 131: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	105, // 132: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	106, // 133: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	32,  // 134: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	32,  // 135: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	34,  // 136: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	36,  // 137: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	32,  // 138: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	32,  // 139: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	32,  // 140: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	32,  // 141: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	32,  // 142: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	32,  // 143: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	32,  // 144: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	32,  // 145: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	32,  // 146: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	107, // 147: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	32,  // 148: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	32,  // 149: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	32,  // 150: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	32,  // 151: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	20,  // 152: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	26,  // 153: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	23,  // 154: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	61,  // 155: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	32,  // 156: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	32,  // 157: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	32,  // 158: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	32,  // 159: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	32,  // 160: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	32,  // 161: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	32,  // 162: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	66,  // 163: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	32,  // 164: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	32,  // 165: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	32,  // 166: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	32,  // 167: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	32,  // 168: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	108, // 169: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	109, // 170: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	32,  // 171: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	32,  // 172: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	110, // 173: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	111, // 174: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	112, // 175: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	47,  // 176: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	49,  // 177: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	113, // 178: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	32,  // 179: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	119, // [119:180] is the sub-list for method output_type
+	58,  // [58:119] is the sub-list for method input_type
+	58,  // [58:58] is the sub-list for extension type_name
+	58,  // [58:58] is the sub-list for extension extendee
+	0,   // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }
@@ -5486,6 +5554,7 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_access_proto_init()
 	file_annulus_v1_audit_proto_init()
 	file_annulus_v1_backup_proto_init()
+	file_annulus_v1_balance_proto_init()
 	file_annulus_v1_common_proto_init()
 	file_annulus_v1_explain_proto_init()
 	file_annulus_v1_housekeeping_proto_init()
@@ -5511,22 +5580,22 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[30].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[35].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[36].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[41].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[43].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_admin_proto_rawDesc), len(file_annulus_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   56,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -62,6 +62,8 @@ const (
 	Admin_HoldRing_FullMethodName           = "/annulus.v1.Admin/HoldRing"
 	Admin_DiscardRetained_FullMethodName    = "/annulus.v1.Admin/DiscardRetained"
 	Admin_SetAutoRemove_FullMethodName      = "/annulus.v1.Admin/SetAutoRemove"
+	Admin_SetBalance_FullMethodName         = "/annulus.v1.Admin/SetBalance"
+	Admin_GetBalance_FullMethodName         = "/annulus.v1.Admin/GetBalance"
 	Admin_SetLiveness_FullMethodName        = "/annulus.v1.Admin/SetLiveness"
 	Admin_DeleteRing_FullMethodName         = "/annulus.v1.Admin/DeleteRing"
 	Admin_ForgetNode_FullMethodName         = "/annulus.v1.Admin/ForgetNode"
@@ -163,6 +165,10 @@ type AdminClient interface {
 	DiscardRetained(ctx context.Context, in *DiscardRetainedRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Enables or disables the automatic removal of members that stay down.
 	SetAutoRemove(ctx context.Context, in *AutoRemoveRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Sets the mode of a ring's load balancer. Needs feature level 3.
+	SetBalance(ctx context.Context, in *SetBalanceRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// The balancer's measurements, plan and recent rounds. A follower forwards this call to the leader.
+	GetBalance(ctx context.Context, in *GetBalanceRequest, opts ...grpc.CallOption) (*BalanceStatus, error)
 	// Changes a ring's failure-detection times. Needs feature level 2.
 	SetLiveness(ctx context.Context, in *SetLivenessRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Deletes a ring and its stored epochs. Needs feature level 2.
@@ -641,6 +647,26 @@ func (c *adminClient) SetAutoRemove(ctx context.Context, in *AutoRemoveRequest, 
 	return out, nil
 }
 
+func (c *adminClient) SetBalance(ctx context.Context, in *SetBalanceRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_SetBalance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) GetBalance(ctx context.Context, in *GetBalanceRequest, opts ...grpc.CallOption) (*BalanceStatus, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BalanceStatus)
+	err := c.cc.Invoke(ctx, Admin_GetBalance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) SetLiveness(ctx context.Context, in *SetLivenessRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MutationResponse)
@@ -884,6 +910,10 @@ type AdminServer interface {
 	DiscardRetained(context.Context, *DiscardRetainedRequest) (*MutationResponse, error)
 	// Enables or disables the automatic removal of members that stay down.
 	SetAutoRemove(context.Context, *AutoRemoveRequest) (*MutationResponse, error)
+	// Sets the mode of a ring's load balancer. Needs feature level 3.
+	SetBalance(context.Context, *SetBalanceRequest) (*MutationResponse, error)
+	// The balancer's measurements, plan and recent rounds. A follower forwards this call to the leader.
+	GetBalance(context.Context, *GetBalanceRequest) (*BalanceStatus, error)
 	// Changes a ring's failure-detection times. Needs feature level 2.
 	SetLiveness(context.Context, *SetLivenessRequest) (*MutationResponse, error)
 	// Deletes a ring and its stored epochs. Needs feature level 2.
@@ -1051,6 +1081,12 @@ func (UnimplementedAdminServer) DiscardRetained(context.Context, *DiscardRetaine
 }
 func (UnimplementedAdminServer) SetAutoRemove(context.Context, *AutoRemoveRequest) (*MutationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetAutoRemove not implemented")
+}
+func (UnimplementedAdminServer) SetBalance(context.Context, *SetBalanceRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetBalance not implemented")
+}
+func (UnimplementedAdminServer) GetBalance(context.Context, *GetBalanceRequest) (*BalanceStatus, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetBalance not implemented")
 }
 func (UnimplementedAdminServer) SetLiveness(context.Context, *SetLivenessRequest) (*MutationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetLiveness not implemented")
@@ -1888,6 +1924,42 @@ func _Admin_SetAutoRemove_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_SetBalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetBalanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetBalance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetBalance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetBalance(ctx, req.(*SetBalanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_GetBalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetBalanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetBalance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetBalance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetBalance(ctx, req.(*GetBalanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_SetLiveness_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SetLivenessRequest)
 	if err := dec(in); err != nil {
@@ -2350,6 +2422,14 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetAutoRemove",
 			Handler:    _Admin_SetAutoRemove_Handler,
+		},
+		{
+			MethodName: "SetBalance",
+			Handler:    _Admin_SetBalance_Handler,
+		},
+		{
+			MethodName: "GetBalance",
+			Handler:    _Admin_GetBalance_Handler,
 		},
 		{
 			MethodName: "SetLiveness",

@@ -361,7 +361,9 @@ type RangeEvent struct {
 	// The transition that ended in this epoch, or during which the slot was handed over. Absent = none.
 	Transition *uint64 `protobuf:"varint,6,opt,name=transition,proto3,oneof" json:"transition,omitempty"`
 	// The changes of that transition that are still on record.
-	Changes       []*ChangeStatus `protobuf:"bytes,7,rep,name=changes,proto3" json:"changes,omitempty"`
+	Changes []*ChangeStatus `protobuf:"bytes,7,rep,name=changes,proto3" json:"changes,omitempty"`
+	// Present if the load balancer moved the slot in a round that is still on record.
+	Balance       *BalanceTransfer `protobuf:"bytes,8,opt,name=balance,proto3" json:"balance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -441,6 +443,13 @@ func (x *RangeEvent) GetTransition() uint64 {
 func (x *RangeEvent) GetChanges() []*ChangeStatus {
 	if x != nil {
 		return x.Changes
+	}
+	return nil
+}
+
+func (x *RangeEvent) GetBalance() *BalanceTransfer {
+	if x != nil {
+		return x.Balance
 	}
 	return nil
 }
@@ -1000,7 +1009,7 @@ var File_annulus_v1_explain_proto protoreflect.FileDescriptor
 const file_annulus_v1_explain_proto_rawDesc = "" +
 	"\n" +
 	"\x18annulus/v1/explain.proto\x12\n" +
-	"annulus.v1\x1a\x17annulus/v1/status.proto\"\x85\x01\n" +
+	"annulus.v1\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/status.proto\"\x85\x01\n" +
 	"\x13ExplainRangeRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x12\n" +
@@ -1031,7 +1040,7 @@ const file_annulus_v1_explain_proto_rawDesc = "" +
 	"token_node\x18\x10 \x01(\tR\ttokenNodeB\a\n" +
 	"\x05_hashB\r\n" +
 	"\v_transitionB\b\n" +
-	"\x06_token\"\x98\x02\n" +
+	"\x06_token\"\xcf\x02\n" +
 	"\n" +
 	"RangeEvent\x12\x1e\n" +
 	"\n" +
@@ -1044,7 +1053,8 @@ const file_annulus_v1_explain_proto_rawDesc = "" +
 	"\n" +
 	"transition\x18\x06 \x01(\x04H\x00R\n" +
 	"transition\x88\x01\x01\x122\n" +
-	"\achanges\x18\a \x03(\v2\x18.annulus.v1.ChangeStatusR\achangesB\r\n" +
+	"\achanges\x18\a \x03(\v2\x18.annulus.v1.ChangeStatusR\achanges\x125\n" +
+	"\abalance\x18\b \x01(\v2\x1b.annulus.v1.BalanceTransferR\abalanceB\r\n" +
 	"\v_transition\"q\n" +
 	"\x14ExplainChangeRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
@@ -1145,7 +1155,8 @@ var file_annulus_v1_explain_proto_goTypes = []any{
 	(ReadMode)(0),                 // 11: annulus.v1.ReadMode
 	(*Freshness)(nil),             // 12: annulus.v1.Freshness
 	(*ChangeStatus)(nil),          // 13: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),      // 14: annulus.v1.TransitionStatus
+	(*BalanceTransfer)(nil),       // 14: annulus.v1.BalanceTransfer
+	(*TransitionStatus)(nil),      // 15: annulus.v1.TransitionStatus
 }
 var file_annulus_v1_explain_proto_depIdxs = []int32{
 	11, // 0: annulus.v1.ExplainRangeRequest.mode:type_name -> annulus.v1.ReadMode
@@ -1153,20 +1164,21 @@ var file_annulus_v1_explain_proto_depIdxs = []int32{
 	3,  // 2: annulus.v1.ExplainRangeResponse.history:type_name -> annulus.v1.RangeEvent
 	0,  // 3: annulus.v1.RangeEvent.cause:type_name -> annulus.v1.RangeCause
 	13, // 4: annulus.v1.RangeEvent.changes:type_name -> annulus.v1.ChangeStatus
-	11, // 5: annulus.v1.ExplainChangeRequest.mode:type_name -> annulus.v1.ReadMode
-	12, // 6: annulus.v1.ExplainChangeResponse.freshness:type_name -> annulus.v1.Freshness
-	13, // 7: annulus.v1.ExplainChangeResponse.change:type_name -> annulus.v1.ChangeStatus
-	14, // 8: annulus.v1.ExplainChangeResponse.running:type_name -> annulus.v1.TransitionStatus
-	6,  // 9: annulus.v1.ExplainChangeResponse.moves:type_name -> annulus.v1.NodeMoves
-	11, // 10: annulus.v1.WhyKeptRequest.mode:type_name -> annulus.v1.ReadMode
-	12, // 11: annulus.v1.WhyKeptResponse.freshness:type_name -> annulus.v1.Freshness
-	9,  // 12: annulus.v1.WhyKeptResponse.copies:type_name -> annulus.v1.KeptCopies
-	10, // 13: annulus.v1.KeptCopies.waits:type_name -> annulus.v1.KeptFor
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	14, // 5: annulus.v1.RangeEvent.balance:type_name -> annulus.v1.BalanceTransfer
+	11, // 6: annulus.v1.ExplainChangeRequest.mode:type_name -> annulus.v1.ReadMode
+	12, // 7: annulus.v1.ExplainChangeResponse.freshness:type_name -> annulus.v1.Freshness
+	13, // 8: annulus.v1.ExplainChangeResponse.change:type_name -> annulus.v1.ChangeStatus
+	15, // 9: annulus.v1.ExplainChangeResponse.running:type_name -> annulus.v1.TransitionStatus
+	6,  // 10: annulus.v1.ExplainChangeResponse.moves:type_name -> annulus.v1.NodeMoves
+	11, // 11: annulus.v1.WhyKeptRequest.mode:type_name -> annulus.v1.ReadMode
+	12, // 12: annulus.v1.WhyKeptResponse.freshness:type_name -> annulus.v1.Freshness
+	9,  // 13: annulus.v1.WhyKeptResponse.copies:type_name -> annulus.v1.KeptCopies
+	10, // 14: annulus.v1.KeptCopies.waits:type_name -> annulus.v1.KeptFor
+	15, // [15:15] is the sub-list for method output_type
+	15, // [15:15] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_explain_proto_init() }
@@ -1174,6 +1186,7 @@ func file_annulus_v1_explain_proto_init() {
 	if File_annulus_v1_explain_proto != nil {
 		return
 	}
+	file_annulus_v1_balance_proto_init()
 	file_annulus_v1_status_proto_init()
 	file_annulus_v1_explain_proto_msgTypes[0].OneofWrappers = []any{
 		(*ExplainRangeRequest_Key)(nil),

@@ -253,6 +253,133 @@ func (x *Skew) GetMaxNode() string {
 	return ""
 }
 
+// The load on a node's slots since its previous sample, for the balancer. A cost is a number of requests,
+// unless the store reports its own unit.
+type SlotLoad struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Rises with each sample of one process, so that the leader counts a repeated sample once.
+	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	WindowMs uint64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
+	// At most 256 of the costliest slots, each once, and their costs. They count only requests that follow
+	// a slot's ownership.
+	Slots []uint32 `protobuf:"varint,3,rep,packed,name=slots,proto3" json:"slots,omitempty"`
+	Costs []uint64 `protobuf:"varint,4,rep,packed,name=costs,proto3" json:"costs,omitempty"`
+	// The cost of such requests in all other slots.
+	Rest uint64 `protobuf:"varint,5,opt,name=rest,proto3" json:"rest,omitempty"`
+	// The cost of requests that would stay on this node if ownership moved, such as replica reads.
+	Fixed uint64 `protobuf:"varint,6,opt,name=fixed,proto3" json:"fixed,omitempty"`
+	// The requests behind these costs.
+	Requests uint64 `protobuf:"varint,7,opt,name=requests,proto3" json:"requests,omitempty"`
+	// The sum of those requests' durations. 0 = unknown.
+	BusyUs uint64 `protobuf:"varint,8,opt,name=busy_us,json=busyUs,proto3" json:"busy_us,omitempty"`
+	// The node serves requests that it cannot attribute to slots, so it must not be taken for idle.
+	Unknown bool `protobuf:"varint,9,opt,name=unknown,proto3" json:"unknown,omitempty"`
+	// The store keeps state that a handover would not carry to the new owner.
+	Immovable     bool `protobuf:"varint,10,opt,name=immovable,proto3" json:"immovable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SlotLoad) Reset() {
+	*x = SlotLoad{}
+	mi := &file_annulus_v1_load_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlotLoad) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlotLoad) ProtoMessage() {}
+
+func (x *SlotLoad) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_load_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlotLoad.ProtoReflect.Descriptor instead.
+func (*SlotLoad) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_load_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *SlotLoad) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *SlotLoad) GetWindowMs() uint64 {
+	if x != nil {
+		return x.WindowMs
+	}
+	return 0
+}
+
+func (x *SlotLoad) GetSlots() []uint32 {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+func (x *SlotLoad) GetCosts() []uint64 {
+	if x != nil {
+		return x.Costs
+	}
+	return nil
+}
+
+func (x *SlotLoad) GetRest() uint64 {
+	if x != nil {
+		return x.Rest
+	}
+	return 0
+}
+
+func (x *SlotLoad) GetFixed() uint64 {
+	if x != nil {
+		return x.Fixed
+	}
+	return 0
+}
+
+func (x *SlotLoad) GetRequests() uint64 {
+	if x != nil {
+		return x.Requests
+	}
+	return 0
+}
+
+func (x *SlotLoad) GetBusyUs() uint64 {
+	if x != nil {
+		return x.BusyUs
+	}
+	return 0
+}
+
+func (x *SlotLoad) GetUnknown() bool {
+	if x != nil {
+		return x.Unknown
+	}
+	return false
+}
+
+func (x *SlotLoad) GetImmovable() bool {
+	if x != nil {
+		return x.Immovable
+	}
+	return false
+}
+
 var File_annulus_v1_load_proto protoreflect.FileDescriptor
 
 const file_annulus_v1_load_proto_rawDesc = "" +
@@ -283,7 +410,19 @@ const file_annulus_v1_load_proto_rawDesc = "" +
 	"\rmax_over_mean\x18\x01 \x01(\x01R\vmaxOverMean\x12\x0e\n" +
 	"\x02cv\x18\x02 \x01(\x01R\x02cv\x12\x12\n" +
 	"\x04mean\x18\x03 \x01(\x01R\x04mean\x12\x19\n" +
-	"\bmax_node\x18\x04 \x01(\tR\amaxNodeB\x86\x01\n" +
+	"\bmax_node\x18\x04 \x01(\tR\amaxNode\"\x86\x02\n" +
+	"\bSlotLoad\x12\x1a\n" +
+	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x1b\n" +
+	"\twindow_ms\x18\x02 \x01(\x04R\bwindowMs\x12\x14\n" +
+	"\x05slots\x18\x03 \x03(\rR\x05slots\x12\x14\n" +
+	"\x05costs\x18\x04 \x03(\x04R\x05costs\x12\x12\n" +
+	"\x04rest\x18\x05 \x01(\x04R\x04rest\x12\x14\n" +
+	"\x05fixed\x18\x06 \x01(\x04R\x05fixed\x12\x1a\n" +
+	"\brequests\x18\a \x01(\x04R\brequests\x12\x17\n" +
+	"\abusy_us\x18\b \x01(\x04R\x06busyUs\x12\x18\n" +
+	"\aunknown\x18\t \x01(\bR\aunknown\x12\x1c\n" +
+	"\timmovable\x18\n" +
+	" \x01(\bR\timmovableB\x86\x01\n" +
 	"\x0ecom.annulus.v1B\tLoadProtoP\x01Z annulus.invalid/client/annulusv1\xa2\x02\x03AXX\xaa\x02\n" +
 	"Annulus.V1\xca\x02\n" +
 	"Annulus\\V1\xe2\x02\x16Annulus\\V1\\GPBMetadata\xea\x02\vAnnulus::V1b\x06proto3"
@@ -300,11 +439,12 @@ func file_annulus_v1_load_proto_rawDescGZIP() []byte {
 	return file_annulus_v1_load_proto_rawDescData
 }
 
-var file_annulus_v1_load_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_annulus_v1_load_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_annulus_v1_load_proto_goTypes = []any{
 	(*Load)(nil),     // 0: annulus.v1.Load
 	(*HotRange)(nil), // 1: annulus.v1.HotRange
 	(*Skew)(nil),     // 2: annulus.v1.Skew
+	(*SlotLoad)(nil), // 3: annulus.v1.SlotLoad
 }
 var file_annulus_v1_load_proto_depIdxs = []int32{
 	1, // 0: annulus.v1.Load.hot_ranges:type_name -> annulus.v1.HotRange
@@ -327,7 +467,7 @@ func file_annulus_v1_load_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_load_proto_rawDesc), len(file_annulus_v1_load_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -314,7 +314,9 @@ type TransitionStatus struct {
 	// The recent copy rate. Leader only.
 	BytesPerSecond *uint64 `protobuf:"varint,10,opt,name=bytes_per_second,json=bytesPerSecond,proto3,oneof" json:"bytes_per_second,omitempty"`
 	// Time since the transition last made progress. Leader only.
-	IdleMs        *uint64 `protobuf:"varint,11,opt,name=idle_ms,json=idleMs,proto3,oneof" json:"idle_ms,omitempty"`
+	IdleMs *uint64 `protobuf:"varint,11,opt,name=idle_ms,json=idleMs,proto3,oneof" json:"idle_ms,omitempty"`
+	// The load balancer started it, so it has no changes and yields to any that is queued.
+	Balances      bool `protobuf:"varint,12,opt,name=balances,proto3" json:"balances,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -426,6 +428,13 @@ func (x *TransitionStatus) GetIdleMs() uint64 {
 	return 0
 }
 
+func (x *TransitionStatus) GetBalances() bool {
+	if x != nil {
+		return x.Balances
+	}
+	return false
+}
+
 var File_annulus_v1_status_proto protoreflect.FileDescriptor
 
 const file_annulus_v1_status_proto_rawDesc = "" +
@@ -445,7 +454,7 @@ const file_annulus_v1_status_proto_rawDesc = "" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05about\x18\x06 \x01(\tR\x05about\x12%\n" +
 	"\vreplacement\x18\a \x01(\tH\x00R\vreplacement\x88\x01\x01B\x0e\n" +
-	"\f_replacement\"\xf5\x02\n" +
+	"\f_replacement\"\x91\x03\n" +
 	"\x10TransitionStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04step\x18\x02 \x01(\rR\x04step\x12%\n" +
@@ -459,7 +468,8 @@ const file_annulus_v1_status_proto_rawDesc = "" +
 	"\achanges\x18\t \x03(\x04R\achanges\x12-\n" +
 	"\x10bytes_per_second\x18\n" +
 	" \x01(\x04H\x00R\x0ebytesPerSecond\x88\x01\x01\x12\x1c\n" +
-	"\aidle_ms\x18\v \x01(\x04H\x01R\x06idleMs\x88\x01\x01B\x13\n" +
+	"\aidle_ms\x18\v \x01(\x04H\x01R\x06idleMs\x88\x01\x01\x12\x1a\n" +
+	"\bbalances\x18\f \x01(\bR\bbalancesB\x13\n" +
 	"\x11_bytes_per_secondB\n" +
 	"\n" +
 	"\b_idle_ms*V\n" +
