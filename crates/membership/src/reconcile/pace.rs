@@ -35,6 +35,8 @@ pub(crate) struct Limits {
     delay_ms: u64,
     /// The quickest catch-up so far. Smaller batches cannot save this time, which is mostly latency.
     overhead_ms: u64,
+    /// The batches that have failed since the last one that succeeded.
+    failures: u32,
 }
 
 impl Default for Limits {
@@ -45,6 +47,7 @@ impl Default for Limits {
             not_before_ms: 0,
             delay_ms: BATCH_RETRY_DELAY_MS,
             overhead_ms: MAX_OVERHEAD_MS,
+            failures: 0,
         }
     }
 }
@@ -58,6 +61,11 @@ impl Pace {
 
     pub(crate) fn of(&self, owner: &NodeId) -> Limits {
         self.owners.get(owner).copied().unwrap_or_default()
+    }
+
+    /// The most batches of one owner that have failed in a row.
+    pub(crate) fn failures(&self) -> u32 {
+        self.owners.values().map(|one| one.failures).max().unwrap_or(0)
     }
 
     /// Scales the next batch by how long this one's catch-up took.
@@ -95,6 +103,7 @@ impl Pace {
             limits.budget_ms = (2 * limits.budget_ms).min(MAX_BUDGET_MS);
         }
         limits.slots = (batch.slots.len() / 8).max(1);
+        limits.failures += 1;
         limits.not_before_ms = now_ms + delay_ms;
         limits.delay_ms = (2 * limits.delay_ms).min(8 * BATCH_RETRY_DELAY_MS);
     }

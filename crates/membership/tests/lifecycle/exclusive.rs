@@ -39,6 +39,8 @@ struct Ring {
     name: RingName,
     reports: Reports,
     silent: BTreeSet<NodeId>,
+    /// Whether the services release slots when asked.
+    releases: bool,
     now_ms: u64,
 }
 
@@ -49,6 +51,7 @@ impl Ring {
             name: RingName::new("test").unwrap(),
             reports: Reports::default(),
             silent: BTreeSet::new(),
+            releases: true,
             now_ms: 0,
         };
         ring.apply(Command::Init {
@@ -149,7 +152,7 @@ impl Ring {
                     }));
             }
             for order in directive(&self.state, ring, &mut self.reports, node).batches {
-                if order.batch.owner == *node {
+                if order.batch.owner == *node && self.releases {
                     let terms = order
                         .batch
                         .slots

@@ -13,6 +13,10 @@ use crate::{
     loads::{Activity, Wait},
 };
 
+/// An exclusive ring's round ends after this many batches of one owner have failed in a row. Each attempt pauses
+/// slots, and no move for balance is worth a longer pause.
+const MAX_FAILED_BATCHES: u32 = 3;
+
 /// Plans once after each measured round, and then starts the handovers that the plan needs. The caller has
 /// found no other work.
 pub(super) fn next_step(
@@ -103,8 +107,8 @@ fn pending_handovers(ring: &RingState, reports: &Reports) -> Vec<(Slot, Handle)>
     handovers
 }
 
-/// Stops a balancing transition where it stands if the balancer is off or must wait. A pause only suspends
-/// it.
+/// Stops a balancing transition where it stands if the balancer is off, must wait or gets nowhere. A pause
+/// only suspends it.
 pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let transition = ring.transition.as_ref().filter(|one| one.balances)?;
     let must_wait = (reports.wait(ring, now_ms)).is_some_and(|wait| wait != Wait::Paused);
@@ -113,7 +117,8 @@ pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Opti
         let mut away = members.filter(|one| !leaving::takes_slots(ring, reports, one));
         away.any(|one| transition.lists(one.handle))
     };
-    (!ring.balances_load() || must_wait || loses_receiver()).then_some(RingCommand::Requeue {
+    let is_stuck = reports.pace.failures() >= MAX_FAILED_BATCHES;
+    (!ring.balances_load() || must_wait || is_stuck || loses_receiver()).then_some(RingCommand::Requeue {
         transition: transition.id,
     })
 }

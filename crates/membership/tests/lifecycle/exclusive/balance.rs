@@ -105,3 +105,12 @@ fn an_operators_change_or_mode_ends_a_balancing_transition_at_any_step() {
         assert!(change.is_none_or(|change| ring.phase(change) == ChangePhase::Done));
     }
 }
+
+#[test]
+fn a_round_ends_if_its_owner_keeps_failing_to_release() {
+    let (mut ring, traffic) = Ring::loaded();
+    ring.releases = false;
+    ring.until_under(&traffic, |ring| ring.balance.last_round == 2);
+    assert_eq!(ring.get().last_batch.0, 3);
+    assert_eq!(ring.get().balance.moved, 0);
+}
