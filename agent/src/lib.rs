@@ -36,7 +36,7 @@ pub use server::{BindError, NodeServer, Services};
 #[cfg(feature = "conformance")]
 pub use store::conformance;
 pub use store::{
-    Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, Records, SlotOf, Space, StoreError,
-    Stray, Usage, Versions, WarmUp, Watermark, digest,
+    Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, Records, SlotLoad, SlotOf, Space,
+    StoreError, Stray, Usage, Versions, WarmUp, Watermark, digest,
 };
 pub use types::{config, metrics, simulated, status::AgentStatus};

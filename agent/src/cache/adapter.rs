@@ -11,8 +11,8 @@ use super::{
 use crate::{
     guard::NodeView,
     store::{
-        Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, SlotOf, StoreError, Stray, Usage,
-        Versions, WarmUp, Watermark,
+        Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, SlotLoad, SlotOf, StoreError,
+        Stray, Usage, Versions, WarmUp, Watermark,
     },
 };
 
@@ -284,6 +284,14 @@ impl<C: CacheStore> RangeStore for C {
 
     fn usage(&self) -> Option<Usage> {
         CacheStore::usage(self)
+    }
+
+    fn take_slot_load(&self) -> Option<SlotLoad> {
+        CacheStore::take_slot_load(self)
+    }
+
+    fn hands_over_state(&self) -> bool {
+        CacheStore::hands_over_state(self)
     }
 
     fn foreign_keys(&self) -> Result<u64> {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     guard::NodeView,
-    store::{Health, StoreError, Usage, WarmUp},
+    store::{Health, SlotLoad, StoreError, Usage, WarmUp},
 };
 
 mod adapter;
@@ -95,6 +95,16 @@ pub trait CacheStore: Send + Sync + 'static {
     /// See [`RangeStore::usage`](crate::RangeStore::usage).
     fn usage(&self) -> Option<Usage> {
         None
+    }
+
+    /// See [`RangeStore::take_slot_load`](crate::RangeStore::take_slot_load).
+    fn take_slot_load(&self) -> Option<SlotLoad> {
+        None
+    }
+
+    /// See [`RangeStore::hands_over_state`](crate::RangeStore::hands_over_state).
+    fn hands_over_state(&self) -> bool {
+        true
     }
 
     /// See [`RangeStore::foreign_keys`](crate::RangeStore::foreign_keys).

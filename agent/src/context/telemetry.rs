@@ -3,6 +3,7 @@
 use std::fmt;
 
 use annulus_proto::v1;
+use annulus_ring::Epoch;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -23,10 +24,20 @@ pub(crate) struct Sample {
     pub hottest_rate: Option<f64>,
 }
 
+/// One sample for the balancer.
+#[derive(Clone, Debug)]
+pub(crate) struct SlotSample {
+    /// The epoch in which the slots were last renumbered. `None` during a conversion.
+    pub numbering: Option<Epoch>,
+    pub load: v1::SlotLoad,
+}
+
 /// Clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct Telemetry {
     pub sample: watch::Sender<Sample>,
+    /// The latest sample for the balancer, until a heartbeat takes it.
+    pub unsent: watch::Sender<Option<SlotSample>>,
     pub leader_contact: watch::Sender<Option<Instant>>,
     pub adoption_seconds: Histogram,
 }
@@ -37,6 +48,7 @@ impl Default for Telemetry {
         sample.load.foreign_keys_unknown = true;
         Self {
             sample: watch::Sender::new(sample),
+            unsent: watch::Sender::new(None),
             leader_contact: watch::Sender::default(),
             adoption_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 16)),
         }

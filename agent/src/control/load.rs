@@ -13,7 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     context::{Shared, telemetry::Sample},
-    store::Usage,
+    control::slot_load::{Sampler, numbering},
+    guard::meter::Metered,
+    store::{SlotLoad, Usage},
     types::simulated,
 };
 
@@ -26,7 +28,8 @@ const REPORTED_SLOTS: usize = 8;
 
 /// Runs until the agent stops.
 pub(crate) async fn sample(shared: Arc<Shared>) {
-    let mut window = Window::default();
+    let mut requests = Requests::default();
+    let mut sampler = Sampler::default();
     loop {
         let store = shared.store.inner();
         let is_member = shared.guard.view().own.is_some();
@@ -41,35 +44,43 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
         let (usage, held, foreign_keys) = simulated::blocking(measure).await.unwrap_or_default();
         let uses_guard = usage.is_none();
         let (admitted, stale) = shared.guard.request_totals();
-        let usage = usage.unwrap_or(Usage {
-            keys: held.map(|held| held.keys),
-            bytes: held.map(|held| held.bytes),
-            requests: Some(admitted),
-        });
-        match usage.requests {
-            Some(total) => window.push(Reading {
-                at: Instant::now(),
-                total,
-                slots: shared.guard.take_slot_requests(),
-                converted: shared.guard.view().converted,
-            }),
-            None => window = Window::default(),
+        let before = numbering(&shared.guard.view());
+        let metered = shared.guard.take_metered();
+        let mut measured = shared.store.inner().take_slot_load();
+        let view = shared.guard.view();
+        if let Some(measured) = &mut measured {
+            measured.limit_to(view.slot_count());
         }
-        let (requests_per_second, hot_ranges) = window.rates();
+        let (total, load) = requests.record(Counts {
+            usage,
+            measured,
+            metered,
+            admitted,
+            converted: view.converted,
+        });
+        let is_immovable = !shared.store.inner().hands_over_state();
+        let unsent = sampler.end_window(load, before, numbering(&view), is_immovable);
+        shared.telemetry.unsent.send_replace(Some(unsent));
+
+        let (keys, bytes) = match usage {
+            Some(usage) => (usage.keys, usage.bytes),
+            None => (held.map(|held| held.keys), held.map(|held| held.bytes)),
+        };
+        let (requests_per_second, hot_ranges) = requests.window.rates();
         let hottest = hot_ranges
             .first()
             .map_or(0.0, |hot| hot.requests_per_second);
         shared.telemetry.sample.send_replace(Sample {
             load: v1::Load {
-                keys: usage.keys,
-                bytes: usage.bytes,
+                keys,
+                bytes,
                 requests_per_second,
                 hot_ranges,
                 foreign_keys: foreign_keys.unwrap_or(0),
                 foreign_keys_unknown: foreign_keys.is_none(),
                 ..v1::Load::default()
             },
-            requests: usage.requests,
+            requests: total,
             stale_requests: uses_guard.then_some(stale),
             hottest_rate: uses_guard.then_some(hottest),
         });
@@ -78,6 +89,76 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
             () = shared.stop.cancelled() => return,
             () = sleep(INTERVAL) => {}
         }
+    }
+}
+
+/// What the store and the guard counted in one interval.
+#[derive(Default)]
+struct Counts {
+    usage: Option<Usage>,
+    measured: Option<SlotLoad>,
+    metered: Metered,
+    /// The guard's running total.
+    admitted: u64,
+    converted: Epoch,
+}
+
+/// Where a running total of requests comes from. Only totals from one source can be subtracted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Usage,
+    SlotLoad,
+    Guard,
+}
+
+/// Chooses between the store's and the guard's counts, and keeps the recent ones.
+#[derive(Default)]
+struct Requests {
+    window: Window,
+    /// The previous running total.
+    last: Option<(Source, u64)>,
+    /// The requests in all loads that the store measured.
+    measured: u64,
+}
+
+impl Requests {
+    /// Returns the running total of requests, if it is known, and the interval's load for the balancer.
+    fn record(&mut self, counts: Counts) -> (Option<u64>, SlotLoad) {
+        let reported = counts.usage.and_then(|usage| usage.requests);
+        let reported = reported.map(|total| (Source::Usage, total));
+        let (counted, slots, load) = match counts.measured {
+            Some(load) => {
+                let (requests, slots) = load.request_counts();
+                self.measured = self.measured.saturating_add(requests);
+                let is_counted = requests > 0 || !load.is_unknown;
+                let counted = is_counted.then_some((Source::SlotLoad, self.measured));
+                (counted, slots, load)
+            }
+            None => {
+                let Metered { mut load, admitted } = counts.metered;
+                let uses_guard = counts.usage.is_none();
+                // If clients bypass the guard, only the store's total can show that the node is idle.
+                let is_idle = reported.is_some() && reported == self.last;
+                load.is_unknown = !uses_guard && counts.admitted == 0 && !is_idle;
+                let counted = uses_guard.then_some((Source::Guard, counts.admitted));
+                (counted, admitted, load)
+            }
+        };
+        let current = reported.or(counted);
+        if current.map(|(source, _)| source) != self.last.map(|(source, _)| source) {
+            self.window = Window::default();
+        }
+        self.last = current;
+        let total = current.map(|(_, total)| total);
+        if let Some(total) = total {
+            self.window.push(Reading {
+                at: Instant::now(),
+                total,
+                slots,
+                converted: counts.converted,
+            });
+        }
+        (total, load)
     }
 }
 
@@ -117,7 +198,8 @@ impl Window {
         let rate = |count: u64| count as f64 / (last.at - first.at).as_secs_f64();
         let mut sums = BTreeMap::<Slot, u64>::new();
         for (slot, count) in self.0.iter().skip(1).flat_map(|reading| &reading.slots) {
-            *sums.entry(*slot).or_default() += count;
+            let sum = sums.entry(*slot).or_default();
+            *sum = sum.saturating_add(*count);
         }
         let hot = busiest(Vec::from_iter(sums), REPORTED_SLOTS)
             .into_iter()
@@ -151,6 +233,56 @@ mod tests {
             slots: slots.to_vec(),
             converted: Epoch(converted),
         });
+    }
+
+    /// An interval of a store whose clients bypass the guard.
+    fn bypassing(total: Option<u64>, measured: Option<SlotLoad>) -> Counts {
+        Counts {
+            usage: Some(Usage::new(None, None, total)),
+            measured,
+            ..Counts::default()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn load_that_a_store_measures_gives_hot_ranges_and_a_missing_request_rate() {
+        let mut load = SlotLoad::new();
+        load.add(Slot(5), 30);
+        load.add_rest(10);
+        let mut requests = Requests::default();
+        for (total, expected) in [
+            (None, None),
+            (None, Some(20.0)),
+            // The store's own total takes over, without a jump in the rate.
+            (Some(9_000), None),
+            (Some(9_100), Some(50.0)),
+        ] {
+            tokio::time::advance(INTERVAL).await;
+            let (_, sent) = requests.record(bypassing(total, Some(load.clone())));
+            assert_eq!(sent, load);
+            let (rate, hot) = requests.window.rates();
+            assert_eq!(rate, expected);
+            let hottest = hot.first().map(|hot| (hot.slot, hot.requests_per_second));
+            assert_eq!(hottest, expected.map(|_| (5, 15.0)));
+        }
+        let (total, _) = requests.record(bypassing(None, Some(SlotLoad::unknown())));
+        assert_eq!((total, requests.window.rates()), (None, (None, Vec::new())));
+    }
+
+    #[test]
+    fn traffic_that_bypasses_the_guard_is_not_taken_for_idleness() {
+        let mut requests = Requests::default();
+        for (total, is_unknown) in [
+            (None, true),
+            (Some(5), true),
+            (Some(5), false),
+            (Some(6), true),
+        ] {
+            let (_, load) = requests.record(bypassing(total, None));
+            assert_eq!(load.is_unknown, is_unknown, "{total:?}");
+        }
+        let idle = requests.record(Counts::default());
+        assert_eq!(idle, (Some(0), SlotLoad::new()));
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub(crate) mod load;
 pub(crate) mod monitor;
 mod problem;
 mod servers;
+mod slot_load;
 pub(crate) mod stream;
 pub(crate) mod tasks;
 mod tls;

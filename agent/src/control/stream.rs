@@ -31,7 +31,7 @@ use crate::{
         adopt::{Order, StepError},
         problem,
         servers::Servers,
-        tls,
+        slot_load, tls,
         views::Views,
         wire::{View, WireError},
         witness,
@@ -624,7 +624,9 @@ impl ControlStream {
                         .filter(|now| sent_tls.replace(now.clone()).as_ref() != Some(now));
                     let load = Some(shared.telemetry.sample.borrow().load.clone())
                         .filter(|now| sent_load.replace(now.clone()).as_ref() != Some(now));
-                    send(out, from_agent::Message::Renew(v1::Renew { seq, tls, load })).await?;
+                    let slot_load = slot_load::take_unsent(&shared.telemetry, &shared.guard.view());
+                    let heartbeat = v1::Renew { seq, tls, load, slot_load };
+                    send(out, from_agent::Message::Renew(heartbeat)).await?;
                     if problem::current(&shared) != self.problem
                         || shared.faults.failing() != self.failing
                     {

@@ -6,17 +6,23 @@ use std::{
     pin::pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use annulus_ring::{Slot, admission::NodeView};
 use arc_swap::ArcSwap;
 use smallvec::SmallVec;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
-use crate::{guard::latency::Served, types::sync::lock};
+use crate::{
+    guard::{
+        latency::Served,
+        meter::{Meter, Metered},
+    },
+    types::sync::lock,
+};
 
 type Counts = SmallVec<[(Tag, u32); 1]>;
 
@@ -35,15 +41,14 @@ pub(super) struct Tag {
 #[derive(Debug)]
 struct Table {
     running: Box<[Mutex<Counts>]>,
-    /// Client requests since [`Flight::take_slot_requests`].
-    admitted: Box<[AtomicU32]>,
+    meter: Meter,
 }
 
 impl Table {
     fn of(slots: usize) -> Arc<Self> {
         Arc::new(Self {
             running: (0..slots).map(|_| Mutex::default()).collect(),
-            admitted: (0..slots).map(|_| AtomicU32::new(0)).collect(),
+            meter: Meter::of(slots),
         })
     }
 
@@ -77,25 +82,43 @@ pub(super) struct Token {
     slot: Slot,
     tag: Tag,
     entered: Instant,
+    /// Whether the request counts as load.
+    is_metered: bool,
 }
 
 impl Token {
-    /// Adds this request to its slot's load.
-    pub(super) fn count_request(&self) {
-        if let Some(count) = self.table.admitted.get(self.slot.index()) {
-            count.fetch_add(1, Ordering::Relaxed);
+    /// Counts this request as load, and its duration when it ends.
+    pub(super) fn count_request(&mut self) {
+        self.is_metered = true;
+        self.table.meter.admit(self.slot);
+    }
+
+    /// Adds `cost` to the load. Any read follows ownership if the owner is the only node that serves it.
+    pub(super) fn charge(&self, cost: u32, is_only_reader: bool) {
+        let follows_owner = self.tag.owned || is_only_reader;
+        self.table.meter.charge(self.slot, follows_owner, cost);
+    }
+
+    /// Adds the request's duration to the counters that cover it.
+    fn record_duration(&self) {
+        if !self.tag.owned && !self.is_metered {
+            return;
+        }
+        let took = u64::try_from(self.entered.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        if self.is_metered {
+            self.table.meter.finish(took);
+        }
+        if self.tag.owned {
+            // The two counters may briefly disagree by one request, which is harmless for an average.
+            self.flight.requests.fetch_add(1, Ordering::Relaxed);
+            self.flight.took.fetch_add(took, Ordering::Relaxed);
         }
     }
 }
 
 impl Drop for Token {
     fn drop(&mut self) {
-        if self.tag.owned {
-            let took = u64::try_from(self.entered.elapsed().as_nanos()).unwrap_or(u64::MAX);
-            // The two counters may briefly disagree by one request, which is harmless for an average.
-            self.flight.requests.fetch_add(1, Ordering::Relaxed);
-            self.flight.took.fetch_add(took, Ordering::Relaxed);
-        }
+        self.record_duration();
         if let Some(mut counts) = self.table.lock(self.slot)
             && let Some(at) = counts.iter().position(|(tag, _)| *tag == self.tag)
         {
@@ -128,13 +151,8 @@ impl Flight {
         }
     }
 
-    pub(super) fn take_slot_requests(&self) -> Vec<(Slot, u64)> {
-        let table = self.table.load();
-        (0..)
-            .zip(&table.admitted)
-            .filter(|(_, count)| count.load(Ordering::Relaxed) > 0)
-            .map(|(slot, count)| (Slot(slot), count.swap(0, Ordering::Relaxed).into()))
-            .collect()
+    pub(super) fn take_metered(&self) -> Metered {
+        self.table.load().meter.take()
     }
 
     /// Replaces the table when the ring's number of slots changes.
@@ -173,6 +191,7 @@ impl Flight {
                 slot,
                 tag,
                 entered: Instant::now(),
+                is_metered: false,
             };
             return (view, token);
         }

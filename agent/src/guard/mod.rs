@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use crate::{
     guard::{
         latency::Served,
+        meter::Metered,
         trust::Trust,
         window::{Moment, Window},
     },
@@ -38,6 +39,7 @@ pub(crate) mod addressed;
 mod flight;
 pub mod grpc;
 pub(crate) mod latency;
+pub(crate) mod meter;
 #[cfg(test)]
 mod tests;
 pub(crate) mod trust;
@@ -89,6 +91,17 @@ impl Admission {
     /// The read set without this node.
     pub fn readers(&self) -> impl Iterator<Item = &Peer> {
         self.read_set.iter().filter(|peer| peer.handle != self.own)
+    }
+
+    /// Makes this request count as `cost` for the balancer, instead of 1. Call it at most once per
+    /// request, at any time. All nodes of a ring must use the same unit, and 0 counts as 1.
+    pub fn charge(&self, cost: u32) {
+        // Admission has already charged 1.
+        self.add_cost(cost.saturating_sub(1));
+    }
+
+    fn add_cost(&self, cost: u32) {
+        self.token.charge(cost, self.read_set.len() == 1);
     }
 
     /// Whether a write that `holders` have stored durably meets every write quorum.
@@ -402,13 +415,14 @@ impl EpochGuard {
         stamp: Stamp,
         intent: Intent,
     ) -> Result<Admission, Refusal> {
-        let result = self.admit_internal(place, stamp, intent).await;
+        let mut result = self.admit_internal(place, stamp, intent).await;
+        if let Ok(admission) = &mut result {
+            admission.token.count_request();
+            admission.add_cost(1);
+            self.inner.requests.inc();
+        }
         let current = match &result {
-            Ok(admission) => {
-                admission.token.count_request();
-                self.inner.requests.inc();
-                (admission.generation, admission.epoch)
-            }
+            Ok(admission) => (admission.generation, admission.epoch),
             // The store retries these, which would count a request twice.
             Err(Refusal::Sealed { .. } | Refusal::Converted { .. }) => return result,
             Err(refusal) => (self.view().generation(), refusal.epoch()),
@@ -551,9 +565,9 @@ impl EpochGuard {
         (self.inner.requests.get(), self.inner.stale_requests.get())
     }
 
-    /// Client requests admitted since the last call, for each slot that had any. O(slots).
-    pub(crate) fn take_slot_requests(&self) -> Vec<(Slot, u64)> {
-        self.inner.flight.take_slot_requests()
+    /// The load of client requests since the last call. O(slots).
+    pub(crate) fn take_metered(&self) -> Metered {
+        self.inner.flight.take_metered()
     }
 
     /// Counts a request that the store forwarded to the owner.

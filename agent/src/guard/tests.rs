@@ -785,3 +785,31 @@ async fn a_slot_number_computed_before_a_repartition_is_rejected_after_it() {
     let now = guard.view().locate(b"k").unwrap();
     assert!(guard.admit(now, stamp(7), Intent::Write).await.is_ok());
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_requests_that_follow_ownership_are_charged_to_their_slot() {
+    let guard = ViewBuilder::of("a", 1).guard();
+    let admit = |slot, intent| guard.admit(place(slot), stamp(1), intent);
+    let write = admit(SLOT, Intent::Write).await.unwrap();
+    let exact = admit(SLOT, Intent::ReadExact).await.unwrap();
+    let any = admit(OTHER, Intent::ReadAny).await.unwrap();
+    let internal = guard.admit_internal(place(OTHER), stamp(1), Intent::Write);
+    let internal = internal.await.unwrap();
+    let restamped = write.restamp().unwrap();
+    restamped.charge(10);
+    exact.charge(0);
+    any.charge(4);
+    tokio::time::advance(Duration::from_millis(5)).await;
+    drop((write, exact, any, internal, restamped));
+
+    let mut expected = crate::store::SlotLoad::new();
+    expected.add(SLOT, 11);
+    expected.add_fixed(4);
+    expected.add_requests(3, Duration::from_millis(15));
+    let metered = guard.take_metered();
+    assert_eq!(metered.load, expected);
+    assert_eq!(metered.admitted, [(SLOT, 2), (OTHER, 1)]);
+    let next = guard.take_metered();
+    assert_eq!(next.load, crate::store::SlotLoad::new());
+    assert!(next.admitted.is_empty());
+}

@@ -24,6 +24,7 @@ pub mod digest;
 mod health;
 mod key_hash;
 mod page;
+mod slot_load;
 mod space;
 pub(crate) mod tree;
 mod usage;
@@ -31,6 +32,7 @@ mod usage;
 pub use health::Health;
 pub use key_hash::KeyHash;
 pub use page::{CopyCursor, Page};
+pub use slot_load::SlotLoad;
 pub use space::Space;
 pub use usage::Usage;
 
@@ -470,6 +472,18 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`RangeStore::held`] and the requests that the guard admits. Called every 2 s.
     fn usage(&self) -> Option<Usage> {
         None
+    }
+
+    /// The load per slot since the previous call, for the balancer. With `None`, the agent reports the
+    /// requests that the guard admits. Called every 2 s. Must not block.
+    fn take_slot_load(&self) -> Option<SlotLoad> {
+        None
+    }
+
+    /// Whether a slot's other replicas hold all that its next owner needs. If not, the balancer stays off
+    /// unless the ring is exclusive. Must not block.
+    fn hands_over_state(&self) -> bool {
+        true
     }
 
     /// For a cache: how many of its keys the ring did not write, if receiving slots would delete some of

@@ -24,6 +24,7 @@ pub const CLUSTER: u128 = 0xc0ffee;
 pub struct Reported {
     pub adopted: u64,
     pub load: v1::Load,
+    pub slot_loads: Vec<v1::SlotLoad>,
     pub slots: BTreeMap<(u64, u32), v1::SlotReport>,
     pub source: BTreeMap<(u64, u32, String), v1::SlotDigest>,
     pub sealed: Option<v1::WaveReport>,
@@ -530,6 +531,7 @@ impl link_server::Link for Service {
                                 leader.reports.send_modify(|all| {
                                     let reported = all.entry(node.clone()).or_default();
                                     reported.renewals += 1;
+                                    reported.slot_loads.extend(renew.slot_load.clone());
                                     if let Some(load) = &renew.load {
                                         reported.load = load.clone();
                                     }

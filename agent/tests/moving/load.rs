@@ -40,6 +40,12 @@ async fn only_admitted_client_requests_count_as_load() {
         [SLOT.0]
     );
 
+    let samples = leader.reported("a").slot_loads;
+    assert!(samples.is_sorted_by(|one, next| one.sequence < next.sequence));
+    let slots = samples.iter().flat_map(|sample| &sample.slots);
+    assert!(slots.clone().all(|slot| *slot == SLOT.0));
+    assert!(slots.count() > 0, "{samples:?}");
+
     let mut registry = Registry::default();
     node.agent.register_metrics(&mut registry);
     let has = |series: &str| {
