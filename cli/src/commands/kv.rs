@@ -15,7 +15,7 @@ use annulus_client::LookupError;
 use annulus_kv::{
     Error, KvClient, KvClientConfig,
     limits::MAX_VALUE_BYTES,
-    load::{FillError, Filled, Limits, Load, LoadConfig, Report},
+    load::{FillError, Filled, Limits, Load, LoadConfig, MAX_ZIPF_EXPONENT, Report},
 };
 use annulus_ring::RingName;
 use bytes::Bytes;
@@ -138,6 +138,31 @@ pub struct KvLoadArgs {
     /// Target operations per second for --run [default: unlimited]
     #[arg(long, value_name = "N", requires = "run", value_parser = from_one::<u32>)]
     pub rate: Option<u32>,
+    /// Percentage of the operations of --run that are reads
+    #[arg(
+        long,
+        value_name = "PERCENT",
+        requires = "run",
+        default_value_t = 50,
+        value_parser = clap::value_parser!(u8).range(0..=100)
+    )]
+    pub read_percent: u8,
+    /// Zipf exponent of key popularity for --run, such as 0.99 [default: uniform]
+    #[arg(long, value_name = "EXPONENT", requires = "run", value_parser = parse_exponent)]
+    pub zipf: Option<f64>,
+    /// Make other keys the popular ones; 0 ranks the keys in list order
+    #[arg(long, value_name = "N", requires = "zipf", default_value_t = 0)]
+    pub hot_set: u64,
+    /// Load only the N most popular keys before --run [default: all]
+    #[arg(long, value_name = "N", requires = "run")]
+    pub preload: Option<usize>,
+}
+
+fn parse_exponent(text: &str) -> Result<f64, String> {
+    let exponent = text.parse::<f64>().ok();
+    exponent
+        .filter(|exponent| (0.0..=MAX_ZIPF_EXPONENT).contains(exponent))
+        .ok_or_else(|| format!("expected a number from 0 to {MAX_ZIPF_EXPONENT}, such as 0.99"))
 }
 
 fn parse_value_size(text: &str) -> Result<usize, String> {
@@ -319,7 +344,7 @@ fn print_written(global: &Global, key: &[u8], written: annulus_kv::Written) -> R
 struct Loaded {
     /// Keys written and acknowledged.
     keys: Wide,
-    /// Keys in the input.
+    /// Keys in the input, or as many of them as `--preload` selects.
     keys_given: Wide,
     /// Keys whose write has an unknown outcome.
     unknown: Wide,
@@ -457,15 +482,22 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
         Some(path) => read_keys(path, args.raw_keys)?,
         None => LoadConfig::synthetic_keys(args.count),
     };
-    let count = keys.len();
     let config = LoadConfig {
         value_bytes: args.value_bytes,
+        read_percent: args.read_percent,
         ops_per_second: args.rate.and_then(std::num::NonZeroU32::new),
         ..LoadConfig::new(keys)
     };
     let client = client_for(global, &args.ring).await?;
     let mut load = Load::new(client, config)
-        .map_err(|error| Failure::usage(error, "correct the keys or --value-bytes"))?;
+        .map_err(|error| Failure::usage(error, "correct the keys or --value-bytes"))?
+        .preload(args.preload.unwrap_or(usize::MAX));
+    if let Some(exponent) = args.zipf {
+        load = load
+            .zipf(exponent, args.hot_set)
+            .map_err(|error| Failure::usage(error, "correct --zipf"))?;
+    }
+    let count = load.keys_to_fill();
     let limits = Limits {
         deadline: BULK_TIMEOUT,
         patience: global.timeout,
@@ -488,6 +520,7 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
     }
     let read = AtomicUsize::new(0);
     let mut load = running.stop().await;
+    let count = load.keys_to_check();
     let checking = load.check_counting(limits, &read);
     let report = with_progress(checking, &read, count, "read back").await;
     loaded.run = Some(Ran::from(&report));
@@ -546,6 +579,14 @@ mod tests {
         assert!(text.contains(expected), "{text}");
         assert_eq!(load_failure(left(0, 0)).kind(), Kind::Unavailable);
         assert_eq!(load_failure(left(0, 1)).kind(), Kind::Unknown);
+    }
+
+    #[test]
+    fn a_zipf_exponent_must_be_a_number_in_range() {
+        assert_eq!(parse_exponent("0.99"), Ok(0.99));
+        for text in ["-1", "5.1", "NaN", "inf", "steep"] {
+            assert!(parse_exponent(text).is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! A load generator that checks every read for lost writes.
 //!
-//! Each key belongs to one writer, so its history is sequential. The checker keeps a list of the key's
+//! Operations on a key never overlap, so its history is sequential. The checker keeps a list of the key's
 //! possible values: the last acknowledged write, then any later writes with an unknown outcome. A read
 //! must return one of them, and rules out the earlier ones. An acknowledged write replaces the whole
 //! list.
@@ -14,6 +14,7 @@
 
 mod counters;
 mod history;
+mod popularity;
 mod writer;
 
 use std::{
@@ -29,16 +30,21 @@ use annulus_ring::{Epoch, Position, Slot};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::{
+    sync::Mutex,
     task::JoinSet,
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
 
-pub use self::counters::{Latency, Snapshot};
 use self::{
     counters::Counters,
     history::{History, Values},
+    popularity::Popularity,
     writer::Writer,
+};
+pub use self::{
+    counters::{Latency, Snapshot},
+    popularity::MAX_ZIPF_EXPONENT,
 };
 use crate::{
     client::{BatchItem, Error, KvClient, Progress, WriteOptions},
@@ -58,7 +64,7 @@ pub const MAX_KEYS: usize = 10_000_000;
 pub struct LoadConfig {
     /// The keys to read and write, without duplicates.
     pub keys: Vec<Bytes>,
-    /// The number of concurrent writers, each with its own keys. Default 64.
+    /// The number of concurrent writers. Default 64.
     pub writers: usize,
     /// The percentage of operations that are linearizable reads. Default 50.
     pub read_percent: u8,
@@ -142,6 +148,12 @@ pub enum LoadError {
         /// The size given, in bytes.
         found: usize,
     },
+    /// The Zipf exponent is not between 0 and [`MAX_ZIPF_EXPONENT`].
+    #[error("the Zipf exponent is {found}, expected 0 to {MAX_ZIPF_EXPONENT}")]
+    Exponent {
+        /// The exponent given.
+        found: String,
+    },
 }
 
 /// An acknowledged write, as passed to the [`Load::on_acknowledged()`] callback.
@@ -162,7 +174,11 @@ pub struct Load {
     client: KvClient,
     config: LoadConfig,
     values: Values,
-    histories: Vec<Vec<History>>,
+    /// By key index. A writer holds a key's lock for a whole operation.
+    histories: Vec<Mutex<History>>,
+    popularity: Popularity,
+    /// How many of the most popular keys a fill writes.
+    preload: usize,
     counters: Arc<Counters>,
     on_acknowledged: Option<OnAcknowledged>,
 }
@@ -252,11 +268,12 @@ impl Load {
     pub fn new(client: KvClient, config: LoadConfig) -> Result<Self, LoadError> {
         check(&config)?;
         let values = Values::new(config.value_bytes);
-        let mut histories: Vec<Vec<History>> = (0..config.writers).map(|_| Vec::new()).collect();
-        for (index, key) in config.keys.iter().enumerate() {
-            histories[index % config.writers].push(History::new(key.clone(), index));
-        }
+        let keys = config.keys.iter().enumerate();
+        let histories = keys.map(|(index, key)| Mutex::new(History::new(key.clone(), index)));
+        let histories = Vec::from_iter(histories);
         Ok(Self {
+            popularity: Popularity::uniform(histories.len()),
+            preload: histories.len(),
             client,
             config,
             values,
@@ -264,6 +281,54 @@ impl Load {
             counters: Arc::default(),
             on_acknowledged: None,
         })
+    }
+
+    /// Skews the load: the i-th most popular key gets operations in proportion to 1 / i^`exponent`.
+    ///
+    /// With `hot_set` 0, the keys rank in list order. Other values start the ranking elsewhere in the list.
+    /// Operations on one key never overlap, so the latency of the hottest key limits the total rate.
+    ///
+    /// # Errors
+    /// [`LoadError::Exponent`].
+    pub fn zipf(mut self, exponent: f64, hot_set: u64) -> Result<Self, LoadError> {
+        let popularity = Popularity::zipf(self.histories.len(), exponent, hot_set);
+        self.popularity = popularity.ok_or_else(|| LoadError::Exponent {
+            found: exponent.to_string(),
+        })?;
+        Ok(self)
+    }
+
+    /// Limits a fill to the first `keys` by popularity, or in list order under uniform load. The final
+    /// check reads those keys and all that the load has written.
+    #[must_use]
+    pub fn preload(mut self, keys: usize) -> Self {
+        self.preload = keys.min(self.histories.len());
+        self
+    }
+
+    /// The number of keys that a fill writes.
+    #[must_use]
+    pub fn keys_to_fill(&self) -> usize {
+        self.preload
+    }
+
+    /// The number of keys that the final check reads. O(keys).
+    #[must_use]
+    pub fn keys_to_check(&self) -> usize {
+        let is_checked = self.is_checked();
+        // Only a running load holds locks.
+        let histories = self.histories.iter().filter_map(|one| one.try_lock().ok());
+        histories.filter(|history| is_checked(history)).count()
+    }
+
+    fn is_preloaded(&self) -> impl Fn(&History) -> bool + Send + use<> {
+        let (popularity, preload) = (self.popularity, self.preload);
+        move |history: &History| popularity.rank(history.index) < preload
+    }
+
+    fn is_checked(&self) -> impl Fn(&History) -> bool + Send + use<> {
+        let is_preloaded = self.is_preloaded();
+        move |history: &History| history.is_written || is_preloaded(history)
     }
 
     /// Calls `callback` on the writer's task for each write acknowledged while the load runs.
@@ -276,7 +341,7 @@ impl Load {
         self
     }
 
-    /// Writes every key once, in large batches.
+    /// Writes every key once, or those of [`Self::preload`], in large batches.
     ///
     /// # Errors
     /// [`FillError`] if some keys were not written within the limits.
@@ -302,8 +367,9 @@ impl Load {
         const IDLE_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(1);
         let Limits { deadline, patience } = limits.into();
         let begun = Instant::now();
+        let is_preloaded = self.is_preloaded();
         let (client, values) = (&self.client, &self.values);
-        let mut all: Vec<&mut History> = self.histories.iter_mut().flatten().collect();
+        let mut all = select(&mut self.histories, is_preloaded);
         all.sort_by_cached_key(|history| client.write_order(&history.key));
         let keys = all.len();
         let chunk_keys = CHUNK.min(CHUNK_BYTES / self.config.value_bytes);
@@ -383,14 +449,19 @@ impl Load {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         self.counters.begin();
-        let pace = self.config.ops_per_second.map(|ops| {
-            Duration::from_secs(1).mul_f64(self.config.writers as f64 / f64::from(ops.get()))
-        });
-        for (number, histories) in std::mem::take(&mut self.histories).into_iter().enumerate() {
+        let writers = self.popularity.useful_writers(self.config.writers);
+        let pace = self
+            .config
+            .ops_per_second
+            .map(|ops| Duration::from_secs(1).mul_f64(writers as f64 / f64::from(ops.get())));
+        let histories = Arc::new(std::mem::take(&mut self.histories));
+        for number in 0..writers {
             let writer = Writer {
                 client: self.client.clone(),
                 values: self.values.clone(),
-                histories,
+                number,
+                writers,
+                popularity: self.popularity,
                 counters: self.counters.clone(),
                 on_acknowledged: self.on_acknowledged.clone(),
                 read_percent: self.config.read_percent,
@@ -400,17 +471,18 @@ impl Load {
                     self.config.seed.wrapping_add((number as u64) << 32),
                 ),
             };
-            let stop = stop.clone();
-            tasks.spawn(async move { (number, writer.run(stop).await) });
+            tasks.spawn(writer.run(histories.clone(), stop.clone()));
         }
         Running {
             load: self,
+            histories,
             stop,
             tasks,
         }
     }
 
-    /// Reads every key and checks its value. Retries failed reads within `limits`.
+    /// Reads every key, unless [`Self::preload`] limits them, and checks its value. Retries failed reads
+    /// within `limits`.
     pub async fn check(&mut self, limits: impl Into<Limits>) -> Report {
         self.check_counting(limits, &AtomicUsize::new(0)).await
     }
@@ -436,8 +508,9 @@ impl Load {
         };
         // Take the counts first: the final check must not affect the load's throughput and latency.
         let counts = self.counters.snapshot();
+        let is_checked = self.is_checked();
         let (client, values, counters) = (&self.client, &self.values, &self.counters);
-        let all = self.histories.iter_mut().flatten();
+        let all = select(&mut self.histories, is_checked);
         let unread = stream::iter(all)
             .map(|history| async move {
                 loop {
@@ -479,7 +552,8 @@ impl Load {
 pub struct Running {
     load: Load,
     stop: CancellationToken,
-    tasks: JoinSet<(usize, Vec<History>)>,
+    tasks: JoinSet<()>,
+    histories: Arc<Vec<Mutex<History>>>,
 }
 
 impl Running {
@@ -492,15 +566,22 @@ impl Running {
     /// Stops the writers after their current operations. The load can then be checked or restarted.
     pub async fn stop(mut self) -> Load {
         self.stop.cancel();
-        self.load.histories = (0..self.load.config.writers).map(|_| Vec::new()).collect();
         while let Some(writer) = self.tasks.join_next().await {
             // A writer that panicked is a bug of this module: it must not look like a clean run.
-            let (number, histories) = writer.expect("a writer does not panic");
-            self.load.histories[number] = histories;
+            writer.expect("a writer does not panic");
         }
+        self.load.histories = Arc::into_inner(self.histories).expect("all writers have ended");
         self.load.counters.end();
         self.load
     }
+}
+
+fn select(
+    histories: &mut [Mutex<History>],
+    wanted: impl Fn(&History) -> bool,
+) -> Vec<&mut History> {
+    let histories = histories.iter_mut().map(Mutex::get_mut);
+    histories.filter(|history| wanted(history)).collect()
 }
 
 fn check(config: &LoadConfig) -> Result<(), LoadError> {

@@ -50,6 +50,8 @@ enum State {
     Write(u64),
     /// A value that this run did not write to the key.
     Foreign(Bytes),
+    /// Whatever the key held before this run. The first read replaces it.
+    Unread,
 }
 
 /// The result of a consistency check.
@@ -75,6 +77,8 @@ pub(super) struct History {
     possible: Vec<State>,
     /// Whether the first of `possible` was acknowledged (and not only observed).
     acknowledged: bool,
+    /// Whether a put or delete of this run may have taken effect.
+    pub is_written: bool,
     /// The number of puts started.
     writes: u64,
     /// The newest version that was acknowledged or read.
@@ -90,6 +94,7 @@ impl History {
             index,
             possible: Vec::new(),
             acknowledged: false,
+            is_written: false,
             writes: 0,
             version: Position::default(),
             blocked_until: None,
@@ -104,6 +109,7 @@ impl History {
 
     /// Records an acknowledged put, or a delete if `write` is `None`, and checks that the version rose.
     pub fn acknowledged(&mut self, write: Option<u64>, version: Position) -> Verdict {
+        self.is_written = true;
         self.possible.clear();
         self.possible
             .push(write.map_or(State::Absent, State::Write));
@@ -121,12 +127,13 @@ impl History {
     /// Records a put, or a delete if `write` is `None`, with an unknown outcome. The key must not be used
     /// before `blocked_until`, by when the write has either got a position or never will.
     pub fn unknown(&mut self, write: Option<u64>, blocked_until: Instant) {
+        self.is_written = true;
         self.blocked_until = Some(blocked_until);
-        // An empty list already allows any state, so it stays empty.
-        if !self.possible.is_empty() {
-            self.possible
-                .push(write.map_or(State::Absent, State::Write));
+        if self.possible.is_empty() {
+            self.possible.push(State::Unread);
         }
+        self.possible
+            .push(write.map_or(State::Absent, State::Write));
     }
 
     /// Checks the result of a linearizable read, and narrows the key's possible states.
@@ -138,6 +145,9 @@ impl History {
                 None => State::Foreign(value.clone()),
             },
         };
+        if let Some(first @ State::Unread) = self.possible.first_mut() {
+            *first = state.clone();
+        }
         let verdict = self.verdict(&state, found);
         let at = self.possible.iter().position(|possible| *possible == state);
         match at {
@@ -179,9 +189,9 @@ impl History {
                 Verdict::Lost(text)
             }
             (State::Write(_), State::Foreign(_)) => Verdict::Lost(text),
-            (State::Write(_) | State::Foreign(_), State::Write(_) | State::Foreign(_)) => {
-                Verdict::Wrong(text)
-            }
+            (State::Write(_) | State::Foreign(_), State::Write(_) | State::Foreign(_))
+            | (State::Unread, _)
+            | (_, State::Unread) => Verdict::Wrong(text),
         }
     }
 }
@@ -306,6 +316,15 @@ mod tests {
             case.find_value(Some(Bytes::from_static(b"of another run"))),
             Verdict::Right
         );
+        assert!(matches!(case.find(None), Verdict::Wrong(_)));
+    }
+
+    #[test]
+    fn an_unknown_write_to_a_key_that_was_not_preloaded_may_appear_after_a_miss() {
+        let mut case = Case::new();
+        let maybe = case.unknown_put();
+        assert_eq!(case.find(None), Verdict::Right);
+        assert_eq!(case.find(Some(maybe)), Verdict::Right);
         assert!(matches!(case.find(None), Verdict::Wrong(_)));
     }
 

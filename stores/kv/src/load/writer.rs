@@ -1,4 +1,4 @@
-//! A worker of the load generator, which reads and writes its own keys sequentially.
+//! A worker of the load generator, which runs one operation at a time.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -6,13 +6,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tokio::{
+    sync::{Mutex, MutexGuard},
+    time::{Instant, MissedTickBehavior, interval_at, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     Acknowledged, OnAcknowledged,
     counters::Counters,
     history::{History, Values},
+    popularity::Popularity,
 };
 use crate::client::{Error, KvClient, WriteOptions};
 
@@ -24,7 +28,10 @@ const IDLE_DELAY: Duration = Duration::from_millis(20);
 pub(super) struct Writer {
     pub client: KvClient,
     pub values: Values,
-    pub histories: Vec<History>,
+    /// This writer's number, from 0, and the number of writers.
+    pub number: usize,
+    pub writers: usize,
+    pub popularity: Popularity,
     pub counters: Arc<Counters>,
     pub on_acknowledged: Option<OnAcknowledged>,
     pub read_percent: u8,
@@ -36,7 +43,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Runs operations until `stop`, and finishes the one in progress.
-    pub async fn run(mut self, stop: CancellationToken) -> Vec<History> {
+    pub async fn run(mut self, histories: Arc<Vec<Mutex<History>>>, stop: CancellationToken) {
         // Stagger the writers' first operations, to avoid an initial burst.
         let mut pace = self.pace.map(|pace| {
             let first = pace.mul_f64(self.random.f64());
@@ -46,7 +53,7 @@ impl Writer {
             // A delayed writer resumes at its normal rate instead of catching up in a burst.
             pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
-        while !stop.is_cancelled() && !self.histories.is_empty() {
+        while !stop.is_cancelled() {
             if let Some(pace) = &mut pace {
                 tokio::select! {
                     biased;
@@ -54,39 +61,48 @@ impl Writer {
                     _ = pace.tick() => {}
                 }
             }
-            match self.choose() {
-                Some(at) => self.operate(at).await,
+            let chosen = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                chosen = self.choose(&histories) => chosen,
+            };
+            match chosen {
+                Some(mut history) => self.operate(&mut history).await,
                 None => sleep(IDLE_DELAY).await,
             }
         }
-        self.histories
     }
 
-    /// Picks a random key that has no write with an unknown outcome in flight. Gives up after 8 tries.
-    fn choose(&mut self) -> Option<usize> {
-        let now = Instant::now();
+    /// Picks and locks a random key that has no write with an unknown outcome in flight. Gives up after 8
+    /// tries.
+    async fn choose<'a>(
+        &mut self,
+        histories: &'a [Mutex<History>],
+    ) -> Option<MutexGuard<'a, History>> {
         for _ in 0..8 {
-            let at = self.random.usize(..self.histories.len());
-            let history = &mut self.histories[at];
+            let at = self
+                .popularity
+                .pick(self.number, self.writers, &mut self.random);
+            let mut history = histories[at].lock().await;
+            let now = Instant::now();
             if history.blocked_until.is_none_or(|until| until <= now) {
                 history.blocked_until = None;
-                return Some(at);
+                return Some(history);
             }
         }
         None
     }
 
-    async fn operate(&mut self, at: usize) {
+    async fn operate(&mut self, history: &mut History) {
         if self.random.u8(..100) < self.read_percent {
-            self.read(at).await;
+            self.read(history).await;
         } else {
             let delete = self.random.u8(..100) < self.delete_percent;
-            self.write(at, delete).await;
+            self.write(history, delete).await;
         }
     }
 
-    async fn read(&mut self, at: usize) {
-        let history = &mut self.histories[at];
+    async fn read(&self, history: &mut History) {
         let begun = Instant::now();
         match self.client.get(&history.key).await {
             Ok(found) => {
@@ -94,12 +110,11 @@ impl Writer {
                 self.counters
                     .read(&history.check_read(&self.values, &found));
             }
-            Err(error) => self.refused(at, &error).await,
+            Err(error) => self.refused(history, &error).await,
         }
     }
 
-    async fn write(&mut self, at: usize, delete: bool) {
-        let history = &mut self.histories[at];
+    async fn write(&self, history: &mut History, delete: bool) {
         let write = (!delete).then(|| history.begin_put());
         let value: Option<Bytes> = write.map(|write| self.values.make(history.index, write));
         let begun = Instant::now();
@@ -133,14 +148,14 @@ impl Writer {
                 self.counters.unknown.fetch_add(1, Relaxed);
                 history.unknown(write, begun + self.client.deadline() + IN_FLIGHT_MARGIN);
             }
-            Err(error) => self.refused(at, &error).await,
+            Err(error) => self.refused(history, &error).await,
         }
     }
 
     /// Counts and logs a rejection, and pauses, to avoid overloading a ring that rejects everything.
-    async fn refused(&self, at: usize, error: &Error) {
+    async fn refused(&self, history: &History, error: &Error) {
         self.counters.refused.fetch_add(1, Relaxed);
-        let key = self.histories[at].key.escape_ascii();
+        let key = history.key.escape_ascii();
         tracing::debug!(%key, %error, "operation was rejected");
         sleep(IDLE_DELAY).await;
     }

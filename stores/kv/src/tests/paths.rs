@@ -811,6 +811,26 @@ async fn restarting_a_replica_under_load_loses_no_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_skewed_load_checks_shared_keys_and_reads_back_only_what_it_wrote() {
+    let cluster = Cluster::start(3, 3).await;
+    let client = cluster.client_with(Duration::from_secs(20)).await;
+    let keys = LoadConfig::synthetic_keys(10_000);
+    let load = Load::new(client.clone(), LoadConfig::new(keys.clone())).unwrap();
+    let mut load = load.zipf(1.2, 1).unwrap().preload(5);
+    assert_eq!(load.fill(Duration::from_secs(20)).await.unwrap().keys, 5);
+    let running = load.start();
+    until("writes", || running.counts().acknowledged() >= 100).await;
+    let mut load = running.stop().await;
+    assert!((6..1_000).contains(&load.keys_to_check()));
+    let report = load.check(Duration::from_secs(20)).await;
+    assert!(report.is_clean(), "{report:?}");
+
+    // Hot set 1 starts at this key.
+    client.put(&keys[6_180], "foreign").await.unwrap();
+    assert!(!load.check(Duration::from_secs(20)).await.is_clean());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_owner_replicates_a_write_only_after_storing_it_even_across_an_epoch_change() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client_with(Duration::from_secs(20)).await;
