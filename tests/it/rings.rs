@@ -1,5 +1,6 @@
-//! Ring settings, layouts, conversions and disk space.
+//! Ring settings, layouts, conversions, load balancing and disk space.
 
+mod balance;
 pub mod disk_space;
 mod doubling;
 mod engines;
