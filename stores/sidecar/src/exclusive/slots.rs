@@ -9,7 +9,7 @@ use annulus_agent::{
     NodeView,
     exclusive::{Assignment, Move, Role},
 };
-use annulus_ring::{Generation, NodeId, Slot};
+use annulus_ring::{Generation, NodeId, SessionId, Slot};
 use annulus_util::Backoff;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
@@ -37,6 +37,8 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
     let mut inputs = driver.shared.input.subscribe();
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
     let mut has_failed = false;
+    // The transition in which a hook last failed.
+    let mut failed_in: Option<SessionId> = None;
     loop {
         let assignment = assignments.borrow_and_update().clone();
         let left = inputs.borrow_and_update().left;
@@ -56,8 +58,9 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
             Ok(false) => {
                 backoff.reset();
                 has_failed = false;
-                // A failed batch stays visible until one succeeds, or there is none left to retry.
-                let is_moving = assignment.view.step().is_some();
+                // A failed batch stays visible until one succeeds, or its transition ends. The next
+                // transition may start at once, as when a drain has stopped the balancer's moves.
+                let is_moving = failed_in.is_some() && failed_in == assignment.view.session();
                 driver.shared.slots_fault.send_if_modified(|fault| {
                     (fault.take_if(|one| !is_moving || !matches!(one, Fault::Warning(_)))).is_some()
                 });
@@ -65,6 +68,7 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
                 Duration::MAX
             }
             Err(fault) => {
+                failed_in = assignment.view.session();
                 if driver.shared.slots_fault.send_replace(Some(fault.clone()))
                     != Some(fault.clone())
                 {
