@@ -32,6 +32,7 @@
 
 mod exclusive;
 mod hooks;
+mod load;
 pub mod middleware;
 mod monitor;
 mod node;
@@ -45,4 +46,4 @@ mod store;
 pub use annulus_agent::{AgentConfig, Usage};
 pub use node::{Sidecar, StartError};
 pub use remote::{Check, Remote, RemoteError};
-pub use service::{Batch, Error, Service, Source};
+pub use service::{Batch, Error, Service, SlotRates, Source};

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use annulus_agent::exclusive::now;
 use annulus_ring::Availability;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -51,6 +52,9 @@ pub(crate) async fn run(service: Arc<impl Service>, shared: Arc<Shared>) {
         }
         let usage = result.as_ref().map(|_| service.usage());
         shared.usage.send_replace(usage.unwrap_or_default());
+        let rates = result.as_ref().ok().and_then(|_| service.slot_rates());
+        let meter = &shared.check_load;
+        meter.add_rates(rates.as_ref(), shared.slot_count(), now());
         let next = match result {
             Ok(instance) => State::Healthy(instance),
             Err(_) if timed_out && !is_marked_down(&shared) => state.after_timeout(),

@@ -1,13 +1,18 @@
 //! The messages between a sidecar and a service on an exclusive ring. `docs/reference/hooks.md` specifies
 //! their meaning. They serialize to the JSON of the HTTP hooks.
 
+use std::sync::Once;
+
 use annulus_ring::{Endpoint, Epoch, Generation, NodeId, RingName, Slot};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use tracing::warn;
 
 use crate::Source;
 
 /// The longest cursor that `release` may return, in bytes.
 pub const MAX_CURSOR_BYTES: usize = 1_024;
+/// The most slots that a [`Load`] should name.
+pub const MAX_LOAD_SLOTS: usize = 256;
 
 /// One call from the sidecar. It serializes to the request's body.
 #[derive(Clone, Debug, Serialize)]
@@ -173,6 +178,45 @@ pub struct Reply {
     /// `release`: an opaque value for the next owner's `catch_up`, of at most [`MAX_CURSOR_BYTES`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
+    /// `lease`: the load since the previous response. A malformed one is decoded as `None`.
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "load_if_valid"
+    )]
+    pub load: Option<Load>,
+}
+
+/// The requests that have ended at a service, without those that it forwarded or refused.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Load {
+    /// The costliest slots, in any order: at most [`MAX_LOAD_SLOTS`].
+    pub slots: Vec<Slot>,
+    /// The cost of each of `slots`. A request costs 1, unless the application sets its cost.
+    pub costs: Vec<u64>,
+    /// The cost of all other slots.
+    #[serde(default)]
+    pub rest: u64,
+    /// The number of requests.
+    pub requests: u64,
+    /// The sum of their durations, without the time for which they were held. 0 if it is unknown.
+    #[serde(default)]
+    pub busy_ms: u64,
+}
+
+/// A service without a lease stops serving, so a mistake in its statistics must not fail the hook.
+fn load_if_valid<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Load>, D::Error> {
+    static WARNING: Once = Once::new();
+    let value = serde_json::Value::deserialize(from)?;
+    let error = match serde_json::from_value::<Option<Load>>(value) {
+        Ok(Some(load)) if load.slots.len() != load.costs.len() => {
+            format!("{} slots have {} costs", load.slots.len(), load.costs.len())
+        }
+        Ok(load) => return Ok(load),
+        Err(error) => error.to_string(),
+    };
+    WARNING.call_once(|| warn!("ignoring a malformed load from the lease hook: {error}"));
+    Ok(None)
 }
 
 /// Writes a number as a string, because JavaScript rounds numbers above 2^53.

@@ -1,8 +1,8 @@
 //! A service in another process: health checks over TCP, HTTP or gRPC, and hooks over HTTP.
 
-use std::{str::FromStr, time::Duration};
+use std::{str::FromStr, sync::Once, time::Duration};
 
-use annulus_ring::Endpoint;
+use annulus_ring::{Endpoint, Slot};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode, Uri, header::CONTENT_TYPE, uri::Authority};
 use http_body_util::{BodyExt, Full, Limited};
@@ -15,18 +15,22 @@ use tokio::{net::TcpStream, sync::watch};
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
+use tracing::warn;
 
 use crate::{
-    Batch, Error, Service, Source, Usage,
+    Batch, Error, Service, SlotRates, Source, Usage,
     protocol::{Call, Reply},
 };
 
 /// The response header with which a service identifies its running instance.
 const INSTANCE: &str = "annulus-instance";
+/// The response header with the rates of a service's busiest slots.
+const SLOT_LOAD: &str = "annulus-slot-load";
 /// Error responses up to this size are quoted.
 const QUOTED_BYTES: usize = 200;
-/// The part of a successful response that is kept.
-const REPLY_BYTES: usize = 16 << 10;
+/// The part of a hook's successful response that is kept. It has room for a load that names far too many
+/// slots, because a truncated response would fail the lease.
+const REPLY_BYTES: usize = 8 << 20;
 
 /// An invalid setting of a [`Remote`].
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +83,7 @@ pub struct Remote {
     http: Client<HttpConnector, Full<Bytes>>,
     /// The load reported in the headers of the last successful check.
     usage: watch::Sender<Usage>,
+    slot_rates: watch::Sender<Option<SlotRates>>,
 }
 
 impl Remote {
@@ -100,6 +105,7 @@ impl Remote {
             hooks: None,
             http,
             usage: watch::Sender::default(),
+            slot_rates: watch::Sender::default(),
         })
     }
 
@@ -143,13 +149,10 @@ impl Remote {
         }
         // A service may send its headers before it has finished the work.
         let mut reply = Vec::new();
+        let limit = if is_hook { REPLY_BYTES } else { 0 };
         while let Some(frame) = body.frame().await {
             let data = frame.map_err(|error| explain(&call, &error))?.into_data();
-            reply.extend(
-                data.unwrap_or_default()
-                    .iter()
-                    .take(REPLY_BYTES - reply.len()),
-            );
+            reply.extend(data.unwrap_or_default().iter().take(limit - reply.len()));
         }
         Ok((head.headers, reply))
     }
@@ -240,6 +243,7 @@ impl Service for Remote {
         let [keys, bytes, requests] = ["annulus-keys", "annulus-bytes", "annulus-requests"]
             .map(|name| headers.get(name)?.to_str().ok()?.parse().ok());
         self.usage.send_replace(Usage::new(keys, bytes, requests));
+        self.slot_rates.send_replace(rates_in(&headers));
         Ok(headers
             .get(INSTANCE)
             .map(|id| id.as_bytes().escape_ascii().to_string()))
@@ -247,6 +251,10 @@ impl Service for Remote {
 
     fn usage(&self) -> Usage {
         *self.usage.borrow()
+    }
+
+    fn slot_rates(&self) -> Option<SlotRates> {
+        self.slot_rates.borrow().clone()
     }
 
     async fn prepare(&self, batch: &Batch, source: Option<&Source>) -> Result<(), Error> {
@@ -276,6 +284,37 @@ impl Service for Remote {
             .map_err(|error| format!("the response is not the expected JSON: {error}"))?;
         Ok(reply.unwrap_or_default())
     }
+}
+
+/// Parses a header such as `7=120.5, 9=80, *=500`. Returns `None` if it is missing or malformed.
+fn rates_in(headers: &HeaderMap) -> Option<SlotRates> {
+    static WARNING: Once = Once::new();
+    let mut rates = headers.contains_key(SLOT_LOAD).then(SlotRates::default)?;
+    for line in headers.get_all(SLOT_LOAD) {
+        let line = String::from_utf8_lossy(line.as_bytes());
+        for entry in line.split(',').map(str::trim) {
+            if !entry.is_empty() && add_rate(&mut rates, entry).is_none() {
+                WARNING.call_once(|| {
+                    warn!(
+                        "ignoring Annulus-Slot-Load: found {entry:?}, expected SLOT=RATE or *=RATE"
+                    );
+                });
+                return None;
+            }
+        }
+    }
+    Some(rates)
+}
+
+fn add_rate(rates: &mut SlotRates, entry: &str) -> Option<()> {
+    let (slot, rate) = entry.split_once('=')?;
+    let rate = rate.trim().parse::<f64>().ok();
+    let rate = rate.filter(|rate| rate.is_finite() && *rate >= 0.0)?;
+    match slot.trim() {
+        "*" => rates.rest += rate,
+        slot => rates.slots.push((Slot(slot.parse().ok()?), rate)),
+    }
+    Some(())
 }
 
 fn url(service: &Endpoint, target: &str) -> Result<Uri, RemoteError> {
@@ -357,12 +396,27 @@ mod tests {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
             while !lines.next_line().await.unwrap().unwrap().is_empty() {}
             let response = b"HTTP/1.0 200 OK\r\nAnnulus-Keys: 7\r\nAnnulus-Bytes: -1\r\n\
-                Annulus-Requests: 90\r\n\r\n";
+                Annulus-Requests: 90\r\nAnnulus-Slot-Load: 7=120.5, 9=80,\r\n\
+                Annulus-Slot-Load: * = 5e2\r\n\r\n";
             lines.get_mut().write_all(response).await.unwrap();
         });
         let remote = Remote::new(address, Check::Http("/".into())).unwrap();
         remote.check().await.unwrap();
         assert_eq!(remote.usage(), Usage::new(Some(7), None, Some(90)));
+        let slots = vec![(Slot(7), 120.5), (Slot(9), 80.0)];
+        assert_eq!(remote.slot_rates(), Some(SlotRates::new(slots, 500.0)));
+    }
+
+    #[test]
+    fn a_missing_or_malformed_slot_load_header_is_unknown() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(rates_in(&headers), None);
+        for value in [
+            "7", "7=", "=1", "-7=1", "7=-1", "7=NaN", "*=inf", "7=1; 8=1",
+        ] {
+            headers.insert(SLOT_LOAD, value.parse().unwrap());
+            assert_eq!(rates_in(&headers), None, "{value}");
+        }
     }
 
     #[tokio::test]

@@ -43,6 +43,12 @@ pub trait Service: Send + Sync + 'static {
         Usage::default()
     }
 
+    /// The load on the busiest slots, unknown by default. Called after each successful check. Must not
+    /// block. It is ignored while the responses to [`Call::Lease`] have a load.
+    fn slot_rates(&self) -> Option<SlotRates> {
+        None
+    }
+
     /// Replaces the state of incoming slots with a copy from `source`, which is `None` if no
     /// replica is up. The switch waits for this up to the ring's warm-up limit, and then the future
     /// is dropped. Not called on a ring without warm-up.
@@ -77,6 +83,25 @@ pub trait Service: Send + Sync + 'static {
     /// [`Ownership`](crate::middleware::Ownership) implements it for state that can be exported by slot.
     fn exclusive(&self, call: Call) -> impl Future<Output = Result<Reply, Error>> + Send {
         async move { Err(format!("the service has no {} hook", call.name()).into()) }
+    }
+}
+
+/// A service's recent load, in requests per second or in a unit of cost that all nodes share.
+/// A rate that is negative or not a number counts as 0.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct SlotRates {
+    /// The busiest slots, in any order. The balancer uses at most 256.
+    pub slots: Vec<(Slot, f64)>,
+    /// The sum over all other slots.
+    pub rest: f64,
+}
+
+impl SlotRates {
+    /// The rates of `slots`, and of all other slots together.
+    #[must_use]
+    pub fn new(slots: Vec<(Slot, f64)>, rest: f64) -> Self {
+        Self { slots, rest }
     }
 }
 

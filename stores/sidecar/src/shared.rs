@@ -9,6 +9,8 @@ use annulus_agent::{EpochGuard, NodeView, Usage, cache::Catalog};
 use annulus_ring::{Endpoint, SessionId, Slot, Step};
 use tokio::{sync::watch::Sender, time::Instant};
 
+use crate::load::Meter;
+
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     /// The service's address.
@@ -25,6 +27,9 @@ pub(crate) struct Shared {
     pub busy: Sender<bool>,
     pub probe_error: Sender<Option<String>>,
     pub usage: Sender<Usage>,
+    /// The load by slot, as the `lease` hook and the health check report it.
+    pub lease_load: Meter,
+    pub check_load: Meter,
     pub calls: Sender<Calls>,
     pub hook_error: Sender<Option<String>>,
     /// On an exclusive ring, the failures of each kind of hook.
@@ -33,6 +38,14 @@ pub(crate) struct Shared {
     pub routes_fault: Sender<Option<Fault>>,
     /// The node has left the ring, and the service has acknowledged the loss of every slot.
     pub released: Sender<bool>,
+}
+
+impl Shared {
+    /// The ring's number of slots, or 0 before the first view.
+    pub fn slot_count(&self) -> usize {
+        let input = self.input.borrow();
+        input.view.as_ref().map_or(0, |view| view.slot_count())
+    }
 }
 
 /// A problem of an exclusive ring's service, in rising order of severity.

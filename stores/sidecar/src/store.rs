@@ -4,8 +4,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use annulus_agent::{
-    Health, NodeView, StoreError, Usage, WarmUp,
+    Health, NodeView, SlotLoad, StoreError, Usage, WarmUp,
     cache::{CacheStore, Catalog, Entries},
+    exclusive::now,
 };
 use annulus_ring::{Endpoint, SessionId, Slot};
 use bytes::Bytes;
@@ -51,6 +52,15 @@ impl CacheStore for Shared {
 
     fn usage(&self) -> Option<Usage> {
         Some(*self.usage.borrow())
+    }
+
+    fn take_slot_load(&self) -> Option<SlotLoad> {
+        let (lease, check) = (self.lease_load.take(now()), self.check_load.take(now()));
+        Some(lease.or(check).unwrap_or_else(SlotLoad::unknown))
+    }
+
+    fn hands_over_state(&self) -> bool {
+        false
     }
 
     fn health(&self) -> Health {

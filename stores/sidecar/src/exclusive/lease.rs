@@ -13,7 +13,7 @@ use tracing::warn;
 use super::Driver;
 use crate::{
     Error, Service,
-    protocol::{Call, Lease},
+    protocol::{Call, Lease, Load},
     shared::Fault,
 };
 
@@ -85,6 +85,7 @@ struct Ask {
     instance: String,
     session: String,
     now_ms: u64,
+    load: Option<Load>,
 }
 
 async fn call(service: &impl Service, lease: Lease) -> Result<Ask, Error> {
@@ -95,6 +96,7 @@ async fn call(service: &impl Service, lease: Lease) -> Result<Ask, Error> {
             instance,
             session: reply.session.unwrap_or_default(),
             now_ms,
+            load: reply.load,
         }),
         _ => Err("the response has no instance or now_ms; the service needs the middleware for exclusive rings".into()),
     }
@@ -126,7 +128,11 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
                 }
             }
         }
-        match call(&*driver.service, lease).await {
+        let result = call(&*driver.service, lease).await;
+        let load = result.as_ref().ok().and_then(|ask| ask.load.as_ref());
+        let meter = &driver.shared.lease_load;
+        meter.add_counts(load, driver.shared.slot_count(), now());
+        match result {
             Ok(ask) => {
                 // The response may predate an attach that ended meanwhile.
                 let is_current = !sessions.has_changed().unwrap_or(true);

@@ -1,7 +1,15 @@
 //! Decides whether a request runs here, is forwarded, waits or is refused.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
+use annulus_agent::exclusive::now;
 use annulus_ring::{Endpoint, Slot};
 use tokio::time::timeout;
 
@@ -59,6 +67,8 @@ pub struct Permit {
     term: u64,
     revocations: u64,
     lapses: u64,
+    admitted: Duration,
+    cost: AtomicU32,
 }
 
 impl Permit {
@@ -80,6 +90,12 @@ impl Permit {
         self.term
     }
 
+    /// Sets the load that the balancer counts for this request, which is 1 by default. Use one unit on all
+    /// nodes, such as microseconds of CPU time. The last call counts.
+    pub fn set_cost(&self, cost: u32) {
+        self.cost.store(cost, Ordering::Relaxed);
+    }
+
     /// Whether this node still owns the slot. If not, report that the request's outcome is unknown.
     #[must_use]
     pub fn may_respond(&self) -> bool {
@@ -96,7 +112,9 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
+        let (cost, busy) = (*self.cost.get_mut(), now().saturating_sub(self.admitted));
         let mut table = self.table.lock();
+        table.tally.add(self.slot, cost, busy);
         let record = table.record(self.slot);
         record.in_flight -= 1;
         if record.in_flight == 0 && !record.is_served {
@@ -150,6 +168,8 @@ impl<S: State> Ownership<S> {
                 term: term.0,
                 revocations: record.revocations,
                 lapses: table.lapses,
+                admitted: now(),
+                cost: AtomicU32::new(1),
             }));
         }
         let routes = &table.routes;

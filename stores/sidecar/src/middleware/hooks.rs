@@ -45,6 +45,7 @@ impl<S: State> Ownership<S> {
             session: Some(table.session.clone()),
             now_ms: u64::try_from(now().as_millis()).ok(),
             cursor: None,
+            load: Some(table.tally.take()),
         }
     }
 

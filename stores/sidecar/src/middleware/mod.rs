@@ -11,6 +11,7 @@ mod hooks;
 mod layer;
 mod peers;
 mod table;
+mod tally;
 mod transfer;
 
 use std::{fmt, sync::Arc, time::Duration};

@@ -10,7 +10,10 @@ use annulus_agent::exclusive::now;
 use annulus_ring::{HashName, NodeId, RingName, Slot, hash::hash_tag, slots::SLOT_BITS};
 use tokio::sync::Notify;
 
-use super::error::{conflict, invalid};
+use super::{
+    error::{conflict, invalid},
+    tally::Tally,
+};
 use crate::{
     Error,
     protocol::{Routes, Slots, Term},
@@ -118,6 +121,7 @@ pub(super) struct Table {
     pub(super) lapses: u64,
     pub(super) routes: Routes,
     pub(super) slots: BTreeMap<Slot, Record>,
+    pub(super) tally: Tally,
 }
 
 impl Table {

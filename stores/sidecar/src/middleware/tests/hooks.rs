@@ -215,3 +215,16 @@ async fn a_request_is_forwarded_by_routes_as_new_as_its_own_up_to_the_hop_limit(
     let looping = b.ownership.admit(KEY, origin).await;
     assert!(matches!(looping, Admission::Refused(_)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_reports_the_cost_of_the_requests_that_ended_since_the_previous_one() {
+    let a = Node::owner().await;
+    drop(a.permit().await.unwrap());
+    let running = a.permit().await.unwrap();
+    running.set_cost(40);
+    let load = a.grant("", 0, 0).await.load.unwrap();
+    assert_eq!((load.slots, load.costs), (vec![slot()], vec![1]));
+    drop(running);
+    let load = a.grant("", 0, 0).await.load.unwrap();
+    assert_eq!((load.costs, load.requests), (vec![40], 1));
+}
