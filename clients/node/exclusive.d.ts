@@ -48,6 +48,12 @@ export class Exclusive<Request extends IncomingMessage = IncomingMessage> {
   readonly middleware: (request: Request, response: ServerResponse, next: (error?: unknown) => void) => void;
   /** Undefined for a request that had no key. */
   ownership(request: IncomingMessage): Ownership | undefined;
+  /**
+   * Sets the load that the balancer counts for a request in flight, which is 1 by default. Use one unit on all nodes,
+   * such as microseconds of CPU time. Does nothing for a request without a key. Throws `TypeError` or `RangeError`
+   * unless `cost` is an integer from 0 to 2^32 - 1.
+   */
+  setCost(request: IncomingMessage, cost: number): void;
   /** The slots that are served now, ascending; none without a lease. O(slots log slots). */
   servedSlots(): number[];
 }

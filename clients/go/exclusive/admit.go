@@ -50,6 +50,9 @@ type Admission struct {
 	Ownership
 	service      *Service
 	slot         *slot
+	index        int
+	started      time.Time
+	cost         atomic.Uint32
 	fences       uint64
 	failed, done atomic.Bool
 }
@@ -77,6 +80,7 @@ func (a *Admission) Check() error {
 // Done ends the request. Call it when the handler has ended, even if the caller left earlier. Further calls do nothing.
 func (a *Admission) Done() {
 	if !a.done.Swap(true) {
+		a.service.tally.add(a)
 		a.slot.leave()
 	}
 }
@@ -137,7 +141,10 @@ func (s *Service) enter(t *table, index int) *Admission {
 		return nil
 	}
 	slot.inFlight++
-	return &Admission{Ownership: Ownership{index, slot.generation, slot.term}, service: s, slot: slot, fences: slot.fences}
+	admission := &Admission{Ownership: Ownership{index, slot.generation, slot.term}, service: s, slot: slot, index: index,
+		started: time.Now(), fences: slot.fences}
+	admission.SetCost(1)
+	return admission
 }
 
 // route decides a request that cannot run here now. It returns a destination, a reason to wait, or a refusal.

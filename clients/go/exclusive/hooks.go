@@ -146,7 +146,7 @@ func (s *Service) lease(_ context.Context, c *leaseCall) (reply, error) {
 	if current := s.session.Load(); current != nil {
 		id = current.id
 	}
-	return reply{"instance": s.instance, "session": id, "now_ms": now}, nil
+	return reply{"instance": s.instance, "session": id, "now_ms": now, "load": s.takeLoad()}, nil
 }
 
 func (s *Service) setRoutes(_ context.Context, r *routes) (reply, error) {

@@ -33,7 +33,8 @@ func TestLeaseForAnotherInstanceGrantsNothing(t *testing.T) {
 	n.ms.Store(2000)
 	for _, instance := range []any{"other", nil} {
 		body := n.want(200, "lease", fields{"instance": instance, "asked_ms": 90000, "lease_ms": 9000})
-		equal(t, body, fmt.Sprintf(`{"instance":%q,"now_ms":2000,"session":%q}`+"\n", n.instance, n.id))
+		const idle = `{"slots":[],"costs":[],"rest":0,"requests":0,"busy_ms":0}`
+		equal(t, body, fmt.Sprintf(`{"instance":%q,"load":%s,"now_ms":2000,"session":%q}`+"\n", n.instance, idle, n.id))
 	}
 	n.want(400, "lease", fields{"instance": n.instance, "asked_ms": 2001, "lease_ms": 9000})
 	equal(t, n.holds(), true)

@@ -53,6 +53,7 @@ type Service struct {
 	instance  string
 	clock     func() time.Duration
 	transport *http.Transport
+	tally     tally
 
 	// Requests read these without a lock.
 	leaseEndMs atomic.Uint64

@@ -55,6 +55,7 @@ type slot struct {
 	drained chan struct{}
 	// imported is the digest of the last import, until the slot is served or deleted.
 	imported *digest
+	usage    usage
 }
 
 func (s *slot) locked(f func()) {

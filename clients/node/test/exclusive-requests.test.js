@@ -38,6 +38,20 @@ test('a handler sees its slot and fencing token, and a request without a key byp
   assert.deepEqual(seen, [{ slot: 2, generation: 1n, term: 5n }, undefined]);
 });
 
+test('the last cost that a handler sets replaces the default', async (t) => {
+  const handler = (request, response) => {
+    for (const cost of [7, 40]) service.exclusive.setCost(request, cost);
+    response.end();
+  };
+  const service = await start(t, { slots: [2], handler });
+  await service.call(2);
+  assert.equal((await send(service.address)).status, 200);
+  const { slots, costs, requests } = (await service.ask()).load;
+  assert.deepEqual([slots, costs, requests], [[2], [40], 1]);
+  assert.throws(() => service.exclusive.setCost({}, '1'), TypeError);
+  for (const cost of [-1, 1.5, NaN, 2 ** 32]) assert.throws(() => service.exclusive.setCost({}, cost), RangeError);
+});
+
 const RESPONSES = {
   end: { after: (response) => response.setHeader('x-count', '1').end('ok') },
   write: { after: (response) => new Promise((done) => response.write('ok', done)).then(() => response.end()) },

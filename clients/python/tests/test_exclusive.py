@@ -19,7 +19,14 @@ from unittest import mock
 
 import uvicorn
 from annulus import hashes
-from annulus.exclusive import ExclusiveMiddleware, Ownership, Slots, asgi, ownership
+from annulus.exclusive import (
+    ExclusiveMiddleware,
+    Ownership,
+    Slots,
+    asgi,
+    ownership,
+    set_cost,
+)
 from annulus.exclusive import state as state_module
 from annulus.exclusive.asgi import App, Message, Receive, Scope, Send
 from annulus.exclusive.messages import Identity
@@ -607,6 +614,24 @@ class Frameworks(Case):
         await self.expect(200, release)
         self.assertEqual(((await request).body, seen), (b"5", [Ownership(SLOT, 1, 5)]))
         self.assertRaises(LookupError, ownership)
+
+    async def test_a_sync_handlers_last_cost_replaces_the_default(self) -> None:
+        app = FastAPI()
+
+        @app.post("/")
+        def handle() -> None:
+            set_cost(7)
+            set_cost(40)
+
+        service = await self.install(app)
+        await self.expect(200, service.request())
+        await self.expect(200, call(app, "/", {}))
+        load = (await service.post("lease")).json()["load"]
+        found = (load["slots"], load["costs"], load["requests"])
+        self.assertEqual(found, ([SLOT], [40], 1))
+        self.assertRaises(TypeError, set_cost, 1.5)
+        for cost in (-1, 2**32):
+            self.assertRaises(ValueError, set_cost, cost)
 
     async def test_an_endless_response_ends_if_it_is_discarded(self) -> None:
         app = FastAPI()

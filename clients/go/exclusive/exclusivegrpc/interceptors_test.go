@@ -206,6 +206,21 @@ func TestForwardingKeepsMessagesMetadataAndDeadline(t *testing.T) {
 	})
 }
 
+func TestCostOfAForwardedCallCountsOnlyAtTheOwner(t *testing.T) {
+	each(t, func(t *testing.T, call func(context.Context, *node) result) {
+		front, owner := startPair(t, nil)
+		owner.intercept(func(ctx context.Context) error {
+			exclusive.SetCost(ctx, 40)
+			return nil
+		})
+		equal(t, call(keyed(t), front).code, codes.OK)
+		for n, want := range map[*node]string{front: "[] 0", owner: "[40] 1"} {
+			load := n.hook("lease", "{}")["load"].(map[string]any)
+			equal(t, fmt.Sprint(load["costs"], load["requests"]), want)
+		}
+	})
+}
+
 func TestKeyCanComeFromTheRequest(t *testing.T) {
 	each(t, func(t *testing.T, call func(context.Context, *node) result) {
 		front, _ := startPair(t, func(_ context.Context, _ string, request any) (string, bool) {

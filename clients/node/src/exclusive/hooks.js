@@ -73,12 +73,12 @@ export class Hooks {
 
   /** @param {Body} body */
   #lease(body) {
-    const { lease } = this.#state;
+    const { lease, tally } = this.#state;
     if (body.instance === this.#instance) {
       lease.extend(parse.leaseEndOf(body, lease.nowMs()));
       this.#state.notify();
     }
-    return { instance: this.#instance, session: this.#session.id, now_ms: Math.floor(lease.nowMs()) };
+    return { instance: this.#instance, session: this.#session.id, now_ms: Math.floor(lease.nowMs()), load: tally.take() };
   }
 
   /** @param {Body} body */

@@ -10,10 +10,12 @@ import { runHandler } from './handler.js';
 import { Hooks } from './hooks.js';
 import { refuse, replyToError, urlOf } from './http.js';
 import { State, isNewer } from './state.js';
+import { MAX_COST } from './tally.js';
 
 /**
  * @import { IncomingMessage, ServerResponse } from 'node:http'
- * @import { ExclusiveOptions, Ownership } from '../../exclusive.js'
+ * @import { ExclusiveOptions } from '../../exclusive.js'
+ * @import { Admission } from './state.js'
  */
 
 /** Well below the 5 s after which servers close idle connections, because a request is never sent twice. */
@@ -37,7 +39,7 @@ export class Exclusive {
   #hooks;
   #state = new State();
   #agent = new Agent({ keepAlive: true, timeout: IDLE_MS });
-  /** @type {WeakMap<IncomingMessage, Ownership>} */
+  /** @type {WeakMap<IncomingMessage, Admission>} */
   #admitted = new WeakMap();
 
   /** @param {ExclusiveOptions} options */
@@ -66,7 +68,17 @@ export class Exclusive {
 
   /** @param {IncomingMessage} request */
   ownership(request) {
-    return this.#admitted.get(request);
+    return this.#admitted.get(request)?.ownership;
+  }
+
+  /** @param {IncomingMessage} request @param {number} cost */
+  setCost(request, cost) {
+    if (typeof cost !== 'number') throw new TypeError(`cost: a number, not ${typeof cost}`);
+    if (!Number.isInteger(cost) || cost < 0 || cost > MAX_COST) {
+      throw new RangeError(`cost: an integer from 0 to ${MAX_COST}, not ${cost}`);
+    }
+    const admission = this.#admitted.get(request);
+    if (admission) admission.cost = cost;
   }
 
   servedSlots() {
@@ -99,7 +111,7 @@ export class Exclusive {
       if (slot !== null) {
         const admission = state.admit(slot);
         if (admission) {
-          this.#admitted.set(request, admission.ownership);
+          this.#admitted.set(request, admission);
           const mayRespond = () => !admission.revoked && state.lease.valid;
           const ended = runHandler(request, response, handler, mayRespond, this.#options.abandonMs);
           return ended.finally(() => state.finish(admission));

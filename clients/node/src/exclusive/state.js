@@ -3,6 +3,7 @@
 import { hashOf } from '../hashes/index.js';
 import { hashTag } from '../keys.js';
 import { Lease } from './lease.js';
+import { Tally } from './tally.js';
 
 /**
  * @import { Ownership } from '../../exclusive.js'
@@ -11,7 +12,7 @@ import { Lease } from './lease.js';
  * @typedef {{ generation: bigint, epoch: bigint }} Version
  * @typedef {{ node: string, service: string | null }} Peer
  * @typedef {Version & { owners: number[], nodes: Peer[] }} Routes
- * @typedef {{ ownership: Ownership, revoked: boolean }} Admission A request in flight.
+ * @typedef {{ ownership: Ownership, revoked: boolean, cost: number, startedMs: number }} Admission A request in flight.
  *
  * @typedef {object} Origin Where a slot's state comes from. Neither field is set while it is incomplete.
  * @property {bigint} [term] The term in which it was last served.
@@ -25,6 +26,7 @@ export function isNewer(version, other) {
 
 export class State {
   lease = new Lease();
+  tally = new Tally();
   /** @type {Routes} */
   routes = { generation: 0n, epoch: 0n, owners: [], nodes: [] };
   /** @type {Map<number, Ownership>} */
@@ -64,7 +66,7 @@ export class State {
   admit(slot) {
     const ownership = this.served.get(slot);
     if (!ownership || !this.lease.valid) return null;
-    const admission = { ownership, revoked: false };
+    const admission = { ownership, revoked: false, cost: 1, startedMs: performance.now() };
     this.#inFlight.set(slot, (this.#inFlight.get(slot) ?? new Set()).add(admission));
     return admission;
   }
@@ -72,6 +74,7 @@ export class State {
   /** @param {Admission} admission */
   finish(admission) {
     const { slot } = admission.ownership;
+    this.tally.add(slot, admission.cost, performance.now() - admission.startedMs);
     const admissions = this.#inFlight.get(slot);
     admissions?.delete(admission);
     if (admissions?.size) return;

@@ -81,7 +81,12 @@ def _lease(state: State, body: Fields) -> dict[str, object]:
         # This instance cannot have asked at a time that is still to come.
         asked = integer("asked_ms", body.raw.get("asked_ms"), now + 1)
         state.extend_lease(asked + body.get("lease_ms", integer))
-    return {"instance": state.instance, "session": state.session, "now_ms": now}
+    return {
+        "instance": state.instance,
+        "session": state.session,
+        "now_ms": now,
+        "load": state.tally.take(),
+    }
 
 
 async def _attach(state: State, body: Fields) -> dict[str, object]:

@@ -13,9 +13,10 @@ from .asgi import App, Message, Receive, Scope, Send
 from .connections import Pool
 from .forward import forward
 from .state import Admission, Callbacks, Ownership, State, log
+from .tally import MAX_COST
 from .tasks import to_completion
 
-_ownership: ContextVar[Ownership] = ContextVar("annulus.exclusive.ownership")
+_admission: ContextVar[Admission] = ContextVar("annulus.exclusive.admission")
 
 
 def ownership() -> Ownership:
@@ -25,12 +26,26 @@ def ownership() -> Ownership:
     ``LookupError`` anywhere else, including in a request without a key.
     """
     try:
-        return _ownership.get()
+        return _admission.get().ownership
     except LookupError:
         raise LookupError(
             "ownership() needs a request that ExclusiveMiddleware admitted: check that "
             "the middleware is installed and that its key function returned a key"
         ) from None
+
+
+def set_cost(cost: int) -> None:
+    """Sets the load that the balancer counts for the current request, 1 by default.
+
+    Use one unit on all nodes, such as microseconds of CPU time. The last call counts.
+    Works where ``ownership`` does, and does nothing elsewhere.
+    """
+    if not isinstance(cost, int):
+        raise TypeError(f"cost must be an integer, found {cost!r:.60}")
+    if not 0 <= cost <= MAX_COST:
+        raise ValueError(f"cost must be from 0 to {MAX_COST}, found {cost}")
+    if admission := _admission.get(None):
+        admission.cost = cost
 
 
 class Slots:
@@ -192,7 +207,7 @@ class _Handler:
             self._disconnected = True
 
     async def _run(self, app: App, scope: Scope) -> None:
-        _ownership.set(self._admission.ownership)
+        _admission.set(self._admission)
         try:
             await app(scope, self._receive, self._send)
         except Exception:

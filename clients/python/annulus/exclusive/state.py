@@ -13,9 +13,10 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 
 from .messages import HookError, Identity, Node, Routes
+from .tally import Tally
 from .tasks import invoke, is_async, to_completion
 
 log = logging.getLogger("annulus.exclusive")
@@ -50,6 +51,8 @@ class Admission:
 
     ownership: Ownership
     revoked: bool = False
+    cost: int = 1
+    started_ns: int = field(default_factory=time.perf_counter_ns)
 
 
 @dataclass(frozen=True)
@@ -69,6 +72,7 @@ class State:
         self.served: dict[int, Ownership] = {}
         # Of the last import, for slots that were not served or deleted since.
         self.digests: dict[int, str] = {}
+        self.tally = Tally()
         self._callbacks = callbacks
         self._sessions = 0
         self._lease_end_ms = 0
@@ -131,6 +135,8 @@ class State:
 
     def finish(self, admission: Admission) -> None:
         slot = admission.ownership.slot
+        busy_ns = time.perf_counter_ns() - admission.started_ns
+        self.tally.add(slot, admission.cost, busy_ns)
         self._in_flight[slot].remove(admission)
         if not self._in_flight[slot]:
             del self._in_flight[slot]
