@@ -23,9 +23,16 @@ CI_FAULTS = [
     "frozen_service_cannot_acknowledge_after_reassignment",
 ]
 
+BALANCE = "test_balance.BalanceTest.test_"
+SHORT_BALANCE = f"{BALANCE}load_that_each_language_reports_is_evened_out"
+LONG_BALANCE = (
+    f"{BALANCE}balance_follows_the_load_through_a_leader_kill_and_yields_to_a_drain"
+)
+
 EXAMPLES = """examples:
   tests/exclusive/run                               the cases that CI runs
   tests/exclusive/run --full 'kill_*_at_release'    part of the fault matrix
+  tests/exclusive/run balance/long                  one case of --full, by its name
   tests/exclusive/run conformance/go -k Lease       some tests of one case
   tests/exclusive/run --counter 'ruby counter.rb'   your own middleware
 
@@ -62,6 +69,8 @@ def cases(full: bool, counter: str | None) -> list[Case]:
     faults = [name.removeprefix("test_") for name in methods] if full else CI_FAULTS
     return [
         Case("lifecycle", "test_lifecycle"),
+        *([Case("balance/long", LONG_BALANCE)] if full else []),
+        Case("balance/short", SHORT_BALANCE),
         *(
             Case(f"conformance/{name}", "test_conformance", {"ANNULUS_COUNTER": name})
             for name in LANGUAGES
@@ -106,7 +115,7 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--full", action="store_true", help="include every fault")
+    mode.add_argument("--full", action="store_true", help="include the slow cases")
     mode.add_argument("--benchmark", action="store_true", help="measure the pause")
     mode.add_argument("--counter", metavar="COMMAND", help="test this service")
     parser.add_argument("--list", action="store_true", help="print the cases' names")
@@ -115,10 +124,13 @@ def main() -> int:
     parser.add_argument("case", nargs="*", help="part of a name; * is a wildcard")
     arguments = parser.parse_args()
 
+    offered = cases(arguments.full, arguments.counter)
+    patterns = [f"*{part}*" for part in arguments.case or [""]]
     chosen = [
         case
-        for case in cases(arguments.full, arguments.counter)
-        if any(fnmatch(case.name, f"*{part}*") for part in arguments.case or [""])
+        for case in cases(True, arguments.counter)
+        if case.name in arguments.case
+        or (case in offered and any(fnmatch(case.name, one) for one in patterns))
     ]
     if not chosen:
         parser.error("no case matches; see `tests/exclusive/run --full --list`")

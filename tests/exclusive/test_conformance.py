@@ -1,6 +1,7 @@
 """Checks the service that ANNULUS_COUNTER names against docs/reference/hooks.md.
 
-The classes named Hook* apply to all middleware. TransferTest covers the optional `export`.
+The classes named Hook* apply to all middleware. LoadTest covers the optional `load`, and
+TransferTest the optional `export`.
 """
 
 import hashlib
@@ -13,9 +14,10 @@ import unittest
 from collections.abc import Callable
 from contextlib import closing
 from functools import cache
+from typing import Any
 
 from annulus import hashes
-from counters import LoggedProcesses
+from counters import LANGUAGES, LoggedProcesses
 from fleet import HOST, free_port, wait_until
 from loopback_http import REQUEST_TIMEOUT, Call, Request, Response, Server
 from scripted_sidecar import UNCHANGED, Service, frame
@@ -39,10 +41,11 @@ class ServiceTest(unittest.TestCase):
     """Tests share a service. Each gets a new session, slot and fake peer."""
 
     slots = itertools.count()
+    node = "leased"
     leased = True
 
     def setUp(self) -> None:
-        self.service = shared_service("leased" if self.leased else "unleased")
+        self.service = shared_service(self.node)
         self.slot = next(self.slots)
         self.service.call("attach", [])
         self.service.route(self.service.address)
@@ -132,6 +135,25 @@ class HookStartTest(ServiceTest):
         service.call("gained", range(15_360, 16_384))
         service.call("attach", range(16_384))
         self.assertEqual(service.increment(16_383)["count"], 1)
+
+    def test_neighboring_slots_may_all_have_different_owners(self) -> None:
+        service = start("n5", slot_bits=14)
+        service.call("attach", [])
+        service.grant()
+        # The closed port refuses a request that is sent to the wrong node.
+        closed = f"{HOST}:{free_port()}"
+        nodes = [{"node": f"other-{index}", "service": closed} for index in range(120)]
+        nodes[:2] = [service.address, self.peer]
+        owners = [slot % 120 for slot in range(16_384)]
+        service.route(None, owners=owners, nodes=nodes)
+        own = range(0, 16_384, 120)
+        terms = [str(slot + 1) for slot in own]
+        service.call("gained", own, terms=terms)
+        service.call("attach", own, terms=terms)
+        self.assertEqual(service.increment(16_320)["term"], "16321")
+        self.assert_status(service.send(16_321), 200)
+        self.assert_refused(service.send(16_322))
+        self.assertEqual(len(self.received), 1)
 
 
 class HookSessionTest(ServiceTest):
@@ -330,6 +352,7 @@ class HookSlotTest(ServiceTest):
 
 
 class HookLeaseTest(ServiceTest):
+    node = "unleased"
     leased = False
     lease_end = 0
 
@@ -493,6 +516,63 @@ class HookRoutingTest(ServiceTest):
         return {"Annulus-Generation": generation, "Annulus-Epoch": str(epoch)}
 
 
+class LoadTest(ServiceTest):
+    # Other tests leave slow requests running.
+    node = "measured"
+
+    def setUp(self) -> None:
+        super().setUp()
+        is_shipped = os.environ["ANNULUS_COUNTER"] in LANGUAGES
+        if "load" not in self.service.lease() and not is_shipped:
+            self.skipTest("the middleware reports no load")
+
+    def load(self, *slots: int) -> Any:
+        """A request may end after its response, so this first releases its slot."""
+        self.service.call("release", slots)
+        load = self.service.lease()["load"]
+        for number in [*load["costs"], load["rest"], load["requests"], load["busy_ms"]]:
+            self.assertIsInstance(number, int)
+        return load | {"costs": dict(zip(load["slots"], load["costs"], strict=True))}
+
+    def test_lease_reports_each_request_once_under_its_slot(self) -> None:
+        self.serve(3)
+        other = next(self.slots)
+        self.service.call("gained", [other])
+        self.service.count(other)
+        load = self.load(self.slot, other)
+        self.assertEqual(load["costs"], {self.slot: 3, other: 1})
+        self.assertEqual((load["rest"], load["requests"]), (0, 4))
+        idle = {"slots": [], "costs": [], "rest": 0, "requests": 0, "busy_ms": 0}
+        self.assertEqual(self.service.lease()["load"], idle)
+
+    def test_forwarded_refused_and_keyless_requests_are_not_load(self) -> None:
+        self.service.route(self.peer)
+        self.assert_status(self.service.send(self.slot), 200)
+        self.assert_refused(self.service.send(self.slot, {"Annulus-Hops": "4"}))
+        self.assert_status(Call(self.service.port, "POST"), 400)
+        load = self.load(self.slot)
+        self.assertEqual((load["costs"], load["rest"], load["requests"]), ({}, 0, 0))
+
+    def test_busy_time_includes_the_handler_but_not_the_hold(self) -> None:
+        call = self.assert_held(self.service.send(self.slot, {"X-Sleep-Ms": "50"}))
+        began = time.monotonic()
+        self.serve()
+        self.assert_status(call, 200)
+        busy_ms = self.load(self.slot)["busy_ms"]
+        self.assertGreaterEqual(busy_ms, 45)
+        self.assertLessEqual(busy_ms, (time.monotonic() - began) * 1000 + 2)
+
+    def test_load_names_the_256_costliest_slots_and_sums_the_others(self) -> None:
+        slots = range(500, 760)
+        self.service.call("gained", slots)
+        for slot in [*slots, slots[0], slots[-1]]:
+            self.service.count(slot)
+        load = self.load(*slots)
+        costs = load["costs"]
+        self.assertEqual((len(costs), load["rest"], load["requests"]), (256, 4, 262))
+        self.assertEqual((costs[slots[0]], costs[slots[-1]]), (2, 2))
+
+
 class TransferTest(ServiceTest):
     def state(self, count: int) -> bytes:
         return json.dumps({self.service.key(self.slot): count}).encode()
@@ -564,6 +644,55 @@ class TransferTest(ServiceTest):
         self.serve(1)
         self.service.call("release", [self.slot])
         self.assertIsNone(self.copy("catch_up", frame(self.state(7)), "cursor"))
+
+    def test_stopped_move_keeps_switched_slots_and_discards_other_copies(self) -> None:
+        switched = next(self.slots)
+        state = json.dumps({self.service.key(switched): 3}).encode()
+        self.reply = lambda: Response(200, frame(self.state(7)) + frame(state))
+        self.service.call("prepare", [self.slot, switched], source=self.peer)
+        self.reply = lambda: Response(200, UNCHANGED)
+        self.service.call("catch_up", [switched], source=self.peer, cursor="c")
+        self.service.call("gained", [switched])
+        self.service.call("attach", [switched])
+        self.service.call("lost", [self.slot])
+        self.assertEqual(self.service.export([self.slot]).body, frame(b""))
+        self.assertEqual(self.service.count(switched), 3)
+
+    def test_later_move_updates_a_copy_that_was_not_discarded(self) -> None:
+        self.copy("prepare", frame(self.state(7)))
+        self.copy("prepare", frame(self.state(8)))
+        digest = self.copy("catch_up", UNCHANGED, "cursor")
+        self.assertEqual(digest, hashlib.sha256(self.state(8)).hexdigest())
+        self.serve()
+        self.assertEqual(self.service.count(self.slot), 8)
+
+    def test_slot_that_returns_before_its_lost_has_run_keeps_its_new_state(
+        self,
+    ) -> None:
+        self.serve(1)
+        self.service.call("release", [self.slot])
+        stale = self.service.session
+        self.service.call("attach", [])
+        self.assertIsNone(self.copy("prepare", frame(self.state(7))))
+        self.assert_status(self.service.start("lost", [self.slot], session=stale), 409)
+        self.copy("catch_up", UNCHANGED, "cursor")
+        self.service.call("gained", [self.slot], 9)
+        self.assert_status(self.service.start("lost", [self.slot], session=stale), 409)
+        reply = self.service.increment(self.slot)
+        self.assertEqual((reply["count"], reply["term"]), (8, "9"))
+
+    def test_service_exports_while_it_waits_for_a_copy(self) -> None:
+        """Otherwise two services that swap slots would wait for each other."""
+        self.serve(1)
+        exports: list[Response] = []
+
+        def export_first() -> Response:
+            exports.append(self.service.export([self.slot]))
+            return Response(200, frame(b""))
+
+        self.reply = export_first
+        self.service.call("prepare", [next(self.slots)], source=self.peer)
+        self.assertEqual(json.loads(exports[0].body[4:]), json.loads(self.state(1)))
 
     def test_reassigned_slot_drops_an_earlier_copy(self) -> None:
         self.copy("prepare", frame(self.state(7)))
