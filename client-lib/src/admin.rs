@@ -37,6 +37,7 @@ use crate::{
 
 mod access;
 mod backup;
+mod balance;
 mod changes;
 mod details;
 mod discovery;
@@ -714,6 +715,8 @@ mod wire {
         discard_retained: DiscardRetainedRequest -> MutationResponse,
         set_liveness: SetLivenessRequest -> MutationResponse,
         set_auto_remove: AutoRemoveRequest -> MutationResponse,
+        set_balance: SetBalanceRequest -> MutationResponse,
+        get_balance: GetBalanceRequest -> BalanceStatus,
         add_server: AddServerRequest -> ServerChangeResponse,
         remove_server: RemoveServerRequest -> ServerChangeResponse,
         replace_server: ReplaceServerRequest -> ServerChangeResponse,
