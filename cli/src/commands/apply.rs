@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use self::{
     compare::{Difference, Times, compare, creation},
-    file::{RingFile, similar},
+    file::{RingFile, Time, similar},
     report::{Report, State},
 };
 use super::{
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     exit::{Failure, Result},
-    input::{Global, values::trimmed},
+    input::{Global, balance::Mode, values::trimmed},
     output::{
         hints, progress,
         render::{self, Output, Wide},
@@ -108,7 +108,7 @@ async fn reconcile(
     let cluster = admin.cluster_status(Read::Linearizable).await?;
     check_cluster(file, &hex::encode(&cluster.cluster_id))?;
     let check = |difference: &Difference| {
-        check_level(&difference.times, cluster.feature_level)?;
+        check_level(difference, cluster.feature_level)?;
         check_confirmed(args, difference)
     };
     let (mut lines, mut notes) = (Vec::new(), Vec::new());
@@ -123,7 +123,7 @@ async fn reconcile(
         }
         let (request, mut difference) = creation(file, args.accept)?;
         if args.dry_run {
-            check_level(&difference.times, cluster.feature_level)?;
+            check_level(&difference, cluster.feature_level)?;
             return Ok(preview(args, file, difference, None));
         }
         check(&difference)?;
@@ -140,7 +140,7 @@ async fn reconcile(
     let mut ring = Projection::read(admin, name).await?;
     if args.dry_run {
         let difference = compare(file, &ring, args.accept)?;
-        check_level(&difference.times, cluster.feature_level)?;
+        check_level(&difference, cluster.feature_level)?;
         return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
@@ -173,6 +173,22 @@ async fn reconcile(
 
     let mut open = running(&ring);
     open.extend(&accepted.change_ids);
+    // The open changes may be what lets the ring balance, such as by raising rf.
+    let balances_later = match set_balance(admin, name, difference.balance).await {
+        Err(AdminError::Refused { name, message })
+            if name == "CannotBalance" && !open.is_empty() =>
+        {
+            if args.detach {
+                let next = format!(
+                    "run the command again after change {}",
+                    render::commas(&open)
+                );
+                return Err(Failure::rejected(&name, &message, &next));
+            }
+            true
+        }
+        set => set.map(|()| false)?,
+    };
     let mut state = State::Matches;
     if !open.is_empty() {
         if args.detach {
@@ -183,6 +199,9 @@ async fn reconcile(
             progress::print_accepted(global, &sentence, &[]);
             wait_for_all(global, admin, name, &open).await?;
         }
+    }
+    if balances_later {
+        set_balance(admin, name, difference.balance).await?;
     }
     let repartitioning = awaits_repartition(file, &ring);
     if repartitioning && args.detach {
@@ -304,19 +323,24 @@ fn check_not_misspelled(file: &RingFile, rings: &[v1::RingStatus]) -> Result {
     ))
 }
 
-fn check_level(times: &Times, level: u32) -> Result {
+fn check_level(difference: &Difference, level: u32) -> Result {
+    let times = &difference.times;
     let needing = [
         times.soak,
         times.grace,
         times.suspect_after,
         times.down_after,
     ];
-    if level >= 2 || needing.iter().all(Option::is_none) {
+    let message = if level < 3 && difference.balance.is_some() {
+        "changing balance or balance_every needs feature level 3"
+    } else if level < 2 && needing.iter().any(Option::is_some) {
+        "changing soak, grace, suspect_after or down_after needs feature level 2"
+    } else {
         return Ok(());
-    }
+    };
     Err(Failure::rejected(
         "FeatureLevelTooLow",
-        "changing soak, grace, suspect_after or down_after needs feature level 2",
+        message,
         "raise the level with `annulus cluster upgrade finalize`",
     ))
 }
@@ -400,6 +424,18 @@ async fn wait_for_nodes(
         ring = Projection::read(admin, &file.ring).await?;
     }
     Ok(ring)
+}
+
+async fn set_balance(
+    admin: &AdminClient,
+    name: &RingName,
+    setting: Option<(Mode, Time)>,
+) -> Result<(), AdminError> {
+    if let Some((mode, Time(every_ms))) = setting {
+        let every = Some(Duration::from_millis(every_ms));
+        admin.set_balance(name, mode.wire(), every).await?;
+    }
+    Ok(())
 }
 
 async fn set_times(admin: &AdminClient, name: &RingName, times: &Times) -> Result {

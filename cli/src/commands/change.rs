@@ -122,7 +122,7 @@ async fn fetch(admin: &AdminClient, ring: &RingName, id: u64, read: Read) -> Res
                 "change {id} is unknown; `annulus change list {ring}` lists the changes"
             ),
         })?;
-    let transition = view.transition.filter(|_| change.state == "running");
+    let transition = (view.transition).filter(|one| change.state == "running" && !one.balances);
     Ok(Shown {
         ring: view.ring,
         change,

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod changes;
+mod load;
 mod quorum;
 mod reachability;
 mod replication;
@@ -136,6 +137,7 @@ pub async fn examine(
             skipped(replication::NAME),
             skipped(changes::NAME),
             skipped(watchers::NAME),
+            skipped(load::NAME),
         ]));
     }
     let lag_after = options.lag_after.unwrap_or(LAG_AFTER);
@@ -153,6 +155,7 @@ pub async fn examine(
         replication::check(&cluster),
         changes,
         watchers,
+        load::check(&cluster),
     ]))
 }
 

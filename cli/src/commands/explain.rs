@@ -20,7 +20,7 @@ use crate::{
         hints,
         render::{self, Hex64, Render, Wide, ago, commas},
         token::TokenView,
-        views::{ChangeView, TransitionView},
+        views::{ChangeView, TransferView, TransitionView},
     },
 };
 
@@ -165,6 +165,8 @@ struct Event {
     cause: &'static str,
     transition: Option<Wide>,
     changes: Vec<ChangeView>,
+    /// Why the load balancer moved the slot, if it did and the round is still on record.
+    balance: Option<TransferView>,
 }
 
 impl Event {
@@ -184,10 +186,17 @@ impl Event {
             cause,
             transition: event.transition.map(Into::into),
             changes: event.changes.into_iter().map(Into::into).collect(),
+            balance: event.balance.map(Into::into),
         }
     }
 
     fn why(&self) -> String {
+        if let Some(moved) = &self.balance {
+            return format!(
+                "moved by the load balancer in round {}: {} carried {:.2} times its share, {} {:.2}",
+                moved.round, moved.from, moved.from_ratio, moved.to, moved.to_ratio
+            );
+        }
         let describe = |change: &ChangeView| {
             let subject = if change.node.is_empty() {
                 &change.about
@@ -444,6 +453,17 @@ mod tests {
                 event(2, v1::RangeCause::Founded, None, Vec::new()),
                 event(4, v1::RangeCause::HandOver, None, Vec::new()),
                 event(9, v1::RangeCause::Transition, Some(4), vec![join]),
+                v1::RangeEvent {
+                    balance: Some(v1::BalanceTransfer {
+                        round: 2,
+                        from: "n7".to_owned(),
+                        to: "n3".to_owned(),
+                        from_ratio: 1.5,
+                        to_ratio: 0.8,
+                        slots: Vec::new(),
+                    }),
+                    ..event(11, v1::RangeCause::HandOver, None, Vec::new())
+                },
             ],
             ..v1::ExplainRangeResponse::default()
         };
@@ -457,6 +477,7 @@ mod tests {
             "the ring was bootstrapped",
             "handed over to rebalance owners or relieve a node",
             "moved by transition 4: change 5 (join n7)",
+            "load balancer in round 2: n7 carried 1.50 times its share, n3 0.80",
         ] {
             assert!(output.contains(part), "{part} is missing in\n{output}");
         }

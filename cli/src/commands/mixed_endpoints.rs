@@ -45,6 +45,7 @@ fn policy(command: &Command) -> Policy {
         | Command::Compare(_)
         | Command::Generate(_) => Policy::Skip,
         Command::Kv(KvCommand::Import(_)) => Policy::Refuse,
+        Command::Ring(RingCommand::Balance(args)) if args.only_reads() => Policy::Warn,
         Command::Lookup(args) if args.snapshot.is_some() => Policy::Skip,
         Command::Ring(
             RingCommand::List { .. }
@@ -118,6 +119,8 @@ mod tests {
             ("node at-risk r n1", Policy::Refuse),
             ("backup save file", Policy::Refuse),
             ("ring config r", Policy::Refuse),
+            ("ring balance r --every 2s", Policy::Refuse),
+            ("ring balance r", Policy::Warn),
             ("ring show r", Policy::Warn),
             ("lookup r key", Policy::Warn),
             ("lookup r key --snapshot file", Policy::Skip),

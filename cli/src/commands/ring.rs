@@ -1,5 +1,6 @@
 //! `annulus ring`: the subcommands, the ring list and the output that the subcommands share.
 
+mod balance;
 mod config;
 mod convert;
 pub mod create;
@@ -117,6 +118,15 @@ pub enum RingCommand {
                             annulus ring convert users --hash siphash-2-4 --seed 7 --dry-run"
     )]
     Convert(convert::ConvertArgs),
+    /// Show or set the balancing of slots by measured load
+    ///
+    /// Without a mode or --every, shows the balancer's state, each node's load, the planned moves
+    /// and the recent rounds.
+    #[command(
+        after_help = "Examples:\n  annulus ring balance users suggest\n  annulus ring balance users\n  \
+                      annulus ring balance users on --every 5m"
+    )]
+    Balance(balance::BalanceArgs),
     /// Pin slots to a node, overriding automatic balancing
     #[command(after_help = "Example:\n  annulus ring pin users n2 --slots 3,5-7")]
     Pin(pins::PinArgs),
@@ -215,6 +225,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
         RingCommand::Replication { ring, args } => {
             settings::set_replication(global, &admin, ring, args).await
         }
+        RingCommand::Balance(args) => balance::run(global, &admin, args).await,
         RingCommand::Pin(args) => pins::pin(global, &admin, args).await,
         RingCommand::Unpin(args) => pins::unpin(global, &admin, args).await,
         RingCommand::Pause { ring, reason } => pause(global, &admin, ring, Some(reason)).await,
@@ -267,10 +278,12 @@ impl Render for RingList {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut table = render::columns(&[
             "RING", "EPOCH", "SLOTS", "RF", "W", "R", "NODES", "CHANGE", "LAYOUT", "KIND",
+            "BALANCE",
         ]);
         for ring in &self.rings {
             let change = match &ring.transition {
                 _ if ring.recovery.is_some() => "RECOVERY".to_owned(),
+                Some(transition) if transition.balances => "balancing".to_owned(),
                 Some(transition) => format!("step {} {}", transition.step, transition.step_name),
                 None => "-".to_owned(),
             };
@@ -285,6 +298,7 @@ impl Render for RingList {
                 change + &ring.chain_suffix(),
                 ring.strategy.clone(),
                 ring.mode().to_owned(),
+                render::or_dash(ring.balance.as_ref().map(|balance| balance.mode)),
             ]);
         }
         render::write_table(out, &table)

@@ -1,5 +1,6 @@
 //! Command-line input that several commands share.
 
+pub mod balance;
 pub mod key;
 pub mod key_list;
 pub mod slots;

@@ -8,8 +8,9 @@ use crate::{
     output::{
         hints,
         views::{
-            BatchView, ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView,
-            RepartitionView, RingSkewView, RingView, ServerView, TransitionView, WarmUpView,
+            BalanceView, BatchView, ChangeView, ClusterView, EpochCountView, FreshnessView,
+            NodeView, PinView, RepartitionView, RingSkewView, RingView, ServerView, TransitionView,
+            WarmUpView,
         },
     },
 };
@@ -95,6 +96,7 @@ impl From<v1::RingStatus> for RingView {
             load: ring.node_load.remove(&node.node_id).map(Into::into),
             ..node.into()
         });
+        let balance = (ring.balance).map(|status| BalanceView::new(&ring.ring, status));
         Self {
             ring: ring.ring,
             generation: ring.generation.into(),
@@ -149,6 +151,7 @@ impl From<v1::RingStatus> for RingView {
                 bytes: ring.bytes_skew.map(Into::into),
                 requests: ring.requests_skew.map(Into::into),
             },
+            balance,
             retained_copies: ring.retained_copies,
             conditions: ring.conditions.into_iter().map(Into::into).collect(),
             warnings: ring.warnings,
@@ -237,6 +240,7 @@ impl From<v1::TransitionStatus> for TransitionView {
             idle_ms: transition.idle_ms.map(Into::into),
             waiting_for: transition.waiting_for.into_iter().map(blocker).collect(),
             changes: transition.changes.into_iter().map(Into::into).collect(),
+            balances: transition.balances,
         }
     }
 }

@@ -98,7 +98,8 @@ impl LoadView {
     }
 }
 
-fn rate(per_second: f64) -> String {
+/// Formats a rate, with a decimal only if it is small.
+pub fn rate(per_second: f64) -> String {
     if per_second < 100.0 {
         format!("{per_second:.1}")
     } else {

@@ -188,10 +188,12 @@ impl Meter {
     }
 
     fn show(&mut self, prefix: &str, state: &str, ring: &RingView) {
-        let moving = ring.transition.as_ref().filter(|_| state == "running");
+        let moving = ring.change_transition().filter(|_| state == "running");
         let Some(transition) = moving else {
             let mut message = state.to_owned();
-            if state == "running" && ring.transitions_left.is_some() {
+            if ring.is_balancing() {
+                message.push_str("; waiting for the load balancer's moves to stop");
+            } else if state == "running" && ring.transitions_left.is_some() {
                 message.push_str(&ring.chain_suffix());
                 // Between two transitions, the last warning says what delays the next one.
                 let is_drained = |warning: &String| {

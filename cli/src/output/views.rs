@@ -3,6 +3,7 @@
 //! Scripts read these fields from `-o json`, so add fields but never rename them. See
 //! `crate::output::render` for why 64-bit numbers are strings.
 
+mod balance;
 mod change;
 mod cluster;
 mod node;
@@ -10,6 +11,7 @@ mod ring;
 
 pub(crate) use self::change::write_changes;
 pub use self::{
+    balance::{BalanceView, NodeBalanceView, RoundView, SlotMoveView, TransferView},
     change::{BatchView, ChangeView, RepartitionView, TransitionView},
     cluster::{ClusterView, FreshnessView, ServerView},
     node::{NodeView, nodes_by_state, write_nodes},

@@ -42,6 +42,10 @@ async fn an_empty_dev_cluster_takes_an_exclusive_ring_at_once_and_leaves_nothing
         ("ring show c", 0, "safety window 10.0 s"),
         ("ring show c -o json", 0, "\"exclusive\": true"),
         ("ring config c", 0, "exclusive = true"),
+        ("ring balance c suggest", 0, "ready in about 2m"),
+        ("ring balance c --every 5m", 0, "suggest moves every 5m"),
+        ("ring balance c -o json", 0, "\"mode\": \"suggest\""),
+        ("ring config c", 0, "balance_every = \"5m\""),
     ] {
         let mut command = Command::new(crate::BINARY);
         command

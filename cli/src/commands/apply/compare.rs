@@ -14,6 +14,7 @@ use crate::{
         ring::create::EXCLUSIVE_WINDOW_MS,
     },
     exit::{Failure, Result},
+    input::balance::{DEFAULT_ROUND_MS, Mode},
     output::render::{commas, or_dash},
 };
 
@@ -32,6 +33,8 @@ pub struct Difference {
     pub changes: Vec<Change>,
     /// The times that differ.
     pub times: Times,
+    /// The balancer's mode and round length, if either differs.
+    pub balance: Option<(Mode, Time)>,
     /// The members that lose all their slots. Each needs `--allow-drain`.
     pub vacated: Vec<String>,
     /// The consequences that need `--accept`.
@@ -110,6 +113,36 @@ impl Difference {
             Ok(()) => {}
         }
         Ok(())
+    }
+
+    /// `layout` and `rf` are those that the ring will have.
+    fn compare_balance(
+        &mut self,
+        file: &RingFile,
+        found: &RingFile,
+        layout: &str,
+        rf: u8,
+    ) -> Result {
+        let mode = found.balance.unwrap_or(Mode::Off);
+        let every = found.balance_every.unwrap_or(Time(DEFAULT_ROUND_MS));
+        let new_mode = self.changed("set", "balance", Some(mode), file.balance);
+        let new_every = self.changed("set", "balance_every", Some(every), file.balance_every);
+        if new_mode.is_none() && new_every.is_none() {
+            return Ok(());
+        }
+        let mode = new_mode.unwrap_or(mode);
+        self.balance = Some((mode, new_every.unwrap_or(every)));
+        // The servers would refuse these too, but only after the file's other changes have begun.
+        let needs = match mode {
+            Mode::Off => return Ok(()),
+            _ if layout != "slots" => format!("the slots layout, not {layout}"),
+            _ if rf == 1 && !found.is_exclusive() => {
+                "an rf above 1 or an exclusive ring".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        let message = format!("balance = \"{mode}\" needs {needs}");
+        Err(Failure::rejected("CannotBalance", &message, CORRECT_FILE))
     }
 
     fn compare_times(&mut self, file: &RingFile, found: &RingFile) -> Result {
@@ -198,9 +231,12 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         suspect_after: None,
         down_after: None,
         auto_remove: Some(Limit(None)),
+        balance: None,
+        balance_every: None,
         ..file.clone()
     };
     difference.compare_times(file, &created)?;
+    difference.compare_balance(file, &created, layout, replication.rf)?;
     let hit_ratio_permille = file.hit_ratio.unwrap_or(0);
     let warm_up = file.warm_up.and_then(|limit| limit.0);
     if hit_ratio_permille > 0 && warm_up.is_none() {
@@ -268,6 +304,7 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
     difference.changed("set", "rf", Some(from.rf), Some(to.rf));
     difference.changed("set", "w", Some(from.w), Some(to.w));
     difference.changed("set", "r", Some(from.r), Some(to.r));
+    difference.compare_balance(file, &found, name, to.rf)?;
     if to != from {
         difference.check_quorums(to, found.safety_window)?;
     }

@@ -15,7 +15,10 @@ use crate::{
     commands::plan::projection::Projection,
     daemons::config::as_flag,
     exit::{Failure, Result},
-    input::values::{millis, parse_duration, token_count},
+    input::{
+        balance::{Mode, ROUND_MS},
+        values::{millis, parse_duration, token_count},
+    },
     output::render::{Render, Wide},
 };
 
@@ -42,6 +45,8 @@ const KEYS: &[&str] = &[
     "suspect_after",
     "down_after",
     "auto_remove",
+    "balance",
+    "balance_every",
     "members",
 ];
 const MEMBER_KEYS: &[&str] = &["node", "zone", "weight"];
@@ -75,6 +80,8 @@ pub struct RingFile {
     pub suspect_after: Option<Time>,
     pub down_after: Option<Time>,
     pub auto_remove: Option<Limit>,
+    pub balance: Option<Mode>,
+    pub balance_every: Option<Time>,
     pub members: Option<Vec<Member>>,
 }
 
@@ -241,6 +248,15 @@ impl RingFile {
         if self.slot_bits == Some(0) {
             return Err("slot_bits is 0, expected 1 or more".to_owned());
         }
+        if let Some(every) = self
+            .balance_every
+            .filter(|time| !ROUND_MS.contains(&time.0))
+        {
+            let (least, most) = (Time(*ROUND_MS.start()), Time(*ROUND_MS.end()));
+            return Err(format!(
+                "balance_every is {every}, expected {least} to {most}"
+            ));
+        }
         if self.is_exclusive() {
             self.check_exclusive()?;
         }
@@ -291,7 +307,7 @@ impl RingFile {
             Some(running) => (&running.hash, running.seed),
             None => (&view.hash, view.seed),
         };
-        let warm_up = view.warm_up.as_ref();
+        let (warm_up, balance) = (view.warm_up.as_ref(), view.balance.as_ref());
         let members = next.members.iter().filter_map(|member| {
             Some(Member {
                 node: member.node.parse().ok()?,
@@ -322,6 +338,8 @@ impl RingFile {
             suspect_after: view.suspect_ms.map(|ms| Time(ms.0)),
             down_after: view.down_ms.map(|ms| Time(ms.0)),
             auto_remove: (ring.auto_remove_ms).map(|ms| Limit((ms > 0).then_some(ms))),
+            balance: balance.and_then(|balance| Mode::from_name(balance.mode)),
+            balance_every: balance.map(|balance| Time(balance.every_ms.0)),
             members: view.founded.then(|| members.collect()),
         }
     }
@@ -371,6 +389,8 @@ mod tests {
             ("allow_drain = ['a']", "pass --allow-drain"),
             ("soak = '10'", "has no unit"),
             ("soak = 'off'", "is not a duration"),
+            ("balance = 'auto'", "`off`, `suggest`, `on`"),
+            ("balance_every = '1s'", "expected 2s to 1h"),
             ("hash = 'xxh3'", "nearest is"),
             ("layout = 'token'", "unknown layout"),
             ("slot_bits = 0", "1 or more"),

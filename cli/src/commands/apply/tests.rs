@@ -43,6 +43,14 @@ fn status() -> v1::RingStatus {
     }
 }
 
+fn balancing() -> v1::BalanceStatus {
+    v1::BalanceStatus {
+        mode: v1::BalanceMode::On.into(),
+        every_ms: 300_000,
+        ..Default::default()
+    }
+}
+
 /// A file with these settings, and members written as `n1` or `n1,weight=0`.
 fn file(settings: &str, members: &str) -> RingFile {
     let entry = |member: &str| match member.split_once(',') {
@@ -81,8 +89,9 @@ fn needs(flags: &str, difference: &Difference) -> String {
 
 #[test]
 fn a_printed_ring_file_matches_its_ring() {
-    let variants: [fn(&mut v1::RingStatus); 7] = [
+    let variants: [fn(&mut v1::RingStatus); 8] = [
         |_| {},
+        |ring| ring.balance = Some(balancing()),
         |ring| ring.founded = false,
         |ring| (ring.layout, ring.tokens) = ("tokens".to_owned(), Some(64)),
         |ring| (ring.layout, ring.seed) = ("rendezvous".to_owned(), u64::MAX),
@@ -160,6 +169,36 @@ fn omitted_settings_and_members_are_left_alone() {
 }
 
 #[test]
+fn a_file_sets_the_balancers_mode_and_round_and_keeps_the_one_it_omits() {
+    for (settings, balance, expected) in [
+        ("balance = 'off'\nbalance_every = '1m'", None, None),
+        ("balance = 'on'", None, Some((Mode::On, 60_000))),
+        ("balance = 'on'", Some(balancing()), None),
+        (
+            "balance = 'off'",
+            Some(balancing()),
+            Some((Mode::Off, 300_000)),
+        ),
+        (
+            "balance_every = '2s'",
+            Some(balancing()),
+            Some((Mode::On, 2_000)),
+        ),
+    ] {
+        let ring = v1::RingStatus {
+            balance,
+            ..status()
+        };
+        let found = difference(settings, "", ring).expect(settings);
+        assert_eq!(found.balance, expected.map(|(mode, ms)| (mode, Time(ms))));
+        assert_eq!(check_level(&found, 2).is_ok(), expected.is_none());
+    }
+    let exclusive = file("exclusive = true\nbalance = 'suggest'", "");
+    let (_, created) = creation(&exclusive, false).expect("valid");
+    assert_eq!(created.balance, Some((Mode::Suggest, Time(60_000))));
+}
+
+#[test]
 fn changes_are_ordered_so_that_each_is_valid_after_the_earlier_ones() {
     let members = "n1,weight=0 n2,weight=50 n3,zone='z1' n4 n7,weight=200 n8 n9";
     assert_eq!(
@@ -229,6 +268,13 @@ fn a_file_that_cannot_be_applied_is_rejected_with_a_next_step() {
         ("seed = 7", "", Kind::Refused, "convert RING --seed 7"),
         ("slot_bits = 15", "", Kind::Refused, "--double"),
         ("tokens = 8", "", Kind::Usage, "slots layout has none"),
+        ("balance = 'on'\nrf = 1", "", Kind::Refused, "rf above 1"),
+        (
+            "balance = 'on'\nlayout = 'tokens'",
+            "",
+            Kind::Refused,
+            "slots layout, not tokens",
+        ),
         ("rf = 8", "", Kind::Usage, "rf must be 1 to 7"),
         ("suspect_after = '1m'", "", Kind::Usage, "down_after is 10s"),
         ("auto_remove = '1m'", "", Kind::Usage, "at least 10m"),

@@ -83,6 +83,10 @@ fn stuck(check: &mut Check, ring: &RingView, age: Duration) {
                  `annulus node abort RING {id}`"
             ),
         ),
+        None if ring.is_balancing() => (
+            "load balancing".to_owned(),
+            "resolve what `annulus status RING` shows".to_owned(),
+        ),
         None => (
             "slot movement".to_owned(),
             "resolve what `annulus status RING` shows".to_owned(),

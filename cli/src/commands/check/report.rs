@@ -21,6 +21,8 @@ const LISTED: usize = 10;
 #[serde(rename_all = "snake_case")]
 pub enum Status {
     Skipped,
+    /// Advice about a healthy cluster. It ranks below `Ok`, so it changes no outcome or exit code.
+    Notice,
     Ok,
     Warning,
     Critical,
@@ -30,6 +32,7 @@ impl Status {
     fn label(self) -> &'static str {
         match self {
             Self::Skipped => "skipped",
+            Self::Notice => "NOTICE",
             Self::Ok => "ok",
             Self::Warning => "WARNING",
             Self::Critical => "CRITICAL",
@@ -154,7 +157,7 @@ impl Report {
             }
         }
         findings.sort_by_key(|finding| Reverse(finding.severity));
-        let status = findings.first().map_or(Status::Ok, |worst| worst.severity);
+        let status = (findings.iter()).fold(Status::Ok, |worst, one| worst.max(one.severity));
         Self {
             status,
             checks,
@@ -184,6 +187,15 @@ impl Render for Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_notice_is_listed_but_leaves_the_cluster_healthy() {
+        let mut check = Check::new("test", "");
+        check.add(Status::Notice, "a", None, "", "");
+        let report = Report::new([check]);
+        assert_eq!(report.findings.len(), 1);
+        assert_eq!([report.status, report.checks[0].status], [Status::Ok; 2]);
+    }
 
     #[test]
     fn findings_are_bounded_printable_and_sorted_by_severity() {

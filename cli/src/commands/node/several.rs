@@ -189,7 +189,7 @@ async fn after_rollback(admin: &AdminClient, name: &RingName) -> Result<RingView
     let mut announced = false;
     loop {
         let view = ring_view(admin, name).await?;
-        let step = view.transition.as_ref().map(|transition| transition.step);
+        let step = view.change_transition().map(|transition| transition.step);
         if step != Some(Step::FlippingBack as u32) {
             return Ok(view);
         }

@@ -44,7 +44,7 @@ pub struct Submitted {
 /// Requests the changes that `derive` returns for the ring's current state.
 ///
 /// A plan needs an idle ring, so this waits for one and calls `derive` again. With `detach` it fails
-/// instead of waiting for a transition. Changes that cannot share the plan's transition are queued
+/// instead of waiting for another change. Changes that cannot share the plan's transition are queued
 /// behind it. `accept` lets new members delete keys that the ring did not write.
 pub async fn submit(
     global: &Global,
@@ -77,7 +77,7 @@ pub async fn submit(
                 "retry without --detach to wait; `annulus status RING` shows what is running",
             ));
         }
-        if moves_data(&ring) || ring.view.batches > 0 {
+        if is_busy(&ring) {
             wait_until_idle(global, admin, name, ring).await?;
             continue;
         }
@@ -139,10 +139,16 @@ fn is_among(error: &AdminError, reasons: &[&str]) -> bool {
     matches!(error, AdminError::Refused { name, .. } if reasons.contains(&name.as_str()))
 }
 
+/// Whether an operator's change is queued or running.
 fn moves_data(ring: &Projection) -> bool {
     let view = &ring.view;
-    let runs = view.transition.is_some() || view.transitions_left.is_some();
+    let runs = view.change_transition().is_some() || view.transitions_left.is_some();
     view.founded && (runs || ring.open_changes().next().is_some())
+}
+
+/// Whether the servers would reject a plan, because slots are moving for any reason.
+fn is_busy(ring: &Projection) -> bool {
+    moves_data(ring) || ring.view.batches > 0 || ring.view.is_balancing()
 }
 
 /// Waits for the open changes, or else until no transition or handover runs.
@@ -163,7 +169,7 @@ async fn wait_until_idle(
         tokio::time::sleep(QUIET_PERIOD).await;
         ring = Projection::read(admin, name).await?;
         let view = &ring.view;
-        let is_idle = !moves_data(&ring) && view.batches == 0 && view.layout_epoch == before;
+        let is_idle = !is_busy(&ring) && view.layout_epoch == before;
         if is_idle || view.paused.is_some() || ring.open_changes().next().is_some() {
             return Ok(());
         }

@@ -172,7 +172,7 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             same(format!("already ended: {node} is not in maintenance"), None)
         }
         (NodeCommand::Settle { .. }, "NothingToSettle")
-            if view.transition.is_none() && !changes(view).any(ChangeView::is_open) =>
+            if view.change_transition().is_none() && !changes(view).any(ChangeView::is_open) =>
         {
             same("nothing to settle: every change has already ended", None)
         }

@@ -86,6 +86,8 @@ pub struct TransitionView {
     pub waiting_for: Vec<String>,
     /// The IDs of the changes that the transition carries out.
     pub changes: Vec<Wide>,
+    /// Whether the load balancer started it. It then has no changes, and yields to any that is queued.
+    pub balances: bool,
 }
 
 impl TransitionView {
@@ -102,8 +104,9 @@ impl TransitionView {
     #[must_use]
     pub fn sentence(&self) -> String {
         format!(
-            "{} at step {} {}: {} slot(s) change, copied {}/{}, verified {}/{}",
+            "{}{} at step {} {}: {} slot(s) change, copied {}/{}, verified {}/{}",
             self.id,
+            if self.balances { " (balancing)" } else { "" },
             self.step,
             self.step_name,
             self.changed_ranges,

@@ -7,8 +7,8 @@ use annulus_ring::{NodeId, Strategy};
 use serde::Serialize;
 
 use super::{
-    BatchView, ChangeView, ConditionView, NodeView, RepartitionView, RingSkewView, TransitionView,
-    nodes_by_state, write_changes, write_nodes,
+    BalanceView, BatchView, ChangeView, ConditionView, NodeView, RepartitionView, RingSkewView,
+    TransitionView, nodes_by_state, write_changes, write_nodes,
 };
 use crate::output::{
     load,
@@ -107,6 +107,8 @@ pub struct RingView {
     pub degraded_ranges: Option<u32>,
     /// How uneven the load is. Leader only.
     pub skew: RingSkewView,
+    /// The load balancer. Absent from a server that predates it.
+    pub balance: Option<BalanceView>,
     /// The number of retained replicas.
     pub retained_copies: u32,
     /// The ring's problems and what it is waiting for. Leader only.
@@ -178,6 +180,18 @@ impl RingView {
         } else {
             &self.kind
         }
+    }
+
+    /// Whether the running transition is the load balancer's.
+    #[must_use]
+    pub fn is_balancing(&self) -> bool {
+        self.transition.as_ref().is_some_and(|one| one.balances)
+    }
+
+    /// The running transition, unless it is the load balancer's.
+    #[must_use]
+    pub fn change_transition(&self) -> Option<&TransitionView> {
+        self.transition.as_ref().filter(|one| !one.balances)
     }
 
     /// Returns the change with this ID.
@@ -296,6 +310,9 @@ impl RingView {
             )?;
         }
         load::write_summary(out, "  ", &self.nodes, &self.skew)?;
+        if let Some(balance) = self.balance.as_ref().filter(|one| !one.is_off()) {
+            writeln!(out, "  balance     {}", balance.sentence())?;
+        }
         tls::write_nodes(out, &self.nodes)?;
         writeln!(out, "  epochs      nodes: {}", by_epoch(&self.nodes_at))?;
         let watchers = by_epoch(&self.watchers_at);
@@ -392,6 +409,9 @@ impl Render for RingView {
         if let Some(window_ms) = self.safety_window_ms {
             writeln!(out, "  isolation   safety window {}", span(window_ms.0))?;
         }
+        if let Some(balance) = self.balance.as_ref().filter(|one| one.is_off()) {
+            writeln!(out, "  balance     {}", balance.sentence())?;
+        }
         if !self.changes.is_empty() {
             writeln!(out)?;
             write_changes(out, &self.changes)?;
@@ -403,7 +423,39 @@ impl Render for RingView {
 
 #[cfg(test)]
 mod tests {
+    use annulus_proto::v1;
+
     use super::*;
+
+    #[test]
+    fn status_shows_the_balancer_and_marks_its_transition() {
+        let ring = RingView::from(v1::RingStatus {
+            transition: Some(v1::TransitionStatus {
+                id: 4,
+                step: 3,
+                balances: true,
+                ..Default::default()
+            }),
+            balance: Some(v1::BalanceStatus {
+                mode: v1::BalanceMode::On.into(),
+                every_ms: 90_000,
+                state: "moving".to_owned(),
+                reason: "why".to_owned(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        assert!(ring.is_balancing() && ring.change_transition().is_none());
+        let mut out = Vec::new();
+        ring.screen(&mut out).expect("memory");
+        let text = String::from_utf8(out).expect("text");
+        for part in [
+            "transition  4 (balancing) at step 3",
+            "balance     on, every 1m 30s  moving: why\n",
+        ] {
+            assert!(text.contains(part), "{part} is missing in\n{text}");
+        }
+    }
 
     #[test]
     fn status_shows_what_a_transition_waits_for() {
@@ -423,6 +475,7 @@ mod tests {
                 idle_ms: None,
                 waiting_for: vec!["n7 to copy 28 ranges".to_owned()],
                 changes: vec![Wide(1)],
+                balances: false,
             }),
             ..RingView::default()
         };
