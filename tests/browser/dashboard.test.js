@@ -200,6 +200,37 @@ test('the dashboard', async (t) => {
     await page.unrouteAll({ behavior: 'wait' });
   });
 
+  await step('shows the balancer, and the load of 120 nodes over time', async () => {
+    await open('Load');
+    await cluster.run('ring balance users suggest --every 1h');
+    await shows(card('Balancer'), 'a round every 1 h');
+    const status = await (await fetch(`${url}api/cluster`)).json();
+    const balance = await (await fetch(`${url}api/rings/users/balance`)).json();
+    await cluster.run('ring balance users off');
+
+    const [ring] = status.data.rings;
+    const names = Array.from({ length: 120 }, (_, n) => `m${n}`);
+    ring.nodes = names.map((node, n) => ({ ...ring.nodes[0], node, load: { requests_per_second: n, hot_ranges: [] } }));
+    Object.assign(balance.data, {
+      reason: MARKUP,
+      nodes: names.map((node, load) => ({ node, load, expected_load: 60, share: 60, slow: false })),
+      moves: names.map((from, slot) => ({ slot, from, to: 'm0', load: slot })),
+    });
+    await page.route('**/api/cluster', (route) => route.fulfill({ json: status }));
+    await page.route('**/api/rings/users/balance', (route) => route.fulfill({ json: balance }));
+    // A new page takes its first sample at once.
+    await page.reload();
+    const load = card('Requests per second');
+    await shows(load, 'm119 (busiest)');
+    assert.equal(await load.getByRole('img').locator('[data-node]').count(), 120);
+    await load.getByRole('img').press('ArrowRight');
+    await shows(load, 'm0 (selected)');
+    await shows(card('Balancer'), MARKUP);
+    await shows(card('Suggested moves').locator('tbody tr').first(), 'm119');
+    await page.unrouteAll({ behavior: 'wait' });
+    await open('Overview');
+  });
+
   await step('says that its data is stale without a quorum or without its server', async () => {
     const server = (/** @type {number} */ id) => card('Servers').getByRole('row').nth(id);
     await Promise.all([cluster.kill('s1'), cluster.kill('s2')]);

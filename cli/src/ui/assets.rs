@@ -9,6 +9,7 @@ macro_rules! embed {
 const FILES: &[(&str, &str)] = embed![
     "api.js",
     "app.js",
+    "balance.js",
     "changes.js",
     "clients.js",
     "dom.js",
@@ -17,6 +18,7 @@ const FILES: &[(&str, &str)] = embed![
     "history.js",
     "icon.svg",
     "index.html",
+    "load.js",
     "lookup.js",
     "nodes.js",
     "plans.js",

@@ -24,6 +24,7 @@ pub enum RingQuery {
     History,
     Audit,
     Watchers,
+    Balance,
 }
 
 /// Why a path is not a query.
@@ -39,7 +40,9 @@ impl Query {
         match self {
             // The health check is expensive, because it probes every node.
             Self::Check => Duration::from_secs(5),
-            Self::Ring(_, RingQuery::Plan(_) | RingQuery::Watchers) => Duration::from_secs(2),
+            Self::Ring(_, RingQuery::Plan(_) | RingQuery::Watchers | RingQuery::Balance) => {
+                Duration::from_secs(2)
+            }
             // Just under the page's polling interval.
             _ => Duration::from_millis(800),
         }
@@ -67,6 +70,7 @@ impl FromStr for Query {
             ["history"] => RingQuery::History,
             ["audit"] => RingQuery::Audit,
             ["watchers"] => RingQuery::Watchers,
+            ["balance"] => RingQuery::Balance,
             _ => return Err(BadQuery::NotFound),
         };
         Ok(Self::Ring(ring, query))

@@ -29,7 +29,10 @@ use crate::{
     },
     exit::{Failure, Kind, Result},
     input::Global,
-    output::{hints, views::ClusterView},
+    output::{
+        hints,
+        views::{BalanceView, ClusterView},
+    },
 };
 
 const AUDIT_RECORDS: u32 = 100;
@@ -183,6 +186,14 @@ impl Source {
                 };
                 let records = admin.list_audit(request).await?.records;
                 encode(records.into_iter().map(Record::from).collect::<Vec<_>>())
+            }
+            RingQuery::Balance => {
+                let status = if matches!(read, Read::Local) {
+                    admin.ring(name, read).await?.balance.unwrap_or_default()
+                } else {
+                    admin.balance(name).await?
+                };
+                encode(BalanceView::new(name.as_str(), status))
             }
             RingQuery::Watchers => {
                 let servers = admin.cluster_status(read).await?.servers;

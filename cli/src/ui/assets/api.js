@@ -23,7 +23,7 @@ export const ringPath = (ring, ...parts) => ['rings', ring.ring, ...parts].map(e
  * @param {object} [options]
  * @param {number} [options.maxAge] Milliseconds after which the data is stale.
  * @param {(data: T) => boolean} [options.isCurrent] Suspends polling while it returns true.
- * @returns {Resource<T>}
+ * @returns {Resource<T> & { updated: number }}
  */
 export function read(path, { maxAge = 10_000, isCurrent } = {}) {
   used.add(path);
@@ -38,7 +38,7 @@ export function read(path, { maxAge = 10_000, isCurrent } = {}) {
   return entry;
 }
 
-/** @type {() => Resource<Cluster>} */
+/** @type {() => Resource<Cluster> & { updated: number }} */
 export const readCluster = () => read('cluster', { maxAge: 5000 });
 
 /** @type {(path: string, entry: Entry) => Promise<void>} */

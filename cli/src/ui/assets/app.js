@@ -4,12 +4,14 @@
 /** @import { Cluster, Ring } from './types.js' */
 
 import { readCluster, staleness, startPolling, track } from './api.js';
+import { balanceCards } from './balance.js';
 import { changesCard } from './changes.js';
 import { clientsPage } from './clients.js';
 import { badge, card, h, note, patch, placeholder, prose, select } from './dom.js';
 import { duration } from './format.js';
 import { healthCard, serversCard, summary } from './health.js';
 import { historyPage } from './history.js';
+import { loadCard, recordLoad } from './load.js';
 import { lookup } from './lookup.js';
 import { nodesCard } from './nodes.js';
 import { plansPage } from './plans.js';
@@ -33,6 +35,7 @@ const overviewPage = (view, ring, cluster) => [
 /** @type {{ id: string, title: string, render: Page }[]} */
 const PAGES = [
   { id: 'overview', title: 'Overview', render: overviewPage },
+  { id: 'load', title: 'Load', render: (view, ring) => [loadCard(view, ring), ...balanceCards(view, ring)] },
   { id: 'plans', title: 'Plans', render: plansPage },
   { id: 'history', title: 'History', render: historyPage },
   { id: 'clients', title: 'Clients', render: clientsPage },
@@ -47,6 +50,7 @@ function content() {
   const resource = readCluster();
   const cluster = resource.data;
   if (!cluster) return { rings: [], cards: [placeholder(resource), healthCard(view)], state: 'connecting' };
+  if (!resource.error) recordLoad(cluster, resource.updated);
   const rings = cluster.rings.map(({ ring }) => ring);
   // Pinned, so that creating another ring does not switch the page to it.
   if (!view.get('ring') && rings.length > 0) view.set('ring', rings[0]);

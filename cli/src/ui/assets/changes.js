@@ -43,6 +43,7 @@ function transitionPanel(view, ring, transition) {
   return h(
     'div',
     { class: 'stack' },
+    transition.balances && h('h3', {}, `balancing load: ${plural(transition.changed_ranges, 'slot')}`),
     lifecycle(transition.step === ROLLING_BACK ? STEPS.with(-1, 'Rolling back') : STEPS, transition.step),
     h(
       'dl',

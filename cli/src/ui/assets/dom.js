@@ -70,7 +70,7 @@ export const stat = (label, value, detail) =>
   h('div', {}, h('dt', {}, label), h('dd', { class: 'value' }, value), h('dd', { class: 'muted' }, detail));
 
 const TONES = Object.entries({
-  ok: ['ok', 'healthy', 'live', 'active', 'done', 'applied', 'committed', 'current'],
+  ok: ['ok', 'healthy', 'live', 'active', 'done', 'applied', 'committed', 'current', 'balanced'],
   warning: [
     'warning',
     'suspect',
@@ -82,9 +82,11 @@ const TONES = Object.entries({
     'slow',
     'lagging',
     'aborted',
+    'limited',
+    'unsupported',
   ],
   critical: ['critical', 'down', 'diverged', 'refused', 'rejected'],
-  info: ['running', 'joining', 'copying', 'catching_up', 'draining', 'open'],
+  info: ['running', 'joining', 'copying', 'catching_up', 'draining', 'open', 'moving', 'suggesting'],
 });
 
 /** @param {string} state */

@@ -13,6 +13,7 @@ const optional = (format) => (figure) => (figure == null ? UNKNOWN : format(Numb
 export const count = optional((value) => integer.format(value));
 export const rate = optional((value) => (value > 0 && value < 10 ? value.toFixed(1) : integer.format(value)));
 export const percent = optional((fraction) => `${(fraction * 100).toFixed(fraction > 0 && fraction < 0.02 ? 2 : 1)}%`);
+export const ratio = optional((value) => value.toFixed(2));
 export const time = optional((ms) => timestamp.format(ms));
 
 /** Uses the same units and rounding as the CLI. */

@@ -9,7 +9,7 @@ import { MEASURES, nodeState } from './nodes.js';
 import { paginate, table } from './table.js';
 
 /** @type {Record<string, string>} */
-const VERDICTS = { ok: 'Healthy', warning: 'Warning', critical: 'Critical' };
+const VERDICTS = { ok: 'Healthy', notice: 'Notice', warning: 'Warning', critical: 'Critical' };
 
 /** @type {Record<string, string>} */
 const SERVER_STATES = {

@@ -35,6 +35,15 @@ function rank(node) {
   return node.state === 'active' ? 2 : 1;
 }
 
+/**
+ * A node's name, as a button that selects it.
+ * @type {(view: URLSearchParams, node: string) => Element}
+ */
+export function nodeButton(view, node) {
+  const selected = node === view.get('node');
+  return button('node', selected ? '' : node, node, { 'aria-pressed': String(selected) });
+}
+
 /** @param {RingNode} node */
 function stateCell(node) {
   const state = nodeState(node);
@@ -71,14 +80,9 @@ export function nodesCard(view, ring) {
       cell: (node) => (value(node) < 0 ? UNKNOWN : bar(format(value(node)), value(node), max)),
     };
   };
-  /** @param {RingNode} row */
-  const nameCell = ({ node }) => {
-    const selected = node === view.get('node');
-    return button('node', selected ? '' : node, node, { 'aria-pressed': String(selected) });
-  };
   /** @type {Column<RingNode>[]} */
   const columns = [
-    { title: 'Node', sort: (node) => node.node, cell: nameCell },
+    { title: 'Node', sort: (node) => node.node, cell: ({ node }) => nodeButton(view, node) },
     { title: 'Zone', sort: (node) => node.zone, cell: (node) => h('span', { class: 'nowrap' }, node.zone) },
     { title: 'State', sort: nodeState, cell: stateCell },
     { title: 'Endpoint', cell: (node) => h('span', { class: 'muted' }, node.endpoint) },

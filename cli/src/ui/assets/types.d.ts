@@ -44,6 +44,39 @@ export interface Ring {
   wave: { owner: string; successor: string; ranges: number } | null;
   progress: { bytes_per_second: number | null; copies_per_second: number | null; eta_ms: number | null } | null;
   skew: Record<'keys' | 'bytes' | 'requests', { max_over_mean: number; cv: number } | null>;
+  balance: Balance | null;
+}
+
+export interface Balance {
+  mode: string;
+  every_ms: string;
+  state: string;
+  reason: string;
+  state_ms: string;
+  skew: number | null;
+  expected_skew: number | null;
+  bound: number | null;
+  nodes: BalanceNode[];
+  moves: { slot: number; from: string; to: string; load: number }[];
+  rounds: BalanceRound[];
+}
+
+export interface BalanceNode {
+  node: string;
+  load: number;
+  expected_load: number;
+  share: number;
+  slow: boolean;
+}
+
+export interface BalanceRound {
+  id: string;
+  at_ms: string;
+  skew: number;
+  expected_skew: number;
+  planned: number;
+  moved: number;
+  transfers: { from: string; to: string; from_ratio: number; to_ratio: number; slots: number[] }[];
 }
 
 export interface Repartition {
@@ -96,6 +129,7 @@ export interface Transition {
   copied_bytes: string;
   waiting_for: string[];
   changes: string[];
+  balances: boolean;
 }
 
 export interface Report {
