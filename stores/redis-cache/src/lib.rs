@@ -26,6 +26,7 @@ pub mod store;
 
 mod entry;
 mod fence;
+mod load;
 mod problems;
 mod request;
 mod server;

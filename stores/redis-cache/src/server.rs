@@ -1,7 +1,10 @@
 //! One Redis-protocol server: its connections, and the commands that need no epoch check. Calls block.
 
 use std::{
-    sync::Mutex,
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -15,6 +18,7 @@ use tracing::warn;
 
 use crate::{
     fence::COPY_KEY,
+    load::Tally,
     lock,
     session::{Identity, Session},
     tls::RedisTls,
@@ -81,6 +85,9 @@ pub(crate) struct Server {
     client: Mutex<Client>,
     idle: Mutex<Vec<Session>>,
     history: Mutex<History>,
+    tally: Mutex<Tally>,
+    /// Script calls that moved entries, which are not client load.
+    transfer_calls: AtomicU64,
 }
 
 #[derive(Default)]
@@ -135,10 +142,13 @@ impl Server {
             client: Mutex::new(client),
             idle: Mutex::default(),
             history: Mutex::default(),
+            tally: Mutex::default(),
+            transfer_calls: AtomicU64::new(0),
         })
     }
 
-    fn connect(&self) -> RedisResult<Session> {
+    /// Opens a connection outside the pool.
+    pub(crate) fn connect(&self) -> RedisResult<Session> {
         let connect = |client: &Client| client.get_connection_with_timeout(TIMEOUT);
         let renewed = self.tls.client(self.info.clone()).and_then(|client| {
             let connection = connect(&client)?;
@@ -200,6 +210,19 @@ impl Server {
     pub(crate) fn has_fallen_back(&self) -> bool {
         let fell_back = lock(&self.history).fell_back;
         fell_back.is_some_and(|at| at.elapsed() < FALLBACK_DURATION)
+    }
+
+    pub(crate) fn tally(&self) -> MutexGuard<'_, Tally> {
+        lock(&self.tally)
+    }
+
+    pub(crate) fn count_transfer_calls(&self, calls: usize) {
+        self.transfer_calls
+            .fetch_add(calls as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_transfer_calls(&self) -> u64 {
+        self.transfer_calls.swap(0, Ordering::Relaxed)
     }
 
     /// The URL, without credentials.

@@ -4,6 +4,10 @@ use std::time::{Duration, Instant};
 
 use redis::{Cmd, Connection, ErrorKind, FromRedisValue as _, InfoDict, RedisResult, Value, cmd};
 
+use crate::load::CHANNEL;
+
+/// How long a connection sends no load reports after an ACL denied one.
+const DENIED_PAUSE: Duration = Duration::from_secs(60);
 /// A request on a connection whose last check is this old also checks the server's role.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -35,6 +39,9 @@ pub(crate) struct Session {
     pub connection: Connection,
     /// With the time of its last check.
     identity: Option<(Identity, Instant)>,
+    /// A load report for the next pipeline.
+    report: Option<Cmd>,
+    report_denied: Option<Instant>,
 }
 
 impl Session {
@@ -42,27 +49,47 @@ impl Session {
         Self {
             connection,
             identity: None,
+            report: None,
+            report_denied: None,
+        }
+    }
+
+    /// Publishes `report` at the start of the next pipeline, where its reply cannot hold up the others.
+    pub(crate) fn attach(&mut self, report: Option<&str>) {
+        if let Some(report) = report
+            && self
+                .report_denied
+                .is_none_or(|at| at.elapsed() >= DENIED_PAUSE)
+        {
+            self.report = Some(cmd("PUBLISH").arg((CHANNEL, report)).take());
         }
     }
 
     /// Sends `commands` at once, and returns their replies, including errors. Unlike
     /// [`redis::Pipeline`], it does not wait out the timeout again for each missing reply.
     pub(crate) fn pipeline(&mut self, commands: &[Cmd]) -> RedisResult<Vec<Value>> {
-        let mut packed = Vec::new();
-        for command in commands {
+        let (mut packed, report) = (Vec::new(), self.report.take());
+        for command in report.iter().chain(commands) {
             command.write_packed_command(&mut packed);
         }
         if !packed.is_empty() {
             self.connection.send_packed_command(&packed)?;
         }
-        let mut replies = Vec::with_capacity(commands.len());
-        while replies.len() < commands.len() {
+        if report.is_some()
+            && matches!(self.reply()?, Value::ServerError(error) if error.code() == "NOPERM")
+        {
+            self.report_denied = Some(Instant::now());
+        }
+        commands.iter().map(|_| self.reply()).collect()
+    }
+
+    fn reply(&mut self) -> RedisResult<Value> {
+        loop {
             match self.connection.recv_response()? {
                 Value::Push { .. } => {}
-                reply => replies.push(reply),
+                reply => return Ok(reply),
             }
         }
-        Ok(replies)
     }
 
     /// Asks the server unless its identity is known. `None` for a replica.

@@ -1,5 +1,4 @@
-//! Load figures from `INFO`. There are none per slot: counting requests in the Lua script would turn
-//! every read into a write.
+//! Load figures from `INFO`. Those per slot come from the clients, in the `load` module.
 
 use annulus_agent::Usage;
 use redis::{ConnectionLike as _, InfoDict, cmd};
@@ -11,6 +10,11 @@ use crate::{
 
 impl Server {
     pub(crate) fn usage(&self) -> Result<Usage, ServerError> {
+        self.usage_and_calls().map(|(usage, _)| usage)
+    }
+
+    /// Also returns the running total of requests to all of the server's databases.
+    pub(crate) fn usage_and_calls(&self) -> Result<(Usage, Option<u64>), ServerError> {
         self.with("read its load", |connection| {
             let info: InfoDict = cmd("INFO").arg("all").query(connection)?;
             let reserved: u64 = cmd("EXISTS").arg((FENCE_KEY, COPY_KEY)).query(connection)?;
@@ -24,11 +28,12 @@ impl Server {
                 .iter()
                 .map(|name| count(&info, name, "calls="))
                 .sum();
-            Ok(Usage::new(
+            let usage = Usage::new(
                 count(&info, &database, "keys=").map(|keys| keys.saturating_sub(reserved)),
                 info.get("used_memory_dataset").filter(|_| is_dedicated),
                 requests.filter(|_| is_dedicated),
-            ))
+            );
+            Ok((usage, requests))
         })
     }
 }

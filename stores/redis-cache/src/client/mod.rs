@@ -91,6 +91,7 @@ pub struct CacheClient {
     url: String,
     tls: RedisTls,
     timeout: Duration,
+    reports_load: bool,
 }
 
 impl std::fmt::Debug for CacheClient {
@@ -137,6 +138,7 @@ impl CacheClient {
             url: url.to_owned(),
             tls,
             timeout: TIMEOUT,
+            reports_load: true,
         })
     }
 
@@ -145,6 +147,15 @@ impl CacheClient {
     #[must_use]
     pub fn retry_for(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
+        self
+    }
+
+    /// Sets whether the client tells the agents which slots it uses; the default is true. Agents need
+    /// that to name hot slots, and the balancer to move them. It adds one `PUBLISH` to a request's
+    /// pipeline for each server and second, or 500 keys.
+    #[must_use]
+    pub fn report_load(mut self, enabled: bool) -> Self {
+        self.reports_load = enabled;
         self
     }
 
@@ -299,7 +310,7 @@ impl CacheClient {
         let (mut unready, mut failure) = (false, None);
         for &node in up.chain(down_owner) {
             let server = self.server(lookup, node)?;
-            let server = stamped(&server, lookup, node);
+            let server = self.stamped(&server, lookup, node);
             match server.get(keys, is_down(lookup, node)) {
                 Ok(values) => {
                     let hits = keys
@@ -335,7 +346,7 @@ impl CacheClient {
         }
         for (node, keys) in incoming {
             if let Ok(to) = self.server(lookup, node)
-                && let Err(error) = copy_missing(from, stamped(&to, lookup, node), &keys)
+                && let Err(error) = copy_missing(from, self.stamped(&to, lookup, node), &keys)
             {
                 tracing::debug!(%error, "cannot write an entry to an incoming replica");
             }
@@ -367,10 +378,11 @@ impl CacheClient {
         published.insert(address.clone(), server.clone());
         Ok(server)
     }
-}
 
-fn stamped<'a>(server: &'a Server, lookup: &'a Lookup, node: Handle) -> Stamped<'a> {
-    server.at(lookup).of(member(lookup, node))
+    fn stamped<'a>(&self, server: &'a Server, lookup: &'a Lookup, node: Handle) -> Stamped<'a> {
+        let server = server.at(lookup).of(member(lookup, node));
+        server.reporting(self.reports_load)
+    }
 }
 
 fn copy_missing(from: Stamped<'_>, to: Stamped<'_>, keys: &[&[u8]]) -> Result<(), Rejected> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_client::LookupError;
 use annulus_ring::{Handle, Lookup};
 
-use super::{BATCH, CacheClient, CacheError, check_key, explain, is_down, stamped};
+use super::{BATCH, CacheClient, CacheError, check_key, explain, is_down};
 use crate::request::{Request, Write, Written};
 
 /// A pipeline ends once its keys and values reach this size.
@@ -123,8 +123,9 @@ impl CacheClient {
         for (&node, requests) in requests {
             for batch in batches(requests) {
                 let replies = self.server(lookup, node).and_then(|server| {
-                    let replies =
-                        stamped(&server, lookup, node).write(batch, is_down(lookup, node));
+                    let replies = self
+                        .stamped(&server, lookup, node)
+                        .write(batch, is_down(lookup, node));
                     replies.map_err(|rejected| explain(lookup, node, rejected))
                 });
                 let replies = match replies {

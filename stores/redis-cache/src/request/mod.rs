@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use annulus_ring::{Lookup, Member};
+use annulus_ring::{Lookup, Member, Slot};
 use bytes::Bytes;
 use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, Script, ToRedisArgs, Value, cmd};
 
@@ -102,6 +102,7 @@ pub(crate) struct Stamped<'a> {
     server: &'a Server,
     lookup: &'a Lookup,
     node: Option<&'a Member>,
+    reports_load: bool,
 }
 
 impl Server {
@@ -110,6 +111,7 @@ impl Server {
             server: self,
             lookup,
             node: None,
+            reports_load: false,
         }
     }
 }
@@ -119,6 +121,14 @@ impl<'a> Stamped<'a> {
     pub(crate) fn of(self, node: &'a Member) -> Self {
         Self {
             node: Some(node),
+            ..self
+        }
+    }
+
+    /// Sets whether the requests are reported as load of the node that [`Self::of`] names.
+    pub(crate) fn reporting(self, reports_load: bool) -> Self {
+        Self {
+            reports_load,
             ..self
         }
     }
@@ -153,7 +163,13 @@ impl<'a> Stamped<'a> {
             Some(Write::Delete) => "delete a key",
             _ => "set a key",
         };
+        // A write to several servers stays on each of them after a handover.
+        let slots = requests
+            .iter()
+            .map(|request| (request.order == "only").then(|| self.lookup.slot(request.key)));
+        let report = self.count(requests.len(), slots);
         let replies = self.server.once(doing, |session| {
+            session.attach(report.as_deref());
             scripted(session, Session::refreshed, &|identity| {
                 Vec::from_iter(requests.iter().map(|request| command(identity, request)))
             })
@@ -174,7 +190,8 @@ impl<'a> Stamped<'a> {
         const DOING: &str = "dump entries";
         // Otherwise every dumped entry would look recently used. Redis 7.0 rejects the command.
         let no_touch = |state| cmd("CLIENT").arg(("NO-TOUCH", state)).take();
-        let mut replies = self.send(DOING, |identity| {
+        self.server.count_transfer_calls(1);
+        let mut replies = self.send(DOING, None, |identity| {
             let dump = self.command(identity, "dump", keys, (MAX_ENTRY_BYTES, DUMP_BYTES));
             vec![no_touch("ON"), dump, no_touch("OFF")]
         })?;
@@ -212,7 +229,8 @@ impl<'a> Stamped<'a> {
             command.arg(entry.recency.map(Recency::option));
             command
         };
-        let replies = self.send(DOING, |identity| {
+        self.server.count_transfer_calls(entries.len());
+        let replies = self.send(DOING, None, |identity| {
             Vec::from_iter(entries.iter().map(|entry| command(identity, entry)))
         })?;
         let outcome = |reply| {
@@ -236,6 +254,26 @@ impl<'a> Stamped<'a> {
             "{}/{} {} {}",
             snapshot.ring, node.node_id, snapshot.cluster_id, node.incarnation.0
         ))
+    }
+
+    /// Counts calls as load, and returns a report if one is due.
+    fn count(self, calls: usize, keys: impl Iterator<Item = Option<Slot>>) -> Option<String> {
+        if !self.reports_load {
+            return None;
+        }
+        let header = || {
+            let (snapshot, addressee) =
+                (self.lookup.snapshot(), self.addressee().unwrap_or_default());
+            format!("{addressee} {} {}", snapshot.generation.0, snapshot.epoch.0)
+        };
+        self.server.tally().count(header, calls, keys)
+    }
+
+    /// Counts one call that looks up keys in `slots`. Only lookups on the owner follow ownership.
+    fn count_lookup(self, slots: impl Iterator<Item = Slot>) -> Option<String> {
+        let node = self.node?.handle;
+        let is_owner = |slot| self.lookup.read_list(slot).first() == Some(&node);
+        self.count(1, slots.map(|slot| is_owner(slot).then_some(slot)))
     }
 
     /// A script call up to the slots.
@@ -269,7 +307,7 @@ impl<'a> Stamped<'a> {
         command
     }
 
-    /// Runs one operation that is safe to repeat.
+    /// Runs one lookup, which is safe to repeat.
     fn run<T: FromRedisValue>(
         self,
         doing: &'static str,
@@ -278,17 +316,21 @@ impl<'a> Stamped<'a> {
         args: impl ToRedisArgs,
     ) -> Result<Vec<T>, Rejected> {
         let build = |identity: &Identity| vec![self.command(identity, operation, keys, &args)];
-        self.results(doing, self.send(doing, build)?.swap_remove(0))
+        let report = self.count_lookup(keys.iter().map(|key| self.lookup.slot(key)));
+        let mut replies = self.send(doing, report.as_deref(), build)?;
+        self.results(doing, replies.swap_remove(0))
     }
 
     /// Returns one reply for each command.
     fn send(
         self,
         doing: &'static str,
+        report: Option<&str>,
         build: impl Fn(&Identity) -> Vec<Cmd>,
     ) -> Result<Vec<Value>, Rejected> {
         self.server
             .with_session(doing, |session| {
+                session.attach(report);
                 scripted(session, Session::identified, &build)
             })?
             .ok_or_else(|| self.reject(Refusal::Unfenced))

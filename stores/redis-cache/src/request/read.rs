@@ -1,6 +1,7 @@
 //! Reads the fence and the values in one transaction, and checks the fence here. The rules are those of
 //! `lua/fence.lua`, which costs Redis several times the CPU.
 
+use annulus_ring::Slot;
 use redis::{FromRedisValue as _, cmd};
 
 use super::{Refusal, Rejected, Stamped};
@@ -75,9 +76,11 @@ impl Stamped<'_> {
                 cmd("EXEC"),
             ]
         };
-        let replies = self
-            .server
-            .with_session(DOING, |session| session.identified(&transaction))?;
+        let report = self.count_lookup(slots.iter().copied().map(Slot));
+        let replies = self.server.with_session(DOING, |session| {
+            session.attach(report.as_deref());
+            session.identified(&transaction)
+        })?;
         let (identity, mut replies) = replies.ok_or_else(|| self.reject(Refusal::Unfenced))?;
         let executed = replies.pop().and_then(|reply| {
             <(i64, Vec<Option<String>>, Values)>::from_redis_value(reply.extract_error().ok()?).ok()

@@ -9,7 +9,7 @@ use std::{
 };
 
 use annulus_agent::{
-    EpochGuard, Health, NodeView, StoreError, Usage,
+    EpochGuard, Health, NodeView, SlotLoad, StoreError, Usage,
     cache::{CacheStore, Catalog, Entries},
 };
 use annulus_ring::{Endpoint, Epoch, SessionId, Slot, Step};
@@ -19,6 +19,7 @@ use tracing::info;
 use crate::{
     entry::{Entry, Recency},
     fence::{self, Fence, FenceError},
+    load::Collector,
     lock,
     problems::Problems,
     request::Rejected,
@@ -68,6 +69,7 @@ struct Inner {
     /// Read-locked while the entries of unassigned slots are deleted.
     purging: RwLock<()>,
     problems: Mutex<Problems>,
+    collector: Collector,
     service: Option<Endpoint>,
 }
 
@@ -116,6 +118,7 @@ impl RedisStore {
             first_dumps: Mutex::default(),
             purging: RwLock::default(),
             problems: Mutex::default(),
+            collector: Collector::default(),
             service,
         });
         Ok(Self { inner })
@@ -261,6 +264,7 @@ impl CacheStore for RedisStore {
 
     fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
         self.problems().adopt(view);
+        self.inner.collector.adopt(view);
         if view.step() != Some(Step::Copying) {
             lock(&self.inner.first_dumps).clear();
         }
@@ -270,7 +274,14 @@ impl CacheStore for RedisStore {
 
     fn usage(&self) -> Option<Usage> {
         // `health` reports an unreachable server.
-        Some(self.inner.server.usage().unwrap_or_default())
+        let (usage, calls) = self.inner.server.usage_and_calls().unwrap_or_default();
+        // The agent calls this once per sample, and unlike `take_slot_load` it may block.
+        self.inner.collector.collect(&self.inner.server, calls);
+        Some(usage)
+    }
+
+    fn take_slot_load(&self) -> Option<SlotLoad> {
+        Some(self.inner.collector.take())
     }
 
     fn foreign_keys(&self) -> Result<u64, StoreError> {

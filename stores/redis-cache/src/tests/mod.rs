@@ -7,6 +7,7 @@ mod entries;
 mod fence;
 mod health;
 mod interleavings;
+mod load;
 mod node;
 mod reads;
 mod ring;
