@@ -11,6 +11,8 @@ export interface RedisCacheOptions {
   redis?: Pick<RedisOptions, 'username' | 'password' | 'db' | 'tls' | 'family' | 'connectionName'>;
   /** host:port by node ID, overriding the published service addresses. */
   addresses?: Readonly<Record<string, string>>;
+  /** Tells the agents which slots are in use, for hot-slot warnings and the balancer. Default true. */
+  reportLoad?: boolean;
 }
 
 /** Strings are encoded as UTF-8. */

@@ -14,6 +14,8 @@ import { Identity } from './redis-identity.js';
 
 /** The least age at which a connection is replaced, so that stale DNS does not cost one per request. */
 const REDIAL_MS = 1_000;
+/** How long a connection sends no load reports after an ACL denied one. */
+const DENIED_PAUSE_MS = 60_000;
 
 export class Connection {
   #redis;
@@ -31,6 +33,7 @@ export class Connection {
   #opened = performance.now();
   #running = 0;
   #retired = false;
+  #reportsResumeAt = -Infinity;
 
   /** @param {string} address @param {Required<import('../redis.js').RedisCacheOptions>} options */
   constructor(address, options) {
@@ -90,15 +93,16 @@ export class Connection {
    * role has changed. Throws `Unanswered` if writes were sent and timed out; after other errors nothing was written.
    *
    * @param {(identity: Identity) => Command[]} build @param {Deadline} deadline @param {boolean} isWrite
+   * @param {string} [report] A load report to publish on the way.
    */
-  async send(build, deadline, isWrite) {
+  async send(build, deadline, isWrite, report) {
     let sent = false;
     const exchange = async () => {
       const identity = await (this.#identity ??= this.#identify());
       if (identity.fault) throw identity.fault;
       const commands = build(identity);
       if (deadline.leftMs === 0) throw new Error('the deadline has passed');
-      const pending = this.#pipeline(commands, identity, isWrite);
+      const pending = this.#pipeline(commands, identity, isWrite, report);
       sent = true;
       const bounded = this.#bounded(pending);
       bounded.catch(() => {});
@@ -132,9 +136,10 @@ export class Connection {
   /**
    * Writes the commands, and a check of the identity if one is due. The promise never rejects.
    *
-   * @param {Command[]} commands @param {Identity} identity @param {boolean} isWrite @returns {Promise<unknown[]>}
+   * @param {Command[]} commands @param {Identity} identity @param {boolean} isWrite @param {string} [report]
+   * @returns {Promise<unknown[]>}
    */
-  #pipeline(commands, identity, isWrite) {
+  #pipeline(commands, identity, isWrite, report) {
     this.#needOpen();
     /** @param {Error} error */
     const explain = (error) => {
@@ -145,10 +150,19 @@ export class Connection {
     // Concurrent requests share one system call, here and in Redis.
     stream.cork();
     process.nextTick(() => stream.uncork());
+    if (report) this.#publish(report);
     const replies = commands.map(([name, ...args]) => this.#redis.callBuffer(name, args).catch(explain));
     if (identity.claimCheck()) this.#check = this.#recheck(identity);
     // An earlier check that is still running decides these replies too.
     return Promise.all([Promise.all(replies), this.#check]).then(([all]) => all);
+  }
+
+  /** No request waits for the reply. @param {string} report */
+  #publish(report) {
+    if (performance.now() < this.#reportsResumeAt) return;
+    this.#redis.publish('annulus:load', report).catch((error) => {
+      if (isReplyError(error, 'NOPERM')) this.#reportsResumeAt = performance.now() + DENIED_PAUSE_MS;
+    });
   }
 
   /** @param {Identity} identity */

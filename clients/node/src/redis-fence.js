@@ -28,7 +28,7 @@ const HEAD = /^(\S+) (\S+) (\S+ \S+ \d+) (\d+) (\d+) ([01]) ([01])$/;
 const SLOT = /^(\d+) ([01])$/;
 
 /** `RING/NODE CLUSTER INCARNATION`. @param {Table} table @param {Member} member */
-function holderOf({ snapshot }, member) {
+export function holderOf({ snapshot }, member) {
   return `${snapshot.ring}/${member.nodeId} ${snapshot.clusterId} ${member.incarnation}`;
 }
 

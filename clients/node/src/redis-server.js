@@ -3,6 +3,7 @@
 import { Connection } from './redis-connection.js';
 import { CacheError, Unanswered, Unfenced, isReplyError } from './redis-errors.js';
 import { OK, STALE, checkRead, readTransaction, scriptCalls } from './redis-fence.js';
+import { Tally } from './redis-load.js';
 
 /**
  * @import { Member } from '../index.js'
@@ -24,6 +25,7 @@ export class Server {
   #name;
   #address;
   #options;
+  #tally;
   /** @type {Connection | undefined} */
   #connection;
   #closed = false;
@@ -36,6 +38,7 @@ export class Server {
     this.#name = `Redis of ${nodeId} at ${address}`;
     this.#address = address;
     this.#options = options;
+    this.#tally = options.reportLoad ? new Tally() : undefined;
   }
 
   close() {
@@ -62,7 +65,8 @@ export class Server {
     let sent;
     try {
       const connection = this.#connect();
-      sent = await connection.send((identity) => scriptCalls(table, member, identity, requests, load), deadline, isWrite);
+      const report = load ? undefined : this.#tally?.count(table, member, requests);
+      sent = await connection.send((identity) => scriptCalls(table, member, identity, requests, load), deadline, isWrite, report);
     } catch (cause) {
       return Array(requests.length).fill(this.#failure(cause));
     }
@@ -80,7 +84,8 @@ export class Server {
   async #transact(attempt, member, entries) {
     let sent;
     try {
-      sent = await this.#connect().send(() => readTransaction(entries), attempt.deadline, false);
+      const report = this.#tally?.count(attempt.table, member, [{ op: 'get', entries, args: [] }]);
+      sent = await this.#connect().send(() => readTransaction(entries), attempt.deadline, false, report);
     } catch (cause) {
       return this.#failure(cause);
     }

@@ -18,7 +18,7 @@ export { CacheError } from './redis-errors.js';
 const RESERVED = 'annulus:';
 const EMPTY = Buffer.alloc(0);
 /** @type {Required<RedisCacheOptions>} */
-const DEFAULTS = { timeoutMs: 5_000, attemptTimeoutMs: 1_000, redis: {}, addresses: {} };
+const DEFAULTS = { timeoutMs: 5_000, attemptTimeoutMs: 1_000, redis: {}, addresses: {}, reportLoad: true };
 const REDIS_OPTIONS = ['username', 'password', 'db', 'tls', 'family', 'connectionName'];
 
 export class RedisCache {
@@ -136,6 +136,7 @@ function checked(options) {
   const all = withDefaults(DEFAULTS, options);
   needMs('timeoutMs', all.timeoutMs);
   needMs('attemptTimeoutMs', all.attemptTimeoutMs);
+  if (typeof all.reportLoad !== 'boolean') throw new TypeError(`reportLoad: a boolean, not ${typeof all.reportLoad}`);
   const unsupported = Object.keys(all.redis).find((name) => !REDIS_OPTIONS.includes(name));
   if (unsupported) throw new TypeError(`redis.${unsupported} is not supported; use ${REDIS_OPTIONS.join(', ')}`);
   for (const [nodeId, address] of Object.entries(all.addresses)) {

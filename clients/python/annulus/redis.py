@@ -57,9 +57,12 @@ class _Cache:
         driver: type,
         timeout: float,
         addresses: Mapping[str, str] | None,
+        report_load: bool,
         options: dict[str, Any],
     ) -> None:
         check_seconds("timeout", timeout)
+        if not isinstance(report_load, bool):
+            raise TypeError(f"report_load is True or False, not {report_load!r}")
         addresses = dict(addresses or {})
         for node_id, address in addresses.items():
             if not endpoint_is_good(address):
@@ -86,7 +89,7 @@ class _Cache:
         # A write that redis-py replays could land after a later one.
         retry = Retry if driver is redis.Redis else redis.asyncio.retry.Retry
         options["retry"] = retry(NoBackoff(), 0)
-        self._ring = Ring(io, timeout, addresses, options)
+        self._ring = Ring(io, timeout, addresses, options, report_load)
 
     async def _read(self, keys: Iterable[Key]) -> list[Any]:
         names = _cache_keys("get_many", keys)
@@ -119,7 +122,8 @@ class RedisCache(_Cache):
     """Reads and writes through the fence of ``annulus redis serve``. Thread-safe.
 
     ``addresses`` overrides service addresses by node ID. ``options`` go to ``redis.Redis``,
-    for example ``password``, ``ssl`` or ``socket_timeout`` (default 1 s).
+    for example ``password``, ``ssl`` or ``socket_timeout`` (default 1 s). ``report_load``
+    tells the agents which slots are in use, for hot-slot warnings and the balancer.
 
     An operation sends nothing more after ``timeout`` seconds and raises
     ``redis.TimeoutError``. A write that raises may have been applied, or may still be.
@@ -131,10 +135,11 @@ class RedisCache(_Cache):
         *,
         timeout: float = 5.0,
         addresses: Mapping[str, str] | None = None,
+        report_load: bool = True,
         **options: Any,
     ) -> None:
         io = BlockingIo(require_sync(client, "RedisCache"))
-        super().__init__(io, redis.Redis, timeout, addresses, options)
+        super().__init__(io, redis.Redis, timeout, addresses, report_load, options)
 
     def __enter__(self) -> Self:
         """Returns the cache, which is closed on exit."""
@@ -215,10 +220,13 @@ class AsyncRedisCache(_Cache):
         *,
         timeout: float = 5.0,
         addresses: Mapping[str, str] | None = None,
+        report_load: bool = True,
         **options: Any,
     ) -> None:
         io = AsyncIo(as_async(client))
-        super().__init__(io, redis.asyncio.Redis, timeout, addresses, options)
+        super().__init__(
+            io, redis.asyncio.Redis, timeout, addresses, report_load, options
+        )
 
     async def __aenter__(self) -> Self:
         """Returns the cache, which is closed on exit."""

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import redis
+from redis.exceptions import NoPermissionError
 
 from .deadline import Deadline
 from .redis_fence import FENCE, Command, Identity
@@ -17,6 +18,8 @@ from .redis_io import Pool, resolve
 ROLE_CHECK = ("INFO", "replication")
 # REPLICAOF keeps connections open, so the role is checked again after this time.
 _RECHECK_SECONDS = 0.1
+# A connection sends no load reports for this long after an ACL denied one.
+_DENIED_PAUSE_SECONDS = 60.0
 
 
 class Unanswered(Exception):
@@ -30,7 +33,7 @@ class Link:
         self._connection = weakref.proxy(connection)
         self._pool = weakref.proxy(pool)
         self._identity: Identity | None = None
-        self._checked = 0.0
+        self._checked = self._reports_resume = 0.0
         # redis-py reconnects silently. Its release 5.0.1 made this hook private.
         register = getattr(connection, "register_connect_callback", None)
         (register or connection._register_connect_callback)(self._forget)
@@ -59,19 +62,24 @@ class Link:
         return self._identity
 
     async def exchange(
-        self, commands: Sequence[Command], write_deadline: Deadline | None = None
+        self,
+        commands: Sequence[Command],
+        write_deadline: Deadline | None = None,
+        report: Command | None = None,
     ) -> tuple[list[Any], bool]:
         """The replies, and whether the identity from ``identify`` still holds.
 
         An error reply is returned as an exception. Writes pass their deadline, and raise
-        ``Unanswered`` if a reply does not arrive by then.
+        ``Unanswered`` if a reply does not arrive by then. A load ``report`` goes first, where
+        its reply cannot hold up the others.
         """
         known, now = self._identity, time.monotonic()
         recheck = now - self._checked > _RECHECK_SECONDS
+        pipeline = [*commands, ROLE_CHECK] if recheck else commands
+        if reporting := report if now >= self._reports_resume else None:
+            pipeline = [reporting, *pipeline]
         try:
-            replies = await self._send(
-                [*commands, ROLE_CHECK] if recheck else commands, write_deadline
-            )
+            replies = await self._send(pipeline, write_deadline)
         except (redis.ConnectionError, redis.TimeoutError) as error:
             refused = isinstance(error, redis.AuthenticationError) or (
                 isinstance(error, redis.BusyLoadingError) and len(commands) == 1
@@ -79,6 +87,8 @@ class Link:
             if write_deadline is None or refused:
                 raise
             raise Unanswered(error) from error
+        if reporting and isinstance(replies.pop(0), NoPermissionError):
+            self._reports_resume = now + _DENIED_PAUSE_SECONDS
         replication = replies.pop() if recheck else None
         if known is None or known is not self._identity:
             return replies, False

@@ -44,9 +44,11 @@ class Ring:
         timeout: float,
         addresses: Mapping[str, str],
         options: Mapping[str, Any],
+        report_load: bool,
     ) -> None:
         self.io, self._timeout = io, timeout
         self._addresses, self._options = addresses, options
+        self._report_load = report_load
         self._servers: dict[str, Server] = {}
         self._view: View | None = None
 
@@ -83,5 +85,5 @@ class Ring:
                 "or pass addresses to RedisCache"
             )
         return self._servers.get(address) or self._servers.setdefault(
-            address, Server(self.io, address, self._options)
+            address, Server(self.io, address, self._options, self._report_load)
         )

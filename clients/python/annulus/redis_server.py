@@ -16,6 +16,7 @@ from .deadline import Deadline
 from .redis_fence import Entry, Request, Target
 from .redis_io import Io
 from .redis_link import Link, Unanswered
+from .redis_load import Tally
 
 T = TypeVar("T")
 # A request's results, or its failure.
@@ -40,9 +41,12 @@ class WriteTimeout(redis.TimeoutError):
 class Server:
     """One server's pool, whose callers wait for a free connection."""
 
-    def __init__(self, io: Io, address: str, options: Mapping[str, Any]) -> None:
+    def __init__(
+        self, io: Io, address: str, options: Mapping[str, Any], report_load: bool
+    ) -> None:
         host, _, port = address.rpartition(":")
         self.pool = io.pool(host.strip("[]"), int(port), options)
+        self._tally = Tally() if report_load else None
         self._database = options.get("db") or 0
         self._reconnected = self._fell_back = -math.inf
         # When reads began to find a node unfenced; infinity after the warning.
@@ -112,7 +116,9 @@ class Server:
             return None
         if (identity := await link.identify()) is None:
             return self._unfenced(target)
-        replies, verified = await link.exchange(fence.transaction(request.entries))
+        report = self._tally.count(target, [request]) if self._tally else None
+        commands = fence.transaction(request.entries)
+        replies, verified = await link.exchange(commands, None, report)
         began, executed = replies[0] == b"OK", replies[-1]
         if began and not isinstance(executed, (list, ExecAbortError)):
             # The transaction may still be open, as when EXEC was renamed.
@@ -133,7 +139,8 @@ class Server:
         if (identity := await link.identify()) is None:
             return [self._unfenced(target)] * len(requests)
         calls = [fence.script_call(identity, target, request) for request in requests]
-        replies, verified = await link.exchange(calls, write_deadline)
+        report = self._tally.count(target, requests) if self._tally else None
+        replies, verified = await link.exchange(calls, write_deadline, report)
         unknown = [at for at, r in enumerate(replies) if isinstance(r, NoScriptError)]
         if unknown and verified:
             first, *rest = (calls[at] for at in unknown)

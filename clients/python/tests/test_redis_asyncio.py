@@ -5,7 +5,7 @@ import threading
 import unittest
 from unittest import mock
 
-from . import test_redis, test_redis_fence, test_redis_writes
+from . import test_redis, test_redis_fence, test_redis_load, test_redis_writes
 from .redis_case import Proxy, RedisCase, calls, redis
 from .rings import Lagging
 from .test_asyncio import cancel, started
@@ -60,6 +60,10 @@ for case, names in {
         "test_bad_input_is_not_retried",
     ],
     test_redis_fence.Identity: ["test_a_silent_reconnection_identifies_the_new_server"],
+    test_redis_load.Load: [
+        "test_only_requests_that_follow_ownership_are_reported_by_slot",
+        "test_a_denied_report_fails_no_request_and_is_not_repeated_at_once",
+    ],
     test_redis_writes.Batches: ["test_a_batch_reaches_every_server_of_a_move"],
     test_redis_writes.AddAndTouch: [
         "test_the_owner_alone_decides_an_add",
