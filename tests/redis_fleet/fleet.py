@@ -80,17 +80,18 @@ class Processes(ExitStack):
 
 
 class Fleet:
-    """One cache ring with 2^14 slots, one replica and a warm-up."""
+    """One cache ring with a warm-up."""
 
-    def __init__(self, processes: Processes) -> None:
-        self._processes = processes
+    def __init__(self, processes: Processes, slot_bits: int, rf: int) -> None:
+        self._processes, self._rf = processes, rf
         self._binary = os.path.abspath(os.environ["ANNULUS_BIN"])
         self.servers: dict[str, redis.Redis] = {}
         port = free_port()
         self.endpoint = f"{HOST}:{port}"
         self._start("annulus-server", port, "serve --id 1")
         self.run(f"cluster init 1={self.endpoint}")
-        self.run(f"ring create {RING} --kind cache --slot-bits 14 --rf 1 --warm-up 10m")
+        shape = f"--slot-bits {slot_bits} --rf {rf}"
+        self.run(f"ring create {RING} --kind cache {shape} --warm-up 10m")
         self.client = processes.enter_context(Client([self.endpoint], RING))
 
     def _command(self, line: str) -> list[str]:
@@ -120,7 +121,8 @@ class Fleet:
             port = self._processes.start_redis(program)
             self.servers[name] = redis.Redis(HOST, port)
             self._processes.callback(self.servers[name].close)
-            line = f"redis serve --ring {RING} --node {name} --zone z1 {flags}"
+            zone = f"z{len(self.servers) % self._rf + 1}"
+            line = f"redis serve --ring {RING} --node {name} --zone {zone} {flags}"
             self._start(
                 f"annulus-{name}", free_port(), f"{line} --server {HOST}:{port}"
             )
@@ -140,7 +142,8 @@ class Fleet:
         for key, value in entries.items():
             shares[self.client.lookup(key.encode()).owner.node_id][key] = value
         for node, share in shares.items():
-            self.servers[node].mset(share)
+            if share:
+                self.servers[node].mset(share)
 
     def change(self, verb: str, nodes: Sequence[str]) -> None:
         """Joins or drains `nodes` in one change and waits for its end."""
@@ -164,11 +167,11 @@ class Fleet:
 
 
 @contextmanager
-def running_fleet() -> Iterator[Fleet]:
+def running_fleet(slot_bits: int = 14, rf: int = 1) -> Iterator[Fleet]:
     """Prints the end of each Annulus log if the block fails."""
     with Processes() as processes:
         try:
-            yield Fleet(processes)
+            yield Fleet(processes, slot_bits, rf)
         except Exception:
             for log in sorted(processes.directory.glob("annulus-*.log")):
                 tail = log.read_text().splitlines()[-10:]
