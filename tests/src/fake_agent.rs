@@ -83,8 +83,7 @@ async fn renew(to_leader: mpsc::Sender<v1::FromAgent>, heartbeat_seq: Arc<Atomic
         let seq = heartbeat_seq.load(Ordering::SeqCst);
         from_agent(from_agent::Message::Renew(v1::Renew {
             seq,
-            tls: None,
-            load: None,
+            ..Default::default()
         }))
     };
     while to_leader.send(renewal()).await.is_ok() {
@@ -200,8 +199,7 @@ impl FakeAgent {
         if !self
             .send(from_agent::Message::Renew(v1::Renew {
                 seq,
-                tls: None,
-                load: None,
+                ..Default::default()
             }))
             .await
         {

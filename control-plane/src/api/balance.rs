@@ -156,7 +156,10 @@ fn describe(
 fn describe_wait(name: &RingName, ring: &RingState, wait: &Wait) -> (&'static str, String) {
     match wait {
         Wait::Change if !ring.founded => ("change", "the ring is not bootstrapped".to_owned()),
-        Wait::Change => ("change", "a change is queued or running".to_owned()),
+        Wait::Change => (
+            "change",
+            "a change is being planned, or is queued or running".to_owned(),
+        ),
         Wait::Paused => (
             "paused",
             format!("the ring is paused; run `annulus ring resume {name}`"),

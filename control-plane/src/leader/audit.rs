@@ -20,8 +20,14 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
             let name = format!("auto_{}", change.kind());
             (name, node.unwrap_or_default(), String::new())
         }
-        RingCommand::Forget { node } => ("auto_forget".to_owned(), format!("node={node}"), String::new()),
-        RingCommand::Balance { moves, .. } => (AUTO_BALANCE.to_owned(), details(moves), reason(moves)),
+        RingCommand::Forget { node } => (
+            "auto_forget".to_owned(),
+            format!("node={node}"),
+            String::new(),
+        ),
+        RingCommand::Balance { moves, .. } => {
+            (AUTO_BALANCE.to_owned(), details(moves), reason(moves))
+        }
         _ => return command,
     };
     let action = Action {
@@ -51,6 +57,9 @@ fn reason(moves: &Moves) -> String {
     let to = moves.transfers.iter().min_by_key(|one| one.to_permille);
     from.zip(to).map_or_else(String::new, |(from, to)| {
         let (high, low) = (ratio(from.from_permille), ratio(to.to_permille));
-        format!("{} had {high} times its share of the load, and {} had {low}", from.from, to.to)
+        format!(
+            "{} had {high} times its share of the load, and {} had {low}",
+            from.from, to.to
+        )
     })
 }

@@ -10,8 +10,8 @@ use std::{
 };
 
 use annulus_membership::{
-    Command, HandOver, MAX_TICK_MS, Next, Outcome, Request, RingCommand, State,
-    next, starting, tick_due,
+    Command, HandOver, MAX_TICK_MS, Next, Outcome, Request, RingCommand, State, next, starting,
+    tick_due,
 };
 use annulus_ring::{Epoch, Generation, NodeId, RingName, Step};
 use tokio::{sync::Mutex, task::JoinSet, time::Instant};

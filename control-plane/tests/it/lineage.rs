@@ -127,7 +127,13 @@ async fn a_node_of_another_cluster_that_connects_during_initialization_changes_n
             }
         }
     };
-    let all = async { tokio::join!(connect_until_refused(), connect_until_refused(), cluster.init()) };
+    let all = async {
+        tokio::join!(
+            connect_until_refused(),
+            connect_until_refused(),
+            cluster.init()
+        )
+    };
     let (first, second, _) = within("refusals", all).await;
     assert_eq!([first, second], ["WrongCluster"; 2]);
     assert_eq!(snapshot(&cluster).await.unwrap_err().0, "UnknownRing");

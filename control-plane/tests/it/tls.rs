@@ -178,7 +178,7 @@ async fn the_control_stream_carries_tls_status_and_revocations() {
     let renew = from_agent::Message::Renew(v1::Renew {
         seq: 1,
         tls,
-        load: None,
+        ..Default::default()
     });
     assert_eq!(revoked_after(renew).await, ["client/x", "client/y"]);
     let reported = until("the node's TLS status", || async {

@@ -376,7 +376,12 @@ impl RingState {
                 self.layout_epoch = self.epoch;
                 let ended = self.batches.0.remove(batch);
                 if let Some(one) = ended.filter(|one| one.intent.is_none()) {
-                    (self.balance).note_handover(&one.owner, &one.successor, &one.slots, self.epoch);
+                    (self.balance).note_handover(
+                        &one.owner,
+                        &one.successor,
+                        &one.slots,
+                        self.epoch,
+                    );
                 }
             }
             Event::BatchAborted { batch } => {

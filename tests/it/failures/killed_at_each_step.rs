@@ -396,7 +396,8 @@ async fn freezing_any_participant_at_any_transition_step_loses_no_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn nightly_token_and_rendezvous_rings_lose_no_write_when_processes_are_killed_during_changes() {
+async fn nightly_token_and_rendezvous_rings_lose_no_write_when_processes_are_killed_during_changes()
+{
     let mut injector = FaultInjector::with_layout(TOKENS, &NODES).await;
     let fault = Fault::Restart;
     injector.round(Step::Copying, Party::Incoming, fault).await;

@@ -77,7 +77,9 @@ pub async fn submit(
                 "retry without --detach to wait; `annulus status RING` shows what is running",
             ));
         }
-        if is_busy(&ring) {
+        // Storing a plan stops the balancer, so the first attempt does not wait for its moves.
+        let stops_balancer = conflicts == 0 && ring.view.is_balancing() && !moves_data(&ring);
+        if is_busy(&ring) && !stops_balancer {
             wait_until_idle(global, admin, name, ring).await?;
             continue;
         }

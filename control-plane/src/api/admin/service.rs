@@ -4,8 +4,8 @@ use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Admin, access, audit, backup, balance, change, cluster, explain, node, plan, recovery, repartition,
-    ring, risk, servers, upgrade, verify,
+    Admin, access, audit, backup, balance, change, cluster, explain, node, plan, recovery,
+    repartition, ring, risk, servers, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 

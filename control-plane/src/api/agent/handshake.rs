@@ -221,10 +221,12 @@ async fn screen(
         .map_err(|_| End::Leader)?;
     let ring = &hello.ring;
     let claimed = claimed.unwrap_or_else(|| lineage::inferred(context, hello));
-    let claim = Claim::decode(context, ring, membership_hello(hello), build, claimed)
-        .map_err(|error| match error {
-            ApiError::NotInitialised => End::Leader,
-            error => End::refused(error, true),
+    let claim =
+        Claim::decode(context, ring, membership_hello(hello), build, claimed).map_err(|error| {
+            match error {
+                ApiError::NotInitialised => End::Leader,
+                error => End::refused(error, true),
+            }
         })?;
     match claim.screen(context, ring).await {
         Ok(Screened::Current(generation)) => Ok(generation),

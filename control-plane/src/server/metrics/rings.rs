@@ -116,7 +116,11 @@ impl RingGauges {
             if let Some(plan) = reports.loads().plan() {
                 let ratio = api::balance::from_thousandths;
                 set(&self.balance_skew, labels, ratio(plan.before_permille));
-                set(&self.balance_expected_skew, labels, ratio(plan.after_permille));
+                set(
+                    &self.balance_expected_skew,
+                    labels,
+                    ratio(plan.after_permille),
+                );
             }
             let backlog = progress.copies - progress.copied;
             let rate = activity.bytes_per_second as f64;

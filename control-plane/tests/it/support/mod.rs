@@ -457,7 +457,7 @@ async fn one_link(
                 seq += 1;
                 tell.send_modify(|heard| heard.renewed = seq);
                 let load = tell.borrow().load.clone();
-                sender.send(message(from_agent::Message::Renew(v1::Renew { seq, tls: None, load }))).await.ok()?;
+                sender.send(message(from_agent::Message::Renew(v1::Renew { seq, load, ..Default::default() }))).await.ok()?;
                 continue;
             }
         };

@@ -152,7 +152,13 @@ impl Balance {
     }
 
     /// Credits the last round with those slots of a committed handover that it planned.
-    pub(crate) fn note_handover(&mut self, from: &NodeId, to: &NodeId, slots: &[Slot], epoch: Epoch) {
+    pub(crate) fn note_handover(
+        &mut self,
+        from: &NodeId,
+        to: &NodeId,
+        slots: &[Slot],
+        epoch: Epoch,
+    ) {
         let Some(Round { moves, moved, .. }) = self.rounds.back_mut() else {
             return;
         };

@@ -16,7 +16,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     BatchId, Birth, Chain, Change, ChangeId, Conversion, CopySet, Cutover, DeletedRings,
     ForcedRemoval, Members, Outcome, Pins, Plan, PlanId, Recovery, Registration, Rejection,
-    Repartition, RequestId, RingConfig, RunningBatches, access::Revocations, audit::Trail, balance::Balance,
+    Repartition, RequestId, RingConfig, RunningBatches, access::Revocations, audit::Trail,
+    balance::Balance,
 };
 
 /// Everything the control plane has decided.

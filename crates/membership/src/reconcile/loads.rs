@@ -16,6 +16,8 @@ const WARM_UP_ROUNDS: u64 = 2;
 const SAMPLE_TIMEOUT_MS: u64 = 10_000;
 /// How long the balancer leaves the layout alone so that a stored plan can be committed, in ms.
 pub const PLAN_HOLD_MS: u64 = 15 * 60 * 1000;
+/// The same after a plan was dropped, in ms. A caller whose plan the balancer outdated then makes another.
+const REPLAN_HOLD_MS: u64 = 15_000;
 
 /// One sample of a member's load.
 #[derive(Clone, Debug, Default)]
@@ -33,7 +35,7 @@ pub struct LoadReport {
 /// Why the balancer stands still.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// A change is queued or running, or the ring is not bootstrapped.
+    /// A change is planned, queued or running, or the ring is not bootstrapped.
     Change,
     /// An operator has paused the ring.
     Paused,
@@ -92,6 +94,7 @@ pub struct Loads {
     pub(crate) own_round: Option<u64>,
     /// The newest stored plan, and when this leader first saw it.
     stored_plan: (PlanId, u64),
+    replan_until_ms: u64,
     activity: Activity,
     activity_since_ms: u64,
 }
@@ -134,6 +137,10 @@ impl Loads {
             .retain(|node, _| ring.members.contains_key(node));
         if self.stored_plan.0 != ring.last_plan {
             self.stored_plan = (ring.last_plan, now_ms);
+            // A new leader's first look finds no new plan.
+            if self.round_began_ms.is_some() {
+                self.replan_until_ms = now_ms + REPLAN_HOLD_MS;
+            }
         }
         let is_off = ring.balance.settings.mode == Mode::Off || !ring.founded;
         if is_off || self.converted != ring.converted {
@@ -251,9 +258,15 @@ impl Reports {
             return Some(Wait::Degraded(member.node_id.clone()));
         }
         let (id, seen_ms) = self.loads.stored_plan;
-        let is_open = ring.plans.get(&id).is_some_and(|it| it.committed.is_empty());
+        let is_open = ring
+            .plans
+            .get(&id)
+            .is_some_and(|it| it.committed.is_empty());
         let is_fresh = now_ms.saturating_sub(seen_ms) < PLAN_HOLD_MS;
-        (is_open && is_fresh && ring.balances_load()).then_some(Wait::Plan(id))
+        if is_open && is_fresh && ring.balances_load() {
+            return Some(Wait::Plan(id));
+        }
+        (now_ms < self.loads.replan_until_ms).then_some(Wait::Change)
     }
 
     fn is_degraded(&self, ring: &RingState, member: &Member, now_ms: u64) -> bool {

@@ -65,7 +65,11 @@ impl Pace {
 
     /// The most batches of one owner that have failed in a row.
     pub(crate) fn failures(&self) -> u32 {
-        self.owners.values().map(|one| one.failures).max().unwrap_or(0)
+        self.owners
+            .values()
+            .map(|one| one.failures)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Scales the next batch by how long this one's catch-up took.

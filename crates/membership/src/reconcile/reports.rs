@@ -209,7 +209,9 @@ impl Reports {
     pub fn is_tidy(&self, ring: &RingState) -> bool {
         let known = self.tidy_at.as_ref();
         known.is_some_and(|(epoch, unavailable, by_load)| {
-            *epoch == ring.layout_epoch && *unavailable == unavailable_members(ring, self) && *by_load == self.loads.replaces_counts(ring)
+            *epoch == ring.layout_epoch
+                && *unavailable == unavailable_members(ring, self)
+                && *by_load == self.loads.replaces_counts(ring)
         })
     }
 

@@ -228,9 +228,9 @@ impl HeldView {
             // Set from the feature level when the recovery completes.
             moves_single_replicas: false,
             balance: Balance {
- settings: manifest.balance,
- ..Balance::default()
- },
+                settings: manifest.balance,
+                ..Balance::default()
+            },
         };
         ring.members.extend(snapshot.members.iter().cloned());
         manifest.roster.restore(&mut ring, &self.services);

@@ -93,7 +93,9 @@ pub(crate) fn keeping_balance(
         .sum();
     let wanted = Vec::from_iter(candidates.iter().map(|one| {
         // A replacement has the slots of the node that it replaces, and no earlier weight.
-        let before = ring.by_handle(one.handle).map_or(one.weight, |it| it.weight);
+        let before = ring
+            .by_handle(one.handle)
+            .map_or(one.weight, |it| it.weight);
         let (slots, weight) = match (counts.get(&one.handle), before.get()) {
             (Some(count), before @ 1..) => (*count, u128::from(before)),
             _ => (table.slot_count() as u128, ring_weight.max(1)),

@@ -219,7 +219,11 @@ fn pinned_owners_are_applied_and_kept_without_moving_other_slots_back() {
     let ring = loaded.ring().clone();
     let a = ring.members[&id("a")].handle;
     let slots = ring.slots.slots();
-    let pinned = Vec::from_iter(slots.filter(|it| ring.slots.list(*it)[1..].contains(&a)).take(20));
+    let pinned = Vec::from_iter(
+        slots
+            .filter(|it| ring.slots.list(*it)[1..].contains(&a))
+            .take(20),
+    );
     loaded.pin_owner("a", &pinned);
     loaded.run(10);
     let slots = ring.slots.slots();
@@ -229,7 +233,11 @@ fn pinned_owners_are_applied_and_kept_without_moving_other_slots_back() {
     loaded.edit = |_, _| {};
     loaded.run(30);
     assert!(loaded.skew() <= 1_100, "{}", loaded.skew());
-    assert!(pinned.iter().all(|it| loaded.ring().slots.list(*it)[0] == a));
+    assert!(
+        pinned
+            .iter()
+            .all(|it| loaded.ring().slots.list(*it)[0] == a)
+    );
 }
 
 #[test]
@@ -238,7 +246,10 @@ fn the_balancer_stands_still_and_says_why() {
     let causes: [Cause; 4] = [
         |loaded| {
             let reason = Some("a look".to_owned());
-            loaded.world.ring_command(RingCommand::Pause { reason }).unwrap();
+            loaded
+                .world
+                .ring_command(RingCommand::Pause { reason })
+                .unwrap();
             Wait::Paused
         },
         |loaded| {
@@ -315,7 +326,11 @@ fn a_node_that_failed_regains_ownership_on_an_idle_ring() {
     loaded.world.silent.clear();
     loaded.world.link(&id("c")).unwrap();
     loaded.run(40);
-    assert!(loaded.owner_counts()["c"] >= 38, "{:?}", loaded.owner_counts());
+    assert!(
+        loaded.owner_counts()["c"] >= 38,
+        "{:?}",
+        loaded.owner_counts()
+    );
 }
 
 #[test]
@@ -361,7 +376,11 @@ fn unsupported_rings_and_round_lengths_are_refused() {
         strategy: Strategy::Rendezvous,
         ..World::config(6, 3)
     };
-    for config in [by_hash, World::config(6, 1), World::cache(6, 1, WarmUp::None)] {
+    for config in [
+        by_hash,
+        World::config(6, 1),
+        World::cache(6, 1, WarmUp::None),
+    ] {
         let mut world = World::at_level(FeatureLevel(3), config);
         for mode in [Mode::Suggest, Mode::On] {
             let refused = world.ring_command(set_mode(mode));

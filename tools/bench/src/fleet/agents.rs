@@ -135,7 +135,7 @@ impl Agent {
                             _ = self.inbox.recv_many(&mut digests, usize::MAX) => {}
                             _ = heartbeat.tick() => {
                                 seq += 1;
-                                send(Out::Renew(v1::Renew { seq, tls: None, load: None }))?;
+                                send(Out::Renew(v1::Renew { seq, ..Default::default() }))?;
                                 // Ask for digests again, because an owner may have reported one before it adopted the epoch.
                                 self.ask_owners();
                                 continue;

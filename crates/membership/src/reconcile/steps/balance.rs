@@ -25,7 +25,8 @@ pub(super) fn next_step(
     reports: &mut Reports,
     now_ms: u64,
 ) -> Option<RingCommand> {
-    if let Activity::Off | Activity::Unsupported(_) | Activity::Waiting(_) = reports.loads.activity()
+    if let Activity::Off | Activity::Unsupported(_) | Activity::Waiting(_) =
+        reports.loads.activity()
     {
         return None;
     }
@@ -68,7 +69,10 @@ fn moves_of(ring: &RingState, plan: &Plan) -> Moves {
     }));
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
     for one in &plan.moves {
-        by_pair.entry((one.from, one.to)).or_default().push(one.slot);
+        by_pair
+            .entry((one.from, one.to))
+            .or_default()
+            .push(one.slot);
     }
     let transfers = by_pair.into_iter().filter_map(|((from, to), slots)| {
         Some(Transfer {
@@ -118,9 +122,11 @@ pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Opti
         away.any(|one| transition.lists(one.handle))
     };
     let is_stuck = reports.pace.failures() >= MAX_FAILED_BATCHES;
-    (!ring.balances_load() || must_wait || is_stuck || loses_receiver()).then_some(RingCommand::Requeue {
-        transition: transition.id,
-    })
+    (!ring.balances_load() || must_wait || is_stuck || loses_receiver()).then_some(
+        RingCommand::Requeue {
+            transition: transition.id,
+        },
+    )
 }
 
 /// The handovers that the ring needs whatever the load: to pinned owners, and away from members that should
@@ -161,7 +167,9 @@ pub(crate) fn spread(
     if slots.is_empty() {
         return Vec::new();
     }
-    with_view(ring, reports, |view| reports.loads.planner.spread(view, slots))
+    with_view(ring, reports, |view| {
+        reports.loads.planner.spread(view, slots)
+    })
 }
 
 /// Runs `work` on the ring as the planner sees it.

@@ -9,8 +9,8 @@ use annulus_ring::{
 use super::{batch, current};
 use crate::{
     HandOver, HandoverBatch, LivenessState, MAX_SEALED, MoveProgress, Reports, RingCommand,
-    RingState, TransitionState, balancing, decide::hand_over_passes, exclusive::may_inherit, leaving,
-    reports::Severity,
+    RingState, TransitionState, balancing, decide::hand_over_passes, exclusive::may_inherit,
+    leaving, reports::Severity,
 };
 
 /// Whether a member and its service can take part in a batch now.

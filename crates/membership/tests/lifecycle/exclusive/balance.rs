@@ -1,6 +1,8 @@
 //! The load balancer on exclusive rings, where its moves are transitions.
 
-use annulus_membership::{Change, ChangePhase, RingState, balance::Mode};
+use annulus_membership::{
+    Change, ChangePhase, RingCommand, RingState, balance::Mode, plan_command,
+};
 use annulus_ring::{SlotTable, Step};
 
 use super::{Ring, id};
@@ -15,17 +17,21 @@ impl Ring {
         (ring, traffic)
     }
 
+    fn round_under(&mut self, traffic: &Traffic) {
+        let ring = &self.state.rings[&self.name];
+        for node in ring.members.keys() {
+            let report = traffic.report(ring, node, self.now_ms);
+            self.reports.take_load(ring, node, &report, self.now_ms);
+        }
+        self.round();
+    }
+
     fn until_under(&mut self, traffic: &Traffic, done: impl Fn(&RingState) -> bool) {
         for _ in 0..2_000 {
-            let ring = &self.state.rings[&self.name];
-            if done(ring) {
+            if done(self.get()) {
                 return;
             }
-            for node in ring.members.keys() {
-                let report = traffic.report(ring, node, self.now_ms);
-                self.reports.take_load(ring, node, &report, self.now_ms);
-            }
-            self.round();
+            self.round_under(traffic);
         }
         panic!("not reached: {:?}", self.reports.loads().activity());
     }
@@ -44,7 +50,8 @@ impl Ring {
             let member = ring.by_handle(ring.slots.list(slot)[0]).unwrap();
             member.node_id.to_string()
         };
-        let owners = (before.slots.slots()).map(|slot| (owner(before, slot), owner(self.get(), slot)));
+        let owners =
+            (before.slots.slots()).map(|slot| (owner(before, slot), owner(self.get(), slot)));
         owners.filter(|(old, new)| old != new).collect()
     }
 }
@@ -80,13 +87,22 @@ fn a_drain_or_a_death_moves_only_the_slots_of_that_node() {
         };
         ring.until_idle();
         let moves = ring.moves_since(&before);
-        assert!(!moves.is_empty() && moves.iter().all(|(old, _)| old == "b"), "{moves:?}");
+        assert!(
+            !moves.is_empty() && moves.iter().all(|(old, _)| old == "b"),
+            "{moves:?}"
+        );
     }
 }
 
 #[test]
 fn an_operators_change_or_mode_ends_a_balancing_transition_at_any_step() {
-    let steps = [Step::Prepared, Step::Copying, Step::CatchingUp, Step::Joint, Step::Switched];
+    let steps = [
+        Step::Prepared,
+        Step::Copying,
+        Step::CatchingUp,
+        Step::Joint,
+        Step::Switched,
+    ];
     for (step, turns_off) in steps.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let (mut ring, traffic) = Ring::loaded();
         ring.until_under(&traffic, |ring| {
@@ -113,4 +129,23 @@ fn a_round_ends_if_its_owner_keeps_failing_to_release() {
     ring.until_under(&traffic, |ring| ring.balance.last_round == 2);
     assert_eq!(ring.get().last_batch.0, 3);
     assert_eq!(ring.get().balance.moved, 0);
+}
+
+#[test]
+fn a_plan_that_the_balancer_outdates_stops_it_long_enough_to_plan_again() {
+    let (mut ring, traffic) = Ring::loaded();
+    ring.until_under(&traffic, |ring| ring.transition.is_some());
+    let store = |ring: &mut Ring| {
+        let command = plan_command(&ring.name, ring.get(), &[join_d()]).unwrap();
+        ring.propose(command).unwrap();
+        ring.get().last_plan
+    };
+    let plan = store(&mut ring);
+    ring.propose(RingCommand::DropPlan { plan }).unwrap();
+    for _ in 0..50 {
+        ring.round_under(&traffic);
+        assert_eq!(ring.get().transition, None);
+    }
+    let plan = store(&mut ring);
+    ring.propose(RingCommand::CommitPlan { plan }).unwrap();
 }
