@@ -241,10 +241,14 @@ impl Schedule {
         }
     }
 
+    pub(crate) fn has_fault(&self, host: &str) -> bool {
+        let mut busy = self.running.iter().flat_map(|(_, fault)| fault.hosts());
+        busy.any(|other| other == host)
+    }
+
     /// Crashes or isolates `host` now, unless it already has a fault.
     pub fn interrupt(&mut self, world: &mut World<'_>, host: String) {
-        let mut busy = self.running.iter().flat_map(|(_, fault)| fault.hosts());
-        if !busy.any(|other| other == host) {
+        if !self.has_fault(&host) {
             let kinds = [
                 Fault::Killed,
                 Fault::PowerCut,
@@ -256,7 +260,7 @@ impl Schedule {
         }
     }
 
-    fn begin(&mut self, world: &mut World<'_>, fault: Fault) {
+    pub(crate) fn begin(&mut self, world: &mut World<'_>, fault: Fault) {
         let (now, moves) = (world.sim.elapsed(), world.progress().moves());
         let lasts = match fault {
             Fault::LongOutage(_) => LONG_OUTAGE_DURATION,

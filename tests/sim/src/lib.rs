@@ -13,6 +13,7 @@ pub mod admin;
 pub mod audit;
 pub mod availability;
 pub mod backup;
+pub mod balance;
 pub mod canary;
 pub mod clock;
 pub mod copies;
@@ -37,6 +38,7 @@ pub mod peek;
 #[path = "../../src/prober.rs"]
 pub mod prober;
 pub mod process;
+pub mod reads;
 pub mod record;
 pub mod replicas;
 pub mod run;

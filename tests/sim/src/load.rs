@@ -89,6 +89,7 @@ impl ClientPlan {
             },
         );
         let mut random = fastrand::Rng::with_seed(self.seed);
+        let mut skew = fastrand::Rng::with_seed(!self.seed);
         for number in 1.. {
             let slowdown = if self.shared.with(|state| state.light_load) {
                 8.0
@@ -96,7 +97,8 @@ impl ClientPlan {
                 2.0
             };
             tokio::time::sleep(self.pause.mul_f64(random.f64() * slowdown)).await;
-            let key = key(random.u32(..self.keys));
+            let any_key = key(random.u32(..self.keys));
+            let key = self.hot_key(&kv, &mut skew).unwrap_or(any_key);
             let act = match random.u32(..10) {
                 0 => Act::Delete,
                 1..=5 => Act::Put(Value(u64::from(self.id) << 32 | number)),
@@ -105,6 +107,18 @@ impl ClientPlan {
             self.operate(&kv, key, act).await;
         }
         Ok(())
+    }
+
+    /// For half of the requests, a shared key in a hot slot, if there is one.
+    fn hot_key(&self, kv: &KvClient, random: &mut fastrand::Rng) -> Option<String> {
+        let hot = self.shared.with(|state| state.hot_slots.clone());
+        if hot.is_empty() || random.bool() {
+            return None;
+        }
+        let ring = kv.ring().current()?;
+        let mut keys = Vec::from_iter((0..self.keys).map(key));
+        keys.retain(|key| hot.contains(&ring.slot(key.as_bytes())));
+        random.choice(keys)
     }
 
     /// Performs one operation and records it for the checker. Returns whether it succeeded.

@@ -7,10 +7,11 @@ use std::{
 
 use annulus_client::{AdminClient, AdminConfig, AdminError};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, HashName, RingName};
+use annulus_ring::{Epoch, HashName, RingName, Slot};
 
 use crate::{
     admin::{Admin, AdminRequest},
+    balance,
     canary::Round,
     damage::Damage,
     judge::{Outcome, Recorder},
@@ -73,6 +74,10 @@ pub struct DriverState {
     pub drawn: BTreeSet<&'static str>,
     /// An admin request that the test driver wants sent next. The operator clears it after the response.
     pub order: Option<AdminRequest>,
+    /// The balancer's mode that the test driver wants set. The operator clears it after the response.
+    pub balance_mode: Option<v1::BalanceMode>,
+    /// The slots that get most requests. Empty in a run without the balancer.
+    pub hot_slots: BTreeSet<Slot>,
     /// Whether the run's long failure is in progress. If so, a client writes to every slot, and no node is
     /// wiped.
     pub incident: bool,
@@ -215,6 +220,15 @@ impl Operator {
             let Some(status) = self.look().await else {
                 continue;
             };
+            if let Some(mode) = self.plan.shared.with(|state| state.balance_mode) {
+                if balance::send_mode(&self.admin, mode, &self.plan.record).await {
+                    // The driver may want another mode by now.
+                    self.plan
+                        .shared
+                        .with(|state| state.balance_mode.take_if(|wanted| *wanted == mode));
+                }
+                continue;
+            }
             if let Some(order) = self.plan.shared.with(|state| state.order.clone()) {
                 self.ask(&order).await;
                 self.plan.shared.with(|state| state.order = None);

@@ -2,13 +2,13 @@
 //! faults, to count changes, and to archive the epochs that a restore would lose.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use annulus_control_plane::raft::{Node, Shared, Standing};
 use annulus_proto::v1::SnapshotBytes;
-use annulus_ring::{Epoch, RingName, Step};
+use annulus_ring::{Availability, Epoch, RingName, Slot, Step, place};
 use tokio::sync::watch;
 
 use crate::voters::voting;
@@ -45,6 +45,19 @@ impl RingProgress {
                 .transition
                 .is_some_and(|(_, step)| step != Step::Prepared)
     }
+}
+
+/// What a ring's load balancer has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BalanceProgress {
+    /// The number of rounds that set out to move slots.
+    pub rounds: u64,
+    /// The number of slots that they have moved.
+    pub moved: u64,
+    /// The number of slots that the last round planned and has not moved.
+    pub unmoved: usize,
+    /// Whether the running transition is the balancer's.
+    pub has_transition: bool,
 }
 
 /// A ring's owners and their pending changes.
@@ -120,6 +133,64 @@ impl Peek {
             Some(Ownership {
                 owners: owners.map(|member| member.node_id.to_string()).collect(),
                 batches: batches.collect(),
+            })
+        })
+    }
+
+    /// The balancer's progress, if the server is running and has the ring.
+    #[must_use]
+    pub fn balance(&self, ring: &RingName) -> Option<BalanceProgress> {
+        let open = self.open().clone()?;
+        open.shared.read(|state, _| {
+            let ring = state.rings.get(ring)?;
+            let last = ring.balance.rounds.back();
+            Some(BalanceProgress {
+                rounds: ring.balance.last_round,
+                moved: ring.balance.moved,
+                unmoved: last.map_or(0, |round| round.moves.slot_count() - round.moved.len()),
+                has_transition: ring.transition.as_ref().is_some_and(|one| one.balances),
+            })
+        })
+    }
+
+    /// The slots of each node that owns any.
+    #[must_use]
+    pub fn slots_by_owner(&self, ring: &RingName) -> Vec<BTreeSet<Slot>> {
+        let open = self.open().clone();
+        let table = open.and_then(|open| {
+            open.shared
+                .read(|state, _| state.rings.get(ring).map(|ring| ring.slots.clone()))
+        });
+        let Some(table) = table else {
+            return Vec::new();
+        };
+        let mut owned = BTreeMap::<_, BTreeSet<Slot>>::new();
+        for slot in table.slots() {
+            if let Some(owner) = table.list(slot).first() {
+                owned.entry(*owner).or_default().insert(slot);
+            }
+        }
+        owned.into_values().collect()
+    }
+
+    /// Whether the members that can take slots own them in proportion to their weights, as far as the
+    /// replica sets allow. True for a layout that prescribes the owners.
+    #[must_use]
+    pub fn has_even_owners(&self, ring: &RingName) -> bool {
+        let Some(open) = self.open().clone() else {
+            return false;
+        };
+        open.shared.read(|state, _| {
+            state.rings.get(ring).is_some_and(|ring| {
+                let mut candidates = ring.candidates();
+                candidates.retain(|one| {
+                    ring.by_handle(one.handle).is_some_and(|member| {
+                        member.availability == Availability::Up
+                            && !ring.maintenance.contains_key(&member.node_id)
+                    })
+                });
+                !ring.config.strategy.is_slots()
+                    || place::even_owners(&ring.slots, &candidates).is_empty()
             })
         })
     }

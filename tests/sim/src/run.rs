@@ -18,6 +18,7 @@ use annulus_ring::Step;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::{
+    balance::{self, Balancing},
     damage, export,
     extras::Extras,
     faults::{Fault, Schedule},
@@ -170,6 +171,7 @@ pub fn everything() -> impl Iterator<Item = &'static str> {
     let faults = Fault::KINDS.into_iter().chain(damage::KINDS);
     operations
         .chain(export::KINDS)
+        .chain(balance::KINDS)
         .chain(faults)
         .chain(Incident::kinds())
 }
@@ -227,6 +229,8 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
         Extras::of(seed, layouts, incident)
     });
     extras.install(&mut world, seed, layouts);
+    let balances = blackout.is_none() && balance::balances(seed);
+    let mut balancing = balances.then(|| Balancing::new(&world, seed));
     world.say(&format!(
         "seed {seed}: {servers} servers, {nodes} data nodes, {initial_members} of them initial members, {extras:?}"
     ));
@@ -245,6 +249,7 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
             &mut finished,
             most,
             backups.as_mut(),
+            balancing.as_mut(),
         )?;
         let Some(incident) = incident else {
             schedule.heal(&mut world);
@@ -253,6 +258,9 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
         };
         incident.play(&mut world, &mut schedule, &mut random)?;
         settle(&mut world, &mut schedule)?;
+        if balances {
+            balance::finish(&mut world)?;
+        }
         if extras.damages {
             replicas::until_equal(&mut world, SETTLE_WITHIN)?;
         }
@@ -361,10 +369,14 @@ fn run_fault_phase(
     finished: &mut BTreeSet<u64>,
     most: Duration,
     mut backups: Option<&mut fastrand::Rng>,
+    mut balancing: Option<&mut Balancing>,
 ) -> Result<(), String> {
     until(world, BOOTSTRAP_WITHIN, "ring bootstrap", |world| {
         world.shared.with(|state| state.bootstrapped)
     })?;
+    if let Some(balancing) = &mut balancing {
+        balancing.start(world)?;
+    }
     let began = world.sim.elapsed();
     let mut last = None;
     for tick in 0_u32.. {
@@ -377,6 +389,9 @@ fn run_fault_phase(
             world.back_up();
         }
         schedule.step(world, TICK);
+        if let Some(balancing) = &mut balancing {
+            balancing.step(world, schedule);
+        }
         let progress = world.progress();
         if let Some((id, Step::Switched)) = last
             && progress.transition.is_none_or(|(now, _)| now != id)
@@ -399,6 +414,9 @@ fn run_fault_phase(
         if lasted >= most || (enough && lasted >= FAULT_PHASE.0) {
             break;
         }
+    }
+    if let Some(balancing) = balancing {
+        balancing.leave_on(world);
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ use crate::{
     load::{ClientPlan, key},
     net,
     operator::{OperatorPlan, SharedState},
-    peek::{Ownership, Peek, RingProgress},
+    peek::{BalanceProgress, Ownership, Peek, RingProgress},
     prober::Prober,
     process::{NodePlan, ServerPlan},
     record::Record,
@@ -374,11 +374,22 @@ impl World<'_> {
         Some(leader.host())
     }
 
+    pub(crate) fn leader_peek(&self) -> Option<&Peek> {
+        let mut peeks = self.servers.iter().map(|server| &server.peek);
+        peeks.find(|peek| peek.leads())
+    }
+
+    /// The balancer's progress according to the leader, or none at all without a leader.
+    #[must_use]
+    pub fn balance(&self) -> BalanceProgress {
+        let progress = self.leader_peek().and_then(|peek| peek.balance(&self.ring));
+        progress.unwrap_or_default()
+    }
+
     /// The leader's owners and open batches, if there is a leader.
     #[must_use]
     pub fn ownership(&self) -> Option<Ownership> {
-        let leader = self.servers.iter().find(|server| server.peek.leads())?;
-        leader.peek.ownership(&self.ring)
+        self.leader_peek()?.ownership(&self.ring)
     }
 
     /// Returns the ring's progress according to the most up-to-date server.

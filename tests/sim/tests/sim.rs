@@ -2,7 +2,8 @@
 //!
 //! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
 //! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
-//! Every third seed also simulates an exclusive ring.
+//! Every third seed also simulates an exclusive ring. With `ANNULUS_SIM_BALANCER=1`, only the seeds that
+//! run the load balancer are simulated.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -17,6 +18,7 @@ use std::{
 };
 
 use annulus_sim::{
+    balance,
     exclusive::{self, SEED_STRIDE},
     record::Record,
     run::{Disks, Run, everything, run, run_with},
@@ -33,6 +35,10 @@ const LOG_TAIL_LINES: usize = 200;
 
 fn env_number(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().unwrap())
+}
+
+fn is_balancer_only() -> bool {
+    env_number("ANNULUS_SIM_BALANCER") == Some(1)
 }
 
 /// Runs a seed on a new thread, which resets the production code's thread-local state.
@@ -88,7 +94,7 @@ fn every_promise_holds() {
     let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(1);
     sweep_exclusive(first, required);
     let sum = sweep(first, required);
-    if sum.counted >= FULL_COVERAGE {
+    if sum.counted >= FULL_COVERAGE && !is_balancer_only() {
         let was_drawn = |name: &&str| sum.runs.iter().any(|run| run.drawn.contains(name));
         let missing: Vec<_> = everything().filter(|name| !was_drawn(name)).collect();
         assert!(missing.is_empty(), "never occurred in any run: {missing:?}");
@@ -102,14 +108,16 @@ fn run_exclusive(seed: u64, record: Record) -> exclusive::Run {
 
 /// Simulates an exclusive ring for every third of `count` seeds.
 fn sweep_exclusive(first: u64, count: u64) {
-    let next = AtomicU64::new(first.next_multiple_of(SEED_STRIDE));
+    let has_ring = |seed: &u64| seed.is_multiple_of(SEED_STRIDE);
+    let runs = (first..first + count).filter(has_ring).count();
+    let is_wanted = |seed: &u64| !is_balancer_only() || exclusive::balances(*seed);
+    let seeds = Mutex::new((first..).filter(has_ring).filter(is_wanted).take(runs));
     let (drawn, broken) = (
         Mutex::new(BTreeSet::<&str>::new()),
         Mutex::new(Vec::<u64>::new()),
     );
-    let seeds = || Some(next.fetch_add(SEED_STRIDE, Ordering::Relaxed));
     let work = || {
-        for seed in std::iter::from_fn(seeds).take_while(|seed| *seed < first + count) {
+        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
             let run = run_exclusive(seed, Record::default());
             println!("{run}");
             if let Some(violation) = run.broken {
@@ -131,7 +139,7 @@ fn sweep_exclusive(first: u64, count: u64) {
         broken.is_empty(),
         "seeds {broken:?} violated an invariant of exclusive rings"
     );
-    if count >= FULL_COVERAGE {
+    if count >= FULL_COVERAGE && !is_balancer_only() {
         let drawn = drawn.into_inner().unwrap();
         let missing = Vec::from_iter(exclusive::everything().filter(|name| !drawn.contains(name)));
         assert!(
@@ -150,8 +158,11 @@ fn sweep(first: u64, required: u64) -> Sum {
         for _ in 0..CONCURRENT_RUNS {
             scope.spawn(|| {
                 while sum.lock().unwrap().counted < required {
-                    let run =
-                        run_on_new_thread(next.fetch_add(1, Ordering::Relaxed), Record::default());
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    if is_balancer_only() && !balance::balances(seed) {
+                        continue;
+                    }
+                    let run = run_on_new_thread(seed, Record::default());
                     let mut sum = sum.lock().unwrap();
                     sum.counted += u64::from(run.counts());
                     println!("{run}");
@@ -253,7 +264,8 @@ fn the_checker_detects_writes_lost_by_disks_that_fake_syncs() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for seed in [1, 3] {
+    // Seed 9 runs the load balancer.
+    for seed in [9, 3] {
         let one = run_on_new_thread(seed, Record::default());
         // Advance tokio's process-wide task counter, which must not affect the run.
         let runtime = tokio::runtime::Builder::new_current_thread().build();
@@ -280,7 +292,8 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn the_same_seed_gives_the_same_run_on_an_exclusive_ring() {
-    let [one, other] = [6, 6].map(|seed| run_exclusive(seed, Record::default()).record);
+    // This seed runs the load balancer.
+    let [one, other] = [18, 18].map(|seed| run_exclusive(seed, Record::default()).record);
     for (at, (one, other)) in one.iter().zip(&other).enumerate() {
         assert_eq!(one, other, "event {at}");
     }

@@ -42,6 +42,7 @@ pub(super) async fn run(
         let mut keys = (0..).map(key);
         let key = keys.find(|key| lookup.slot(key.as_bytes()) == slot);
         let key = key.expect("every slot has a key");
+        shared.with(|state| state.keys.insert(slot, key.clone()));
         let Ok(route) = lookup.route(key.as_bytes()) else {
             continue;
         };

@@ -20,7 +20,7 @@ use crate::{
 
 const CHANGES: usize = 3;
 /// For a start, an admin request, or a request to every slot.
-const RESPOND_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const RESPOND_WITHIN: Duration = Duration::from_secs(30);
 /// A change may wait for a node's hold-down, which is 120 s after its third failure.
 const SETTLE_WITHIN: Duration = Duration::from_secs(180);
 /// How long into a long fault its node is down.
@@ -54,15 +54,24 @@ fn on_links(host: &str, fault: fn(String, String) -> Fault, peers: Vec<String>) 
 }
 
 impl Driver<'_> {
-    pub(super) fn play(&mut self) -> Result<(), String> {
+    /// With `balancing`, which is the generator for its choices, the load balancer runs too.
+    pub(super) fn play(&mut self, mut balancing: Option<fastrand::Rng>) -> Result<(), String> {
         self.start();
         self.settle()?;
+        let mut may_remove = matches!(self.mode, Mode::ForcedRemoval | Mode::AutoRemoval);
         for round in 0..CHANGES {
+            match &mut balancing {
+                Some(random) if round == 0 => {
+                    may_remove &= !self.play_round(random, may_remove)?;
+                    continue;
+                }
+                Some(random) => self.vary_balancer(random)?,
+                None => {}
+            }
             let Some(change) = self.begin_change()? else {
                 continue;
             };
-            let removes =
-                round == 1 && matches!(self.mode, Mode::ForcedRemoval | Mode::AutoRemoval);
+            let removes = round == 1 && may_remove;
             let mut steps = &STEPS[..];
             if !removes && self.random.u8(..3) == 0 {
                 let at = self.random.usize(..STEPS.len());
@@ -88,13 +97,18 @@ impl Driver<'_> {
                 _ => "forced removal",
             });
         }
+        self.note_moves();
+        self.stop_clients()
+    }
+
+    pub(super) fn stop_clients(&mut self) -> Result<(), String> {
         self.shared.with(|state| state.is_ending = true);
         self.wait(RESPOND_WITHIN, "the last requests", |_, state| {
             state.in_flight == 0
         })
     }
 
-    fn start(&mut self) {
+    pub(super) fn start(&mut self) {
         for _ in 0..3 {
             self.world.add_server();
         }
@@ -142,12 +156,12 @@ impl Driver<'_> {
         node
     }
 
-    fn drew(&self, name: &'static str) {
+    pub(super) fn drew(&self, name: &'static str) {
         self.shared.with(|state| state.drawn.insert(name));
     }
 
     /// Runs until the condition holds. A violation ends the run at once, so that its log ends with the cause.
-    fn wait(
+    pub(super) fn wait(
         &mut self,
         limit: Duration,
         what: &str,
@@ -169,7 +183,7 @@ impl Driver<'_> {
     }
 
     /// Returns the ID of the change, unless the request was rejected.
-    fn ask(&mut self, request: AdminRequest) -> Result<Option<u64>, String> {
+    pub(super) fn ask(&mut self, request: AdminRequest) -> Result<Option<u64>, String> {
         self.shared.with(|state| state.order = Some(request));
         self.wait(RESPOND_WITHIN, "an admin request", |_, state| {
             state.order.is_none()
@@ -178,7 +192,7 @@ impl Driver<'_> {
     }
 
     /// Waits until every change has ended and every slot has acknowledged a request.
-    fn settle(&mut self) -> Result<(), String> {
+    pub(super) fn settle(&mut self) -> Result<(), String> {
         self.shared.with(|state| state.status = None);
         self.wait(SETTLE_WITHIN, "every change to end", |_, state| {
             is_at_rest(state)
@@ -189,12 +203,16 @@ impl Driver<'_> {
         })
     }
 
-    fn begin_change(&mut self) -> Result<Option<u64>, String> {
-        let members: Vec<String> = self.shared.with(|state| {
+    pub(super) fn members(&self) -> Vec<String> {
+        self.shared.with(|state| {
             let nodes = state.status.iter().flat_map(|status| &status.nodes);
             let members = nodes.filter(|node| node.member);
             members.map(|node| node.node_id.clone()).collect()
-        });
+        })
+    }
+
+    fn begin_change(&mut self) -> Result<Option<u64>, String> {
+        let members = self.members();
         let (name, request) = if members.len() > 2 && self.random.bool() {
             let node = members[self.random.usize(..members.len())].clone();
             ("drain", AdminRequest::Drain(node))
@@ -216,7 +234,7 @@ impl Driver<'_> {
     }
 
     /// Runs until shortly after the step next begins. Returns false if the change ends first.
-    fn reach(&mut self, name: &'static str) -> Result<bool, String> {
+    pub(super) fn reach(&mut self, name: &'static str) -> Result<bool, String> {
         self.shared.with(|state| state.hooks.clear());
         let has_begun = |world: &World<'_>, state: &State| match name {
             "soak" => matches!(world.progress().transition, Some((_, Step::Switched))),
@@ -233,7 +251,7 @@ impl Driver<'_> {
     }
 
     /// Injects one fault, and ends it. If it `removes` its node, it lasts until the slots are reassigned.
-    fn inject(&mut self, removes: bool) -> Result<(), String> {
+    pub(super) fn inject(&mut self, removes: bool) -> Result<(), String> {
         if self.mode == Mode::Calm || (!removes && self.random.u8(..8) == 0) {
             return self.kill_leader();
         }

@@ -1,5 +1,6 @@
 //! Simulates an exclusive ring: real servers, sidecars and middleware, each on a host of its own.
 
+mod balance;
 mod checker;
 mod client;
 mod driver;
@@ -17,6 +18,7 @@ use std::{
 };
 
 use annulus_proto::v1;
+use annulus_ring::Slot;
 
 use crate::{
     admin::AdminRequest,
@@ -47,7 +49,13 @@ pub fn everything() -> impl Iterator<Item = &'static str> {
     ];
     let faults = ["leader kill", "kill", "freeze", "partition", "replacement"];
     let all = operations.into_iter().chain(faults).chain(STEPS);
-    all.chain(["forwarded request"])
+    all.chain(["forwarded request"]).chain(balance::KINDS)
+}
+
+/// Whether a seed's exclusive ring runs the load balancer. Half of each mode's seeds do.
+#[must_use]
+pub fn balances(seed: u64) -> bool {
+    seed / SEED_STRIDE / 4 % 2 == 1
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +86,14 @@ struct State {
     is_ending: bool,
     /// The request that the operator must send.
     order: Option<AdminRequest>,
+    /// The balancer's mode that the operator must set.
+    balance_mode: Option<v1::BalanceMode>,
+    /// The slots whose requests cost most. Empty in a run without the balancer.
+    hot_slots: BTreeSet<Slot>,
+    /// The key of each slot that a client has used.
+    keys: BTreeMap<Slot, String>,
+    /// How much later than usual a service runs `catch_up`, in ms.
+    catch_up_delay_ms: u64,
     /// The change that the last request started, unless it was rejected.
     accepted: Option<u64>,
     /// The ring's status, if it was read after the last request.
@@ -151,13 +167,31 @@ impl fmt::Display for Run {
 /// Runs one seed on this thread.
 #[must_use]
 pub fn run(seed: u64, record: Record) -> Run {
-    let began = cpu();
     let mode = match seed / SEED_STRIDE % 4 {
         0 => Mode::Faults,
         1 => Mode::Calm,
         2 => Mode::ForcedRemoval,
         _ => Mode::AutoRemoval,
     };
+    let balancing = balances(seed).then(|| fastrand::Rng::with_seed(seed ^ 0xba1a));
+    run_script(seed, mode, record, |driver| driver.play(balancing))
+}
+
+/// Runs a ring without faults, on which a drain stops the balancer's second round. No request may fail.
+#[must_use]
+pub fn run_drain_during_a_round(seed: u64, record: Record) -> Run {
+    run_script(seed, Mode::Calm, record, |driver| {
+        driver.play_drain_during_a_round()
+    })
+}
+
+fn run_script(
+    seed: u64,
+    mode: Mode,
+    record: Record,
+    script: impl FnOnce(&mut Driver<'_>) -> Result<(), String>,
+) -> Run {
+    let began = cpu();
     let shared = Shared {
         state: Arc::default(),
         record: record.clone(),
@@ -173,7 +207,7 @@ pub fn run(seed: u64, record: Record) -> Run {
     driver
         .world
         .say(&format!("seed {seed}: an exclusive ring, {mode:?}"));
-    let outcome = catch_unwind(AssertUnwindSafe(|| driver.play()));
+    let outcome = catch_unwind(AssertUnwindSafe(|| script(&mut driver)));
     Run {
         seed,
         drawn: shared.with(|state| state.drawn.clone()),

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use super::{INITIAL_MEMBERS, Mode, SLOT_BITS, Shared};
 use crate::{
     admin::{Admin, AdminRequest},
+    balance::send_mode,
     judge::{Outcome, Recorder},
 };
 
@@ -49,6 +50,10 @@ pub(super) async fn run(
                     _ => None,
                 };
             });
+        } else if let Some(wanted) = shared.with(|state| state.balance_mode) {
+            if send_mode(&admin, wanted, &shared.record).await {
+                shared.with(|state| state.balance_mode = None);
+            }
         } else if poll.is_multiple_of(POLLS_PER_STATUS) {
             let status = admin.look().await.ok();
             shared.with(|state| state.status = status);

@@ -33,6 +33,12 @@ use crate::net;
 const THAW_POLL: Duration = Duration::from_millis(50);
 /// The longest delay before and after a hook on slots, in ms. Faults land on both sides of its effect.
 const HOOK_DELAY_MS: u64 = 30;
+/// The cost of a request for a hot slot. Other requests cost 1.
+const HOT_COST: u32 = 5;
+/// The local reads of each served slot after each `lease`.
+const LOCAL_READS: usize = 2;
+/// How long they take. With much less, one long handler would make its node seem slow.
+const LOCAL_READ_TIME: Duration = Duration::from_millis(50);
 
 type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
@@ -205,14 +211,54 @@ impl Process {
         let is_on_slots = !matches!(call, Call::Lease(_) | Call::Routes(_));
         if is_on_slots {
             self.note(&call);
-            self.pause(fastrand::u64(..HOOK_DELAY_MS)).await;
+            let delay_ms = match call {
+                Call::CatchUp(_) => self.shared.with(|state| state.catch_up_delay_ms),
+                _ => 0,
+            };
+            self.pause(delay_ms + fastrand::u64(..HOOK_DELAY_MS)).await;
         }
+        let is_lease = matches!(call, Call::Lease(_));
         let reply = self.ownership.exclusive(call).await;
         self.report_slots();
+        if is_lease {
+            self.read_locally();
+        }
         if is_on_slots {
             self.pause(fastrand::u64(..HOOK_DELAY_MS)).await;
         }
         Ok(serde_json::to_vec(&reply?)?)
+    }
+
+    /// In a run with hot slots, admits requests that need no message. The balancer needs more requests than
+    /// clients can cheaply send.
+    fn read_locally(&self) {
+        if self.shared.with(|state| state.hot_slots.is_empty()) {
+            return;
+        }
+        let mut permits = Vec::new();
+        for (slot, _) in self.ownership.served() {
+            let Some(key) = self.shared.with(|state| state.keys.get(&slot).cloned()) else {
+                continue;
+            };
+            for _ in 0..LOCAL_READS {
+                let admission = self.ownership.admit(key.as_bytes(), Origin::default());
+                if let Some(Admission::Local(permit)) = admission.now_or_never() {
+                    self.charge(&permit);
+                    permits.push(permit);
+                }
+            }
+        }
+        tokio::spawn(async move {
+            sleep(LOCAL_READ_TIME).await;
+            drop(permits);
+        });
+    }
+
+    fn charge(&self, permit: &Permit) {
+        let slot = permit.slot();
+        if self.shared.with(|state| state.hot_slots.contains(&slot)) {
+            permit.set_cost(HOT_COST);
+        }
     }
 
     fn note(&self, call: &Call) {
@@ -246,6 +292,7 @@ impl Process {
     }
 
     async fn increment(&self, permit: Permit) -> Result<Vec<u8>, Error> {
+        self.charge(&permit);
         let takes_ms = match fastrand::u8(..100) {
             // Longer than a lease.
             0 if !self.shared.is_calm => 8_000,
