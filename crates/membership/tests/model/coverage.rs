@@ -9,7 +9,7 @@ use annulus_membership::{
 };
 use annulus_ring::{Step, admission::Intent, forward::Next};
 
-use super::{invariants::Seen, variants};
+use super::{balance::rules, invariants::Seen, variants};
 
 /// A state change: the old state, the command, and the new state.
 pub type Edge = (String, String, String);
@@ -30,12 +30,13 @@ const UNREACHABLE: &[(&str, &str)] = &[
 /// Commands that are always rejected.
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
-/// Commands and rejections that the main run leaves to the restore episodes, to the model of exclusive
-/// rings, to `tests/lifecycle/{audit,exclusive,recovery}.rs`, and to the API's handshake.
+/// Commands and rejections that the main run leaves to the restore and balancer episodes, to the model of
+/// exclusive rings, to `tests/lifecycle/{audit,exclusive,recovery}.rs`, and to the API's handshake.
 const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecovery Adopt Recovering \
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
-    NotRevoked Reassign NotForExclusive ExclusiveUnsupported";
+    NotRevoked Reassign NotForExclusive ExclusiveUnsupported SetBalance Balance CannotBalance \
+    BadRoundLength";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)
@@ -149,6 +150,8 @@ pub struct Coverage {
     phase_edges: BTreeMap<Edge, u64>,
     /// The number of restores, by the transition step at which the ring was recovered.
     pub restores: BTreeMap<Option<Step>, u64>,
+    /// What the load balancer did, and the rules by which its commands were rejected.
+    pub balancer: BTreeMap<String, u64>,
     failures: BTreeMap<(Failure, Option<Step>), u64>,
     rejections: BTreeMap<String, u64>,
     commands: BTreeMap<String, (u64, u64)>,
@@ -215,6 +218,7 @@ impl Coverage {
         if seen.is_repeated() {
             return;
         }
+        self.balancing(seen);
         let name = command_name(&seen.entry.command);
         let (accepted, refused) = self.commands.entry(name.clone()).or_default();
         match &seen.effect.outcome {
@@ -234,6 +238,30 @@ impl Coverage {
             self.edges(before, after, &name);
             self.phases(before, after, &name);
             self.refused_later(before, after);
+        }
+    }
+
+    pub fn count_balancer(&mut self, row: &str) {
+        *self.balancer.entry(row.to_owned()).or_default() += 1;
+    }
+
+    fn balancing(&mut self, seen: &Seen<'_>) {
+        let Some((before, after)) = seen.rings() else {
+            return;
+        };
+        if let Command::Ring { command, .. } = &seen.entry.command
+            && let Some(row) = rules::rejection_row(seen.before, before, command)
+        {
+            self.count_balancer(&row);
+        }
+        let (was, is) = (&before.balance, &after.balance);
+        (was.moved..is.moved).for_each(|_| self.count_balancer("move"));
+        if is.last_round > was.last_round {
+            self.count_balancer("round");
+            let last = was.rounds.back();
+            if last.is_some_and(|round| round.moved.len() < round.moves.slot_count()) {
+                self.count_balancer("unfinished round");
+            }
         }
     }
 
@@ -354,6 +382,7 @@ impl Coverage {
         sum(&mut self.step_edges, other.step_edges);
         sum(&mut self.phase_edges, other.phase_edges);
         sum(&mut self.restores, other.restores);
+        sum(&mut self.balancer, other.balancer);
         sum(&mut self.failures, other.failures);
         sum(&mut self.rejections, other.rejections);
         sum_both(&mut self.commands, other.commands);

@@ -1,6 +1,7 @@
 //! An episode builds a world from a seed and an episode number, makes random moves, and then runs until
 //! the ring is idle. There is no other input, so the two numbers replay it exactly.
 
+pub mod balance;
 pub mod level_two;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -433,6 +434,7 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
     };
     episode.world.planted = planted;
     let panicked = catch_unwind(AssertUnwindSafe(|| match number % RARE_EPISODE_PERIOD {
+        _ if number >= balance::FIRST_WITH_BALANCER => episode.balances(number),
         _ if number >= FIRST_WITH_RESTORES => episode.restores(number),
         kind @ 11..15 => episode.crowds(kind - 11),
         115 => episode.replaces_the_only_one(),

@@ -11,6 +11,7 @@
     reason = "the test harness uses files, the environment and threads"
 )]
 
+mod balance;
 mod client;
 mod coverage;
 mod data_plane;

@@ -44,7 +44,7 @@ pub fn number(name: &str, or: u64) -> u64 {
 ///
 /// # Panics
 /// If an invariant is violated. The message has the shortest scenario found that violates it.
-fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
+pub fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let next = AtomicU64::new(first);
     let is_enough = AtomicBool::new(false);

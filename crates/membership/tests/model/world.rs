@@ -16,6 +16,7 @@ use annulus_ring::{
 };
 
 use super::{
+    balance::{rules, traffic::Traffic},
     coverage::{Coverage, Failure},
     invariants::{self, Memory, Seen, Violation},
     node::{Head, Node, Tails, halves},
@@ -82,6 +83,7 @@ pub struct World {
     ticked_ms: u64,
     pub nodes: BTreeMap<NodeId, Node>,
     pub mail: Vec<InFlightReport>,
+    pub traffic: Traffic,
     /// Each client's snapshot, or `None` before its first request.
     pub clients: [Option<Arc<Lookup>>; CLIENTS],
     /// The last write of each slot that was acknowledged to a client.
@@ -116,6 +118,7 @@ impl World {
             ticked_ms: 0,
             nodes: BTreeMap::new(),
             mail: Vec::new(),
+            traffic: Traffic::default(),
             clients: Default::default(),
             acknowledged: BTreeMap::new(),
             parked: Vec::new(),
@@ -371,6 +374,11 @@ impl World {
         let Some(command) = self.next_step() else {
             return false;
         };
+        let (ring, now_ms) = (&self.state.rings[&self.ring], self.now_ms);
+        let checked = rules::check_proposal(ring, &self.reports, &self.traffic, &command, now_ms);
+        if let Err(what) = checked {
+            self.fail("BALANCE", what);
+        }
         let outcome = self.propose(command.clone());
         if let Outcome::Rejected(why) = outcome {
             self.fail("DUE-IS-LEGAL", format!("{command:?} was refused: {why}"));
@@ -381,6 +389,7 @@ impl World {
     /// Starts a new leader without reports. If `is_linked`, every running node connects to it at once.
     pub fn new_leader(&mut self, is_linked: bool) {
         self.deposed = Some(std::mem::take(&mut self.reports));
+        self.traffic.note_election(self.now_ms);
         self.nodes.values_mut().for_each(|node| node.linked = false);
         if is_linked {
             let ids: Vec<NodeId> = self.nodes.keys().cloned().collect();
@@ -526,6 +535,9 @@ impl World {
         let known = self.reports.node(&letter.node);
         if known.is_some_and(|known| known.incarnation == letter.incarnation) {
             self.reports.take(&letter.node, letter.report, self.now_ms);
+            if let Some(ring) = self.state.rings.get(&self.ring) {
+                (self.traffic).deliver(&mut self.reports, ring, &letter.node, self.now_ms);
+            }
         }
     }
 

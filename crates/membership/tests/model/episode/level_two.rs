@@ -24,11 +24,11 @@ fn is_stopped(ring: &RingState) -> bool {
 }
 
 impl Episode {
-    fn is(&self, check: impl Fn(&RingState) -> bool) -> bool {
+    pub(super) fn is(&self, check: impl Fn(&RingState) -> bool) -> bool {
         self.world.ring_state().is_some_and(check)
     }
 
-    fn one_of(&mut self, verbs: &[&str]) {
+    pub(super) fn one_of(&mut self, verbs: &[&str]) {
         let verb = verbs[self.rng.usize(..verbs.len())];
         self.draw_only(verb, 1);
     }
@@ -54,7 +54,7 @@ impl Episode {
 
     /// Makes a random mix of moves: traffic, single steps of nodes and leader, the kinds in `own`, and
     /// all ordinary ones.
-    fn disturbs(&mut self, own: &[&str], most: usize) {
+    pub(super) fn disturbs(&mut self, own: &[&str], most: usize) {
         for _ in 0..self.rng.usize(..most) {
             match self.rng.u8(..20) {
                 0..5 => self.draw(1),

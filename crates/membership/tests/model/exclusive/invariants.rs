@@ -133,7 +133,8 @@ fn abort_restores_the_table(
     );
     match (&before.transition, &ring.transition) {
         (None, Some(_)) => history.before_transition = Some(before.slots.clone()),
-        (Some(_), None) if !keeps_moves => {
+        // The balancer's transition ends where it stands.
+        (Some(ended), None) if !keeps_moves && !ended.balances => {
             assert_eq!(
                 history.before_transition.as_ref(),
                 Some(&ring.slots),
@@ -157,6 +158,7 @@ pub fn comes_to_rest(world: &mut World) {
         .nodes
         .iter_mut()
         .for_each(|node| node.faults = Faults::default());
+    world.traffic.fault = None;
     // A new leader forgets the hold-downs that flapping has lengthened.
     world.change_leader();
     let _ = world.propose(RingCommand::Pause { reason: None });

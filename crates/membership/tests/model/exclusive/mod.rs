@@ -3,6 +3,7 @@
 //!
 //! A failure prints its seed, episode and trace. `ANNULUS_MODEL_SEED` and `ANNULUS_MODEL_EPISODE` repeat it.
 
+mod balance;
 mod forgeries;
 mod invariants;
 mod moves;
@@ -31,16 +32,32 @@ const RARE: &str = "Replan, excused loss, reassignment after a switch, reassignm
     reassignment of a joiner, reassignment of a drainer, reassignment beside another removal, \
     aborted removal, automatic removal";
 
-#[test]
-fn every_promise_holds_on_an_exclusive_ring_through_random_changes_and_failures() {
-    let steps = number("ANNULUS_MODEL_STEPS", STEPS);
+/// The steps of an ordinary run with the balancer on. A long run takes a fifth of `ANNULUS_MODEL_STEPS`.
+const BALANCER_STEPS: u64 = 12_000;
+/// What every run with the balancer on must reach. A rejection counts only if the command broke no other
+/// rule.
+const BALANCER: &str = "planned round, balancing move, finished round, stopped by a change, \
+    stopped by the mode, stopped by maintenance, stopped by a fault, stopped halfway, \
+    stopped in a batch, increment, rejected: mode, rejected: transition, rejected: layout epoch, \
+    rejected: owner, rejected: pin";
+
+/// Plays episodes for `steps` rounds, and returns how often each kind of event happened. It skips an
+/// episode for which `prepare` returns false.
+fn play(
+    steps: u64,
+    prepare: fn(&mut World) -> bool,
+    disturb: fn(&mut World),
+) -> BTreeMap<String, u64> {
     let seed = number("ANNULUS_MODEL_SEED", 1);
     let first = number("ANNULUS_MODEL_EPISODE", 0);
     let mut seen: BTreeMap<String, u64> = BTreeMap::new();
     for episode in first..first + steps.div_ceil(EPISODE_STEPS) {
         let mut world = World::new(seed, episode);
+        if !prepare(&mut world) {
+            continue;
+        }
         for _ in 0..EPISODE_STEPS {
-            moves::disturb(&mut world);
+            disturb(&mut world);
             forgeries::all_are_rejected(&mut world);
             world.round();
         }
@@ -51,11 +68,27 @@ fn every_promise_holds_on_an_exclusive_ring_through_random_changes_and_failures(
         }
     }
     println!("exclusive rings, seed {seed}: {seen:#?}");
+    seen
+}
+
+fn assert_reached(seen: &BTreeMap<String, u64>, rows: &str) {
+    let missing = Vec::from_iter(rows.split(", ").filter(|row| !seen.contains_key(*row)));
+    assert!(missing.is_empty(), "never reached: {missing:?}");
+}
+
+#[test]
+fn every_promise_holds_on_an_exclusive_ring_through_random_changes_and_failures() {
+    let steps = number("ANNULUS_MODEL_STEPS", STEPS);
+    let seen = play(steps, |_| true, moves::disturb);
     for (rows, least_steps) in [(COMMON, STEPS), (RARE, LONG_RUN_STEPS)] {
-        let missing = Vec::from_iter(rows.split(", ").filter(|row| !seen.contains_key(*row)));
-        assert!(
-            steps < least_steps || missing.is_empty(),
-            "never reached: {missing:?}"
-        );
+        if steps >= least_steps {
+            assert_reached(&seen, rows);
+        }
     }
+}
+
+#[test]
+fn every_promise_holds_on_an_exclusive_ring_with_the_balancer_on() {
+    let steps = (number("ANNULUS_MODEL_STEPS", 0) / 5).max(BALANCER_STEPS);
+    assert_reached(&play(steps, balance::start, balance::disturb), BALANCER);
 }

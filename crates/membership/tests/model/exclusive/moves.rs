@@ -100,20 +100,20 @@ fn restart_service(world: &mut World, at: usize) {
     }
 }
 
-fn any_node(world: &mut World) -> NodeId {
+pub fn any_node(world: &mut World) -> NodeId {
     let at = world.rng.usize(..world.nodes.len());
     world.nodes[at].id()
 }
 
 /// Many random requests are rejected, which changes nothing.
-fn request(world: &mut World, change: Change) {
+pub fn request(world: &mut World, change: Change) {
     let _ = world.propose(RingCommand::Change {
         change,
         expected_layout_epoch: None,
     });
 }
 
-fn change(world: &mut World) {
+pub fn change(world: &mut World) {
     let (node, by) = (any_node(world), any_node(world));
     let change = match world.rng.u32(..10) {
         _ if !world.ring().members.contains_key(&node) => Change::Join {

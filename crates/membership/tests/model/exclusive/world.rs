@@ -12,12 +12,16 @@ use annulus_ring::{
 };
 
 use super::{
+    balance,
     invariants::{self, History},
     node::{Node, Stream, ToAgent},
     service::{Clock, Hook, Service},
     sidecar::WINDOW_MS,
 };
-use crate::variants;
+use crate::{
+    balance::{rules, traffic::Traffic},
+    variants,
+};
 
 pub struct World {
     pub rng: fastrand::Rng,
@@ -25,6 +29,7 @@ pub struct World {
     pub name: RingName,
     pub reports: Reports,
     pub nodes: Vec<Node>,
+    pub traffic: Traffic,
     pub now_ms: u64,
     /// The average number of rounds between faults.
     pub calm: u32,
@@ -62,6 +67,7 @@ impl World {
             name: RingName::new("test").unwrap(),
             reports: Reports::default(),
             nodes: Vec::new(),
+            traffic: Traffic::default(),
             now_ms: 0,
             calm: [6, 15, 40][(episode % 3) as usize],
             is_healed: false,
@@ -188,14 +194,25 @@ impl World {
     /// Applies a command, and checks the invariants of the state if it is accepted.
     pub fn propose(&mut self, command: RingCommand) -> Result<(), Rejection> {
         let (ring, before) = (self.name.clone(), self.published.clone());
-        self.apply(Command::Ring {
+        let known = self.state.rings.get(&ring);
+        let broken = known.and_then(|known| rules::broken_by(&self.state, known, &command));
+        let outcome = self.apply(Command::Ring {
             ring,
             command: command.clone(),
-        })?;
+        });
+        if let Some(broken) = broken {
+            assert_eq!(
+                outcome.is_ok(),
+                broken.is_empty(),
+                "BALANCE: {command:?} breaks {broken:?}, and gave {outcome:?}"
+            );
+        }
+        outcome?;
         self.note(&variants::name(&command), &command);
         if let Some(before) = before.filter(|ring| ring.founded) {
             self.count_kinds(&before, &command);
             invariants::after_entry(self, &before, &command);
+            balance::after_entry(self, &before, &command);
         }
         Ok(())
     }
@@ -249,6 +266,7 @@ impl World {
 
     pub fn change_leader(&mut self) {
         self.reports = Reports::default();
+        self.traffic.note_election(self.now_ms);
         let streams = self
             .nodes
             .iter_mut()
@@ -315,6 +333,7 @@ impl World {
             self.reports.take(id, heartbeat.report, self.now_ms);
             stream.to_agent.push_back(ToAgent::Ack(heartbeat.sent_ms));
         }
+        (self.traffic).deliver(&mut self.reports, ring, id, self.now_ms);
         stream
             .to_agent
             .extend(self.published.clone().map(ToAgent::View));
@@ -414,8 +433,9 @@ impl World {
             self.apply(tick).unwrap();
             self.last_tick_ms = self.now_ms;
         }
-        let Some(command) = next_step(&self.state, &self.name, &mut self.reports, self.now_ms)
-        else {
+        let command = next_step(&self.state, &self.name, &mut self.reports, self.now_ms);
+        balance::check_proposal(self, command.as_ref());
+        let Some(command) = command else {
             return;
         };
         if matches!(command, RingCommand::Change { .. }) {

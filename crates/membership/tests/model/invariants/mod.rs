@@ -2,6 +2,7 @@
 //! checkers are independent of `decide` and never call it.
 
 mod abort_clean;
+pub mod balance;
 mod cutover;
 mod edges;
 mod epoch_chain;
@@ -168,6 +169,7 @@ const INVARIANTS: &[(&str, Check)] = &[
     ("LAST-COPY", last_copy::check),
     ("QUEUE", queue::check),
     ("LAYOUT", layout::check),
+    ("BALANCE", balance::check),
 ];
 
 /// The invariants about data, which a cache ring is allowed to lose.

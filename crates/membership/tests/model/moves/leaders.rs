@@ -9,7 +9,7 @@ use annulus_ring::{Availability, Endpoint, MemberState, NodeId};
 use super::clients::all_are_served;
 use crate::{
     coverage::Failure,
-    invariants::layout,
+    invariants::{balance, layout},
     node::Node,
     verb::{Verb, plain},
     world::{MAX_IN_FLIGHT, World},
@@ -164,6 +164,9 @@ fn rests(world: &mut World) {
             if let Some(Err(what)) = world.ring_state().map(layout::at_rest) {
                 world.fail("LAYOUT", what);
             }
+            if let Some(Err(what)) = world.ring_state().map(balance::at_rest) {
+                world.fail("BALANCE", what);
+            }
             return;
         }
         let acted = world.leader_acts();
@@ -305,6 +308,7 @@ fn end_faults(world: &mut World) {
             comes_back(world, id);
         }
     }
+    world.traffic.fault = None;
     world.new_leader(true);
     let ring = world.ring_state();
     let (paused, held) = ring.map_or((false, false), |ring| {

@@ -1,6 +1,7 @@
 //! The tables of moves. To model a new command or failure, add a verb to one of them.
 
 mod agents;
+mod balance;
 mod changes;
 mod clients;
 mod forged;
@@ -38,6 +39,7 @@ pub const TABLES: &[&[Verb]] = &[
     recovery::VERBS,
     repartition::VERBS,
     restarts::VERBS,
+    balance::VERBS,
 ];
 
 /// The number of rounds without heartbeats after which dead nodes are marked down.

@@ -169,6 +169,7 @@ fn preserved(ring: &RingState) -> impl PartialEq + std::fmt::Debug {
             &ring.conversion,
             &ring.begun_empty,
             &ring.repartition,
+            ring.balance.settings,
             ring.cutover
                 .map(|one| (one.session, one.stopped, one.epoch)),
         ),
