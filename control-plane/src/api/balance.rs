@@ -140,7 +140,10 @@ fn describe(
         }
         Activity::Unsupported(reason) => return ("unsupported", "", reason.to_string()),
         Activity::Off => ("off", "slots are balanced by count"),
-        Activity::Measuring => ("measuring", "the first plan follows two measured rounds"),
+        Activity::Measuring => (
+            "measuring",
+            "the next plan follows once the load has been measured",
+        ),
         Activity::Idle => ("idle", "there are too few requests to judge the load"),
         Activity::Balanced => ("balanced", "no move is needed"),
         Activity::Limited => (

@@ -375,7 +375,7 @@ impl RingState {
                 }
                 self.layout_epoch = self.epoch;
                 let ended = self.batches.0.remove(batch);
-                if let Some(one) = ended.filter(|one| one.intent.is_none()) {
+                if let Some(one) = ended.filter(|one| self.may_be_balancing(one)) {
                     (self.balance).note_handover(
                         &one.owner,
                         &one.successor,

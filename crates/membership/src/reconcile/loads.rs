@@ -14,6 +14,9 @@ use crate::{
 const WARM_UP_ROUNDS: u64 = 2;
 /// A member whose last sample is older than this has an unknown load, in ms.
 const SAMPLE_TIMEOUT_MS: u64 = 10_000;
+/// Balancing by count returns once a running member's load has been unknown for this long, in ms. Otherwise no
+/// node that joins or restarts would get slots.
+pub const UNMEASURED_LIMIT_MS: u64 = 10 * 60 * 1000;
 /// How long the balancer leaves the layout alone so that a stored plan can be committed, in ms.
 pub const PLAN_HOLD_MS: u64 = 15 * 60 * 1000;
 /// The same after a plan was dropped, in ms. A caller whose plan the balancer outdated then makes another.
@@ -92,7 +95,11 @@ pub struct Loads {
     pub(crate) plan: Option<Plan>,
     /// The round that this leader proposed and still carries out.
     pub(crate) own_round: Option<u64>,
-    /// The newest stored plan, and when this leader first saw it.
+    /// Since when the load of a running member has been unknown.
+    unmeasured_since_ms: Option<u64>,
+    /// That member, once [`UNMEASURED_LIMIT_MS`] has passed.
+    long_unmeasured: Option<NodeId>,
+    /// The newest stored plan, and until when it holds the balancer.
     stored_plan: (PlanId, u64),
     replan_until_ms: u64,
     activity: Activity,
@@ -126,22 +133,45 @@ impl Loads {
         Unsupported::of(ring).or(immovable.map(|(node, _)| Unsupported::Immovable(node.clone())))
     }
 
+    /// Why the ring is balanced by count, whatever the mode.
+    fn obstacle(&self, ring: &RingState) -> Option<Unsupported> {
+        let unmeasured = || self.long_unmeasured.clone().map(Unsupported::Unmeasured);
+        self.unsupported(ring).or_else(unmeasured)
+    }
+
     /// Whether balancing by load replaces balancing by count.
     pub(crate) fn replaces_counts(&self, ring: &RingState) -> bool {
-        ring.balances_load() && self.unsupported(ring).is_none()
+        ring.balances_load() && self.obstacle(ring).is_none()
+    }
+
+    fn is_measured(&self, node: &NodeId, now_ms: u64) -> bool {
+        self.last_samples.get(node).is_some_and(|last| {
+            !last.unknown && now_ms.saturating_sub(last.at_ms) <= SAMPLE_TIMEOUT_MS
+        })
+    }
+
+    /// Starts the hold of a newly stored plan. `wall_ms` is the time of the last log entry.
+    fn see_stored_plan(&mut self, ring: &RingState, wall_ms: u64, now_ms: u64) {
+        if self.stored_plan.0 == ring.last_plan {
+            return;
+        }
+        let mut hold_ms = PLAN_HOLD_MS;
+        if self.round_began_ms.is_some() {
+            self.replan_until_ms = now_ms + REPLAN_HOLD_MS;
+        } else {
+            // A new leader may find a plan that is old, or can no longer be committed.
+            let plan = ring.plans.get(&ring.last_plan);
+            let current = plan.filter(|plan| plan.base_layout_epoch == ring.layout_epoch);
+            let age_ms = current.map_or(u64::MAX, |it| wall_ms.saturating_sub(it.created_at_ms));
+            hold_ms = hold_ms.saturating_sub(age_ms);
+        }
+        self.stored_plan = (ring.last_plan, now_ms + hold_ms);
     }
 
     /// Ends the round if its time is up, and forgets measurements that no longer apply.
     fn advance(&mut self, ring: &RingState, now_ms: u64) {
         self.last_samples
             .retain(|node, _| ring.members.contains_key(node));
-        if self.stored_plan.0 != ring.last_plan {
-            self.stored_plan = (ring.last_plan, now_ms);
-            // A new leader's first look finds no new plan.
-            if self.round_began_ms.is_some() {
-                self.replan_until_ms = now_ms + REPLAN_HOLD_MS;
-            }
-        }
         let is_off = ring.balance.settings.mode == Mode::Off || !ring.founded;
         if is_off || self.converted != ring.converted {
             self.converted = ring.converted;
@@ -155,8 +185,6 @@ impl Loads {
             self.planner.end_round(&ring.slots);
             self.round_began_ms = Some(now_ms);
             self.is_due = self.planner.rounds() >= WARM_UP_ROUNDS;
-            // The next plan replaces the moves that could not start.
-            self.own_round = None;
         }
     }
 }
@@ -181,29 +209,54 @@ impl Reports {
         let Some(handle) = ring.handle(node).filter(|_| is_current) else {
             return;
         };
+        let last = self.loads.last_samples.get(node);
+        if last.is_some_and(|last| last.sequence == report.sequence) {
+            return;
+        }
         let sample = LastSample {
             sequence: report.sequence,
             at_ms: now_ms,
             unknown: report.unknown,
             immovable: report.immovable,
         };
-        let last = self.loads.last_samples.insert(node.clone(), sample);
-        let is_new = last.is_none_or(|last| last.sequence != report.sequence);
-        if is_new && !report.unknown && self.loads.round_began_ms.is_some() {
+        self.loads.last_samples.insert(node.clone(), sample);
+        if !report.unknown && self.loads.round_began_ms.is_some() {
             self.loads.planner.record(handle, &report.sample);
         }
     }
 
     /// Advances the balancer's rounds, and notes what it is doing.
-    pub(crate) fn see_loads(&mut self, ring: &RingState, now_ms: u64) {
+    pub(crate) fn see_loads(&mut self, ring: &RingState, wall_ms: u64, now_ms: u64) {
+        self.loads.see_stored_plan(ring, wall_ms, now_ms);
         self.loads.advance(ring, now_ms);
+        self.see_unmeasured(ring, now_ms);
         let activity = self.activity(ring, now_ms);
         if activity != self.loads.activity {
             (self.loads.activity, self.loads.activity_since_ms) = (activity, now_ms);
         }
         if matches!(self.loads.activity, Activity::Waiting(_)) {
             self.loads.own_round = None;
+            self.loads.plan.take_if(|plan| !plan.moves.is_empty());
         }
+    }
+
+    fn see_unmeasured(&mut self, ring: &RingState, now_ms: u64) {
+        let loads = &mut self.loads;
+        let is_on = loads.round_began_ms.is_some();
+        let unmeasured =
+            serving(ring).filter(|it| is_on && !loads.is_measured(&it.node_id, now_ms));
+        let unmeasured = Vec::from_iter(unmeasured);
+        // A member's samples count from the end of their round. Until then it would look idle.
+        loads.is_due &= unmeasured.is_empty();
+        let running = (unmeasured.iter()).find(|it| {
+            it.availability == Availability::Up && !ring.maintenance.contains_key(&it.node_id)
+        });
+        loads.unmeasured_since_ms = running.map(|_| loads.unmeasured_since_ms.unwrap_or(now_ms));
+        let waited_ms = loads
+            .unmeasured_since_ms
+            .map_or(0, |since| now_ms.saturating_sub(since));
+        let overdue = running.filter(|_| waited_ms >= UNMEASURED_LIMIT_MS);
+        loads.long_unmeasured = overdue.map(|member| member.node_id.clone());
     }
 
     fn activity(&self, ring: &RingState, now_ms: u64) -> Activity {
@@ -211,7 +264,7 @@ impl Reports {
         if mode == Mode::Off {
             return Activity::Off;
         }
-        if let Some(reason) = loads.unsupported(ring) {
+        if let Some(reason) = loads.obstacle(ring) {
             return Activity::Unsupported(reason);
         }
         if let Some(wait) = self.wait(ring, now_ms) {
@@ -220,13 +273,7 @@ impl Reports {
         if ring.transition.is_some() {
             return Activity::Moving;
         }
-        let is_measured = |member: &&Member| {
-            let last = loads.last_samples.get(&member.node_id);
-            last.is_some_and(|last| {
-                !last.unknown && now_ms.saturating_sub(last.at_ms) <= SAMPLE_TIMEOUT_MS
-            })
-        };
-        let unmeasured = serving(ring).find(|member| !is_measured(member));
+        let unmeasured = serving(ring).find(|one| !loads.is_measured(&one.node_id, now_ms));
         match (unmeasured, &loads.plan) {
             (Some(member), _) if loads.planner.rounds() >= WARM_UP_ROUNDS => {
                 Activity::Waiting(Wait::Unmeasured(member.node_id.clone()))
@@ -257,13 +304,12 @@ impl Reports {
         if let Some(member) = serving(ring).find(|one| self.is_degraded(ring, one, now_ms)) {
             return Some(Wait::Degraded(member.node_id.clone()));
         }
-        let (id, seen_ms) = self.loads.stored_plan;
+        let (id, until_ms) = self.loads.stored_plan;
         let is_open = ring
             .plans
             .get(&id)
             .is_some_and(|it| it.committed.is_empty());
-        let is_fresh = now_ms.saturating_sub(seen_ms) < PLAN_HOLD_MS;
-        if is_open && is_fresh && ring.balances_load() {
+        if is_open && now_ms < until_ms && ring.balances_load() {
             return Some(Wait::Plan(id));
         }
         (now_ms < self.loads.replan_until_ms).then_some(Wait::Change)

@@ -143,7 +143,7 @@ impl Reports {
         self.end_needed_hold_downs(ring, now_ms);
         self.judge_restarts(ring, now_ms);
         self.assignments.see(state, ring);
-        self.see_loads(ring, now_ms);
+        self.see_loads(ring, state.wall_ms, now_ms);
     }
 
     /// Tracks the registered non-members that are disconnected, and drops all data about forgotten nodes.

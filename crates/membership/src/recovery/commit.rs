@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use super::{MAX_COUNTER, cannot_adopt};
 use crate::{
     Event, MAX_REASON, MAX_RINGS, Rejection, RingCommand, RingState, Root, SLOT_BITS, State,
-    Suspension, decide::Decision,
+    Suspension, balance::Balance, decide::Decision,
 };
 
 /// The most bytes of state per log entry. JSON escaping at most doubles them, which stays below the limit
@@ -120,6 +120,10 @@ pub(crate) fn adopt(
         });
     }
     adopted.moves_single_replicas = state.rules().moves_single_replicas;
+    if !state.rules().balances_load {
+        // The servers were restored to a level at which the balancer could neither work nor be turned off.
+        adopted.balance = Balance::default();
+    }
     adopted.published_at_ms = state.wall_ms;
     Ok(Decision {
         events: vec![Event::Adopted { ring: adopted }],

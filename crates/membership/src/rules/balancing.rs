@@ -5,9 +5,13 @@ use std::{
     fmt,
 };
 
-use annulus_ring::{Candidate, Handle, NodeId, Slot, SlotTable, Weight, node::MAX_WEIGHT};
+use annulus_ring::{
+    Candidate, Handle, NodeId, Slot, SlotTable, Weight,
+    node::MAX_WEIGHT,
+    place::{self, AssignError, Assigned, Rules},
+};
 
-use crate::{PinKind, Rejection, RingState, balance::Mode};
+use crate::{HandoverBatch, PinKind, Rejection, RingState, balance::Mode};
 
 /// Why a ring cannot be balanced by load.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +22,8 @@ pub enum Unsupported {
     SingleReplica,
     /// This member's store keeps state that a handover would leave behind.
     Immovable(NodeId),
+    /// This member runs, but has not reported its load by slot for a long time.
+    Unmeasured(NodeId),
 }
 
 impl Unsupported {
@@ -40,6 +46,10 @@ impl fmt::Display for Unsupported {
             Self::SingleReplica => f.write_str(
                 "with one replica, no other node holds a slot's data; use more replicas or an exclusive ring",
             ),
+            Self::Unmeasured(node) => write!(
+                f,
+                "node {node} does not report its load by slot, so slots are balanced by count until it does"
+            ),
             Self::Immovable(node) => write!(
                 f,
                 "node {node} keeps state that a handover would lose; a service behind a sidecar needs an exclusive ring"
@@ -61,6 +71,15 @@ impl RingState {
     pub fn balances_load(&self) -> bool {
         self.balance.settings.mode == Mode::On && Unsupported::of(self).is_none()
     }
+
+    /// Whether a batch can be the balancer's, because no failure, restart or change explains it.
+    pub(crate) fn may_be_balancing(&self, batch: &HandoverBatch) -> bool {
+        if let Some(transition) = &self.transition {
+            return transition.balances;
+        }
+        let owner = &batch.owner;
+        batch.intent.is_none() && !self.is_down(owner) && !self.maintenance.contains_key(owner)
+    }
 }
 
 /// The slots whose owner the balancer must not change. With one replica, every pin names the owner.
@@ -71,19 +90,33 @@ pub(crate) fn pinned_slots(ring: &RingState) -> BTreeSet<Slot> {
         .collect()
 }
 
-/// The candidates with which to place slots, starting from `table`.
+/// Places slots on `candidates`, starting from `table`.
 ///
 /// Placement gives each node a slot count in proportion to its weight, which on a balanced exclusive ring
-/// would move the balancer's slots back. There, each weight is scaled by the slots that the node now has per
-/// unit of weight, so only the slots that the change requires move.
-pub(crate) fn keeping_balance(
+/// would move the balancer's slots back. There, only the slots that the change requires move.
+pub(crate) fn assign(
+    ring: &RingState,
+    table: &SlotTable,
+    candidates: &[Candidate],
+    rules: &Rules,
+) -> Result<Assigned, AssignError> {
+    if !ring.config.exclusive || !ring.balances_load() {
+        return place::assign_with(table, candidates, rules);
+    }
+    // Pinned slots move first, or as many others would move the opposite way.
+    let mut table = table.clone();
+    for pin in rules.pins.iter().chain(&rules.owners) {
+        table.set(pin.slot, &[pin.handle]);
+    }
+    place::assign_with(&table, &weighted_by_count(ring, &table, candidates), rules)
+}
+
+/// The candidates, with each weight scaled by the slots that the node now has per unit of weight.
+fn weighted_by_count(
     ring: &RingState,
     table: &SlotTable,
     candidates: &[Candidate],
 ) -> Vec<Candidate> {
-    if !ring.config.exclusive || !ring.balances_load() {
-        return candidates.to_vec();
-    }
     let mut counts: BTreeMap<Handle, u128> = BTreeMap::new();
     for owner in table.slots().filter_map(|slot| table.list(slot).first()) {
         *counts.entry(*owner).or_default() += 1;

@@ -38,6 +38,8 @@ pub(crate) struct Rules {
     /// Whether [`RingCommand::HandOvers`] may start planned handovers of moving slots, and whether the
     /// leader proposes [`RingCommand::Restart`].
     pub(crate) plans_restarts: bool,
+    /// Whether a recovered ring keeps its load balancer's settings.
+    pub(crate) balances_load: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -51,6 +53,7 @@ const LEVEL_1: Rules = Rules {
     collects_tombstones: false,
     fails_over_by_slot: false,
     plans_restarts: false,
+    balances_load: false,
 };
 /// Released. Do not edit.
 const LEVEL_2: Rules = Rules {
@@ -64,6 +67,7 @@ const LEVEL_3: Rules = Rules {
     time_may_fall: true,
     fails_over_by_slot: true,
     plans_restarts: true,
+    balances_load: true,
     ..LEVEL_2
 };
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3];

@@ -7,7 +7,7 @@ use annulus_membership::{
     Change, PinKind, Rejection, RingCommand, RingConfig, RingState, Spans, WarmUp,
     balance::{MAX_ROUNDS, Mode},
     balancing::Unsupported,
-    loads::{Activity, LoadReport, PLAN_HOLD_MS, Wait},
+    loads::{Activity, LoadReport, PLAN_HOLD_MS, UNMEASURED_LIMIT_MS, Wait},
 };
 use annulus_ring::{FeatureLevel, NodeId, Slot, SlotTable, Strategy};
 
@@ -293,7 +293,11 @@ fn a_stored_plan_stays_valid_for_a_while_and_then_stops_holding_the_balancer() {
 
     loaded.world.now_ms += PLAN_HOLD_MS;
     loaded.run(3);
-    assert!(loaded.ring().balance.moved > 0);
+    let moved = loaded.ring().balance.moved;
+    assert!(moved > 0);
+    loaded.world.new_leader();
+    loaded.run(4);
+    assert!(loaded.ring().balance.moved > moved);
 }
 
 #[test]
@@ -359,9 +363,39 @@ fn counts_are_balanced_again_once_a_store_reports_that_its_state_cannot_move() {
 }
 
 #[test]
+fn a_member_that_starts_to_report_is_not_taken_for_idle() {
+    let mut loaded = Loaded::new(Mode::On);
+    loaded.traffic.0.fill(1_000);
+    loaded.edit = |node, report| report.unknown = *node == id("d");
+    loaded.run(5);
+    loaded.edit = |_, _| {};
+    loaded.run(5);
+    assert_eq!(loaded.activity(), &Activity::Balanced);
+    assert_eq!(loaded.ring().balance.last_round, 0);
+}
+
+#[test]
+fn counts_are_balanced_again_while_a_member_stays_unmeasured() {
+    let mut loaded = Loaded::new(Mode::On);
+    loaded.run(15);
+    loaded.edit = |node, report| report.sequence *= u64::from(*node != id("d"));
+    loaded.run(10);
+    assert!(!loaded.has_even_counts());
+    loaded.world.now_ms += UNMEASURED_LIMIT_MS;
+    loaded.run(5);
+    let reason = Unsupported::Unmeasured(id("d"));
+    assert_eq!(loaded.activity(), &Activity::Unsupported(reason));
+    assert!(loaded.has_even_counts(), "{:?}", loaded.owner_counts());
+
+    loaded.edit = |_, _| {};
+    loaded.run(25);
+    assert!(loaded.skew() <= 1_100, "{}", loaded.skew());
+}
+
+#[test]
 fn the_record_of_rounds_is_bounded() {
     let mut loaded = Loaded::new(Mode::On);
-    for node in NODES.iter().cycle().take(12) {
+    for node in NODES.iter().cycle().take(36) {
         loaded.traffic = Traffic::hot_at(loaded.ring(), node);
         loaded.run(8);
     }

@@ -49,6 +49,8 @@ fn start_round(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {
     let plan = with_view(ring, reports, |view| reports.loads.planner.plan(view));
     let moves = (ring.balances_load() && !plan.moves.is_empty()).then(|| moves_of(ring, &plan));
     let loads = &mut reports.loads;
+    // This plan replaces the moves that could not start.
+    loads.own_round = None;
     if moves.is_some() {
         loads.planner.started(&plan);
         // On an exclusive ring, the round's transition makes the moves.

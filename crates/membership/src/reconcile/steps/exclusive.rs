@@ -120,8 +120,7 @@ pub(super) fn reassign(ring: &RingState) -> Option<RingCommand> {
         heirs.retain(|one| one.state != MemberState::Draining);
     }
     let candidates = Vec::from_iter(heirs.into_iter().map(Candidate::from));
-    let candidates = balancing::keeping_balance(ring, &ring.slots, &candidates);
-    let placed = place::assign_with(&ring.slots, &candidates, &place::Rules::default());
+    let placed = balancing::assign(ring, &ring.slots, &candidates, &place::Rules::default());
     let table = placed.ok()?.table;
     let lists = leaving::owned(ring, dead).map(|slot| SlotChange {
         slot,

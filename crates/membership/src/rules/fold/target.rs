@@ -22,10 +22,7 @@ impl Fold {
             return self.prescribed_target(ring);
         }
         let rules = self.rules(ring);
-        let assign = |base: &SlotTable| {
-            let candidates = balancing::keeping_balance(ring, base, &self.candidates);
-            place::assign_with(base, &candidates, &rules)
-        };
+        let assign = |base: &SlotTable| balancing::assign(ring, base, &self.candidates, &rules);
         let mut table = assign(&self.base(ring))?.table;
         if !self.put_holders_first(ring, &rules, &mut table) {
             // Other changes left a replacement's slot with no current replica, so treat it as a join and

@@ -1,7 +1,7 @@
 //! The load balancer on exclusive rings, where its moves are transitions.
 
 use annulus_membership::{
-    Change, ChangePhase, RingCommand, RingState, balance::Mode, plan_command,
+    Change, ChangePhase, PinKind, RingCommand, RingState, Spans, balance::Mode, plan_command,
 };
 use annulus_ring::{SlotTable, Step};
 
@@ -148,4 +148,25 @@ fn a_plan_that_the_balancer_outdates_stops_it_long_enough_to_plan_again() {
     }
     let plan = store(&mut ring);
     ring.propose(RingCommand::CommitPlan { plan }).unwrap();
+}
+
+#[test]
+fn a_pin_moves_only_the_pinned_slots() {
+    let mut ring = Ring::balanced();
+    let before = ring.get().clone();
+    let b = before.members[&id("b")].handle;
+    let of_b = before
+        .slots
+        .slots()
+        .filter(|it| before.slots.list(*it) == [b]);
+    ring.change(Change::Pin {
+        node: id("c"),
+        slots: Spans::of(of_b.take(5)),
+        kind: PinKind::Owner,
+    });
+    ring.until_idle();
+    assert_eq!(
+        ring.moves_since(&before),
+        vec![("b".to_owned(), "c".to_owned()); 5]
+    );
 }
