@@ -1,6 +1,6 @@
 //! The state that lasts from round to round.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Handle, List, Slot, SlotTable};
 
@@ -19,16 +19,18 @@ const MIN_BUDGET: usize = 8;
 
 /// Estimates one ring's load and plans its moves.
 ///
-/// It keeps about 20 bytes per slot, and the current round's samples.
+/// It keeps 18 bytes per slot, and the current round's samples.
 #[derive(Clone, Debug, Default)]
 pub struct Balancer {
     round: BTreeMap<Handle, Totals>,
     rounds: u64,
     estimates: Estimates,
-    /// These three map to the last round in which an entry applies.
+    /// These map to the last round in which an entry applies.
     cooling: BTreeMap<Slot, u64>,
     slow: BTreeMap<Handle, u64>,
     active: BTreeMap<Handle, u64>,
+    /// The recipients in the last started plan, if it reached [`MAX_MOVES`].
+    refilling: BTreeSet<Handle>,
 }
 
 impl Balancer {
@@ -104,6 +106,10 @@ impl Balancer {
             self.active.insert(step.from, last);
             self.active.insert(step.to, last);
         }
+        self.refilling.clear();
+        if plan.moves.len() >= MAX_MOVES {
+            self.refilling.extend(plan.moves.iter().map(|step| step.to));
+        }
     }
 
     /// Chooses new owners for slots that must leave theirs, as in a drain, a restart or maintenance.
@@ -131,6 +137,7 @@ impl Balancer {
         }
         for node in &mut draft.nodes {
             node.is_active = self.active.contains_key(&node.handle);
+            node.is_refilling = node.is_active && self.refilling.contains(&node.handle);
         }
         draft
     }

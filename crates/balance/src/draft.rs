@@ -30,6 +30,8 @@ pub(crate) struct NodeState {
     pub is_slow: bool,
     /// The node recently gave or took slots.
     pub is_active: bool,
+    /// The node gained slots in the last plan, which reached [`crate::MAX_MOVES`].
+    pub is_refilling: bool,
     /// Includes the uniform load.
     pub load: u64,
     /// The load per weight.
@@ -76,6 +78,8 @@ pub(crate) struct Draft<'a> {
     pub quantum: u64,
     /// The pressure of a balanced node. See [`Self::update_level`].
     pub level: u64,
+    /// The highest pressure that one slot and the load that cannot move cause on any node.
+    pub highest_floor: u64,
     /// The highest measured pressure before the plan.
     peak: u64,
     moves: Vec<Move>,
@@ -100,6 +104,7 @@ impl<'a> Draft<'a> {
                 receives: node.receives && node.weight > 0 && !is_slow,
                 is_slow,
                 is_active: false,
+                is_refilling: false,
                 load: fixed,
                 pressure: 0,
                 slot_count: 0,
@@ -117,6 +122,7 @@ impl<'a> Draft<'a> {
             uniform: WHOLE * UNIFORM_PERCENT / 100 / profile.slots.len() as u64,
             quantum: profile.quantum,
             level: 0,
+            highest_floor: 0,
             peak: 0,
             moves: Vec::new(),
         };
@@ -249,6 +255,12 @@ impl<'a> Draft<'a> {
             .zip(largest)
             .map(|(load, node)| permille(load, node));
 
+        let bound = skew(&|node| node.immovable).max(alone.unwrap_or(0));
+        let (before, after) = (
+            skew(&|node| node.measured_before),
+            skew(&|node| self.measured(node)),
+        );
+
         let plan = Plan {
             nodes: (self.nodes.iter())
                 .map(|node| NodeLoad {
@@ -259,9 +271,10 @@ impl<'a> Draft<'a> {
                     is_slow: node.is_slow,
                 })
                 .collect(),
-            before_permille: skew(&|node| node.measured_before),
-            after_permille: skew(&|node| self.measured(node)),
-            bound_permille: skew(&|node| node.immovable).max(alone.unwrap_or(0)),
+            before_permille: before,
+            after_permille: after,
+            // The busiest slot counts toward neither skew while a node of weight 0 owns it.
+            bound_permille: bound.min(before).min(after),
             ..Plan::default()
         };
         self.moves.sort_unstable_by_key(|step| step.slot);

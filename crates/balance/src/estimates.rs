@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, SlotTable};
 
+use crate::attribution::Attribution;
 use crate::sample::{RATE_UNIT, Totals};
+use crate::smoothing::{Comparison, Smoothing};
 use crate::{saturate, scale};
 
 /// The sum of a [`Profile`]'s loads. A fixed sum keeps the planner precise and free of overflow in any
@@ -56,8 +58,6 @@ struct NodeRates {
     variance: u64,
     /// The request rate in the node's last sampled round, not smoothed.
     last_requests: u64,
-    /// The rate of a slot that none of that round's samples listed.
-    unlisted: u64,
 }
 
 /// The smoothed load of a ring.
@@ -68,20 +68,13 @@ pub(crate) struct Estimates {
     /// The owners at the end of the previous round.
     owners: Vec<Handle>,
     nodes: BTreeMap<Handle, NodeRates>,
+    attribution: Attribution,
+    smoothing: Smoothing,
     idle_rounds: u64,
     pub is_busy: bool,
     /// The sum of all rates, in [`RATE_UNIT`]s.
     pub total: u128,
     pub profile: Profile,
-}
-
-/// One node's slots, each weighted by the number of samples that did not list it.
-#[derive(Clone, Copy, Default)]
-struct Unlisted {
-    /// The slots that it owned throughout the round.
-    kept: u64,
-    /// The slots that it gained or lost.
-    changed: u64,
 }
 
 impl Estimates {
@@ -109,69 +102,37 @@ impl Estimates {
     }
 
     fn smooth(&mut self, owners: &[Handle], round: &BTreeMap<Handle, Totals>) {
-        // Both owners of a slot that moved may list it, each for a part of the round.
-        let mut rates = vec![0_u64; owners.len()];
-        let mut listings = vec![0_u64; owners.len()];
-        for totals in round.values() {
-            for (slot, listed) in &totals.slots {
-                if let Some(rate) = rates.get_mut(slot.index()) {
-                    *rate = rate.saturating_add(totals.rate(listed.cost));
-                    listings[slot.index()] += listed.samples;
-                }
-            }
-        }
-
+        let rates = self.attribution.rates(&self.owners, owners, round);
         let handles = round
             .keys()
             .last()
             .map_or(0, |last| usize::from(last.0) + 1);
-        let mut samples = vec![0; handles];
-        for (handle, totals) in round {
-            samples[usize::from(handle.0)] = totals.samples;
-        }
-        let samples_of = |node: Handle| samples.get(usize::from(node.0)).copied().unwrap_or(0);
-        let mut unlisted = vec![Unlisted::default(); handles];
-        for ((&old, &new), &listings) in self.owners.iter().zip(owners).zip(&listings) {
-            let mut count = |node: Handle| {
-                if let Some(unlisted) = unlisted.get_mut(usize::from(node.0)) {
-                    let weight = samples_of(node).saturating_sub(listings);
-                    if old == new {
-                        unlisted.kept += weight;
-                    } else {
-                        unlisted.changed += weight;
-                    }
-                }
-            };
-            count(new);
-            if old != new {
-                count(old);
+        let mut comparisons = vec![Comparison::default(); handles];
+        for ((rate, estimate), owner) in rates.iter().zip(&self.slots).zip(owners) {
+            if let Some(rate) = rate {
+                let node = &mut comparisons[usize::from(owner.0)];
+                node.estimated = node.estimated.saturating_add(*estimate);
+                node.measured = node.measured.saturating_add(*rate);
             }
         }
+        let requests = round.values().map(|totals| totals.requests);
+        let requests = requests.fold(0, u64::saturating_add);
+        self.smoothing
+            .observe(&comparisons, requests, round.len() as u64);
 
         let mut is_first = vec![false; handles];
-        let mut unlisted_rates = vec![0; handles];
         for (handle, totals) in round {
-            let index = usize::from(handle.0);
             let previous = self.nodes.get(handle).copied();
-            let node = NodeRates::next(previous, totals, unlisted[index]);
-            is_first[index] = previous.is_none();
-            unlisted_rates[index] = node.unlisted;
+            is_first[usize::from(handle.0)] = previous.is_none();
+            let node = NodeRates::next(previous, totals, self.smoothing);
             self.nodes.insert(*handle, node);
         }
-
-        for (index, estimate) in self.slots.iter_mut().enumerate() {
-            // The previous owner's rest is the one known to cover this slot.
-            let (old, new) = (self.owners[index], owners[index]);
-            if samples_of(old) == 0 || samples_of(new) == 0 {
-                continue;
-            }
-            let (samples, old) = (samples_of(old), usize::from(old.0));
-            let missed = samples.saturating_sub(listings[index]);
-            let rate = rates[index].saturating_add(scale(unlisted_rates[old], missed, samples));
-            *estimate = if is_first[old] && *estimate == 0 {
+        for ((rate, estimate), owner) in rates.into_iter().zip(&mut self.slots).zip(owners) {
+            let Some(rate) = rate else { continue };
+            *estimate = if *estimate == 0 && is_first[usize::from(owner.0)] {
                 rate
             } else {
-                estimate.midpoint(rate)
+                self.smoothing.blend(*estimate, rate)
             };
         }
     }
@@ -220,27 +181,18 @@ impl Estimates {
 }
 
 impl NodeRates {
-    fn next(previous: Option<Self>, totals: &Totals, slots: Unlisted) -> Self {
-        // Slots that moved account for an unknown part of the rest, from none to their full weight. Within
-        // that range, the rate closest to the previous one is the best guess.
-        let rest = totals.rate(totals.rest);
-        let lowest = scale(rest, totals.samples, slots.kept + slots.changed);
-        let highest = match slots.kept {
-            0 if slots.changed > 0 => u64::MAX,
-            kept => scale(rest, totals.samples, kept),
-        };
+    fn next(previous: Option<Self>, totals: &Totals, smoothing: Smoothing) -> Self {
         let requests = totals.rate(totals.requests);
         let current = Self {
             fixed: totals.rate(totals.fixed),
             requests,
             variance: scale(requests, 1000, totals.window_ms),
             last_requests: requests,
-            unlisted: previous.map_or(lowest, |node| node.unlisted.clamp(lowest, highest)),
         };
         previous.map_or(current, |previous| Self {
-            fixed: previous.fixed.midpoint(current.fixed),
-            requests: previous.requests.midpoint(current.requests),
-            variance: previous.variance.midpoint(current.variance) / 2,
+            fixed: smoothing.blend(previous.fixed, current.fixed),
+            requests: smoothing.blend(previous.requests, current.requests),
+            variance: smoothing.blend_variance(previous.variance, current.variance),
             ..current
         })
     }

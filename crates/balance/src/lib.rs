@@ -7,7 +7,7 @@
 //! A node's share is its part of the total load, by weight. A plan takes these steps in order:
 //!
 //! 1. Nodes of weight 0 give up their slots.
-//! 2. Nodes that lack both load and slots, as after a restart, are refilled.
+//! 2. Nodes that lack load and most of their slots, as after a restart, are refilled.
 //! 3. Nodes above 1.10 times their share give up slots until they reach 1.05.
 //! 4. Nodes below 0.90 times their share take slots until they reach 0.95.
 //!
@@ -25,6 +25,7 @@
     clippy::print_stdout
 )]
 
+mod attribution;
 mod balancer;
 mod draft;
 mod estimates;
@@ -34,6 +35,7 @@ mod refill;
 mod relieve;
 mod sample;
 mod slow;
+mod smoothing;
 mod spread;
 
 pub use balancer::Balancer;

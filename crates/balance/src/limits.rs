@@ -7,6 +7,9 @@ use crate::saturate;
 const START_PERCENT: u64 = 10;
 /// The same for a node that one slot fills, as a part of that slot's load in thousandths.
 const FULL_START_PERMILLE: u64 = 25;
+/// A node that one slot nearly fills may keep this part of its share in other slots, if that leaves it
+/// below the hottest such node. Its lightest slots would cost many moves for little relief.
+const SLACK_PERCENT: u64 = 35;
 /// A node starts only this many standard deviations of sampling noise from its share.
 const DEVIATIONS: u64 = 5;
 /// The same for a node that recently gave or took slots, whose imbalance is already established.
@@ -25,6 +28,11 @@ impl Draft<'_> {
     /// A node that one slot fills cannot come down to its share, and one that does not receive cannot
     /// come up to it. The other nodes divide the remaining load.
     pub fn update_level(&mut self) {
+        let weighted = self.nodes.iter().filter(|node| node.weight > 0);
+        self.highest_floor = weighted
+            .map(|node| node.pressure_at(node.floor()))
+            .max()
+            .unwrap_or(0);
         let total: u64 = self.nodes.iter().map(|node| node.load).sum();
         let absorbed = |level: u64| -> u128 {
             let loads = self
@@ -32,7 +40,7 @@ impl Draft<'_> {
                 .iter()
                 .filter(|node| node.weight > 0)
                 .map(|node| {
-                    let load = node.load_at(level).max(node.floor());
+                    let load = self.target(node, node.load_at(level));
                     if node.receives {
                         load
                     } else {
@@ -57,6 +65,13 @@ impl Draft<'_> {
     /// The load of `node` in a balanced ring, unless one slot fills it.
     pub fn share(&self, node: &NodeState) -> u64 {
         node.load_at(self.level).min(1 << 48)
+    }
+
+    /// The load that `node` should come down to, given its share.
+    fn target(&self, node: &NodeState, share: u64) -> u64 {
+        let with_slack = node.floor() + share / 100 * SLACK_PERCENT;
+        let needed = with_slack.min(node.load_at(self.highest_floor));
+        share.max(node.floor()).max(needed.min(node.load))
     }
 
     /// Whether one slot, with the load that cannot move, exceeds the node's share.
@@ -89,12 +104,12 @@ impl Draft<'_> {
             share
         };
         let margin = self.tolerance(node).max(self.noise(node, noisy));
-        node.weight > 0 && node.load > share.max(floor) + margin
+        node.weight > 0 && node.load > self.target(node, share) + margin
     }
 
     /// Whether the node can stop giving up slots.
     pub fn is_relieved(&self, node: &NodeState) -> bool {
-        node.load <= self.share(node).max(node.floor()) + self.tolerance(node) / 2
+        node.load <= self.target(node, self.share(node)) + self.tolerance(node) / 2
     }
 
     /// Whether the node is far above its share, even if one slot is the cause.

@@ -8,11 +8,10 @@ use crate::draft::{Draft, NodeState};
 use crate::sample::scatter;
 use crate::scale;
 
-/// An underloaded node is starved if it also owns less than this part of its weight's slots.
-const STARVED_PERCENT: u64 = 90;
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refill {
+    /// For a node with under half of its weight's slots, or one whose refill the last plan left unfinished.
+    ///
     /// Takes slots regardless of their load. The heaviest estimates are the likeliest to be too high, so a
     /// node that took those would fall short.
     Starved,
@@ -34,7 +33,7 @@ impl Draft<'_> {
         let weights: u64 = self.nodes.iter().map(|node| node.weight).sum();
         let lacks_slots = |node: &NodeState| {
             let slots = self.slots.len() as u64;
-            node.slot_count * 100 < scale(slots * STARVED_PERCENT, node.weight, weights)
+            node.is_refilling || node.slot_count * 2 < scale(slots, node.weight, weights).max(1)
         };
         let mut needy: Vec<usize> = (0..self.nodes.len())
             .filter(|&node| self.is_underloaded(&self.nodes[node]))

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 
 use annulus_ring::Slot;
 
-use crate::draft::Draft;
+use crate::draft::{Draft, NodeState};
 use crate::sample::scatter;
 
-/// A node that one slot fills takes only slots above this part of its share. It would have to give
-/// smaller ones up again.
+/// A slot above this part of a share is large. A node that one slot fills takes only large slots,
+/// because it would have to give smaller ones up again.
 const LARGE_SLOT_PERCENT: u64 = 10;
 
 /// A node's progress in giving up slots.
@@ -74,7 +74,8 @@ impl Draft<'_> {
     fn move_filling_slots(&mut self, limit: usize) {
         for from in 0..self.nodes.len() {
             let node = &self.nodes[from];
-            if self.moves() >= limit || !self.is_full(node) || !self.is_above_share(node) {
+            let fills = self.is_full(node) && self.is_large(node.heaviest, node);
+            if self.moves() >= limit || !fills || !self.is_above_share(node) {
                 continue;
             }
             let mut heaviest = self.available(from);
@@ -83,6 +84,10 @@ impl Draft<'_> {
                 self.apply(slot, from, to);
             }
         }
+    }
+
+    fn is_large(&self, load: u64, node: &NodeState) -> bool {
+        load * 100 > self.share(node) * LARGE_SLOT_PERCENT
     }
 
     fn review(&self, donor: &mut Donor, node: usize) {
@@ -123,7 +128,7 @@ impl Draft<'_> {
             let to = self.recipient(slot, from, |to| {
                 let to = &self.nodes[to];
                 self.is_downhill(&self.nodes[from], to)
-                    && (!self.is_full(to) || load * 100 > self.share(to) * LARGE_SLOT_PERCENT)
+                    && (!self.is_full(to) || self.is_large(load, to))
             });
             if let Some(to) = to
                 && let Some(relief) = self.relief(load, from, to)

@@ -68,6 +68,8 @@ pub(crate) struct Totals {
     pub slots: BTreeMap<Slot, Listed>,
     pub rest: u64,
     pub fixed: u64,
+    /// The sum of all costs.
+    pub cost: u64,
     pub requests: u64,
     /// The requests of the samples that have a duration.
     pub timed_requests: u64,
@@ -95,6 +97,7 @@ impl Totals {
             requests => requests,
         };
         self.samples += 1;
+        self.cost = self.cost.saturating_add(cost);
         self.window_ms = self.window_ms.saturating_add(sample.window_ms);
         self.rest = self.rest.saturating_add(sample.rest);
         self.fixed = self.fixed.saturating_add(sample.fixed);
