@@ -13,6 +13,7 @@ use annulus_simulate::{
     InputError, claims, compare, hashes,
     keys::Source,
     progress::Progress,
+    replay::{self, BalanceOptions},
     report::{self, Extras},
     scenario::Options,
     table::{self, Report},
@@ -26,7 +27,7 @@ use crate::{
     input::{
         Global,
         key::Notes,
-        values::{parse_size_range, trimmed},
+        values::{parse_duration, parse_size_range, trimmed},
     },
     output::render::{self, Output},
 };
@@ -48,6 +49,68 @@ pub struct SimulateArgs {
 pub enum SimulateCommand {
     /// Write a trace of synthetic keys: key, bytes, requests
     GenerateTrace(TraceArgs),
+    /// Replay a workload or a trace through the load balancer, round by round
+    #[command(after_help = "Example:\n  annulus simulate balance --nodes 120 --tenants 5000")]
+    Balance(Box<BalanceArgs>),
+}
+
+/// `annulus simulate balance`.
+#[derive(Clone, Debug, Args)]
+pub struct BalanceArgs {
+    /// The simulated nodes.
+    #[command(flatten)]
+    pub nodes: NodeArgs,
+    /// Divide the hash space into 2^K slots [default: 14]
+    #[arg(long, value_name = "K")]
+    pub slot_bits: Option<u8>,
+    /// Hash function for keys [default: xxh3-64]
+    #[arg(long)]
+    pub hash: Option<String>,
+    /// Replication factor [default: 3, or 1 with --exclusive]
+    #[arg(long)]
+    pub rf: Option<u8>,
+    /// Model an exclusive ring, where any node may take any slot
+    #[arg(long)]
+    pub exclusive: bool,
+    /// CSV or TSV trace of key, bytes and requests, optionally gzipped; replayed in order if keys repeat
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["keys", "key_count", "zipf"])]
+    pub trace: Option<PathBuf>,
+    /// File with one key per line, most popular first, optionally gzipped
+    #[arg(long, value_name = "FILE", conflicts_with = "key_count")]
+    pub keys: Option<PathBuf>,
+    /// Take keys byte for byte: no trimming, decoding or skipping of totals rows
+    #[arg(long)]
+    pub raw_keys: bool,
+    /// Number of synthetic keys [default: 1000000]
+    #[arg(long, value_name = "N")]
+    pub key_count: Option<u64>,
+    /// Zipf exponent of key popularity; 0 is uniform [default: 0.99]
+    #[arg(long, value_name = "S")]
+    pub zipf: Option<f64>,
+    /// Use this many tenants with log-normal loads instead of keys
+    #[arg(long, value_name = "N", conflicts_with_all = ["trace", "keys", "key_count", "zipf"])]
+    pub tenants: Option<u64>,
+    /// With --tenants: standard deviation of the logarithm of a tenant's load [default: 1]
+    #[arg(long, value_name = "S")]
+    pub sigma: Option<f64>,
+    /// Leave out the requests for the N hottest keys, as if clients cached them
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub cached_keys: u64,
+    /// Make other slots hot from this round on
+    #[arg(long, value_name = "ROUND")]
+    pub shift_at: Option<u64>,
+    /// Number of plans, after two rounds of measuring [default: 12]
+    #[arg(long, value_name = "N")]
+    pub rounds: Option<u64>,
+    /// Length of a round, from 2s to 1h [default: 1m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub every: Option<Duration>,
+    /// Requests per second [default: 1000 per node; a trace replayed in order fills the rounds]
+    #[arg(long, value_name = "N")]
+    pub rate: Option<u64>,
+    /// Seed for the hash and the requests; the same seed gives the same report [default: 0]
+    #[arg(long, value_name = "N")]
+    pub seed: Option<u64>,
 }
 
 /// `annulus simulate generate-trace`.
@@ -264,6 +327,38 @@ impl SimulateRun {
     }
 }
 
+impl BalanceArgs {
+    /// Converts the flags to replay options.
+    #[must_use]
+    pub fn options(&self) -> BalanceOptions {
+        BalanceOptions {
+            base: Options {
+                nodes: self.nodes.nodes,
+                zones: self.nodes.zones,
+                weights: self.nodes.weights.clone(),
+                slot_bits: self.slot_bits,
+                hash: self.hash.clone(),
+                rf: self.rf,
+                trace: self.trace.clone(),
+                keys: self.keys.clone(),
+                raw_keys: self.raw_keys.then_some(true),
+                key_count: self.key_count,
+                zipf: self.zipf,
+                seed: self.seed,
+                ..Options::default()
+            },
+            exclusive: self.exclusive,
+            tenants: self.tenants,
+            sigma: self.sigma,
+            cached_keys: self.cached_keys,
+            rounds: self.rounds,
+            every: self.every,
+            rate: self.rate,
+            shift_at: self.shift_at,
+        }
+    }
+}
+
 impl CompareArgs {
     /// Converts the flags to simulation options.
     #[must_use]
@@ -281,6 +376,10 @@ impl CompareArgs {
 pub fn run(global: &Global, args: &SimulateArgs) -> Result {
     match &args.command {
         Some(SimulateCommand::GenerateTrace(args)) => generate(args),
+        Some(SimulateCommand::Balance(args)) => {
+            let report = replay::replay(&args.options(), &Bar::default())?;
+            finish(global, &report, None)
+        }
         None => simulate(global, &args.run),
     }
 }
@@ -468,6 +567,16 @@ mod tests {
                 "{command}: {text}"
             );
             assert!(text.contains("next: write a number"), "{command}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_replay_that_no_ring_could_run_is_a_usage_error() {
+        let line = ["annulus", "simulate", "balance", "--tenants", "9"];
+        for (flag, value) in [("--rf", "1"), ("--every", "1s"), ("--shift-at", "13")] {
+            let failure = run_line(&[&line[..], &[flag, value]].concat()).expect_err("invalid");
+            assert_eq!(failure.kind(), Kind::Usage);
+            assert!(failure.to_string().contains(flag), "{failure}");
         }
     }
 

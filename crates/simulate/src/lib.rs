@@ -17,7 +17,8 @@
 //! counters per node and map, and the table with which [`keys`] detects repeats in files.
 //!
 //! See [`scenario`] for inputs, [`measure`] for the pass over the keys, [`report`] for outputs,
-//! [`compare`] for layout comparisons and [`claims`] for checks of commonly quoted figures.
+//! [`compare`] for layout comparisons, [`replay`] for load balancing and [`claims`] for checks of commonly
+//! quoted figures.
 
 mod chart;
 pub mod claims;
@@ -32,6 +33,7 @@ pub mod layout;
 pub mod lines;
 pub mod measure;
 pub mod progress;
+pub mod replay;
 pub mod report;
 pub mod scenario;
 pub mod table;
