@@ -14,7 +14,7 @@ use crate::{MAX_MOVES, Plan, Ring, Sample};
 /// The rounds for which a moved slot stays, a slow node receives nothing, and a node that gave or took
 /// slots is watched more closely.
 const HOLD_ROUNDS: u64 = 5;
-/// The budget of a table for which 1% of the slots would be fewer moves.
+/// The budget of a small table, and of a ring in which moves gain little.
 const MIN_BUDGET: usize = 8;
 
 /// Estimates one ring's load and plans its moves.
@@ -77,7 +77,11 @@ impl Balancer {
     pub fn plan(&self, ring: &Ring<'_>) -> Plan {
         let mut draft = self.draft(ring);
         let is_uneven = draft.is_uneven();
-        let budget = (ring.table.slot_count() / 100).clamp(MIN_BUDGET, MAX_MOVES);
+        let budget = if draft.is_settled_around_hot_slot() {
+            MIN_BUDGET
+        } else {
+            (ring.table.slot_count() / 100).clamp(MIN_BUDGET, MAX_MOVES)
+        };
         if ring.copies {
             draft.empty_weightless(budget);
         } else {

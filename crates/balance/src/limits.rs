@@ -139,6 +139,16 @@ impl Draft<'_> {
         from.pressure.saturating_sub(to.pressure) > self.level / 200 * START_PERCENT
     }
 
+    /// Whether one slot sets the ring's skew and every node is near its target, so that moves gain little.
+    pub fn is_settled_around_hot_slot(&self) -> bool {
+        let is_near = |node: &NodeState| {
+            let (share, margin) = (self.share(node), self.tolerance(node) / 4 * 5);
+            node.load <= self.target(node, share) + margin
+                && (node.load + margin >= share || !node.receives)
+        };
+        self.highest_floor / 2 > self.level && self.nodes.iter().all(is_near)
+    }
+
     pub fn is_uneven(&self) -> bool {
         self.nodes.iter().any(|node| self.is_overloaded(node))
     }
