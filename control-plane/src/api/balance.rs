@@ -4,7 +4,7 @@ use annulus_balance::{MAX_REPORTED_SLOTS, Plan, Sample};
 use annulus_membership::{
     Reports, RingState,
     balance::{Mode, Round, Transfer},
-    loads::{Activity, LoadReport, PLAN_HOLD_MS, Wait},
+    loads::{Activity, EVEN_PERMILLE, LoadReport, PLAN_HOLD_MS, Wait},
 };
 use annulus_proto::v1;
 use annulus_ring::{Handle, RingName, Slot};
@@ -58,14 +58,14 @@ pub(super) fn status(
         return status;
     };
     // The reconciler may not have seen a new mode yet.
-    let activity = match (settings.mode, loads.activity()) {
-        (Mode::Off, _) => &Activity::Off,
-        (_, Activity::Off) => &Activity::Measuring,
-        (_, activity) => activity,
+    let (activity, state_ms) = match (settings.mode, loads.activity()) {
+        (Mode::Off, _) => (&Activity::Off, 0),
+        (_, Activity::Off) => (&Activity::Measuring, 0),
+        (_, activity) => (activity, loads.activity_ms(now_ms)),
     };
-    let (state, waiting_for, reason) = describe(name, ring, activity);
+    let (state, waiting_for, reason) = describe(name, ring, activity, loads.plan());
     (status.state, status.waiting_for) = (state.to_owned(), waiting_for.to_owned());
-    (status.reason, status.state_ms) = (reason, loads.activity_ms(now_ms));
+    (status.reason, status.state_ms) = (reason, state_ms);
     if let Some(plan) = loads.plan().filter(|_| settings.mode != Mode::Off) {
         add_plan(&mut status, ring, plan, lists_slots);
     }
@@ -132,6 +132,7 @@ fn describe(
     name: &RingName,
     ring: &RingState,
     activity: &Activity,
+    plan: Option<&Plan>,
 ) -> (&'static str, &'static str, String) {
     let (state, reason) = match activity {
         Activity::Waiting(wait) => {
@@ -146,9 +147,16 @@ fn describe(
         ),
         Activity::Idle => ("idle", "there are too few requests to judge the load"),
         Activity::Balanced => ("balanced", "no move is needed"),
+        Activity::Limited if plan.is_some_and(|it| it.bound_permille > EVEN_PERMILLE) => {
+            let reason = format!(
+                "one hot slot, or load that cannot move, exceeds a node's share; `annulus check {name}` \
+                 names hot slots"
+            );
+            return ("limited", "", reason);
+        }
         Activity::Limited => (
             "limited",
-            "the load is uneven, but no slot that may move now would relieve the busiest node",
+            "the load is uneven, but no move that is allowed now would clearly help",
         ),
         Activity::Suggesting => ("suggesting", "the planned moves are not carried out"),
         Activity::Moving => ("moving", "the latest round moves slots"),
@@ -173,7 +181,9 @@ fn describe_wait(name: &RingName, ring: &RingState, wait: &Wait) -> (&'static st
         ),
         Wait::Unmeasured(node) => (
             "unmeasured",
-            format!("node {node} does not report its load by slot"),
+            format!(
+                "node {node} does not report its load by slot; make its service or its clients report it"
+            ),
         ),
         Wait::Plan(id) => (
             "plan",

@@ -8,6 +8,8 @@ use crate::{Move, NodeLoad, Plan, Ring, saturate, scale};
 
 /// The uniform load that is added to the measured load, so that slots without traffic are spread too.
 const UNIFORM_PERCENT: u64 = 2;
+/// A slot below this many times the uniform load carries under a tenth of the mean slot's load.
+const NEGLIGIBLE_UNIFORMS: u64 = 6;
 /// A pressure is a load per weight, with this many fractional bits.
 pub(crate) const PRESSURE_BITS: u32 = 20;
 
@@ -174,6 +176,11 @@ impl<'a> Draft<'a> {
 
     pub fn load(&self, slot: Slot) -> u64 {
         self.slots[slot.index()].load
+    }
+
+    /// Whether a slot carries so little load that a whole round of such moves would change nothing.
+    pub fn is_negligible(&self, slot: Slot) -> bool {
+        self.load(slot) < self.uniform * NEGLIGIBLE_UNIFORMS
     }
 
     /// The other replicas of `slot` that may receive it.

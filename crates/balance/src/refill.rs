@@ -74,7 +74,7 @@ impl Draft<'_> {
             for &slot in &node.movable {
                 let state = self.slots[slot.index()];
                 let mut offer = |to: usize| offers[to].entry(from).or_default().push(slot);
-                if state.is_fixed {
+                if state.is_fixed || (kind == Refill::Underloaded && self.is_negligible(slot)) {
                     continue;
                 }
                 if !self.ring.copies {

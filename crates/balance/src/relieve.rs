@@ -108,7 +108,7 @@ impl Draft<'_> {
         slots
             .filter(|slot| {
                 let state = self.slots[slot.index()];
-                !state.is_fixed && !state.is_cooling
+                !state.is_fixed && !state.is_cooling && !self.is_negligible(*slot)
             })
             .collect()
     }

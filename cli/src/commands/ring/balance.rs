@@ -58,6 +58,11 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: BalanceArgs)
     accepted.notes.extend(advice(before, mode, every));
     let every = format_duration(every);
     let what = match mode {
+        Mode::Off if args.every.is_some() => {
+            format!(
+                "set to balance by slot count, with rounds of {every} once balancing by load is on"
+            )
+        }
         Mode::Off => "set to balance by slot count".to_owned(),
         Mode::Suggest => format!("set to suggest moves every {every}"),
         Mode::On => format!("set to balance by load every {every}"),
@@ -70,9 +75,6 @@ fn advice(before: Option<Mode>, mode: Mode, every: Duration) -> Option<String> {
     let wait = format_duration(every.saturating_mul(MEASURED_ROUNDS));
     let show = "`annulus ring balance RING` shows";
     match (before, mode) {
-        (Some(Mode::On), Mode::Off | Mode::Suggest) => Some(format!(
-            "count balancing resumes, and may undo the balancer's moves; {show} the state"
-        )),
         (_, Mode::Off) => None,
         (Some(Mode::Off), Mode::Suggest | Mode::On) => Some(format!(
             "the first plan is ready in about {wait}; {show} it"
@@ -118,12 +120,10 @@ mod tests {
     }
 
     #[test]
-    fn a_new_mode_says_when_the_first_plan_is_ready_or_that_moves_are_undone() {
+    fn a_new_mode_says_when_the_first_plan_is_ready() {
         let note = |before, mode| advice(Some(before), mode, Duration::from_secs(60));
         let first = note(Mode::Off, Mode::Suggest).expect("a note");
         assert!(first.contains("in about 2m; `annulus ring balance RING`"));
-        let last = note(Mode::On, Mode::Off).expect("a note");
-        assert!(last.contains("count balancing resumes"));
         assert_eq!(note(Mode::Suggest, Mode::Off), None);
     }
 }

@@ -103,6 +103,20 @@ fn the_other_nodes_are_balanced_around_a_slot_that_exceeds_a_share() {
 }
 
 #[test]
+fn slots_without_load_are_not_moved_around_a_few_hot_ones() {
+    for rf in [1, 3] {
+        let mut cluster = Cluster::new(5, 14, rf, 0);
+        cluster.copies = rf == 1;
+        cluster.loads.fill(0);
+        for rank in 1..=100_u64 {
+            cluster.loads[rank as usize * 131] = 1_000_000 / rank.pow(3);
+        }
+        let moves = cluster.run(10);
+        assert!(moves <= 60, "rf {rf}: {moves}");
+    }
+}
+
+#[test]
 fn a_hot_slot_moves_to_a_node_that_is_large_enough_for_it() {
     let mut cluster = Cluster::new(4, 6, 1, 0);
     cluster.nodes[3].weight = 500;

@@ -10,6 +10,8 @@ pub const ROUND_MS: std::ops::RangeInclusive<u64> = 2_000..=60 * 60 * 1000;
 const DEFAULT_ROUND_MS: u64 = 60_000;
 /// The most rounds on record.
 pub const MAX_ROUNDS: usize = 64;
+/// The most slots in all rounds on record. A restart can cause several rounds of the largest size.
+pub const MAX_RECORDED_SLOTS: usize = 4 * annulus_balance::MAX_MOVES;
 
 /// What the balancer does with the measured load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +119,7 @@ pub struct Balance {
     /// How many slots all rounds have moved.
     pub moved: u64,
     /// The newest rounds, oldest first: at most [`MAX_ROUNDS`], with at most
-    /// [`annulus_balance::MAX_MOVES`] slots in all.
+    /// [`MAX_RECORDED_SLOTS`] slots in all.
     pub rounds: VecDeque<Round>,
 }
 
@@ -144,7 +146,7 @@ impl Balance {
             moved: BTreeMap::new(),
         });
         let mut slots: usize = self.rounds.iter().map(|one| one.moves.slot_count()).sum();
-        while (self.rounds.len() > MAX_ROUNDS || slots > annulus_balance::MAX_MOVES)
+        while (self.rounds.len() > MAX_ROUNDS || slots > MAX_RECORDED_SLOTS)
             && let Some(oldest) = self.rounds.pop_front()
         {
             slots -= oldest.moves.slot_count();

@@ -12,6 +12,8 @@ use crate::{
 
 /// The rounds that a leader measures before it plans.
 const WARM_UP_ROUNDS: u64 = 2;
+/// The highest skew that counts as balanced, in thousandths.
+pub const EVEN_PERMILLE: u64 = 1_100;
 /// A member whose last sample is older than this has an unknown load, in ms.
 const SAMPLE_TIMEOUT_MS: u64 = 10_000;
 /// Balancing by count returns once a running member's load has been unknown for this long, in ms. Otherwise no
@@ -129,7 +131,9 @@ impl Loads {
     #[must_use]
     pub fn unsupported(&self, ring: &RingState) -> Option<Unsupported> {
         let mut samples = self.last_samples.iter();
-        let immovable = samples.find(|(_, last)| last.immovable && !ring.config.exclusive);
+        let counts =
+            |node| !ring.config.exclusive && (!ring.founded || ring.members.contains_key(node));
+        let immovable = samples.find(|(node, last)| last.immovable && counts(*node));
         Unsupported::of(ring).or(immovable.map(|(node, _)| Unsupported::Immovable(node.clone())))
     }
 
@@ -171,7 +175,7 @@ impl Loads {
     /// Ends the round if its time is up, and forgets measurements that no longer apply.
     fn advance(&mut self, ring: &RingState, now_ms: u64) {
         self.last_samples
-            .retain(|node, _| ring.members.contains_key(node));
+            .retain(|node, _| ring.registered(node).is_some());
         let is_off = ring.balance.settings.mode == Mode::Off || !ring.founded;
         if is_off || self.converted != ring.converted {
             self.converted = ring.converted;
@@ -202,13 +206,15 @@ impl Reports {
         &self.loads
     }
 
-    /// Records a sample of a member's load.
+    /// Records a sample of a node's load.
     pub fn take_load(&mut self, ring: &RingState, node: &NodeId, report: &LoadReport, now_ms: u64) {
         // A node that has not adopted the last conversion uses obsolete slot numbers.
-        let is_current = current(ring, self, node).is_some_and(|one| one.adopted >= ring.converted);
-        let Some(handle) = ring.handle(node).filter(|_| is_current) else {
+        if self
+            .node(node)
+            .is_none_or(|one| one.adopted < ring.converted)
+        {
             return;
-        };
+        }
         let last = self.loads.last_samples.get(node);
         if last.is_some_and(|last| last.sequence == report.sequence) {
             return;
@@ -220,7 +226,8 @@ impl Reports {
             immovable: report.immovable,
         };
         self.loads.last_samples.insert(node.clone(), sample);
-        if !report.unknown && self.loads.round_began_ms.is_some() {
+        let is_wanted = !report.unknown && self.loads.round_began_ms.is_some();
+        if let Some(handle) = ring.handle(node).filter(|_| is_wanted) {
             self.loads.planner.record(handle, &report.sample);
         }
     }
@@ -236,7 +243,8 @@ impl Reports {
         }
         if matches!(self.loads.activity, Activity::Waiting(_)) {
             self.loads.own_round = None;
-            self.loads.plan.take_if(|plan| !plan.moves.is_empty());
+            // Its figures would describe a ring that has changed.
+            self.loads.plan = None;
         }
     }
 
@@ -282,7 +290,9 @@ impl Reports {
             (_, Some(plan)) if !plan.moves.is_empty() && mode == Mode::On => Activity::Moving,
             (_, Some(plan)) if !plan.moves.is_empty() => Activity::Suggesting,
             (_, Some(plan)) if plan.is_idle => Activity::Idle,
-            (_, Some(plan)) if plan.is_uneven => Activity::Limited,
+            (_, Some(plan)) if plan.is_uneven || plan.before_permille > EVEN_PERMILLE => {
+                Activity::Limited
+            }
             (_, Some(_)) => Activity::Balanced,
         }
     }

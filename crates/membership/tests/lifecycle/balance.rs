@@ -363,6 +363,30 @@ fn counts_are_balanced_again_once_a_store_reports_that_its_state_cannot_move() {
 }
 
 #[test]
+fn a_ring_with_one_hot_slot_is_not_called_balanced() {
+    let mut loaded = Loaded::new(Mode::On);
+    loaded.traffic.0[0] = 1_000_000;
+    loaded.run(30);
+    assert_eq!(loaded.activity(), &Activity::Limited);
+}
+
+#[test]
+fn a_store_whose_state_cannot_move_is_known_from_before_the_bootstrap() {
+    let mut world = World::at_level(FeatureLevel(3), World::cache(6, 2, WarmUp::None));
+    world.agent("a", "x", 100);
+    world.agent("b", "y", 100);
+    let report = LoadReport {
+        immovable: true,
+        ..LoadReport::default()
+    };
+    let ring = world.ring_state().clone();
+    world.reports.take_load(&ring, &id("a"), &report, 0);
+    world.found(&["a", "b"], true).unwrap();
+    let reason = world.reports.loads().unsupported(world.ring_state());
+    assert_eq!(reason, Some(Unsupported::Immovable(id("a"))));
+}
+
+#[test]
 fn a_member_that_starts_to_report_is_not_taken_for_idle() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.traffic.0.fill(1_000);

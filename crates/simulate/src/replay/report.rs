@@ -124,6 +124,11 @@ impl Replay {
             },
             run.every_ms as f64 / 1000.0
         ));
+        if run.in_file_order {
+            table.note(
+                "The file repeats a key, so it is read as a request log, not as totals per key",
+            );
+        }
         match run.cached_keys {
             0 => {}
             1 => table.note("Clients cache the hottest key"),

@@ -76,7 +76,11 @@ impl<'a> Traffic<'a> {
                     add(record.key, record.requests, record.so_far);
                 })?;
                 if let (Some(path), 0) = (trace, totals.requests) {
-                    return Err(setting("--trace", path.display(), "at least one request"));
+                    return Err(setting(
+                        "--trace",
+                        path.display(),
+                        "a file with at least one request",
+                    ));
                 }
                 log = (trace.is_some() && totals.repeated > 0).then_some(source);
             }

@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 
 use annulus_ring::{
-    Handle, List, NodeId, Slot, SlotChange, SlotTable, Zone,
-    place::{self, Rules},
-    placement::diff,
+    Handle, List, NodeId, Slot, SlotChange, SlotTable, Zone, place::Rules, placement::diff,
 };
 
 use super::Fold;
