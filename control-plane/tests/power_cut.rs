@@ -433,3 +433,77 @@ async fn an_append_is_acknowledged_only_after_a_sync() {
         assert!(synced, "{:?}", &ops[begun..response]);
     }
 }
+
+/// For each step, the calls on the store and the mark between its start and its acknowledgement.
+async fn record_each(steps: &[Step]) -> Vec<Vec<&'static str>> {
+    let _serial = SERIAL.lock().await;
+    let root = tempfile::tempdir().unwrap();
+    let ops = record(root.path(), steps, AckPoint::Acknowledged).await;
+    let during = |number: usize| -> Vec<&'static str> {
+        ops.iter()
+            .skip_while(|op| !matches!(op, Op::Begun(at) if *at == number))
+            .take_while(|op| !matches!(op, Op::Acknowledged(at) if *at == number))
+            .filter_map(|op| match op {
+                Op::Sync { path } if path.ends_with("store/db") => Some("sync store"),
+                Op::Write { path, .. } if path.ends_with("mark") => Some("write mark"),
+                Op::Sync { path } if path.ends_with("mark") => Some("sync mark"),
+                _ => None,
+            })
+            .collect()
+    };
+    (0..steps.len()).map(during).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_mark_is_written_after_the_store_and_synced_at_once_for_votes_and_truncations() {
+    // `record` waits for an append whose number is a multiple of three.
+    let steps = [
+        Step::Vote(1),
+        Step::Vote(2),
+        Step::Vote(3),
+        Step::Append {
+            term: 3,
+            from: 0,
+            tag: 1,
+            sizes: vec![10, 10],
+        },
+        Step::Truncate(1),
+    ];
+    for (step, calls) in steps.iter().zip(record_each(&steps).await) {
+        let written = calls.iter().position(|call| *call == "write mark");
+        let (before, after) = calls.split_at(written.unwrap());
+        assert!(before.contains(&"sync store"), "{step:?}: {calls:?}");
+        if !matches!(step, Step::Append { .. }) {
+            assert!(after.contains(&"sync mark"), "{step:?}: {calls:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn appends_share_syncs_of_the_mark_and_never_leave_both_slots_unsynced() {
+    let _serial = SERIAL.lock().await;
+    let root = tempfile::tempdir().unwrap();
+    let mut log = open(root.path()).await;
+    log.vote(1, 1).await.unwrap();
+    disk::watch(root.path());
+    for index in 0..50 {
+        let pending = log.append(1, index, 0, &[10]).await.unwrap();
+        pending.acknowledged().await.unwrap();
+    }
+    log.close().await;
+    let (mut unsynced, mut syncs) = (None, 0);
+    for op in disk::stop() {
+        match op {
+            Op::Write { path, offset, .. } if path.ends_with("mark") => {
+                assert_eq!(*unsynced.get_or_insert(offset), offset);
+            }
+            Op::Sync { path } if path.ends_with("mark") => {
+                unsynced = None;
+                syncs += 1;
+            }
+            _ => {}
+        }
+    }
+    assert_eq!(unsynced, None, "closing did not sync the mark");
+    assert!(syncs < 50, "{syncs} syncs");
+}

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::durable;
 use super::identity::{DirectoryLock, Identity};
-use super::mark::Mark;
+use super::mark::{self, Mark};
 use super::record::{self, Assembler};
 use super::store::{Change, Loaded, Store, StoreError};
 use super::writer::panic_text;
@@ -51,6 +51,8 @@ pub(in crate::raft) struct SledStore {
     meta: sled::Tree,
     identity: Identity,
     mark: Mark,
+    /// Whether a change since the last sync must not be acknowledged before the mark is durable.
+    needs_durable_mark: bool,
     sequence: u64,
     dir: PathBuf,
     /// The part count of every entry in the tree, including purged entries that are not deleted yet.
@@ -110,8 +112,8 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         None => make(dir, &store, &mark_path, server_id)?,
     }
 
-    let (mark, marked) =
-        Mark::open(&mark_path).map_err(|error| StartError::damaged(&mark_path, error))?;
+    let found = mark::open(&mark_path).map_err(|error| StartError::damaged(&mark_path, error))?;
+    let marked = found.counter;
     remove_partial_snapshots(&store)?;
     let db = open_sled(&store)?;
     // sled has just renamed one of its own snapshot files, and does not sync the directory.
@@ -147,6 +149,8 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         let made = Identity::new(server_id).write(&identity_path);
         made.map_err(|error| StartError::io(&identity_path, error))?;
     }
+    let mark =
+        Mark::start(found, mark::SYNC_DELAY).map_err(|error| StartError::io(&mark_path, error))?;
     let purged = loaded.purged.map(|id| id.index);
     let dir = dir.to_owned();
     let store = SledStore {
@@ -155,6 +159,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         meta,
         identity: identity.unwrap_or(inside),
         mark,
+        needs_durable_mark: false,
         sequence,
         dir,
         parts,
@@ -215,7 +220,7 @@ fn open_sled(path: &Path) -> Result<sled::Db, StartError> {
 
 /// Creates a store under a temporary name, syncs it and then renames it. A partial store left by a power
 /// failure is discarded, because it never acknowledged a write.
-fn make(dir: &Path, store: &Path, mark: &Path, server_id: u64) -> Result<(), StartError> {
+fn make(dir: &Path, store: &Path, mark_path: &Path, server_id: u64) -> Result<(), StartError> {
     if store.exists() {
         return Ok(());
     }
@@ -239,7 +244,7 @@ fn make(dir: &Path, store: &Path, mark: &Path, server_id: u64) -> Result<(), Sta
         }
         sync_directory(&unfinished.join("blobs"))?;
         sync_directory(&unfinished)?;
-        Mark::create(mark)?;
+        mark::create(mark_path)?;
         fs::rename(&unfinished, store)?;
         sync_directory(dir)
     };
@@ -414,8 +419,22 @@ impl SledStore {
     }
 }
 
+/// Whether the loss of `change` must be detected even if the power fails right after its acknowledgment. A
+/// server that forgot a vote could vote twice. These changes are rare, so the second sync costs little.
+fn needs_durable_mark(change: &Change) -> bool {
+    match change {
+        Change::Vote(_) | Change::TruncateFrom(_) | Change::Cluster(_) | Change::History(_) => true,
+        Change::Put { .. }
+        | Change::Committed(_)
+        | Change::Purged(_)
+        | Change::Level(_)
+        | Change::Attest(_) => false,
+    }
+}
+
 impl Store for SledStore {
     fn write(&mut self, changes: &[Change]) -> Result<(), StoreError> {
+        self.needs_durable_mark |= changes.iter().any(needs_durable_mark);
         let (mut log, mut meta) = (Writes::new(), Writes::new());
         for change in changes {
             match change {
@@ -469,7 +488,12 @@ impl Store for SledStore {
         self.put_meta(&mut meta, SEQUENCE, &self.sequence)?;
         self.apply_in_order(&self.meta, meta)?;
         self.db.flush().map_err(|error| self.failed(error))?;
-        self.mark.set(self.sequence).map_err(|error| StoreError {
+        // The kernel may write the mark to disk at any time, so the store must be durable first.
+        let mut marked = self.mark.write(self.sequence);
+        if std::mem::take(&mut self.needs_durable_mark) {
+            marked = marked.and_then(|()| self.mark.sync());
+        }
+        marked.map_err(|error| StoreError {
             path: self.dir.join("mark"),
             reason: error.to_string(),
         })
