@@ -1,16 +1,17 @@
 //! Runs openraft's storage test suite on both stores, and tests what that suite does not cover.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::{LogStore, MemoryStorage, Writer, open_directory};
+use super::{Change, LogStore, MemoryStorage, Writer, open_directory};
 use crate::raft::fatal::FatalSignal;
 use crate::raft::log_snapshot::LogSnapshots;
 use crate::raft::machine::Machine;
 use crate::raft::testing::Log;
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{TypeConfig, log_id};
 use crate::raft::{Shared, StartError};
 
 struct InDirectory;
@@ -188,4 +189,21 @@ async fn locked_data_directory_is_refused_until_the_lock_is_released() {
     let second = tokio::task::spawn_blocking(move || Log::open(&dir, 1));
     log.close().await;
     second.await.unwrap().unwrap().close().await;
+}
+
+#[tokio::test]
+async fn a_lazy_change_is_written_although_no_other_follows() {
+    let disk = MemoryStorage::default();
+    let writer = Writer::spawn(disk.clone(), FatalSignal::new(), Default::default()).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    for index in 1..=2 {
+        let committed = Some(log_id(1, index));
+        let changes = vec![Change::Committed(committed)];
+        writer.lazy(changes).await.unwrap();
+        while disk.load().unwrap().committed != committed {
+            assert!(Instant::now() < deadline, "{index} was not written");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+    writer.close().await;
 }

@@ -3,7 +3,8 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Instant;
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
@@ -25,6 +26,9 @@ const MAX_GROUP_BYTES: usize = 16 << 20;
 /// How many keys of purged entries are deleted between two group commits. Deleting 10,000 at once stalled
 /// appends for up to 0.4 s.
 const DELETE_BATCH_KEYS: usize = 1_000;
+/// How often an idle writer checks for lazy operations. Each commit queues two of them, so they do not wake
+/// the thread, and usually join the next group instead.
+const LAZY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A message to the writer thread.
 pub(in crate::raft) enum Op {
@@ -57,7 +61,7 @@ impl Done {
 /// Sends changes to a store.
 pub(in crate::raft) enum Writer {
     /// Writes on a dedicated thread, for stores that block.
-    Thread(mpsc::Sender<Op>),
+    Thread(mpsc::Sender<Op>, Thread),
     /// Writes to memory on the caller's thread. A second thread would make simulations nondeterministic.
     Inline(Arc<InPlace>),
 }
@@ -80,7 +84,7 @@ impl Writer {
                 "this server's disk is slow or stalled: a Raft log write has not finished"
             );
         })?;
-        std::thread::Builder::new()
+        let spawned = thread::Builder::new()
             .name("annulus-log".into())
             .spawn(move || {
                 let died = catch_unwind(AssertUnwindSafe(|| {
@@ -90,7 +94,7 @@ impl Writer {
                     fatal_signal.raise(format!("the log store panicked: {}", panic_text(&*panic)));
                 }
             })?;
-        Ok(Self::Thread(sender))
+        Ok(Self::Thread(sender, spawned.thread().clone()))
     }
 
     pub(in crate::raft) fn inline(storage: MemoryStorage) -> Self {
@@ -99,10 +103,14 @@ impl Writer {
 
     async fn send(&self, changes: Vec<Change>, done: Done) -> io::Result<()> {
         match self {
-            Self::Thread(sender) => sender
-                .send(Op::Change(changes, done))
-                .await
-                .map_err(|_| closed()),
+            Self::Thread(sender, writer) => {
+                let is_awaited = !matches!(done, Done::Lazy);
+                let sent = sender.send(Op::Change(changes, done)).await;
+                if is_awaited || sender.capacity() < QUEUE_CAPACITY / 2 {
+                    writer.unpark();
+                }
+                sent.map_err(|_| closed())
+            }
             Self::Inline(store) => {
                 store.send(changes, done);
                 Ok(())
@@ -126,15 +134,16 @@ impl Writer {
         self.send(changes, Done::Flushed(callback)).await
     }
 
-    /// Queues the changes without requesting a sync.
+    /// Queues the changes without requesting a sync. An idle writer applies them within [`LAZY_INTERVAL`].
     pub(super) async fn lazy(&self, changes: Vec<Change>) -> io::Result<()> {
         self.send(changes, Done::Lazy).await
     }
 
     pub(in crate::raft) async fn close(&self) {
-        if let Self::Thread(sender) = self {
+        if let Self::Thread(sender, writer) = self {
             let (done, closed) = oneshot::channel();
             if sender.send(Op::Stop(done)).await.is_ok() {
+                writer.unpark();
                 // An error means that the thread has already exited, which also closed the store.
                 drop(closed.await);
             }
@@ -158,17 +167,14 @@ fn run(
     // Start by deleting purged entries, in case the last shutdown interrupted that work.
     let mut deleting = true;
     loop {
-        let first = if deleting {
-            match queue.try_recv() {
-                Ok(op) => Some(op),
-                Err(mpsc::error::TryRecvError::Empty) => None,
-                Err(mpsc::error::TryRecvError::Disconnected) => return,
+        let first = match queue.try_recv() {
+            Ok(op) => Some(op),
+            Err(mpsc::error::TryRecvError::Empty) if deleting => None,
+            Err(mpsc::error::TryRecvError::Empty) => {
+                thread::park_timeout(LAZY_INTERVAL);
+                continue;
             }
-        } else {
-            match queue.blocking_recv() {
-                Some(op) => Some(op),
-                None => return,
-            }
+            Err(mpsc::error::TryRecvError::Disconnected) => return,
         };
         let group = first.map_or_else(Group::default, |first| gather(first, &mut queue));
         let result = watchdog.watch(|| commit(&mut store, group.changes, group.done, metrics));
