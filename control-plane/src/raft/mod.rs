@@ -40,6 +40,7 @@ mod service;
 mod shared;
 mod snapshot_stream;
 mod standing;
+mod standing_feed;
 mod state_hash;
 mod stored;
 mod timing;

@@ -25,6 +25,7 @@ use super::metrics::{Elections, Metrics};
 use super::network::{Network, Peers};
 use super::service::RaftService;
 use super::standing::{Role, Voter};
+use super::standing_feed::{PROGRESS_INTERVAL, StandingFeed};
 use super::types::{Raft, TypeConfig};
 use super::{
     Applied, Dial, InitError, Leader, ProposeError, ReadError, Shared, Standing, StartError,
@@ -378,7 +379,8 @@ impl Node {
     }
 
     /// Subscribes to [`Self::standing`]. A change caused only by time, such as losing contact with the
-    /// leader, may be reported up to half a second late.
+    /// leader, may be reported up to half a second late. A change of only log indexes is visible at once,
+    /// but may wake subscribers up to 20 ms late.
     #[must_use]
     pub fn standings(&self) -> watch::Receiver<Standing> {
         self.inner.standing.subscribe()
@@ -680,17 +682,14 @@ async fn observe(node: Weak<Inner>) {
         return;
     };
     let mut elections = Elections::default();
+    let mut feed = StandingFeed::default();
     loop {
         {
             let Some(inner) = node.upgrade() else { return };
             let standing = inner.current_standing();
             elections.observe(&standing, &inner.metrics);
             inner.peers.set_addresses(&standing.servers);
-            inner.standing.send_if_modified(|known| {
-                let changed = *known != standing;
-                *known = standing;
-                changed
-            });
+            feed.publish(&inner.standing, standing);
             let running = metrics.borrow_watched().running_state.clone();
             if let Err(fatal) = running {
                 if !inner.stopping.load(Ordering::Relaxed) {
@@ -707,6 +706,11 @@ async fn observe(node: Weak<Inner>) {
                 }
             }
         }
+        let refresh = if feed.is_pending() {
+            PROGRESS_INTERVAL
+        } else {
+            STATUS_REFRESH_INTERVAL
+        };
         tokio::select! {
             biased;
             changed = metrics.changed() => {
@@ -721,7 +725,7 @@ async fn observe(node: Weak<Inner>) {
                     return;
                 }
             }
-            () = tokio::time::sleep(STATUS_REFRESH_INTERVAL) => {}
+            () = tokio::time::sleep(refresh) => {}
         }
     }
 }
