@@ -122,10 +122,22 @@ impl Trail {
     /// All kept records, oldest first, in O(records).
     #[must_use]
     pub fn records(&self) -> Vec<&Record> {
-        let classes = [&self.rings, &self.cluster, &self.rejected, &self.balancer];
-        let mut records: Vec<_> = classes.into_iter().flatten().collect();
-        records.sort_by_key(|record| record.id);
+        let mut records: Vec<_> = self.newest_first().collect();
+        records.reverse();
         records
+    }
+
+    /// All kept records, newest first, in O(1) for each one that is read.
+    pub fn newest_first(&self) -> impl Iterator<Item = &Record> {
+        let classes = [&self.rings, &self.cluster, &self.rejected, &self.balancer];
+        let mut classes = classes.map(|class| class.iter().rev().peekable());
+        std::iter::from_fn(move || {
+            let heads = classes
+                .iter_mut()
+                .filter_map(|class| Some((class.peek()?.id, class)));
+            let (_, newest) = heads.max_by_key(|(id, _)| *id)?;
+            newest.next()
+        })
     }
 
     /// Whether an earlier attempt of this request was rejected for the same reason.
@@ -165,5 +177,26 @@ impl State {
             verdict,
             epoch: ring.map(|ring| (ring.generation, ring.epoch)),
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_all_classes_are_read_in_the_order_of_their_ids() {
+        let mut state = State::new();
+        for name in ["a", AUTO_BALANCE, AUTO_BALANCE, "r", "a", "r", AUTO_BALANCE] {
+            let action = Action {
+                name: name.to_owned(),
+                ring: RingName::new(name).ok().filter(|_| name == "r"),
+                ..Action::default()
+            };
+            state.record(0, action, Verdict::DONE);
+        }
+        let ids: Vec<_> = state.audit.newest_first().map(|record| record.id).collect();
+        assert_eq!(ids, [7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(state.audit.records()[0].id, 1);
     }
 }

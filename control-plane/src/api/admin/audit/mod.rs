@@ -107,8 +107,8 @@ pub(super) async fn start(context: &Context, call: &Call) -> Result<(), ApiError
     };
     let verdict = Verdict::Started;
     let running = context.read_state(|state| {
-        let records = state.audit.records();
-        let last = records.iter().rfind(|record| record.action == action);
+        let mut records = state.audit.newest_first();
+        let last = records.find(|record| record.action == action);
         last.is_some_and(|record| record.verdict == verdict)
     });
     if running {

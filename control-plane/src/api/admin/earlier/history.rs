@@ -34,8 +34,6 @@ pub(in crate::api::admin) struct History<'a> {
     /// The request's ring, if it exists.
     pub(super) ring: Option<&'a RingState>,
     request: &'a Action,
-    /// The records that were not rejected, newest first.
-    records: Vec<&'a Record>,
     /// Whether the caller may read the audit trail.
     reads_audit: bool,
 }
@@ -43,25 +41,28 @@ pub(in crate::api::admin) struct History<'a> {
 impl<'a> History<'a> {
     pub(super) fn new(state: &'a State, request: &'a Action, reads_audit: bool) -> Self {
         let ring = request.ring.as_ref().and_then(|name| state.rings.get(name));
+        Self {
+            state,
+            ring,
+            request,
+            reads_audit,
+        }
+    }
+
+    /// The records that were not rejected, newest first. Every admin command builds a history while it
+    /// blocks the state machine, so the trail is read only as far as a lookup needs.
+    fn records(&self) -> impl Iterator<Item = &'a Record> + use<'a> {
+        let (state, request) = (self.state, self.request);
         // Change IDs start again when a ring's name is reused, so keep only this generation's records.
-        let generation = ring.map(|ring| ring.generation);
-        let mut records = state.audit.records();
-        records.retain(|record| {
+        let generation = self.ring.map(|ring| ring.generation);
+        state.audit.newest_first().filter(move |record| {
             let is_retry =
                 request.request_id.is_some() && record.action.request_id == request.request_id;
             record.action.ring == request.ring
                 && record.epoch.map(|(generation, _)| generation) == generation
                 && !matches!(record.verdict, Verdict::Rejected { .. })
                 && !is_retry
-        });
-        records.reverse();
-        Self {
-            state,
-            ring,
-            request,
-            records,
-            reads_audit,
-        }
+        })
     }
 
     /// Whether the state already includes this request, which is then a retry.
@@ -72,7 +73,7 @@ impl<'a> History<'a> {
     /// The newest applied record of one of `actions` that has `argument`. That is `name=value`, `name=`
     /// for any value, or empty for any record.
     pub(super) fn last(&self, actions: &[&str], argument: &str) -> Option<&'a Record> {
-        self.records.iter().copied().find(|record| {
+        self.records().find(|record| {
             record.verdict != Verdict::Started
                 && actions.contains(&record.action.name.as_str())
                 && has_argument(record, argument)
@@ -172,17 +173,13 @@ impl<'a> History<'a> {
         }
         // The plan may have been dropped, but its changes have consecutive IDs, and every other change
         // has a record of its own.
-        let (first, record) =
-            self.records
-                .iter()
-                .copied()
-                .find_map(|record| match record.verdict {
-                    Verdict::Applied {
-                        change: Some(first),
-                        ..
-                    } if first <= id => Some((first, record)),
-                    _ => None,
-                })?;
+        let (first, record) = self.records().find_map(|record| match record.verdict {
+            Verdict::Applied {
+                change: Some(first),
+                ..
+            } if first <= id => Some((first, record)),
+            _ => None,
+        })?;
         (first == id || record.action.name == "commit_plan").then_some(record)
     }
 
@@ -266,7 +263,7 @@ impl<'a> History<'a> {
     /// The request, finished or not, to replace server `old` with server `new`.
     pub(in crate::api::admin) fn server_replacement(&self, old: u64, new: u64) -> Option<String> {
         let arguments = [format!("old_id={old}"), format!("id={new}")];
-        let record = self.records.iter().copied().find(|record| {
+        let record = self.records().find(|record| {
             record.action.name == "replace_server"
                 && arguments.iter().all(|one| has_argument(record, one))
         });
