@@ -225,6 +225,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut new_epochs = BTreeMap::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             self.last_applied = Some(entry.log_id);
+            let requested = matches!(&entry.payload, EntryPayload::Normal(logged) if *logged.entry().command.inner() == Command::Checkpoint);
+            if requested {
+                // Before the entry is applied, so that an operator's check never sees a cached hash.
+                self.shared.hashes.expire_cache();
+            }
             let outcome = match &entry.payload {
                 EntryPayload::Blank => no_outcome(),
                 EntryPayload::Normal(logged) => {
@@ -242,13 +247,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     no_outcome()
                 }
             };
-            let requested = matches!(&entry.payload, EntryPayload::Normal(logged) if *logged.entry().command.inner() == Command::Checkpoint);
-            if requested
-                || self
-                    .shared
-                    .read(|state, _| is_checkpoint(self.index(), state))
-            {
-                let state = self.shared.read(|state, _| state.clone());
+            let due = self.shared.read(|state, _| {
+                let is_due = requested || is_checkpoint(self.index(), state.answers.len());
+                is_due.then(|| state.clone())
+            });
+            if let Some(state) = due {
                 self.shared.hashes.checkpoint(self.index(), state);
             }
             // Publish before responding, so that the proposer can read its own write.

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
+use std::time::Duration;
 
-use annulus_membership::{ChangePhase, Outcome, Rejection, State};
+use annulus_membership::{HashCache, State};
 use annulus_proto::v1;
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
+use tokio::time::Instant;
 
 use super::{Shared, lock, spawn_blocking};
 
@@ -17,12 +18,15 @@ const CHECKPOINT_EVERY: u64 = 64;
 const PENDING: usize = 3;
 /// The number of recent hashes to keep.
 const KEPT: usize = 32;
+/// How long the cached hashes of the state's parts are trusted. Damaged memory in a part that no entry
+/// changes is noticed only when the part is read again.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Whether to hash the state at `index`. Hashing needs a copy of the state, including every response stored
-/// for retried requests, so the interval grows with their number, up to 2,048 entries. It depends only on
-/// replicated state.
-pub(super) fn is_checkpoint(index: u64, state: &State) -> bool {
-    let scaled = (state.answers.order.len() as u64 / 8).next_power_of_two();
+/// Whether to hash the state at `index`. Below feature level 3, a hash reads every response stored for
+/// retried requests, so the interval grows with their number, up to 2,048 entries. It depends only on
+/// replicated state, and released servers use the same rule.
+pub(super) fn is_checkpoint(index: u64, responses: usize) -> bool {
+    let scaled = (responses as u64 / 8).next_power_of_two();
     index.is_multiple_of(scaled.clamp(CHECKPOINT_EVERY, 2_048))
 }
 
@@ -31,6 +35,8 @@ pub(super) struct StateHashes {
     pending: Mutex<VecDeque<(u64, State)>>,
     /// Locked while hashing, so that concurrent callers share the work.
     known: tokio::sync::Mutex<BTreeMap<u64, Bytes>>,
+    /// When the whole state was last read. `None` if the next hashes must read it.
+    refreshed: Mutex<Option<Instant>>,
 }
 
 impl StateHashes {
@@ -43,6 +49,21 @@ impl StateHashes {
         pending.push_back((index, state));
     }
 
+    /// Makes the next hashes read the whole state.
+    pub(super) fn expire_cache(&self) {
+        *lock(&self.refreshed) = None;
+    }
+
+    /// How to compute the hashes that start at `now`.
+    fn cache_at(&self, now: Instant) -> HashCache {
+        let mut refreshed = lock(&self.refreshed);
+        if refreshed.is_some_and(|last| now < last + REFRESH_INTERVAL) {
+            return HashCache::Reuse;
+        }
+        *refreshed = Some(now);
+        HashCache::Refresh
+    }
+
     /// Hashes the queued states and the current one. Returns all kept hashes, oldest first.
     pub(super) async fn recent(&self, shared: &Shared) -> Vec<v1::StateHash> {
         let mut known = self.known.lock().await;
@@ -52,11 +73,16 @@ impl StateHashes {
                 states.entry(index).or_insert_with(|| state.clone());
             }
         });
-        for (index, state) in states {
+        if !states.is_empty() {
+            let cache = self.cache_at(Instant::now());
+            let hash = move |(index, state): (u64, State)| {
+                (index, Bytes::copy_from_slice(&state.hash(cache)))
+            };
+            // One task for all states, so that a caller that gives up cannot interrupt a refresh.
+            let hashes = spawn_blocking(move || states.into_iter().map(hash).collect::<Vec<_>>());
             // The task fails only when the runtime shuts down.
-            if let Ok(hash) = spawn_blocking(move || hash(state)).await {
-                known.insert(index, hash);
-            }
+            let hashes = hashes.await.unwrap_or_default();
+            known.extend(hashes);
         }
         while known.len() > KEPT {
             known.pop_first();
@@ -71,67 +97,27 @@ impl StateHashes {
     }
 }
 
-/// SHA-256 of the state's JSON, in O(state). Notes and rejection details are left out: they hold
-/// text for people, which may be reworded within a feature level.
-pub(super) fn hash(mut state: State) -> Bytes {
-    let mut hasher = Sha256::new();
-    let mut name_only = |rejection: &mut Rejection| {
-        hasher.update(std::mem::replace(rejection, Rejection::NotInitialised).name());
-    };
-    for outcome in state.answers.by_id.values_mut() {
-        match outcome {
-            Outcome::Applied(applied) => applied.notes.clear(),
-            Outcome::Rejected(rejection) => name_only(rejection),
-        }
-    }
-    let rings = state.rings.values_mut();
-    for change in rings.flat_map(|ring| ring.changes.values_mut()) {
-        if let ChangePhase::Refused(rejection) = &mut change.phase {
-            name_only(rejection);
-        }
-    }
-    hasher.update(serde_json::to_vec(&state).expect("the state always serializes"));
-    Bytes::copy_from_slice(&hasher.finalize())
-}
-
 #[cfg(test)]
 mod tests {
-    use annulus_membership::{Applied, RequestId};
-
     use super::*;
-
-    fn hash_with(outcome: Outcome) -> Bytes {
-        let mut state = State::new();
-        state.answers.by_id.insert(RequestId(1), outcome);
-        state.answers.order.push_back((0, RequestId(1)));
-        hash(state)
-    }
 
     #[test]
     fn state_is_hashed_less_often_as_stored_responses_accumulate() {
         for (responses, interval) in [(0, 64), (512, 64), (1_024, 128), (100_000, 2_048)] {
-            let mut state = State::new();
-            state.answers.order.resize(responses, (0, RequestId(1)));
-            let first = (1..=4_096).find(|index| is_checkpoint(*index, &state));
+            let first = (1..=4_096).find(|index| is_checkpoint(*index, responses));
             assert_eq!(first, Some(interval));
         }
     }
 
     #[test]
-    fn state_hash_depends_on_outcomes_but_not_on_message_wording() {
-        let applied = |note: &str| {
-            hash_with(Outcome::Applied(Applied {
-                notes: vec![note.into()],
-                ..Applied::default()
-            }))
-        };
-        let rejected = |text: &str| hash_with(Outcome::Rejected(Rejection::Assign(text.into())));
-        assert_eq!(applied("old"), applied("new"));
-        assert_eq!(rejected("old"), rejected("new"));
-        assert_ne!(applied("old"), rejected("old"));
-        assert_ne!(
-            rejected("old"),
-            hash_with(Outcome::Rejected(Rejection::NoWeight))
-        );
+    fn the_whole_state_is_read_again_at_intervals_and_on_request() {
+        let (hashes, start) = (StateHashes::default(), Instant::now());
+        let cache_after = |seconds: u64| hashes.cache_at(start + Duration::from_secs(seconds));
+        assert_eq!(cache_after(0), HashCache::Refresh);
+        assert_eq!(cache_after(29), HashCache::Reuse);
+        assert_eq!(cache_after(30), HashCache::Refresh);
+        assert_eq!(cache_after(31), HashCache::Reuse);
+        hashes.expire_cache();
+        assert_eq!(cache_after(32), HashCache::Refresh);
     }
 }

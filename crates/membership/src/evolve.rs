@@ -116,9 +116,11 @@ impl State {
             Event::Ticked { elapsed_ms } => {
                 self.ring_time_ms += elapsed_ms;
                 let now_ms = self.ring_time_ms;
-                for ring in self.rings.values_mut() {
-                    ring.maintenance.retain(|_, one| one.until_ms > now_ms);
-                }
+                let lasts = |one: &Maintenance| one.until_ms > now_ms;
+                self.rings.edit_if(
+                    |ring| !ring.maintenance.values().all(lasts),
+                    |ring| ring.maintenance.retain(|_, one| lasts(one)),
+                );
             }
             _ => {}
         }
@@ -126,15 +128,13 @@ impl State {
 
     /// Caches a request's outcome, and evicts outcomes that exceed the age or count limit.
     pub(crate) fn remember(&mut self, id: RequestId, outcome: Outcome) {
-        self.answers.by_id.insert(id, outcome);
-        self.answers.order.push_back((self.ring_time_ms, id));
-        while let Some((given_ms, oldest)) = self.answers.order.front().copied() {
+        self.answers.push((self.ring_time_ms, id, outcome));
+        while let Some(&(given_ms, ..)) = self.answers.queue().get(0) {
             let old = self.ring_time_ms.saturating_sub(given_ms) > ANSWER_AGE_MS;
-            if !old && self.answers.order.len() <= MAX_ANSWERS {
+            if !old && self.answers.len() <= MAX_ANSWERS {
                 break;
             }
-            self.answers.order.pop_front();
-            self.answers.by_id.remove(&oldest);
+            self.answers.evict();
         }
     }
 }

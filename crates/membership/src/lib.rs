@@ -16,7 +16,7 @@
 //!
 //! | Source | Contents |
 //! |---|---|
-//! | `model/` | Data types: [`state`], [`command`], [`event`], [`rejection`] |
+//! | `model/` | Data types: [`state`], [`command`], [`event`], [`rejection`]; [`State::hash`] |
 //! | `rules/` | Shared rules: preflight checks, [`evidence`], feature levels |
 //! | `decide/`, `evolve.rs` | Validate a command, then apply its events |
 //! | `reconcile/` | The leader's next command ([`steps`]) and the agents' directives ([`directives`]) |
@@ -64,8 +64,11 @@ pub use event::Event;
 pub use handshake::{HandshakeAction, Hello, handshake};
 pub use kept::{Kept, Lack, why_kept};
 pub use members::Members;
+pub use model::answers::Answers;
 pub use model::batches::RunningBatches;
 pub use model::deleted::DeletedRings;
+pub use model::hash::HashCache;
+pub use model::rings::Rings;
 pub use outcome::{Applied, Effect, Outcome};
 pub use pins::{PinKind, Pins};
 pub use plan::{Plan, PlanId, plan_command};
@@ -83,9 +86,9 @@ pub use rules::liveness::{LIVENESS_MS, Liveness};
 pub use serving::{Outage, OutageCause, joint_blocker, outages};
 pub use spans::Spans;
 pub use state::{
-    Answers, ChangePhase, ChangeRecord, HandoverBatch, KnownDirectory, Maintenance,
-    PendingSettings, QuorumChange, Registered, RetainedCopies, RingState, RosterEntry, State,
-    Suspension, TransitionState,
+    ChangePhase, ChangeRecord, HandoverBatch, KnownDirectory, Maintenance, PendingSettings,
+    QuorumChange, Registered, RetainedCopies, RingState, RosterEntry, State, Suspension,
+    TransitionState,
 };
 pub use steps::{Next, bootstrap_command, founders, next, next_step, starting, tick_due};
 pub use window::SAFETY_WINDOW_MS;

@@ -105,7 +105,7 @@ impl State {
     /// The cached outcome of a request, unless it has been evicted.
     #[must_use]
     pub fn answer(&self, id: RequestId) -> Option<&Outcome> {
-        self.answers.by_id.get(&id)
+        self.answers.get(id)
     }
 
     /// Records the checksum of the snapshot that was just published.

@@ -2,12 +2,11 @@
 //!
 //! The proposer writes all text, so servers of different versions store the same records.
 
-use std::collections::VecDeque;
-
 use annulus_ring::{Epoch, Generation, RingName};
 use serde::{Deserialize, Serialize};
 
-use crate::{ChangeId, PlanId, RequestId, State};
+use super::queue::Queue;
+use crate::{ChangeId, HashCache, PlanId, RequestId, State};
 
 /// How many records of ring changes are kept.
 pub const MAX_RING_RECORDS: usize = 5_000;
@@ -105,11 +104,11 @@ pub struct Record {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trail {
     last_id: u64,
-    rings: VecDeque<Record>,
-    cluster: VecDeque<Record>,
-    rejected: VecDeque<Record>,
-    #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
-    balancer: VecDeque<Record>,
+    rings: Queue<Record>,
+    cluster: Queue<Record>,
+    rejected: Queue<Record>,
+    #[serde(default, skip_serializing_if = "Queue::is_empty")]
+    balancer: Queue<Record>,
 }
 
 impl Trail {
@@ -140,6 +139,26 @@ impl Trail {
         })
     }
 
+    /// The last ID and the hash of each class.
+    pub(crate) fn hashes(
+        &self,
+        cache: HashCache,
+        hash_record: impl Fn(&Record) -> u128,
+    ) -> (u64, [u128; 4]) {
+        let Self {
+            last_id,
+            rings,
+            cluster,
+            rejected,
+            balancer,
+        } = self;
+        let classes = [rings, cluster, rejected, balancer];
+        (
+            *last_id,
+            classes.map(|class| class.hash(cache, &hash_record)),
+        )
+    }
+
     /// Whether an earlier attempt of this request was rejected for the same reason.
     fn repeats(&self, action: &Action, verdict: &Verdict) -> bool {
         let (Some(_), Verdict::Rejected { name, .. }) = (action.request_id, verdict) else {
@@ -167,10 +186,10 @@ impl State {
             (_, None) => (&mut trail.cluster, MAX_CLUSTER_RECORDS),
         };
         if class.len() >= limit {
-            class.pop_front();
+            class.remove_oldest();
         }
         trail.last_id += 1;
-        class.push_back(Record {
+        class.push(Record {
             id: trail.last_id,
             wall_ms,
             action,

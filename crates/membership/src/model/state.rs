@@ -3,24 +3,25 @@
 //! Fields are public for reading, but only `evolve` changes them. All containers are ordered, so the
 //! serialized form is byte-identical across servers too.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{
     Availability, Candidate, Checksum, ClusterId, Endpoint, Epoch, FeatureLevel, Generation,
     Handle, Incarnation, List, Member, MemberState, NodeId, Quorums, RangeSets, Replication,
-    RingName, SessionId, Slot, SlotTable, Step, Strategy, TransitionId, Weight, Zone,
-    copies::Retained, place::Rules,
+    SessionId, Slot, SlotTable, Step, Strategy, TransitionId, Weight, Zone, copies::Retained,
+    place::Rules,
 };
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::{
-    BatchId, Birth, Chain, Change, ChangeId, Conversion, CopySet, Cutover, DeletedRings,
-    ForcedRemoval, Members, Outcome, Pins, Plan, PlanId, Recovery, Registration, Rejection,
-    Repartition, RequestId, RingConfig, RunningBatches, access::Revocations, audit::Trail,
-    balance::Balance,
+    Answers, BatchId, Birth, Chain, Change, ChangeId, Conversion, CopySet, Cutover, DeletedRings,
+    ForcedRemoval, Members, Pins, Plan, PlanId, Recovery, Registration, Rejection, Repartition,
+    RingConfig, Rings, RunningBatches, access::Revocations, audit::Trail, balance::Balance,
 };
 
 /// Everything the control plane has decided.
+///
+/// A clone is cheap: it shares the rings, the outcomes and the audit records until they change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The cluster's ID, set by `Init`.
@@ -30,7 +31,7 @@ pub struct State {
     /// Ring time, which only ticks advance. Soak, grace and the expiry of request IDs use it.
     pub ring_time_ms: u64,
     /// The rings, by name.
-    pub rings: BTreeMap<RingName, RingState>,
+    pub rings: Rings,
     /// The outcomes of recent requests, kept to answer retries.
     pub answers: Answers,
     /// Selects the rules and the allowed commands.
@@ -52,40 +53,6 @@ pub struct State {
     /// Revoked identities.
     #[serde(default, skip_serializing_if = "Revocations::is_unused")]
     pub revocations: Revocations,
-}
-
-/// A cache of outcomes by request ID that evicts the oldest first; see [`crate::MAX_ANSWERS`].
-///
-/// It is serialized compactly as `[[ring time, id, outcome], ..]`, oldest first, because it is most of a
-/// small cluster's state.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answers {
-    /// The outcomes, by request ID.
-    pub by_id: BTreeMap<RequestId, Outcome>,
-    /// The request IDs, oldest first, each with the ring time at which it was applied.
-    pub order: VecDeque<(u64, RequestId)>,
-}
-
-impl Serialize for Answers {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let answer = |(given_ms, id)| Some((given_ms, id, self.by_id.get(id)?));
-        let answers = self.order.iter().map(|(given_ms, id)| (given_ms, id));
-        serializer.collect_seq(answers.filter_map(answer))
-    }
-}
-
-impl<'de> Deserialize<'de> for Answers {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let all: Vec<(u64, RequestId, Outcome)> = Vec::deserialize(deserializer)?;
-        let order = all.iter().map(|(given_ms, id, _)| (*given_ms, *id));
-        Ok(Self {
-            order: order.collect(),
-            by_id: all
-                .into_iter()
-                .map(|(_, id, outcome)| (id, outcome))
-                .collect(),
-        })
-    }
 }
 
 /// The replicated state of one ring.
@@ -668,6 +635,7 @@ impl RingState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Outcome, RequestId};
 
     #[test]
     fn cached_request_outcomes_survive_serialization() {

@@ -40,6 +40,8 @@ pub(crate) struct Rules {
     pub(crate) plans_restarts: bool,
     /// Whether a recovered ring keeps its load balancer's settings.
     pub(crate) balances_load: bool,
+    /// Whether the state's hash is built from the cached hashes of its parts.
+    pub(crate) hashes_by_part: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -54,6 +56,7 @@ const LEVEL_1: Rules = Rules {
     fails_over_by_slot: false,
     plans_restarts: false,
     balances_load: false,
+    hashes_by_part: false,
 };
 /// Released. Do not edit.
 const LEVEL_2: Rules = Rules {
@@ -68,6 +71,7 @@ const LEVEL_3: Rules = Rules {
     fails_over_by_slot: true,
     plans_restarts: true,
     balances_load: true,
+    hashes_by_part: true,
     ..LEVEL_2
 };
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3];
