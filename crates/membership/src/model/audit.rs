@@ -2,12 +2,11 @@
 //!
 //! The proposer writes all text, so servers of different versions store the same records.
 
-use std::collections::VecDeque;
-
 use annulus_ring::{Epoch, Generation, RingName};
 use serde::{Deserialize, Serialize};
 
-use crate::{ChangeId, PlanId, RequestId, State};
+use super::queue::Queue;
+use crate::{ChangeId, HashCache, PlanId, RequestId, State};
 
 /// How many records of ring changes are kept.
 pub const MAX_RING_RECORDS: usize = 5_000;
@@ -105,11 +104,11 @@ pub struct Record {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trail {
     last_id: u64,
-    rings: VecDeque<Record>,
-    cluster: VecDeque<Record>,
-    rejected: VecDeque<Record>,
-    #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
-    balancer: VecDeque<Record>,
+    rings: Queue<Record>,
+    cluster: Queue<Record>,
+    rejected: Queue<Record>,
+    #[serde(default, skip_serializing_if = "Queue::is_empty")]
+    balancer: Queue<Record>,
 }
 
 impl Trail {
@@ -122,10 +121,42 @@ impl Trail {
     /// All kept records, oldest first, in O(records).
     #[must_use]
     pub fn records(&self) -> Vec<&Record> {
-        let classes = [&self.rings, &self.cluster, &self.rejected, &self.balancer];
-        let mut records: Vec<_> = classes.into_iter().flatten().collect();
-        records.sort_by_key(|record| record.id);
+        let mut records: Vec<_> = self.newest_first().collect();
+        records.reverse();
         records
+    }
+
+    /// All kept records, newest first, in O(1) for each one that is read.
+    pub fn newest_first(&self) -> impl Iterator<Item = &Record> {
+        let classes = [&self.rings, &self.cluster, &self.rejected, &self.balancer];
+        let mut classes = classes.map(|class| class.iter().rev().peekable());
+        std::iter::from_fn(move || {
+            let heads = classes
+                .iter_mut()
+                .filter_map(|class| Some((class.peek()?.id, class)));
+            let (_, newest) = heads.max_by_key(|(id, _)| *id)?;
+            newest.next()
+        })
+    }
+
+    /// The last ID and the hash of each class.
+    pub(crate) fn hashes(
+        &self,
+        cache: HashCache,
+        hash_record: impl Fn(&Record) -> u128,
+    ) -> (u64, [u128; 4]) {
+        let Self {
+            last_id,
+            rings,
+            cluster,
+            rejected,
+            balancer,
+        } = self;
+        let classes = [rings, cluster, rejected, balancer];
+        (
+            *last_id,
+            classes.map(|class| class.hash(cache, &hash_record)),
+        )
     }
 
     /// Whether an earlier attempt of this request was rejected for the same reason.
@@ -155,15 +186,36 @@ impl State {
             (_, None) => (&mut trail.cluster, MAX_CLUSTER_RECORDS),
         };
         if class.len() >= limit {
-            class.pop_front();
+            class.remove_oldest();
         }
         trail.last_id += 1;
-        class.push_back(Record {
+        class.push(Record {
             id: trail.last_id,
             wall_ms,
             action,
             verdict,
             epoch: ring.map(|ring| (ring.generation, ring.epoch)),
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_all_classes_are_read_in_the_order_of_their_ids() {
+        let mut state = State::new();
+        for name in ["a", AUTO_BALANCE, AUTO_BALANCE, "r", "a", "r", AUTO_BALANCE] {
+            let action = Action {
+                name: name.to_owned(),
+                ring: RingName::new(name).ok().filter(|_| name == "r"),
+                ..Action::default()
+            };
+            state.record(0, action, Verdict::DONE);
+        }
+        let ids: Vec<_> = state.audit.newest_first().map(|record| record.id).collect();
+        assert_eq!(ids, [7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(state.audit.records()[0].id, 1);
     }
 }
