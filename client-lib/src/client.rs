@@ -22,6 +22,7 @@ use crate::{
     route::{Reader, Route},
     stale,
     status::{Status, StatusCell},
+    thread_cache::{Claim, ThreadCache},
     watch::Watcher,
 };
 
@@ -31,6 +32,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
+    /// Outside `shared`, which saves each lookup a dependent load.
+    thread_cache: ThreadCache,
 }
 
 // `Client` is unwind-safe in the released API. Only the dialer's closure and the histograms lack these
@@ -49,6 +52,7 @@ struct Shared {
     counters: Box<Counters>,
     /// The highest epoch requested through [`Client::refresh`].
     requested: watch::Sender<Epoch>,
+    claim: Claim,
     _stop: DropGuard,
 }
 
@@ -109,11 +113,10 @@ impl Client {
             dial,
             counters: Box::default(),
             requested,
+            claim: Claim::new(),
             _stop: stop.drop_guard(),
         };
-        Ok(Self {
-            shared: Arc::new(shared),
-        })
+        Ok(Self::from_shared(shared))
     }
 
     /// A client whose snapshots the caller offers to `current`. It starts no task.
@@ -127,9 +130,15 @@ impl Client {
             dial: Dial::default(),
             counters: Box::default(),
             requested: watch::Sender::new(Epoch(0)),
+            claim: Claim::new(),
             _stop: CancellationToken::new().drop_guard(),
         };
+        Self::from_shared(shared)
+    }
+
+    fn from_shared(shared: Shared) -> Self {
         Self {
+            thread_cache: ThreadCache::new(Arc::clone(shared.current.swap()), &shared.claim),
             shared: Arc::new(shared),
         }
     }
@@ -177,8 +186,47 @@ impl Client {
         }
     }
 
-    /// Looks up the slot and replicas of `key`. Synchronous, lock-free and allocation-free. It makes no
-    /// network call, so it keeps working while the control plane is unavailable.
+    /// Looks up the slot and replicas of `key`, and returns what `read` makes of them. Synchronous,
+    /// lock-free and allocation-free after a thread's first call. It makes no network call, so it keeps
+    /// working while the control plane is unavailable.
+    ///
+    /// ```
+    /// # let client = annulus_client::testing::TestRing::new(["a"]).client();
+    /// let owner = client.with_route(b"user:42", |route| route.owner().node_id.clone())?;
+    /// assert_eq!(owner.as_str(), "a");
+    /// # Ok::<(), annulus_client::LookupError>(())
+    /// ```
+    ///
+    /// The route is never older than an epoch that the caller has seen from this client. `read` may
+    /// panic, and may call any client. A nested call on the same client is slower, and may see a newer
+    /// epoch.
+    ///
+    /// # Memory
+    /// Each thread keeps the last table that it used of each client, and at most 64 in all. It releases
+    /// an old table at its next call on that client, and a dropped client's table when it next loads a
+    /// table of any client, as it does for a new epoch. The thread that drops the client releases it at
+    /// once. A thread that makes no further call keeps its tables until it exits.
+    ///
+    /// # Errors
+    /// As [`Self::lookup`]; `read` is not called then.
+    #[inline(always)]
+    pub fn with_route<T>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce(annulus_ring::Route<'_>) -> T,
+    ) -> Result<T, LookupError> {
+        let routed = self.thread_cache.with(
+            #[inline(always)]
+            move |table| table.route(key).map(read),
+        );
+        match routed {
+            Some(result) => result.map_err(LookupError::NoOwner),
+            None => Err(self.no_table()),
+        }
+    }
+
+    /// Like [`Self::with_route`], but returns a [`Route`] that the caller can keep, also across an
+    /// `await`. That costs two atomic writes, and leaves no table cached in the thread.
     ///
     /// A thread's first lookup allocates once, to register the thread with arc-swap.
     ///
@@ -197,7 +245,7 @@ impl Client {
         self.shared.current.no_table()
     }
 
-    /// Returns a per-thread handle for faster lookups in a hot loop.
+    /// Returns a handle for one thread's hot loop, which caches its own table and can look up batches.
     #[must_use]
     pub fn reader(&self) -> Reader {
         Reader::new(self.clone(), Arc::clone(self.shared.current.swap()))

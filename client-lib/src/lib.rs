@@ -85,6 +85,7 @@ mod random;
 mod route;
 mod stale;
 mod status;
+mod thread_cache;
 mod watch;
 
 pub use admin::{AdminClient, AdminConfig, AdminError};

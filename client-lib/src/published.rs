@@ -11,7 +11,9 @@ use std::sync::{
 use annulus_ring::Lookup;
 use arc_swap::{ArcSwapOption, Guard};
 
+/// Aligned, so that cloning a client does not write to the cache line that lookups read.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub(crate) struct Published {
     table: ArcSwapOption<Lookup>,
     /// The address of `table`; zero while there is none or it is being replaced.
@@ -31,7 +33,7 @@ impl Published {
     /// Whether `table` is still the published one. Comparing addresses is safe, because the caller's
     /// reference keeps another table from reusing the address.
     #[inline(always)]
-    fn is_current(&self, table: &Arc<Lookup>) -> bool {
+    pub(crate) fn is_current(&self, table: &Arc<Lookup>) -> bool {
         self.address.load(Ordering::Relaxed) == Arc::as_ptr(table).addr()
     }
 

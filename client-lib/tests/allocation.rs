@@ -55,8 +55,9 @@ async fn a_lookup_allocates_nothing() {
         .connect_lazy()
         .unwrap();
     let mut reader = client.reader();
-    // The first lookup of a thread registers it with arc-swap.
+    // The first lookup of a thread registers it with arc-swap, and for cleanup at its exit.
     let owner = client.lookup(b"key").unwrap().owner().handle;
+    client.with_route(b"key", |_| ()).unwrap();
 
     let before = ALLOCATIONS.get();
     let mut sum = 0_u64;
@@ -65,6 +66,8 @@ async fn a_lookup_allocates_nothing() {
         let route = client.lookup(&key).unwrap();
         sum += u64::from(route.owner().handle.0) + route.members().count() as u64;
         sum += u64::from(reader.lookup(&key).unwrap().owner().handle.0);
+        let handle = client.with_route(&key, |route| route.owner().handle);
+        sum += u64::from(handle.unwrap().0);
     }
     assert_eq!(client.lookup(b"key").unwrap().owner().handle, owner);
     assert_eq!(ALLOCATIONS.get() - before, 0);

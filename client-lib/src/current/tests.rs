@@ -11,7 +11,10 @@ use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::route::Route;
+use crate::{
+    route::Route,
+    thread_cache::{Claim, ThreadCache},
+};
 
 #[path = "../../tests/it/rings.rs"]
 #[expect(
@@ -60,10 +63,12 @@ fn each_lookup_sees_one_epoch_during_ten_thousand_updates() {
     let current = Current::new(RingName::new(rings::RING).unwrap(), None);
     current.offer(&messages[0]).unwrap();
 
+    let claim = Claim::new();
     let (over, looked_up) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
         for reader in 0..READERS {
             let (current, over, looked_up) = (&current, &over, &looked_up);
+            let thread_cache = ThreadCache::new(Arc::clone(current.swap()), &claim);
             scope.spawn(move || {
                 let mut cache = crate::published::Cached::new(Arc::clone(current.swap()));
                 let (mut last, mut key) = (Epoch(0), reader as u64);
@@ -84,6 +89,9 @@ fn each_lookup_sees_one_epoch_during_ten_thousand_updates() {
                         "a cached reader fell back from {last} to {epoch}"
                     );
                     check(epoch, cached.members(), u64::from(cached.slot.0) + epoch.0);
+
+                    last = thread_cache.with(Lookup::epoch).unwrap();
+                    assert!(last >= epoch, "a thread fell back from {epoch} to {last}");
                     looked_up.fetch_add(1, Ordering::Relaxed);
                     // Yield so that the sixteen readers do not starve the writer thread.
                     thread::yield_now();

@@ -22,3 +22,4 @@ mod testing;
 mod tls;
 mod unreachable_owner;
 mod watch;
+mod with_route;

@@ -112,11 +112,15 @@ async fn lookups_fail_past_max_age_until_a_server_confirms_the_snapshot() {
         .unwrap();
     at_epoch(&client, 1).await;
     let mut reader = client.reader();
+    let with_route = || client.with_route(b"key", |_| ());
+    // Caches the table, unless it is already too old.
+    let _ = with_route();
     until("what nobody confirms is too old", || {
         client.lookup(b"key").err() == Some(LookupError::TooOld)
     })
     .await;
     assert_eq!(reader.lookup(b"key").err(), Some(LookupError::TooOld));
+    assert_eq!(with_route(), Err(LookupError::TooOld));
     assert_eq!(client.held().unwrap().epoch.0, 1, "it is still held");
     stub.send(Event::Progress(annulus_proto::v1::Progress {
         generation: 0,
