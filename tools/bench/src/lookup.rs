@@ -219,6 +219,15 @@ pub fn lookup(report: &mut Report, quick: bool) {
         contender("bare slots", SHORT, |keys: &[Key]| {
             keys.iter().map(|key| bare.find(key)).sum()
         }),
+        contender("slots, Client::with_route", SHORT, |keys: &[Key]| {
+            keys.iter()
+                .map(|key| {
+                    client
+                        .with_route(key, |route| ends(route.handles()))
+                        .unwrap_or(0)
+                })
+                .sum()
+        }),
         contender("bare tokens", SHORT, |keys: &[Key]| {
             keys.iter().map(|key| bare_tokens.find(key)).sum()
         }),
@@ -269,6 +278,13 @@ pub fn lookup(report: &mut Report, quick: bool) {
     }
     let (slots, tokens) = (find("slots, Reader"), find("tokens, cached handle"));
     let (bare, bare_tokens) = (find("bare slots"), find("bare tokens"));
+    report.row(
+        "lookup: Client::with_route / bare table",
+        find("slots, Client::with_route") / bare,
+        "x",
+        Goal::AtMost(2.0),
+        "through annulus_client::Client::with_route",
+    );
     report.row(
         "lookup: Reader / bare table",
         slots / bare,
