@@ -21,14 +21,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     loop {
         epochs.mark_unchanged();
         // A lookup reads the local snapshot. It keeps working while the servers are down.
-        let route = client.lookup(key.as_bytes())?;
-        let replicas: Vec<&str> = route.members().map(|node| node.node_id.as_str()).collect();
-        println!(
-            "epoch {}: owner {}, replicas {replicas:?}",
-            route.epoch(),
-            route.owner().node_id
-        );
-        drop(route);
+        client.with_route(key.as_bytes(), |route| {
+            let replicas: Vec<&str> = route.members().map(|node| node.node_id.as_str()).collect();
+            println!(
+                "epoch {}: owner {}, replicas {replicas:?}",
+                route.epoch(),
+                route.owner().node_id
+            );
+        })?;
         epochs.changed().await?;
     }
 }

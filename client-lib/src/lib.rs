@@ -5,8 +5,9 @@
 //! let servers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
 //! let client = annulus_client::Client::builder("users").endpoints(servers).connect_lazy()?;
 //! client.ready(std::time::Duration::from_secs(10)).await?;
-//! let route = client.lookup(b"user:42")?;
-//! println!("{} at {}", route.owner().node_id, route.owner().endpoint);
+//! client.with_route(b"user:42", |route| {
+//!     println!("{} at {}", route.owner().node_id, route.owner().endpoint);
+//! })?;
 //! # Ok(())
 //! # }
 //! ```
@@ -19,7 +20,7 @@
 //! ```text
 //!   server --Watch--> watch.rs --bytes--> current.rs: verify, decode, check, compile, swap
 //!                         |                                  |
-//!                         +--> cache.rs (disk cache)         +--> Client::lookup(key) -> Route
+//!                         +--> cache.rs (disk cache)         +--> Client::with_route, Client::lookup
 //!                                                            +--> Router::call: stamp, send,
 //!                                                                 refresh and retry
 //! ```
