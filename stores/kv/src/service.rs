@@ -88,6 +88,12 @@ fn next_hop(refused: &Refused, hops: u32, view: &NodeView) -> Option<NodeId> {
     (hops < MAX_HOPS && owner != view.node).then_some(owner)
 }
 
+/// Whether the current ownership term of the slot of `key` is sealed.
+fn is_sealed(view: &NodeView, key: &[u8]) -> bool {
+    view.slot(key)
+        .is_some_and(|slot| view.seals.get(&slot) == Some(&view.reign(slot)))
+}
+
 impl KvService {
     /// Finds the slot of a validated key. All nodes of a ring hash keys alike.
     fn place(&self, key: &[u8]) -> Result<Place, Refused> {
@@ -131,30 +137,38 @@ impl KvService {
         results.pop().expect("one result for one write")
     }
 
-    /// Runs `attempt`, and retries it once if the slot was sealed and a new epoch arrives shortly.
+    /// Runs `attempt`, and retries it once if the slot of `key` was sealed and its handover ends shortly.
     async fn retry_after_handover<T, F: Future<Output = Result<T, Refused>>>(
         &self,
         meta: &RequestMeta,
+        key: &[u8],
         attempt: impl Fn() -> F,
     ) -> Result<T, Refused> {
         let answer = attempt().await;
-        if self.wait_for_handover(meta, &answer).await {
+        if self.wait_for_handover(meta, key, &answer).await {
             return attempt().await;
         }
         answer
     }
 
-    /// If the slot was sealed, waits briefly for a newer epoch. Returns whether one arrived.
-    async fn wait_for_handover<T>(&self, meta: &RequestMeta, answer: &Result<T, Refused>) -> bool {
+    /// If the slot was sealed, waits briefly for an epoch in which it is not. Returns whether one arrived.
+    async fn wait_for_handover<T>(
+        &self,
+        meta: &RequestMeta,
+        key: &[u8],
+        answer: &Result<T, Refused>,
+    ) -> bool {
         let epoch = match answer {
             Err(refused) if refused.cause == Cause::Sealed => refused.epoch,
             Err(_) | Ok(_) => return false,
         };
         let mut views = self.0.guard.changes();
-        let newer = async { views.wait_for(|view| view.epoch() > epoch).await.is_ok() };
+        // An epoch may commit only other batches, and leave this slot sealed.
+        let has_ended = |view: &Arc<NodeView>| view.epoch() > epoch && !is_sealed(view, key);
+        let ended = async { views.wait_for(has_ended).await.is_ok() };
         let wait_limit = self.0.settings.handover_wait.unwrap_or(HANDOVER_WAIT);
         let until = meta.deadline.min(Instant::now() + wait_limit);
-        self.0.wait(until, newer).await.unwrap_or(false)
+        self.0.wait(until, ended).await.unwrap_or(false)
     }
 
     /// Executes a write locally or forwards it to the owner. The response has the handling node's epoch.
@@ -166,7 +180,7 @@ impl KvService {
     ) -> pb::WriteResponse {
         let written = match &meta {
             Ok(meta) => {
-                self.retry_after_handover(meta, || self.write(meta, item.clone()))
+                self.retry_after_handover(meta, &item.0, || self.write(meta, item.clone()))
                     .await
             }
             Err(refused) => Err(refused.clone()),
@@ -309,7 +323,7 @@ impl Kv for KvService {
         let found = match &meta {
             Ok(meta) => {
                 let read = || self.read(meta, &request.key, mode);
-                self.retry_after_handover(meta, read).await
+                self.retry_after_handover(meta, &request.key, read).await
             }
             Err(refused) => Err(refused.clone()),
         };

@@ -244,6 +244,11 @@ async fn the_old_owner_forwards_a_request_that_arrives_during_a_handover() {
     // Long enough for a rejected client to retry.
     let early = tokio::time::timeout(Duration::from_millis(100), &mut write).await;
     assert!(early.is_err(), "a sealed range took a write");
+    // An epoch that commits another batch does not end the wait.
+    cluster.next_epoch(&[], false);
+    cluster.adopt_sealed(0, slot);
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut write).await;
+    assert!(early.is_err(), "a sealed range took a write");
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
     for node in 0..3 {
