@@ -9,8 +9,11 @@ use std::{
 
 use annulus_ring::{Position, Slot};
 use annulus_util::Backoff;
-use futures::StreamExt;
-use tokio::time::Instant;
+use futures::{FutureExt, StreamExt};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 use tracing::{debug, error, warn};
 
 use super::repair::queue::RepairQueue;
@@ -25,6 +28,8 @@ pub(super) const AT_ONCE: usize = 128;
 /// The delay between a new view and the check of live replicas. It keeps a new owner's first writes from
 /// queuing for the disk behind the replicas that catch up with it.
 const VIEW_SETTLE_DELAY: Duration = Duration::from_millis(25);
+/// The longest that a series of views can delay the check.
+const MAX_SETTLE_DELAY: Duration = Duration::from_millis(100);
 /// The backoff range between digest comparisons of a replica, while the leader asks for them.
 const VERIFY_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
@@ -54,8 +59,10 @@ async fn repair_rounds(shared: &Arc<Shared>) {
             tokio::select! {
                 biased;
                 Ok(()) = views.changed() => {
-                    let requested = shared.repair_requested.notified();
-                    drop(tokio::time::timeout(VIEW_SETTLE_DELAY, requested).await);
+                    // A repair request must not end this delay, because the first write of a new term
+                    // causes one. The round that follows serves it.
+                    settle(&mut views).await;
+                    let _served = shared.repair_requested.notified().now_or_never();
                 }
                 () = shared.repair_requested.notified() => {}
                 () = tokio::time::sleep_until(next_check) => {}
@@ -68,6 +75,14 @@ async fn repair_rounds(shared: &Arc<Shared>) {
         };
         repairs.run_until(next_round, report).await;
     }
+}
+
+/// Waits until the view has stopped changing. On an outgoing owner, the seal and the commit of a handover
+/// are separate views, and the delay must count from the commit.
+async fn settle<T>(views: &mut watch::Receiver<T>) {
+    let quiet =
+        async { while let Ok(Ok(())) = timeout(VIEW_SETTLE_DELAY, views.changed()).await {} };
+    let _timed_out = timeout(MAX_SETTLE_DELAY, quiet).await;
 }
 
 async fn compare_rounds(shared: &Arc<Shared>) {
@@ -280,4 +295,35 @@ pub(super) async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool
         standing.watermark = standing.watermark.max(Some(here.cut));
     });
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_view_restarts_the_delay_before_repairs_up_to_a_limit() {
+        let gap = Duration::from_millis(15);
+        for (count, expected) in [
+            (0, VIEW_SETTLE_DELAY),
+            (1, gap + VIEW_SETTLE_DELAY),
+            (20, MAX_SETTLE_DELAY),
+        ] {
+            let (sender, mut views) = watch::channel(());
+            let publish = async {
+                for _ in 0..count {
+                    tokio::time::sleep(gap).await;
+                    sender.send_replace(());
+                }
+            };
+            let waited = async {
+                let began = Instant::now();
+                settle(&mut views).await;
+                began.elapsed()
+            };
+            let ((), waited) = futures::future::join(publish, waited).await;
+            let error = waited.abs_diff(expected);
+            assert!(error < Duration::from_millis(5), "{count}: {waited:?}");
+        }
+    }
 }
