@@ -359,13 +359,14 @@ fn next_transition_step(
     reports: &Reports,
     now_ms: u64,
 ) -> Option<RingCommand> {
+    // Check this before counting owners, which scans the target while sealed slots wait for this pass.
+    if !ring.config.exclusive && !batch::should_start_round(ring, reports, now_ms) {
+        return None;
+    }
     if leaving_owners(ring, transition) > 0 {
         if ring.config.exclusive {
             let batches = exclusive::start(ring, transition, reports, now_ms);
             return start_batches(state, ring, batches);
-        }
-        if !batch::should_start_round(ring, reports, now_ms) {
-            return None;
         }
         let handovers = leaving::from_outgoing_owners(ring, transition, reports);
         let round = batch::round(ring, reports, handovers, now_ms);
