@@ -20,6 +20,8 @@ pub(crate) struct Batches {
     slots: BTreeSet<Slot>,
     started_ms: BTreeMap<BatchId, u64>,
     ready_ms: BTreeMap<BatchId, u64>,
+    /// The last ID that had been issued when this leader last proposed a commit.
+    last_at_commit: BatchId,
     /// By owner, then successor: no new batch for the pair before this time.
     deferred: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
     /// The owners with a failover that timed out: how often that happened while fetching tails, and
@@ -97,6 +99,15 @@ impl Batches {
     /// Notes that a batch can be committed, and returns when that was first noted.
     pub(crate) fn ready_since(&mut self, batch: BatchId, now_ms: u64) -> u64 {
         *self.ready_ms.entry(batch).or_insert(now_ms)
+    }
+
+    pub(crate) fn note_commit(&mut self, ring: &RingState) {
+        self.last_at_commit = ring.last_batch;
+    }
+
+    /// Whether this leader has proposed a commit since `batch` started.
+    pub(crate) fn has_committed_during(&self, batch: BatchId) -> bool {
+        batch <= self.last_at_commit
     }
 
     /// Delays the next batch between the owner and successor of a batch that failed.

@@ -1,6 +1,6 @@
 //! Concurrent batches under failures, and the failure detection that starts them.
 
-use annulus_membership::{HandoverBatch, LivenessState, Rejection, RingCommand};
+use annulus_membership::{BatchId, HandOver, HandoverBatch, LivenessState, Rejection, RingCommand};
 use annulus_ring::{Availability, FeatureLevel, NodeId};
 
 use crate::support::World;
@@ -33,6 +33,88 @@ fn set_times(world: &mut World, suspect_ms: u64, down_ms: u64) -> Result<(), Rej
         suspect_ms: Some(suspect_ms),
         down_ms: Some(down_ms),
     })
+}
+
+/// A round of four handovers of one slot each, numbered from 0.
+struct Round {
+    world: World,
+    first: BatchId,
+    began_ms: u64,
+}
+
+impl Round {
+    fn begin() -> Self {
+        let (mut world, owner) = cluster();
+        let ring = world.ring_state();
+        let own = ring.members[&owner].handle;
+        let owned = ring.slots.slots();
+        let owned = owned.filter(|slot| ring.slots.list(*slot)[0] == own);
+        let begins = owned.take(4).map(|slot| HandOver::Begin {
+            owner: owner.clone(),
+            successor: ring
+                .by_handle(ring.slots.list(slot)[1])
+                .unwrap()
+                .node_id
+                .clone(),
+            slots: vec![slot],
+        });
+        let command = RingCommand::HandOvers(begins.collect());
+        world.ring_command(command).unwrap();
+        world.leader_acts();
+        Self {
+            first: world.ring_state().batches.first().unwrap().id,
+            began_ms: world.now_ms,
+            world,
+        }
+    }
+
+    /// Reports these batches as finished and as busy, and returns those that run after the leader's step.
+    fn at(&mut self, ms: u64, finished: &[u64], busy: Option<&[u64]>) -> Vec<u64> {
+        let (world, first) = (&mut self.world, self.first.0);
+        world.now_ms = self.began_ms + ms;
+        let nodes: Vec<NodeId> = world.nodes.keys().cloned().collect();
+        // Twice, because a successor acts on the owner's report.
+        for node in nodes.iter().chain(&nodes) {
+            world.node_adopts(node);
+            let mut report = world.node_report(node);
+            report
+                .confirmed
+                .retain(|id, _| finished.contains(&(id.0 - first)));
+            report.busy = busy.map(|busy| busy.iter().map(|at| BatchId(first + at)).collect());
+            world.reports.take(node, report, world.now_ms);
+        }
+        world.leader_acts();
+        let running = world.ring_state().batches.keys();
+        running.map(|id| id.0 - first).collect()
+    }
+}
+
+#[test]
+fn a_handover_that_holds_up_a_write_commits_at_once_but_only_once_per_round() {
+    let mut round = Round::begin();
+    assert_eq!(round.at(40, &[0, 1], Some(&[])), [0, 1, 2, 3]);
+    assert_eq!(round.at(41, &[0, 1], Some(&[0])), [2, 3]);
+    assert_eq!(round.at(50, &[2], Some(&[2])), [2, 3]);
+    assert_eq!(round.at(100, &[2], Some(&[2])), [3]);
+}
+
+#[test]
+fn handovers_that_hold_up_writes_share_an_epoch() {
+    let mut round = Round::begin();
+    assert_eq!(round.at(40, &[0], Some(&[0, 1])), [0, 1, 2, 3]);
+    assert_eq!(round.at(45, &[0, 1], Some(&[0, 1])), [2, 3]);
+}
+
+#[test]
+fn an_idle_handover_waits_longer_for_its_round_than_one_that_is_or_may_be_busy() {
+    let cases: [(Option<&[u64]>, u64); 3] = [(Some(&[1]), 240), (Some(&[0, 1]), 80), (None, 80)];
+    for (busy, commit_ms) in cases {
+        let mut round = Round::begin();
+        for ms in [40, commit_ms - 1] {
+            assert_eq!(round.at(ms, &[0], busy), [0, 1, 2, 3], "{busy:?}");
+        }
+        assert_eq!(round.at(commit_ms, &[0], busy), [1, 2, 3], "{busy:?}");
+    }
 }
 
 #[test]
@@ -71,7 +153,7 @@ fn failover_does_not_wait_for_a_planned_batch() {
             .node_id
             .clone()
     });
-    let begin = annulus_membership::HandOver::Begin {
+    let begin = HandOver::Begin {
         owner,
         successor,
         slots: vec![slot],

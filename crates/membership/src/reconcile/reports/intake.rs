@@ -105,6 +105,7 @@ impl Reports {
                 progress.digest = digest;
             }
         }
+        known.busy = report.busy;
         known.sealed.extend(report.sealed);
         known.confirmed.extend(report.confirmed);
         known.moves.extend(report.moves);

@@ -32,6 +32,8 @@ pub struct NodeReport {
     pub sealed: BTreeMap<BatchId, Vec<Position>>,
     /// The batches in which it is the successor and holds the owner's final positions.
     pub confirmed: BTreeMap<BatchId, Vec<Position>>,
+    /// The batches that hold up requests on it as the owner. `None` for older agents, which do not tell.
+    pub busy: Option<BTreeSet<BatchId>>,
     /// On an exclusive ring: what its service returned for each batch.
     pub moves: BTreeMap<BatchId, MoveProgress>,
     /// The failovers for which it has durably sealed the owner's term in all of its slots.
@@ -150,6 +152,8 @@ pub struct Report {
     pub sealed: BTreeMap<BatchId, Vec<Position>>,
     /// See [`NodeReport::confirmed`].
     pub confirmed: BTreeMap<BatchId, Vec<Position>>,
+    /// See [`NodeReport::busy`]. Every report carries the complete set.
+    pub busy: Option<BTreeSet<BatchId>>,
     /// See [`NodeReport::moves`].
     pub moves: BTreeMap<BatchId, MoveProgress>,
     /// See [`NodeReport::fenced`].
