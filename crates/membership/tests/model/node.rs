@@ -658,6 +658,11 @@ impl Node {
             stopping_ms: self.stopping.then_some(20_000),
             untrusted: self.refills.clone().unwrap_or_default(),
             unheld: self.refills.as_ref().map_or(0, |slots| slots.len() as u32),
+            // Busy batches, idle ones and agents that do not tell all occur.
+            busy: (!self.adopted.0.is_multiple_of(3)).then(|| {
+                let sealed = self.sealed.keys().copied();
+                sealed.filter(|id| id.0.is_multiple_of(2)).collect()
+            }),
             sealed: self.sealed.clone(),
             confirmed: self.confirmed.clone(),
             fenced: self.fenced.clone(),
