@@ -103,6 +103,7 @@ impl Agent {
         tasks.spawn("load", load::sample(shared.clone()));
         tasks.spawn("throttle", shared.clone().adapt_rate());
         tasks.spawn("isolation", monitor::notice_isolation(shared.clone()));
+        tasks.spawn("busy batches", monitor::report_busy_batches(shared.clone()));
         tasks.spawn("hit rate", monitor::report_hit_rate(shared.clone()));
         let (shadow, reads) = Shadow::new(shared.clone());
         tasks.spawn("shadow read", shadow::ask(shared.clone(), reads));

@@ -72,6 +72,8 @@ pub(crate) struct ReportData {
 pub(crate) struct Summary {
     pub adopted: Epoch,
     pub batches: Batches,
+    /// The batches that hold up requests on this node.
+    pub busy: BTreeSet<u64>,
     /// The retained replicas that were deleted since the last report.
     pub released: BTreeMap<SessionId, BTreeSet<Slot>>,
     pub retained: BTreeMap<SessionId, BTreeSet<Slot>>,
@@ -198,6 +200,17 @@ impl Board {
             state.urgent = true;
             change(&mut state.summary.batches);
         });
+    }
+
+    /// Records the batches that hold up requests. Only a new one triggers a report.
+    pub(crate) fn busy(&self, batches: BTreeSet<u64>) {
+        let mut state = lock(&self.state);
+        let has_new = !batches.is_subset(&state.summary.busy);
+        state.summary.busy = batches;
+        drop(state);
+        if has_new {
+            self.progress(|_| ());
+        }
     }
 
     /// Asks the leader to abort a batch of an exclusive ring.
@@ -397,6 +410,17 @@ mod tests {
         assert_eq!(board.take(true).slots.len(), 2);
         board.session(None);
         assert_eq!(board.take(true).slots.len(), 0);
+    }
+
+    #[test]
+    fn a_busy_batch_is_reported_once_and_without_delay() {
+        let board = Board::default();
+        board.busy([1, 2].into());
+        assert_eq!(board.changed(true).now_or_never(), Some(false));
+        board.take(false);
+        board.busy([2].into());
+        assert_eq!(board.changed(false).now_or_never(), None);
+        assert_eq!(board.take(false).summary.busy, BTreeSet::from([2]));
     }
 
     #[test]

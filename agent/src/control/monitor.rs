@@ -1,4 +1,4 @@
-//! Background tasks that detect isolation from the leader and report cache hit rates.
+//! Background tasks that detect isolation from the leader, and report busy batches and cache hit rates.
 
 use std::{sync::Arc, time::Duration};
 
@@ -43,6 +43,18 @@ pub(crate) async fn notice_isolation(shared: Arc<Shared>) {
                 }
             }
         }
+    }
+}
+
+/// Tells the leader which batches hold up requests, so that it commits those first.
+pub(crate) async fn report_busy_batches(shared: Arc<Shared>) {
+    let mut busy = shared.guard.busy_slots();
+    busy.mark_changed();
+    while let Some(Ok(())) = shared.stop.run_until_cancelled(busy.changed()).await {
+        let slots = busy.borrow_and_update().clone();
+        let mut seals = shared.identity.get().seals;
+        seals.retain(|_, sealed| sealed.iter().any(|(slot, _)| slots.contains(slot)));
+        shared.board.busy(seals.into_keys().collect());
     }
 }
 

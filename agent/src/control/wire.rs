@@ -399,6 +399,9 @@ impl From<ReportData> for v1::Report {
                 })
                 .collect(),
             moves: batches.moves.into_values().collect(),
+            busy: Some(v1::BusyBatches {
+                waves: summary.busy.into_iter().collect(),
+            }),
             fenced_wave: fenced.next(),
             more_fenced: fenced.collect(),
             succeeded: succeeded.next(),

@@ -197,6 +197,11 @@ impl Flight {
         }
     }
 
+    /// Whether a write or linearizable read is in flight on the slot.
+    pub(super) fn has_owned(&self, slot: Slot) -> bool {
+        !self.table.load().none(slot, |tag| tag.owned)
+    }
+
     /// The slots that still have a request from a view older than their sequence number in `changed`.
     pub(super) fn older(&self, changed: &BTreeMap<Slot, u64>) -> Vec<Slot> {
         let table = self.table.load_full();

@@ -10,7 +10,7 @@
 //! admitted under an older view is therefore already counted, and draining cannot miss one.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::Future,
     sync::{
         Arc,
@@ -176,6 +176,8 @@ struct Inner {
     view: ArcSwap<NodeView>,
     changes: watch::Sender<Arc<NodeView>>,
     flight: Arc<Flight>,
+    /// See [`EpochGuard::busy_slots`].
+    busy: watch::Sender<BTreeSet<Slot>>,
     metrics: Arc<Metrics>,
     terms: ArcSwap<RingPolicy>,
     /// Whether the node has had no control stream for longer than `AgentConfig::silence`.
@@ -200,6 +202,7 @@ impl EpochGuard {
             changes: watch::Sender::new(view.clone()),
             view: ArcSwap::from(view),
             flight,
+            busy: watch::Sender::new(BTreeSet::new()),
             metrics,
             terms: ArcSwap::from_pointee(RingPolicy::default()),
             isolated: AtomicBool::new(false),
@@ -365,7 +368,21 @@ impl EpochGuard {
             adopted = Some(view.clone());
             *slot = view;
         });
-        adopted.expect("send_modify ran the closure")
+        let view = adopted.expect("send_modify ran the closure");
+        self.inner.busy.send_if_modified(|busy| {
+            let is_busy = |slot: &Slot| busy.contains(slot) || self.inner.flight.has_owned(*slot);
+            let next: BTreeSet<Slot> = view.seals.keys().copied().filter(is_busy).collect();
+            let changed = next != *busy;
+            *busy = next;
+            changed
+        });
+        view
+    }
+
+    /// Subscribes to the sealed slots that had a write or linearizable read in flight at the seal, or
+    /// have rejected one since.
+    pub(crate) fn busy_slots(&self) -> watch::Receiver<BTreeSet<Slot>> {
+        self.inner.busy.subscribe()
     }
 
     /// Resolves when `slots` have no request in flight that was admitted by a view before `seq`.
@@ -420,6 +437,11 @@ impl EpochGuard {
             admission.token.count_request();
             admission.add_cost(1);
             self.inner.requests.inc();
+        }
+        if matches!(result, Err(Refusal::Sealed { .. })) {
+            self.inner
+                .busy
+                .send_if_modified(|busy| busy.insert(place.slot));
         }
         let current = match &result {
             Ok(admission) => (admission.generation, admission.epoch),

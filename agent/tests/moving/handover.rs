@@ -172,6 +172,54 @@ async fn a_handover_seals_drains_confirms_and_begins_a_new_term() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_reports_a_handover_as_busy_only_if_it_holds_up_a_request() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
+    let owner = ring.node("a");
+    let admit = || {
+        owner
+            .guard
+            .admit(crate::placed(SLOT), stamp(owner), Intent::Write)
+    };
+    let seal = |id: u64| v1::Directive {
+        wave: Some(v1::Wave {
+            id,
+            owner: "a".into(),
+            successor: "b".into(),
+            slots: vec![0],
+            ..Default::default()
+        }),
+        waves_over: id - 1,
+        ..Default::default()
+    };
+
+    let in_flight = admit().await.unwrap();
+    ring.leader.direct("a", seal(1));
+    ring.leader
+        .until("a", "busy at the seal", |one| one.busy == Some(vec![1]))
+        .await;
+    drop(in_flight);
+    let abort = v1::Directive {
+        waves_over: 1,
+        ..Default::default()
+    };
+    ring.leader.direct("a", abort);
+    eventually("the seal is lifted", || owner.guard.view().seals.is_empty()).await;
+
+    ring.leader.direct("a", seal(2));
+    ring.leader
+        .until("a", "sealed and idle", |one| {
+            one.sealed.as_ref().is_some_and(|sealed| sealed.wave == 2) && one.busy == Some(vec![])
+        })
+        .await;
+    assert_eq!(admit().await.unwrap_err().kind(), "sealed");
+    ring.leader
+        .until("a", "busy after a rejection", |one| {
+            one.busy == Some(vec![2])
+        })
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     let seal = v1::Directive {

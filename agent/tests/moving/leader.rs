@@ -29,6 +29,7 @@ pub struct Reported {
     pub source: BTreeMap<(u64, u32, String), v1::SlotDigest>,
     pub sealed: Option<v1::WaveReport>,
     pub confirmed: Option<v1::WaveReport>,
+    pub busy: Option<Vec<u64>>,
     pub fenced: Option<u64>,
     pub succeeded: Option<v1::Succeeded>,
     pub behind: u32,
@@ -400,6 +401,7 @@ impl Leader {
             }
             known.sealed = report.sealed;
             known.confirmed = report.confirmed;
+            known.busy = report.busy.map(|busy| busy.waves);
             known.fenced = report.fenced_wave;
             known.succeeded = report.succeeded;
             known.behind = report.behind_ranges;
