@@ -218,6 +218,14 @@ async fn hand_overs(
     );
     row(
         report,
+        &format!("pause / other writes, {load}"),
+        median(&mut spans) / usual,
+        "x",
+        Goal::AtMost(3.0),
+        &note,
+    );
+    row(
+        report,
         &format!("pause worst, {load}"),
         spans[count - 1],
         "ms",
