@@ -372,9 +372,8 @@ impl EpochGuard {
         self.inner.busy.send_if_modified(|busy| {
             let is_busy = |slot: &Slot| busy.contains(slot) || self.inner.flight.has_owned(*slot);
             let next: BTreeSet<Slot> = view.seals.keys().copied().filter(is_busy).collect();
-            let changed = next != *busy;
-            *busy = next;
-            changed
+            // Notify even if the set is the same, because a slot may now be sealed by another batch.
+            !std::mem::replace(busy, next).is_empty() || !busy.is_empty()
         });
         view
     }
