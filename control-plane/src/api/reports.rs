@@ -37,6 +37,7 @@ pub(super) fn report(
         slots,
         sealed: decode_all(sealed, batch_positions)?,
         confirmed: decode_all(confirmed, batch_positions)?,
+        busy: (message.busy).map(|busy| busy.waves.into_iter().map(BatchId).collect()),
         moves: decode_all(message.moves, move_progress)?,
         retained: decode_all(&message.retained, convert::slot_set)?,
         copied_bytes: message.copied_bytes,

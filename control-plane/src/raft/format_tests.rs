@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
 
+use annulus_membership::{HashCache, State};
 use annulus_ring::FeatureLevel;
 use bytes::Bytes;
 
@@ -12,7 +13,7 @@ use super::fatal::FatalSignal;
 use super::log_store::{Change, Writer, open_directory};
 use super::shared::Inner;
 use super::types::{LogEntry, Vote, log_id};
-use super::{StartError, log_snapshot, machine, state_hash};
+use super::{StartError, log_snapshot, machine};
 
 /// The feature levels that have a recorded log.
 const RELEASED: [FeatureLevel; 2] = [FeatureLevel(1), FeatureLevel(2)];
@@ -57,9 +58,41 @@ fn assert_replays(level: FeatureLevel) {
         );
     }
     assert_eq!(
-        state_hash::hash(replayed.state),
-        state_hash::hash(released.state)
+        replayed.state.hash(HashCache::Reuse),
+        released.state.hash(HashCache::Reuse)
     );
+}
+
+/// Servers of different versions compare these hashes during an upgrade.
+#[test]
+fn the_state_hash_of_a_released_level_is_unchanged() {
+    let hashes = [
+        "0f5a9191868fdd39c53fa95b02828dcce007c3f5da6ee384c0a6124d9b9611d3",
+        "2e03daa384192e6761e4ab59db4901402553ed6f08b68052fd330720bce41f91",
+    ];
+    for (level, expected) in RELEASED.into_iter().zip(hashes) {
+        let text = recorded(level, "commands.snapshot.gz");
+        let state = log_snapshot::decode(text.as_bytes()).unwrap().state;
+        assert_eq!(hex::encode(state.hash(HashCache::Reuse)), expected);
+    }
+}
+
+#[test]
+fn the_cached_state_hash_follows_a_log_with_every_kind_of_command() {
+    let log = recorded(FeatureLevel(2), "commands.jsonl.gz");
+    let mut replayed = Inner::default();
+    for (number, line) in log.lines().enumerate() {
+        machine::apply(&mut replayed, decode(line).unwrap().entry());
+        if number.is_multiple_of(50) {
+            // The copy shares its cached hashes with the replayed state.
+            let copy = State {
+                feature_level: FeatureLevel::NEWEST,
+                ..replayed.state.clone()
+            };
+            let cached = copy.hash(HashCache::Reuse);
+            assert_eq!(cached, copy.hash(HashCache::Refresh), "entry {number}");
+        }
+    }
 }
 
 #[test]

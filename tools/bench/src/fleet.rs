@@ -137,14 +137,18 @@ async fn pause(report: &mut Report, binary: &Path) {
     fleet.change("drain", &node(0)).await;
     let (pauses, others) = writers.latencies().await;
     assert!(!pauses.is_empty(), "no write spanned a handover");
-    let note = format!(
-        "{} handovers; other writes take {:.1} ms",
-        pauses.len(),
-        median(others)
+    let (count, pause, usual) = (pauses.len(), median(pauses), median(others));
+    let note = format!("{count} handovers; other writes take {usual:.1} ms");
+    report.row(
+        "fleet: write pause / other writes",
+        pause / usual,
+        "x",
+        Goal::AtMost(3.0),
+        "",
     );
     report.row(
         "fleet: median write pause in a drain",
-        median(pauses),
+        pause,
         "ms",
         Goal::AtMost(20.0),
         note,

@@ -25,6 +25,7 @@ mod reader;
 mod report;
 mod setup;
 mod stand_ins;
+mod state_hash;
 mod storage;
 mod timing;
 mod tokens;
@@ -33,7 +34,7 @@ mod watch;
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|storage|cutover [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
@@ -56,6 +57,7 @@ fn main() {
         Some("moving") => Some(moving::measure),
         Some("fleet") => Some(fleet::measure),
         Some("commit") => Some(commit::measure),
+        Some("hash") => Some(state_hash::measure),
         Some("storage") => Some(storage::measure),
         Some("cutover") => Some(cutover::measure),
         Some("watch") => Some(watch::measure),

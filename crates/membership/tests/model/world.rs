@@ -287,6 +287,10 @@ impl World {
         if one != other {
             self.fail("REPLICAS-EQUAL", "the serde forms differ".to_owned());
         }
+        let cache = annulus_membership::HashCache::Reuse;
+        if self.state.feature_level.0 >= 3 && self.state.hash(cache) != self.twin.hash(cache) {
+            self.fail("REPLICAS-EQUAL", "the state hashes differ".to_owned());
+        }
         self.compare_twins();
     }
 

@@ -59,7 +59,7 @@ impl<'a> Seen<'a> {
     pub fn is_repeated(&self) -> bool {
         self.entry
             .request_id
-            .is_some_and(|id| self.before.answers.by_id.contains_key(&id))
+            .is_some_and(|id| self.before.answer(id).is_some())
     }
 
     /// The command, if it is for this ring and this entry applied it.
