@@ -5,10 +5,14 @@ use std::{
     fmt::Write,
 };
 
-use annulus_tests::{cluster::STARTUP_TIMEOUT, wait::until};
+use annulus_proto::v1::{self, admin_client::AdminClient};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, dial, wait::until};
 
 use super::{captures, exercise, get, read};
-use crate::{guides::documentation::root, security::deployment::Deployment};
+use crate::{
+    guides::documentation::root,
+    security::{RING, deployment::Deployment},
+};
 
 const PAGE: &str = "docs/reference/metrics.md";
 const INTRODUCTION: &str = "# Metrics reference
@@ -18,12 +22,13 @@ read these metrics. A range is a slot. A metric with labels is absent until it h
 ";
 
 /// Metrics that appear only after a periodic report, with the role that exports them.
-const DELAYED: [(&str, &str); 8] = [
+const DELAYED: [(&str, &str); 9] = [
     ("server", "annulus_adoption_seconds"),
     ("relay", "annulus_adoption_seconds"),
     ("server", "annulus_watcher_news_age_seconds"),
     ("relay", "annulus_watcher_news_age_seconds"),
     ("server", "annulus_load_max_over_mean"),
+    ("server", "annulus_balance_skew"),
     ("server", "annulus_member_hottest_range_requests_per_second"),
     ("node", "annulus_agent_keys"),
     ("node", "annulus_agent_hottest_range_requests_per_second"),
@@ -106,6 +111,14 @@ fn render(metrics: &BTreeMap<String, Metric>) -> String {
 async fn the_metrics_reference_is_current() {
     let deployment = Deployment::secure().await;
     let _writer = exercise(&deployment).await;
+    let suggest = v1::SetBalanceRequest {
+        ring: RING.to_owned(),
+        mode: v1::BalanceMode::Suggest.into(),
+        every_ms: Some(2_000),
+        ..Default::default()
+    };
+    let mut admin = AdminClient::new(dial::channel(&deployment.cluster.endpoints[0]));
+    admin.set_balance(suggest).await.expect("a replicated ring");
     let metrics = until(STARTUP_TIMEOUT, "all metrics", || async {
         scrape(&deployment)
     })
