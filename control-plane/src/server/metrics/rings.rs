@@ -62,7 +62,7 @@ ring_gauges! {
     load_max_over_mean: "Highest load divided by the mean load of active members (leader only)",
     load_coefficient_of_variation: "Standard deviation divided by the mean load of active members (leader only)",
     balance_skew: "Highest smoothed load of a member divided by its weighted share (leader only)",
-    balance_expected_skew: "The same after the load balancer's planned moves (leader only)",
+    balance_expected_skew: "Highest load of a member divided by its share after the balancer's planned moves (leader only)",
     migration_backlog_ranges: "Slot replicas that the running transition has yet to copy (leader only)",
     migration_bytes_per_second: "Copy rate of the running transition over the last 10 s (leader only)",
     migration_idle_seconds: "Time since the running transition last made progress (leader only)",
