@@ -1,9 +1,11 @@
 //! Handshakes of nodes that belong to another cluster, or have seen newer state than the servers have.
 
+use std::time::Duration;
+
 use annulus_proto::v1;
 use tonic::Code;
 
-use crate::support::{Agent, Cluster, cause, channel, fresh_id, hello, join, within};
+use crate::support::{Agent, Cluster, Heard, cause, fresh_id, hello, join, within};
 
 async fn refusal(cluster: &Cluster, lineage: v1::Lineage) -> v1::LinkRefused {
     let hello = v1::Hello {
@@ -114,27 +116,24 @@ async fn a_node_of_another_cluster_that_connects_during_initialization_changes_n
         }),
         ..hello("a")
     };
-    // The server leads without a cluster ID for only one commit, so connect without a pause.
-    let connect_until_refused = || async {
-        let mut link = v1::link_client::LinkClient::new(channel(&cluster.endpoint(1)));
-        loop {
-            let message = Some(v1::from_agent::Message::Hello(foreign.clone()));
-            let sent = tokio_stream::once(v1::FromAgent { message });
-            let mut replies = link.open(sent).await.unwrap().into_inner();
-            let reply = replies.message().await.unwrap().and_then(|it| it.message);
-            if let Some(v1::to_agent::Message::Refused(refused)) = reply {
-                return refused.name;
-            }
-        }
-    };
-    let all = async {
-        tokio::join!(
-            connect_until_refused(),
-            connect_until_refused(),
-            cluster.init()
-        )
-    };
-    let (first, second, _) = within("refusals", all).await;
-    assert_eq!([first, second], ["WrongCluster"; 2]);
+    // Interrupt the initialization once Raft runs, so that the server leads without a cluster ID.
+    let node = cluster.server(1).node();
+    let mut standings = node.standings();
+    let servers = [(1, cluster.endpoint(1))].into();
+    tokio::select! {
+        biased;
+        _ = standings.wait_for(|standing| standing.initialised()) => {}
+        ended = node.init_at(servers, None, Duration::from_secs(60)) => panic!("{ended:?}"),
+    }
+    let leads = standings.wait_for(|standing| standing.is_leader());
+    within("a leader", leads).await.map(drop).unwrap();
+    assert_eq!(node.shared().read(|state, _| state.cluster_id), None);
+
+    let agent = Agent::start_at(cluster.endpoint(1), foreign);
+    let is_answered = |heard: &Heard| heard.refused.is_some() || !heard.leaders.is_empty();
+    assert_eq!(agent.wait("an answer", is_answered).await.refused, None);
+
+    cluster.init().await;
+    assert_eq!(agent.refused().await.name, "WrongCluster");
     assert_eq!(snapshot(&cluster).await.unwrap_err().0, "UnknownRing");
 }
