@@ -9,6 +9,7 @@ use annulus_agent::conformance::{self, CHECKS};
 
 mod broken;
 mod bug;
+mod cache_node;
 mod cutover;
 mod lab;
 #[allow(dead_code, reason = "the tests of movement use the rest")]

@@ -272,7 +272,7 @@ fn vectors() -> Result<()> {
             .run()
     })?;
     step("snapshot vectors", || {
-        Cargo::new(["test", "-p", "annulus-proto", "--test", "vectors"])
+        Cargo::new(["test", "-p", "annulus-proto", "--test", "it", "vectors"])
             .env("UPDATE_VECTORS", "1")
             .run()
     })?;

@@ -1,0 +1,308 @@
+//! Runs simulated clusters and checks their histories against the invariants.
+//!
+//! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
+//! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
+//! Every third seed also simulates an exclusive ring. With `ANNULUS_SIM_BALANCER=1`, only the seeds that
+//! run the load balancer are simulated.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
+
+mod balance;
+mod batches;
+mod latency;
+mod procedures;
+mod restarts;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use annulus_sim::{
+    balance,
+    exclusive::{self, SEED_STRIDE},
+    record::Record,
+    run::{Disks, Run, everything, run, run_with},
+};
+
+/// The number of concurrent simulations, each on its own thread.
+const CONCURRENT_RUNS: usize = 2;
+/// The default for `ANNULUS_SIM_SEEDS`.
+const SEEDS: u64 = 10;
+/// From this many seeds on, every operation and fault must have occurred.
+const FULL_COVERAGE: u64 = 60;
+/// The number of final event log lines printed when an invariant is violated.
+const LOG_TAIL_LINES: usize = 200;
+
+fn env_number(name: &str) -> Option<u64> {
+    Some(std::env::var(name).ok()?.parse().unwrap())
+}
+
+fn is_balancer_only() -> bool {
+    env_number("ANNULUS_SIM_BALANCER") == Some(1)
+}
+
+/// Runs a seed on a new thread, which resets the production code's thread-local state.
+fn run_on_new_thread(seed: u64, record: Record) -> Run {
+    std::thread::spawn(move || run(seed, record))
+        .join()
+        .unwrap()
+}
+
+fn explain(run: &Run, lines: usize) {
+    let skipped = run.record.len().saturating_sub(lines);
+    println!("{run}");
+    for line in run.schedule() {
+        println!("  {line}");
+    }
+    println!(
+        "the last {} of {} events:",
+        run.record.len() - skipped,
+        run.record.len()
+    );
+    for line in &run.record[skipped..] {
+        println!("{line}");
+    }
+    print!("{}", run.verdict);
+    if let Some(broken) = &run.broken {
+        println!("seed {}: {broken}", run.seed);
+        println!("reproduce with: cargo x sim {}", run.seed);
+    }
+}
+
+#[derive(Default)]
+struct Sum {
+    runs: Vec<Run>,
+    counted: u64,
+    broken: Vec<u64>,
+}
+
+#[test]
+fn every_promise_holds() {
+    if let Some(seed) = env_number("ANNULUS_SIM_SEED") {
+        annulus_sim::logs::print();
+        if seed.is_multiple_of(SEED_STRIDE) {
+            let run = run_exclusive(seed, Record::printed());
+            println!("{run}");
+            assert_eq!(run.broken, None);
+        }
+        let run = run_on_new_thread(seed, Record::printed());
+        explain(&run, 0);
+        assert_eq!(run.broken, None);
+        return;
+    }
+    let required = env_number("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
+    let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(1);
+    sweep_exclusive(first, required);
+    let sum = sweep(first, required);
+    if sum.counted >= FULL_COVERAGE && !is_balancer_only() {
+        let was_drawn = |name: &&str| sum.runs.iter().any(|run| run.drawn.contains(name));
+        let missing: Vec<_> = everything().filter(|name| !was_drawn(name)).collect();
+        assert!(missing.is_empty(), "never occurred in any run: {missing:?}");
+    }
+}
+
+fn run_exclusive(seed: u64, record: Record) -> exclusive::Run {
+    let thread = std::thread::spawn(move || exclusive::run(seed, record));
+    thread.join().unwrap()
+}
+
+/// Simulates an exclusive ring for every third of `count` seeds.
+fn sweep_exclusive(first: u64, count: u64) {
+    let has_ring = |seed: &u64| seed.is_multiple_of(SEED_STRIDE);
+    let runs = (first..first + count).filter(has_ring).count();
+    let is_wanted = |seed: &u64| !is_balancer_only() || exclusive::balances(*seed);
+    let seeds = Mutex::new((first..).filter(has_ring).filter(is_wanted).take(runs));
+    let (drawn, broken) = (
+        Mutex::new(BTreeSet::<&str>::new()),
+        Mutex::new(Vec::<u64>::new()),
+    );
+    let work = || {
+        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
+            let run = run_exclusive(seed, Record::default());
+            println!("{run}");
+            if let Some(violation) = run.broken {
+                let tail = &run.record[run.record.len().saturating_sub(LOG_TAIL_LINES)..];
+                println!("{}\nseed {seed}: {violation}", tail.join("\n"));
+                println!("reproduce with: cargo x sim {seed}");
+                broken.lock().unwrap().push(seed);
+            }
+            drawn.lock().unwrap().extend(run.drawn);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..CONCURRENT_RUNS {
+            scope.spawn(work);
+        }
+    });
+    let broken = broken.into_inner().unwrap();
+    assert!(
+        broken.is_empty(),
+        "seeds {broken:?} violated an invariant of exclusive rings"
+    );
+    if count >= FULL_COVERAGE && !is_balancer_only() {
+        let drawn = drawn.into_inner().unwrap();
+        let missing = Vec::from_iter(exclusive::everything().filter(|name| !drawn.contains(name)));
+        assert!(
+            missing.is_empty(),
+            "never occurred on an exclusive ring: {missing:?}"
+        );
+    }
+}
+
+/// Runs consecutive seeds until `required` runs have had enough changes and faults.
+fn sweep(first: u64, required: u64) -> Sum {
+    let began = Instant::now();
+    let next = AtomicU64::new(first);
+    let sum = Mutex::new(Sum::default());
+    std::thread::scope(|scope| {
+        for _ in 0..CONCURRENT_RUNS {
+            scope.spawn(|| {
+                while sum.lock().unwrap().counted < required {
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    if is_balancer_only() && !balance::balances(seed) {
+                        continue;
+                    }
+                    let run = run_on_new_thread(seed, Record::default());
+                    let mut sum = sum.lock().unwrap();
+                    sum.counted += u64::from(run.counts());
+                    println!("{run}");
+                    if run.broken.is_some() {
+                        explain(&run, LOG_TAIL_LINES);
+                        sum.broken.push(run.seed);
+                    }
+                    sum.runs.push(Run {
+                        record: Vec::new(),
+                        history: Default::default(),
+                        ..run
+                    });
+                    assert!(
+                        sum.runs.len() as u64 <= 2 * required + 10,
+                        "most seeds had too few changes or faults to count"
+                    );
+                }
+            });
+        }
+    });
+    let sum = sum.into_inner().unwrap();
+    print_totals(&sum, began.elapsed());
+    assert!(sum.counted > 0, "no run had enough changes and faults");
+    assert!(
+        sum.broken.is_empty(),
+        "seeds {:?} violated an invariant",
+        sum.broken
+    );
+    sum
+}
+
+fn print_totals(sum: &Sum, took: Duration) {
+    let total = |of: fn(&Run) -> f64| sum.runs.iter().map(of).sum::<f64>();
+    let mut faults: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut judged: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut drawn: BTreeMap<&str, usize> = BTreeMap::new();
+    for run in &sum.runs {
+        for name in &run.drawn {
+            *drawn.entry(name).or_default() += 1;
+        }
+        for (kind, count) in &run.faults {
+            *faults.entry(kind).or_default() += count;
+        }
+        for (invariant, count) in &run.verdict.judged {
+            *judged.entry(invariant).or_default() += count;
+        }
+    }
+    let cpu = total(|run| run.cpu.as_secs_f64()) / sum.runs.len() as f64;
+    // Write to stderr directly, because the test harness hides `println!` output of passing tests.
+    let _ = writeln!(
+        std::io::stderr(),
+        "{} simulated clusters with enough activity, {cpu:.2} CPU seconds each",
+        sum.counted
+    );
+    println!("-- totals");
+    println!(
+        "{} seeds, {} with enough activity: {} changes, {} transitions, {} overlapping changes, {} faults while data moved, {:.0} s simulated",
+        sum.runs.len(),
+        sum.counted,
+        total(|run| run.changes as f64),
+        total(|run| run.transitions as f64),
+        total(|run| run.overlaps as f64),
+        total(|run| run.faults_inside as f64),
+        total(|run| run.lasted.as_secs_f64()),
+    );
+    println!("faults: {faults:?}");
+    println!("seeds in which each occurred: {drawn:?}");
+    println!("checks by invariant: {judged:?}");
+    println!("{cpu:.2} CPU seconds per seed, {took:.1?} in total");
+}
+
+#[test]
+#[ignore = "slow"]
+fn lookups_keep_working_through_a_one_hour_control_plane_outage() {
+    let seen = std::thread::spawn(|| annulus_sim::outage::an_hour(1));
+    let seen = seen.join().unwrap();
+    println!("{seen:?}");
+    let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
+    assert_eq!(read(&seen.failed), 0, "{seen:?}");
+    assert!(
+        read(&seen.lookups) > 20_000 && read(&seen.restarts) > 30,
+        "{seen:?}"
+    );
+}
+
+/// The checker must detect lost writes, and must not report any for the same run on disks that really sync.
+#[test]
+#[ignore = "slow"]
+fn the_checker_detects_writes_lost_by_disks_that_fake_syncs() {
+    let violations = |seed, disks| {
+        let run = std::thread::spawn(move || run_with(seed, Record::default(), Some(disks)));
+        run.join().unwrap().verdict.violations
+    };
+    let seed = (1..=10).find(|seed| !violations(*seed, Disks::Lying).is_empty());
+    let seed = seed.expect("a blackout on lying disks violates an invariant");
+    let honest = violations(seed, Disks::Honest);
+    assert!(honest.is_empty(), "seed {seed}: {honest:?}");
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    // Seed 9 runs the load balancer.
+    for seed in [9, 3] {
+        let one = run_on_new_thread(seed, Record::default());
+        // Advance tokio's process-wide task counter, which must not affect the run.
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        runtime.unwrap().block_on(async {
+            tokio::spawn(async {}).await.unwrap();
+        });
+        let other = run_on_new_thread(seed, Record::default());
+        let differs = one
+            .record
+            .iter()
+            .zip(&other.record)
+            .position(|(one, other)| one != other);
+        if let Some(at) = differs {
+            panic!(
+                "seed {seed}, event {at}:\n{}\n{}",
+                one.record[at], other.record[at]
+            );
+        }
+        assert_eq!(one.record.len(), other.record.len(), "seed {seed}");
+        assert_eq!(one.history, other.history, "seed {seed}");
+        assert!(one.record.len() > 100, "seed {seed}: {:?}", one.record);
+    }
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run_on_an_exclusive_ring() {
+    // This seed runs the load balancer.
+    let [one, other] = [18, 18].map(|seed| run_exclusive(seed, Record::default()).record);
+    for (at, (one, other)) in one.iter().zip(&other).enumerate() {
+        assert_eq!(one, other, "event {at}");
+    }
+    assert_eq!(one.len(), other.len());
+    assert!(one.len() > 100, "{one:?}");
+}
