@@ -1,63 +1,128 @@
-//! Replaces a leader whose process has exited, without waiting for its lease to expire.
+//! Replaces a leader that has exited or frozen, without waiting for its lease to expire.
 //!
-//! A slow or distant leader still accepts connections, so it keeps the full timeouts. Each follower ends
-//! only its own lease, so a pre-vote succeeds only if a majority had their connections refused. A
-//! firewall can also refuse connections. That is safe, because no response relies on the lease.
+//! A follower probes a leader whose heartbeat is overdue. It suspects the leader if the connection is
+//! refused, or if the probe times out and nothing else was late recently. Under overload, leaders therefore
+//! keep the full timeouts. Once a majority suspects the leader, one follower starts an election that
+//! ignores leases, as in a leadership transfer. A wrong suspicion is safe, because no response relies on
+//! the lease.
 
 use std::time::Duration;
 
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::rt::WatchReceiver;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
 
 use super::dial::was_refused;
 use super::network::Lane;
-use super::types::Vote;
-use super::{Leader, Node, Role, wire};
+use super::types::{TypeConfig, Vote};
+use super::{Leader, Node, Role, Standing, wire};
 
-/// Probes the leader if its heartbeat is late. Returns the time until the next check.
+/// Probes the leader if its heartbeat is overdue. Returns the time until the next check.
 pub(super) async fn check(node: &Node) -> Duration {
     let timing = node.timing();
     let silence = node.last_heard().unwrap_or_default();
     if silence < timing.heartbeat_overdue() {
         return timing.heartbeat_overdue() - silence;
     }
-    let current_vote = || node.raft().metrics().borrow_watched().vote;
-    let (vote, standing) = (current_vote(), node.standing());
+    let (vote, standing) = (current_vote(node), node.standing());
     // At feature level 1 the leader may run version 0.1.0, which relies on its lease to reject commands,
     // so the lease must not end early.
     let eligible = standing.role == Role::Follower && !node.shared().level().is_first();
-    let Some(leader) = standing.leader.filter(|_| eligible) else {
+    let Some(leader) = standing.leader.as_ref().filter(|_| eligible) else {
         return timing.heartbeat_overdue();
     };
-    if leader.id == node.server_id() || !refuses_connections(node, &leader, vote).await {
+    if leader.id == node.server_id() || !fails_probe(node, leader, vote).await {
         return timing.campaign_delay(0);
     }
-    tracing::info!(leader = leader.id, "the leader refuses connections");
-    // A follower refuses to vote while the leader's lease lasts. A leadership transfer to any other server
-    // makes it drop that lease and has no other effect. It is ignored if `vote` is outdated.
-    let end_lease = TransferLeaderRequest::new(vote, leader.id, None);
-    // This call and the election fail only when Raft has stopped, which the node reports.
-    let _ = node.raft().handle_transfer_leader(end_lease).await;
     let ahead = standing.servers.range(..node.server_id());
     let rank = ahead
         .filter(|(id, server)| server.voter && **id != leader.id)
         .count();
     sleep(timing.campaign_delay(rank)).await;
-    if current_vote() == vote && node.shared().divergence().is_none() {
-        let pre_vote = true;
-        let _ = node.raft().trigger().elect(pre_vote).await;
+    let may_lead = || node.contact().suspects(vote) && node.shared().divergence().is_none();
+    if may_lead() && majority_agrees(node, &standing, leader, vote).await && may_lead() {
+        // openraft ignores this if `vote` is outdated. It fails only when Raft has stopped, which the
+        // node reports.
+        let elect = TransferLeaderRequest::new(vote, node.server_id(), None);
+        let _ = node.raft().handle_transfer_leader(elect).await;
     }
     timing.vote_timeout()
 }
 
-/// Whether the leader refuses connections. The probe is a pre-vote, which has no effect on a live leader.
-async fn refuses_connections(node: &Node, leader: &Leader, vote: Vote) -> bool {
-    let Ok(mut client) = node.peers().client(&leader.endpoint, Lane::Heartbeat) else {
-        return false;
+/// Grants the pre-vote of an early election if this server also suspects the leader. `None` leaves the
+/// response to openraft.
+pub(super) fn grant(
+    node: &Node,
+    request: &VoteRequest<TypeConfig>,
+) -> Option<VoteResponse<TypeConfig>> {
+    let (vote, last_log_id) = (current_vote(node), node.log().last_log_id());
+    let is_granted = request.leadership_transfer
+        && node.contact().suspects(vote)
+        && request.vote > vote
+        && request.last_log_id >= last_log_id;
+    is_granted.then(|| VoteResponse::new(vote, last_log_id, true))
+}
+
+fn current_vote(node: &Node) -> Vote {
+    node.raft().metrics().borrow_watched().vote
+}
+
+/// Sends the leader a pre-vote, which has no effect on a live one. Returns whether it is now suspected.
+async fn fails_probe(node: &Node, leader: &Leader, vote: Vote) -> bool {
+    let (timing, began) = (node.timing(), Instant::now());
+    let probe = VoteRequest::new(vote, None);
+    let call = pre_vote(node, leader.id, &leader.endpoint, &probe);
+    let symptom = match timeout(timing.probe_timeout(), call).await {
+        Ok(Err(status)) if was_refused(&status) => "refuses connections",
+        Ok(_) => return false,
+        Err(_elapsed) => {
+            let mut contact = node.contact();
+            // A late timer shows that this process was short of CPU, and may have missed the response.
+            if began.elapsed() > timing.probe_timeout() + timing.campaign_delay(0) {
+                contact.record_delay();
+            }
+            if !contact.is_steady() {
+                return false;
+            }
+            "has stopped responding"
+        }
     };
-    let deadline = node.timing().vote_timeout();
-    let probe = wire::vote_request_out(&VoteRequest::new(vote, None));
-    let request = node.peers().addressed(leader.id, deadline, probe);
-    matches!(timeout(deadline, client.pre_vote(request)).await, Ok(Err(status)) if was_refused(&status))
+    let is_suspected = node.contact().suspect(vote, began);
+    if is_suspected {
+        tracing::info!(leader = leader.id, "the leader {symptom}");
+    }
+    is_suspected
+}
+
+/// Whether a majority of the voters, counting this one, would elect this server.
+async fn majority_agrees(node: &Node, standing: &Standing, leader: &Leader, vote: Vote) -> bool {
+    let candidacy = Vote::new(vote.leader_id.term + 1, node.server_id());
+    let mut request = VoteRequest::new(candidacy, node.log().last_log_id());
+    request.leadership_transfer = true;
+    let voters = standing.servers.iter().filter(|(_, server)| server.voter);
+    let needed = voters.clone().count() / 2;
+    let others = voters.filter(|(id, _)| ![leader.id, node.server_id()].contains(id));
+    let calls = others.map(|(id, server)| pre_vote(node, *id, &server.endpoint, &request));
+    let grants = FuturesUnordered::from_iter(calls)
+        .filter(|granted| std::future::ready(matches!(granted, Ok(true))));
+    let counted = timeout(node.timing().vote_timeout(), grants.take(needed).count());
+    counted.await == Ok(needed)
+}
+
+async fn pre_vote(
+    node: &Node,
+    to: u64,
+    endpoint: &str,
+    request: &VoteRequest<TypeConfig>,
+) -> Result<bool, Status> {
+    let client = node.peers().client(endpoint, Lane::Heartbeat);
+    let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
+    let (deadline, request) = (
+        node.timing().vote_timeout(),
+        wire::vote_request_out(request),
+    );
+    let response = client.pre_vote(node.peers().addressed(to, deadline, request));
+    Ok(response.await?.into_inner().granted)
 }

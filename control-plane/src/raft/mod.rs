@@ -18,6 +18,7 @@ pub(crate) mod bootstrap;
 mod coalesce;
 mod codec;
 pub(crate) mod compare;
+mod contact;
 mod divergence;
 mod early_election;
 mod error;

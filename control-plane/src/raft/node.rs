@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use annulus_membership::{Outcome, Request};
@@ -17,6 +17,7 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::contact::Contact;
 use super::fatal::FatalSignal;
 use super::log_snapshot::{self, LogSnapshots};
 use super::log_store::{Loaded, LogStore, Writer, open_directory};
@@ -128,8 +129,7 @@ struct Inner {
     shared: Arc<Shared>,
     peers: Peers,
     wall_clock: WallClock,
-    /// When this server last received a message from a leader.
-    heard: Mutex<Option<Instant>>,
+    contact: Mutex<Contact>,
     /// The last cluster that called this server as a member although its directory is empty, and when.
     lost: Mutex<Option<(ClusterId, Instant)>>,
     /// Held while this server joins a cluster or changes its servers.
@@ -190,7 +190,7 @@ impl Node {
                 shared,
                 peers,
                 wall_clock: config.wall_clock,
-                heard: Mutex::new(None),
+                contact: Mutex::default(),
                 lost: Mutex::new(None),
                 reconfiguring: tokio::sync::Mutex::new(()),
                 standing: watch::Sender::new(Standing::default()),
@@ -462,7 +462,11 @@ impl Node {
     }
 
     pub(super) fn heard_leader(&self) {
-        *lock(&self.inner.heard) = Some(Instant::now());
+        self.contact().record_message(self.timing());
+    }
+
+    pub(super) fn contact(&self) -> MutexGuard<'_, Contact> {
+        lock(&self.inner.contact)
     }
 
     pub(super) fn fatal_reason(&self) -> Option<String> {
@@ -522,8 +526,7 @@ impl Inner {
                 .as_ref()
                 .map(|acked| acked.elapsed());
         }
-        let heard = *lock(&self.heard);
-        heard.map(|heard| heard.elapsed())
+        lock(&self.contact).silence()
     }
 
     fn current_standing(&self) -> Standing {

@@ -20,7 +20,7 @@ use super::runtime::{LARGE_MESSAGE_BYTES, offload_if};
 use super::snapshot_stream::gather;
 use super::types::Snapshot;
 use super::wire::WireError;
-use super::{Divergence, ProposeError, codec, stored, wire};
+use super::{Divergence, ProposeError, codec, early_election, stored, wire};
 
 /// Log snapshots held in memory at once: the leader's, and one from a deposed leader.
 const MAX_SNAPSHOT_STREAMS: usize = 2;
@@ -180,7 +180,10 @@ impl Service for RaftService {
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
         let request = wire::vote_request_in(self.validated(request)?)?;
-        let response = self.node.raft().pre_vote(request).await.map_err(stopped)?;
+        let response = match early_election::grant(&self.node, &request) {
+            Some(granted) => granted,
+            None => self.node.raft().pre_vote(request).await.map_err(stopped)?,
+        };
         Ok(Response::new(wire::vote_response_out(response)))
     }
 

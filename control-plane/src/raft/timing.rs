@@ -33,6 +33,17 @@ impl Timing {
         Duration::from_millis(self.heartbeat_ms.into()) * 3 / 2
     }
 
+    /// A gap this long between the leader's messages is a sign of overload.
+    pub(super) fn heartbeat_late(self) -> Duration {
+        Duration::from_millis(self.heartbeat_ms.into()) * 2
+    }
+
+    /// How long a follower waits for the leader to answer a probe. The wait ends one election timeout after
+    /// the missing heartbeat was due.
+    pub(super) fn probe_timeout(self) -> Duration {
+        self.elections(1) - Duration::from_millis(self.heartbeat_ms.into()) / 2
+    }
+
     /// The wait before an early election, for a follower with `rank` followers ahead of it. It lets
     /// the others notice the failure too, and differs by rank to avoid a split vote.
     pub(super) fn campaign_delay(self, rank: usize) -> Duration {

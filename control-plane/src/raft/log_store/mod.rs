@@ -126,6 +126,13 @@ impl LogStore {
         cache.vote.is_none() && cache.entries.is_empty() && cache.purged.is_none()
     }
 
+    /// The ID of the last entry, even if it was purged.
+    pub(super) fn last_log_id(&self) -> Option<LogId> {
+        let cache = self.cache();
+        let last = cache.entries.values().next_back();
+        last.map(|(entry, _)| entry.log_id).or(cache.purged)
+    }
+
     fn cache(&self) -> MutexGuard<'_, Cache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -237,15 +244,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let cache = self.cache();
-        let last = cache
-            .entries
-            .values()
-            .next_back()
-            .map(|(entry, _)| entry.log_id);
+        let last_purged_log_id = self.cache().purged;
         Ok(LogState {
-            last_purged_log_id: cache.purged,
-            last_log_id: last.or(cache.purged),
+            last_purged_log_id,
+            last_log_id: self.last_log_id(),
         })
     }
 
