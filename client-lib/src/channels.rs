@@ -103,6 +103,20 @@ impl Channels {
         Ok(addressee.label(self.kept(endpoint)?))
     }
 
+    /// As [`Self::addressed`], but a new channel is not cached, so its connection closes with its last clone.
+    /// Use it for rare calls, to avoid the keepalive pings of an idle connection.
+    ///
+    /// # Errors
+    /// As [`Dial::channel`].
+    pub fn transient(
+        &self,
+        endpoint: &Endpoint,
+        addressee: Addressee<'_>,
+    ) -> Result<KeptChannel, DialError> {
+        let cached = self.open().get(endpoint).cloned();
+        Ok(addressee.label(cached.map_or_else(|| self.create(endpoint), Ok)?))
+    }
+
     /// As [`KeptChannel::reconnect`], for the channel to this endpoint.
     pub fn reconnect(&self, endpoint: &Endpoint) {
         if let Some(channel) = self.open().get(endpoint) {
@@ -119,17 +133,51 @@ impl Channels {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn create(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
+        let (dial, address) = (self.dial.clone(), endpoint.clone());
+        KeptChannel::new(move || dial.node_channel(&address))
+    }
+
     fn kept(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
         let mut open = self.open();
         if let Some(channel) = open.get(endpoint) {
             return Ok(channel.clone());
         }
-        let (dial, address) = (self.dial.clone(), endpoint.clone());
-        let channel = KeptChannel::new(move || dial.node_channel(&address))?;
+        let channel = self.create(endpoint)?;
         if open.len() >= MAX_CHANNELS {
             open.clear();
         }
         open.insert(endpoint.clone(), channel.clone());
         Ok(channel)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::dial::DialSettings;
+
+    #[tokio::test]
+    async fn a_transient_channel_reuses_a_cached_one_but_is_not_cached_itself() {
+        let dials = Arc::new(AtomicUsize::new(0));
+        let counter = dials.clone();
+        let channels = Channels::new(Dial::new(DialSettings::default(), move |endpoint| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            endpoint.connect_lazy()
+        }));
+        let endpoint: Endpoint = "127.0.0.1:1".parse().unwrap();
+        let ring: RingName = "users".parse().unwrap();
+        let addressee = Addressee {
+            cluster: None,
+            ring: &ring,
+            node: None,
+        };
+        channels.transient(&endpoint, addressee).unwrap();
+        channels.addressed(&endpoint, addressee).unwrap();
+        assert_eq!(dials.load(Ordering::Relaxed), 2);
+        channels.transient(&endpoint, addressee).unwrap();
+        assert_eq!(dials.load(Ordering::Relaxed), 2);
     }
 }

@@ -85,6 +85,5 @@ async fn is_released(shared: &Shared) -> bool {
 }
 
 fn owned(shared: &Shared) -> usize {
-    let (view, slots) = (shared.guard.view(), shared.guard.slots());
-    slots.into_iter().filter(|slot| view.owns(*slot)).count()
+    shared.guard.owned_slots().len()
 }

@@ -412,6 +412,17 @@ impl EpochGuard {
         self.inner.flight.finished(slots, |_, tag| tag.owned)
     }
 
+    /// The slots that this node owns in the current view, in order.
+    pub(crate) fn owned_slots(&self) -> Vec<Slot> {
+        let view = self.view();
+        let (Some(lookup), Some(own)) = (&view.lookup, view.own) else {
+            return Vec::new();
+        };
+        let mut slots = annulus_ring::copies::live_slots(lookup.snapshot(), own);
+        slots.retain(|slot| view.owns(*slot));
+        slots
+    }
+
     /// Every slot of the current view.
     pub(crate) fn slots(&self) -> Vec<Slot> {
         let slots = (0..self.view().slot_count()).filter_map(|slot| u32::try_from(slot).ok());

@@ -4,7 +4,9 @@
 //! current. If a peer shows that it was restored from an earlier copy, the replica is *old* until it
 //! matches an owner's digest. Neither kind serves as owner, reports a fence, or is a source of data.
 
-use annulus_ring::{Slot, admission::NodeView};
+use std::collections::BTreeSet;
+
+use annulus_ring::{Slot, admission::NodeView, copies::live_slots};
 
 use crate::types::slot_set::SlotSet;
 
@@ -39,10 +41,18 @@ fn has_peers(view: &NodeView, slot: Slot) -> bool {
     view.sets(slot).old.len() > 1
 }
 
-/// The slots that this node receives writes for, and that other nodes replicate.
+/// The slots that this node receives writes for, and that other nodes replicate, in order.
 pub(crate) fn shared_slots(view: &NodeView) -> impl Iterator<Item = Slot> {
-    let slots = (0..).map(Slot).take(view.slot_count());
-    slots.filter(|slot| {
+    // A node of a large ring holds few of the slots, so only those are looked up.
+    let mut slots = BTreeSet::new();
+    if let (Some(lookup), Some(own)) = (&view.lookup, view.own) {
+        let snapshot = lookup.snapshot();
+        let changes = snapshot.transition.iter().flat_map(|one| &one.target);
+        let incoming = changes.filter(|change| change.to.contains(&own));
+        slots.extend(live_slots(snapshot, own));
+        slots.extend(incoming.map(|change| change.slot));
+    }
+    slots.into_iter().filter(|slot| {
         let hosts = |own| view.sets(*slot).write_set().contains(&own);
         has_peers(view, *slot) && view.own.is_some_and(hosts)
     })

@@ -17,7 +17,7 @@ use std::{
 };
 
 use annulus_client::{
-    DialError,
+    Addressee, DialError,
     grpc::headers,
     security::{KeptChannel, MISDIRECTED_HEADER},
 };
@@ -165,10 +165,24 @@ impl Interceptor for For {
     }
 }
 
+fn client(channel: KeptChannel, receiver: For) -> Peer {
+    PeerClient::with_interceptor(channel, receiver)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+}
+
 impl Shared {
     /// A client of `node`; connects at its first call. Any other node at `endpoint` refuses.
     pub(crate) fn peer(&self, node: &NodeId, endpoint: &Endpoint) -> Result<Peer, DialError> {
         self.peer_for(endpoint, For::new(node, false))
+    }
+
+    /// As [`Self::peer`], but keeps no new connection open after the call.
+    pub(crate) fn peer_once(&self, node: &NodeId, endpoint: &Endpoint) -> Result<Peer, DialError> {
+        let view = self.guard.view();
+        let addressee = Addressee::peer(&view, None);
+        let channel = self.channels.transient(endpoint, addressee)?;
+        Ok(client(channel, For::new(node, false)))
     }
 
     /// A client for a slot's owner, through a proxy if `source` names one.
@@ -178,10 +192,7 @@ impl Shared {
     }
 
     fn peer_for(&self, endpoint: &Endpoint, receiver: For) -> Result<Peer, DialError> {
-        let channel = self.channel(endpoint)?;
-        Ok(PeerClient::with_interceptor(channel, receiver)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES))
+        Ok(client(self.channel(endpoint)?, receiver))
     }
 
     /// Records whether the slot's owner was reachable, to route the next call and for status reports.

@@ -93,8 +93,8 @@ impl Collector {
         let view = shared.guard.view();
         self.aging.retain(|slot, _| view.owns(*slot));
         self.unannounced.retain(|slot| view.owns(*slot));
-        let mut fresh = shared.guard.slots();
-        fresh.retain(|slot| view.owns(*slot) && !self.aging.contains_key(slot));
+        let mut fresh = shared.guard.owned_slots();
+        fresh.retain(|slot| !self.aging.contains_key(slot));
         for slots in fresh.chunks(COLLECT_SLOTS).map(<[Slot]>::to_vec) {
             let found = shared.store.call(move |store| {
                 let mut found = Vec::new();

@@ -14,6 +14,10 @@ use crate::{
     store::{Copy, RangeStore, StoreError},
 };
 
+/// With more peers than this, each is called so rarely that keepalive pings would cost more than new
+/// connections do.
+const MAX_CONNECTED_PEERS: usize = 16;
+
 /// Sends `mark` to `peer`. Without a mark, asks for newer records of the slots that this node owns.
 pub(super) async fn call(
     shared: &Arc<Shared>,
@@ -22,12 +26,13 @@ pub(super) async fn call(
 ) -> Result<Option<Evidence>, String> {
     let view = shared.guard.view();
     let endpoint = view.endpoint(peer).ok_or("it is no longer a member")?;
+    let slots = mark.map_or_else(|| replicated_by(&view, peer), |_| Vec::new());
     let mut owned = Vec::new();
-    if mark.is_none() {
-        let (view, peer) = (view.clone(), peer.clone());
+    if !slots.is_empty() {
+        let view = view.clone();
         let positions = shared
             .store
-            .call(move |store| positions(store, &view, &peer));
+            .call(move |store| positions(store, &view, slots));
         owned = positions.await.map_err(|error| error.to_string())?;
     }
     let request = v1::WitnessRequest {
@@ -36,9 +41,11 @@ pub(super) async fn call(
         mark: mark.unwrap_or(0),
         owned,
     };
-    let mut client = shared
-        .peer(peer, endpoint)
-        .map_err(|error| error.to_string())?;
+    let client = match super::peers(&view).count() {
+        ..=MAX_CONNECTED_PEERS => shared.peer(peer, endpoint),
+        _ => shared.peer_once(peer, endpoint),
+    };
+    let mut client = client.map_err(|error| error.to_string())?;
     let v1::WitnessResponse { mark, newer } = match client.witness(request).await {
         Ok(response) => response.into_inner(),
         // An agent of an older release lacks this RPC. It is reachable, but has no evidence.
@@ -63,18 +70,23 @@ pub(super) async fn call(
     }))
 }
 
-/// This node's watermark in each slot that it owns and `peer` replicates.
-fn positions(
-    store: &dyn RangeStore,
-    view: &NodeView,
-    peer: &NodeId,
-) -> Result<Vec<v1::OwnedSlot>, StoreError> {
+/// The slots that this node owns and `peer` replicates.
+fn replicated_by(view: &NodeView, peer: &NodeId) -> Vec<Slot> {
     let member = (view.lookup.as_ref()).and_then(|lookup| lookup.snapshot().member(peer));
     let replicates = |slot: Slot| {
         member.is_some_and(|member| view.sets(slot).read_set().contains(&member.handle))
     };
+    Vec::from_iter(shared_slots(view).filter(|slot| view.owns(*slot) && replicates(*slot)))
+}
+
+/// This node's watermark in each of `slots`.
+fn positions(
+    store: &dyn RangeStore,
+    view: &NodeView,
+    slots: Vec<Slot>,
+) -> Result<Vec<v1::OwnedSlot>, StoreError> {
     let mut owned = Vec::new();
-    for slot in shared_slots(view).filter(|slot| view.owns(*slot) && replicates(*slot)) {
+    for slot in slots {
         let mut held = match store.watermark(slot, Copy::Live) {
             Err(StoreError::Missing { .. }) => continue,
             mark => mark?.held,

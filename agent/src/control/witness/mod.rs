@@ -122,12 +122,14 @@ impl<'a> Round<'a> {
         while shared.guard.trust().round == self.number {
             let view = shared.guard.view();
             if Instant::now() >= next {
-                for peer in self.next_peers(&view, std::mem::take(&mut call_all)) {
+                let to_all = std::mem::take(&mut call_all);
+                for peer in self.next_peers(&view, to_all) {
                     let mark = (!self.unresponsive.contains(&peer)).then(|| *marks.borrow());
                     let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
                     calls.push(async move {
                         let answer = timeout(limit, ask::call(shared, &peer, mark)).await;
-                        (peer, answer.unwrap_or_else(|late| Err(late.to_string())))
+                        let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
+                        (peer, answer, to_all)
                     });
                 }
                 let proving = self.prove(&view);
@@ -138,7 +140,7 @@ impl<'a> Round<'a> {
                         MARK_INTERVAL
                     };
             }
-            let (peer, answer) = tokio::select! {
+            let (peer, answer, to_all) = tokio::select! {
                 biased;
                 Some(call) = calls.next() => call,
                 () = tokio::time::sleep_until(next) => continue,
@@ -161,7 +163,8 @@ impl<'a> Round<'a> {
                 Err(error) => {
                     debug!(%peer, %error, "cannot exchange marks with a peer");
                     // After a new failure, call all peers, because others may be unreachable too.
-                    call_all |= shared.faults.get().unanswered.insert(peer);
+                    let is_new = shared.faults.get().unanswered.insert(peer);
+                    call_all |= is_new && !to_all;
                 }
             }
             self.prove(&shared.guard.view());
