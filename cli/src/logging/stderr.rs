@@ -14,6 +14,8 @@ use std::{
 };
 
 const QUEUED_LINES: usize = 4_096;
+/// The writer's pause after it has emptied the queue. Waking it for each line would slow a server's commits.
+const GATHER_TIME: Duration = Duration::from_millis(10);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static QUEUE: OnceLock<SyncSender<Vec<u8>>> = OnceLock::new();
@@ -31,17 +33,23 @@ pub fn start_queue() -> io::Result<()> {
 }
 
 fn drain(lines: &Receiver<Vec<u8>>) {
-    for line in lines {
-        if io::stderr().write_all(&line).is_err() {
-            DROPPED.fetch_add(1, Ordering::Relaxed);
-        } else if let dropped @ 1.. = DROPPED.swap(0, Ordering::Relaxed) {
-            let text = format!(
-                "annulus: dropped {dropped} log line(s) while standard error was not writable"
-            );
-            let _ = io::stderr().write_all(&super::format::line(tracing::Level::WARN, &text));
+    while let Ok(first) = lines.recv() {
+        for line in std::iter::once(first).chain(lines.try_iter()) {
+            write_queued(&line);
         }
-        PENDING.fetch_sub(1, Ordering::Release);
+        std::thread::sleep(GATHER_TIME);
     }
+}
+
+fn write_queued(line: &[u8]) {
+    if io::stderr().write_all(line).is_err() {
+        DROPPED.fetch_add(1, Ordering::Relaxed);
+    } else if let dropped @ 1.. = DROPPED.swap(0, Ordering::Relaxed) {
+        let text =
+            format!("annulus: dropped {dropped} log line(s) while standard error was not writable");
+        let _ = io::stderr().write_all(&super::format::line(tracing::Level::WARN, &text));
+    }
+    PENDING.fetch_sub(1, Ordering::Release);
 }
 
 /// Writes whole lines, or drops them.
