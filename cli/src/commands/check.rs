@@ -190,18 +190,21 @@ fn conditions(ring: &RingView) -> impl Iterator<Item = (Code, &ConditionView)> {
         .filter_map(|one| Some((one.code()?, one)))
 }
 
+fn ring_name(ring: &RingView) -> Result<RingName, AdminError> {
+    let name = ring.ring.parse::<RingName>();
+    name.map_err(|error| AdminError::Invalid {
+        message: error.to_string(),
+    })
+}
+
 /// The time since `epoch` was published, by this host's clock. Downloads its snapshot.
 async fn epoch_age(
     admin: &AdminClient,
     ring: &RingView,
     epoch: u64,
 ) -> Result<Duration, AdminError> {
-    let name = ring.ring.parse::<RingName>();
-    let name = name.map_err(|error| AdminError::Invalid {
-        message: error.to_string(),
-    })?;
     let snapshot = admin
-        .snapshot(&name, Some(Epoch(epoch)), Read::Linearizable)
+        .snapshot(&ring_name(ring)?, Some(Epoch(epoch)), Read::Linearizable)
         .await?;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let published = Duration::from_millis(snapshot.created_at_ms);

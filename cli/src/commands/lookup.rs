@@ -42,7 +42,7 @@ pub struct LookupArgs {
     /// The key.
     #[command(flatten)]
     pub key: KeyArgs,
-    /// Read one key per line and look them all up in one snapshot
+    /// With --stdin, read one key per line and look them all up in one snapshot
     #[arg(long, requires = "stdin", conflicts_with = "key")]
     pub lines: bool,
     /// Keep every byte of a line except its final LF

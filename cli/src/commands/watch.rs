@@ -3,7 +3,7 @@
 use std::{
     io::{self, Write},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use annulus_client::{Client, EpochRef};
@@ -172,7 +172,7 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
     epochs.mark_changed();
     let mut shown: Option<Arc<Snapshot>> = None;
     let mut left = count;
-    let mut contact = ContactMonitor::default();
+    let (mut contact, started) = (ContactMonitor::default(), Instant::now());
     let mut check = tokio::time::interval(CONTACT_CHECK_INTERVAL);
     while left != Some(0) {
         tokio::select! {
@@ -183,7 +183,7 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
                 }
             }
             _ = check.tick() => {
-                contact.check(client);
+                contact.check(client, started.elapsed());
                 continue;
             }
         }
@@ -219,9 +219,10 @@ struct ContactMonitor {
 }
 
 impl ContactMonitor {
-    fn check(&mut self, client: &Client) {
+    fn check(&mut self, client: &Client, watched_for: Duration) {
         let status = client.status();
-        let lost = status.age.is_none_or(|age| age > CONTACT_LOST_AFTER);
+        // The age is unknown for a moment after the first snapshot.
+        let lost = status.age.unwrap_or(watched_for) > CONTACT_LOST_AFTER;
         if lost && !self.reported {
             let why = status.last_error.as_deref().unwrap_or("no response");
             eprintln!("lost contact with the control plane ({why}); retrying");

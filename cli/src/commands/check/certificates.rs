@@ -74,7 +74,7 @@ pub fn check(cluster: &ClusterView, own: Option<&Tls>) -> Check {
             "add a new CA to every bundle, reissue the certificates, then remove the old CA";
         if expiry.ca_at <= now {
             let message = format!(
-                "{message}; Python and Node.js clients that rely on it cannot open new \
+                "{message}; Go, Python and Node.js clients that rely on it cannot open new \
                  connections, while daemons and Rust clients still can"
             );
             check.add(Critical, "ca_expiring", None, message, remedy);

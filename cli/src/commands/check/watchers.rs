@@ -9,6 +9,7 @@ use futures::future::join_all;
 use super::{
     current_rings, epoch_age,
     report::{Check, Status::Critical},
+    ring_name,
 };
 use crate::{
     exit::Result,
@@ -59,9 +60,7 @@ pub async fn check(
             .into_iter()
             .flatten()
         {
-            // Measure the lag from the first missed epoch, because a busy ring's latest epoch is always
-            // recent.
-            ages.push(async move { (ring, epoch_age(admin, ring, lag.epoch + 1).await, lag) });
+            ages.push(async move { (ring, time_behind(admin, ring, lag.epoch).await, lag) });
         }
     }
     for (ring, age, lag) in join_all(ages).await {
@@ -76,6 +75,24 @@ pub async fn check(
     }
     check.summary = format!("{current} of {total} at the newest epoch");
     check
+}
+
+/// The age of the first epoch after `held`. A busy ring's latest epoch is always recent.
+async fn time_behind(
+    admin: &AdminClient,
+    ring: &RingView,
+    held: u64,
+) -> Result<Duration, AdminError> {
+    let kept = admin.epochs(&ring_name(ring)?, Read::Linearizable).await?;
+    let kept = Vec::from_iter(kept.epochs.iter().map(|kept| kept.epoch));
+    epoch_age(admin, ring, first_missed(&kept, held)).await
+}
+
+/// A recovery skips epoch numbers. The oldest epochs are dropped first, so a gap after a kept one is such a skip.
+fn first_missed(kept: &[u64], held: u64) -> u64 {
+    let newer = kept.iter().copied().filter(|epoch| *epoch > held).min();
+    let reaches_back = kept.iter().any(|epoch| *epoch <= held);
+    newer.filter(|_| reaches_back).unwrap_or(held + 1)
 }
 
 async fn local_rings(global: &Global, endpoint: &str) -> Result<Vec<RingStatus>> {
@@ -175,5 +192,17 @@ fn forks(check: &mut Check, local: &[&RingStatus]) {
                 remedy,
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::first_missed;
+
+    #[test]
+    fn lag_counts_from_the_next_published_epoch_even_after_a_recovery() {
+        assert_eq!(first_missed(&[80, 81, 82, 83], 81), 82);
+        assert_eq!(first_missed(&[70, 71, 1081, 1082], 81), 1081);
+        assert_eq!(first_missed(&[500, 501], 81), 82, "no longer kept");
     }
 }

@@ -59,7 +59,8 @@ pub async fn run(global: &Global, dir: PathBuf) -> Result {
     };
     render::print(global.output, &report)?;
     eprintln!(
-        "start the previous release on the directory, or this version with another --engine, which converts it again"
+        "start the previous release on the directory, unless the upgrade was finalized; this version \
+         with another --engine converts it again"
     );
     Ok(())
 }
