@@ -177,8 +177,12 @@ impl Shared {
         self.peer_for(endpoint, For::new(node, false))
     }
 
-    /// As [`Self::peer`], but keeps no new connection open after the call.
-    pub(crate) fn peer_once(&self, node: &NodeId, endpoint: &Endpoint) -> Result<Peer, DialError> {
+    /// As [`Self::peer`], but a new connection closes with the last clone of the client.
+    pub(crate) fn transient_peer(
+        &self,
+        node: &NodeId,
+        endpoint: &Endpoint,
+    ) -> Result<Peer, DialError> {
         let view = self.guard.view();
         let addressee = Addressee::peer(&view, None);
         let channel = self.channels.transient(endpoint, addressee)?;

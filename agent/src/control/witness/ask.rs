@@ -11,21 +11,18 @@ use super::verdict::Evidence;
 use crate::{
     context::Shared,
     guard::{NodeView, trust::shared_slots},
+    peer::detour::Peer,
     store::{Copy, RangeStore, StoreError},
 };
-
-/// With more peers than this, each is called so rarely that keepalive pings would cost more than new
-/// connections do.
-const MAX_CONNECTED_PEERS: usize = 16;
 
 /// Sends `mark` to `peer`. Without a mark, asks for newer records of the slots that this node owns.
 pub(super) async fn call(
     shared: &Arc<Shared>,
+    mut client: Peer,
     peer: &NodeId,
     mark: Option<u64>,
 ) -> Result<Option<Evidence>, String> {
     let view = shared.guard.view();
-    let endpoint = view.endpoint(peer).ok_or("it is no longer a member")?;
     let slots = mark.map_or_else(|| replicated_by(&view, peer), |_| Vec::new());
     let mut owned = Vec::new();
     if !slots.is_empty() {
@@ -41,11 +38,6 @@ pub(super) async fn call(
         mark: mark.unwrap_or(0),
         owned,
     };
-    let client = match super::peers(&view).count() {
-        ..=MAX_CONNECTED_PEERS => shared.peer(peer, endpoint),
-        _ => shared.peer_once(peer, endpoint),
-    };
-    let mut client = client.map_err(|error| error.to_string())?;
     let v1::WitnessResponse { mark, newer } = match client.witness(request).await {
         Ok(response) => response.into_inner(),
         // An agent of an older release lacks this RPC. It is reachable, but has no evidence.

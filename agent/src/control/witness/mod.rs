@@ -4,9 +4,13 @@
 //! in rotation. After a start it first asks every peer for its last known mark, and for records that this
 //! node lacks as owner. The same writes and calls reveal a stalled disk and unreachable peers.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use annulus_ring::{Availability, Member, NodeId, Slot};
+use annulus_ring::{Availability, Endpoint, Member, NodeId, Slot};
 use futures::{StreamExt, future::join3, stream::FuturesUnordered};
 use tokio::{
     sync::watch,
@@ -17,19 +21,20 @@ use tracing::{debug, warn};
 use crate::{
     context::Shared,
     guard::{NodeView, trust::shared_slots},
+    peer::detour::Peer,
     types::slot_set::SlotSet,
 };
 
 mod ask;
+mod rotation;
 mod verdict;
 
+use rotation::Rotation;
 pub(crate) use verdict::record_as_empty;
 
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between rounds of calls while peers have yet to confirm that a replica is current.
 const PROOF_INTERVAL: Duration = Duration::from_millis(200);
-/// How many peers receive each mark, besides those whose last call failed.
-const PEERS_PER_MARK: usize = 2;
 /// How long the startup check waits for a peer that is up, and for one that is marked down.
 const PROOF_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(500));
 /// The timeouts for a call that only sends a mark, and for one that also reads the peer's store.
@@ -99,7 +104,9 @@ struct Round<'a> {
     /// overwrite the one that shows this directory to be old.
     unresponsive: BTreeSet<NodeId>,
     calling: BTreeSet<NodeId>,
-    turn: usize,
+    rotation: Rotation,
+    /// In a large ring, the connections to the peers that were called last.
+    clients: BTreeMap<NodeId, (Endpoint, Peer)>,
 }
 
 impl<'a> Round<'a> {
@@ -111,7 +118,8 @@ impl<'a> Round<'a> {
             unresponsive: peers(view).map(|peer| peer.node_id.clone()).collect(),
             calling: BTreeSet::new(),
             // Nodes begin at different peers, so that each peer gets about the same number of calls.
-            turn: view.own.map_or(0, |own| usize::from(own.0)),
+            rotation: Rotation::starting_at(view.own.map_or(0, |own| usize::from(own.0))),
+            clients: BTreeMap::new(),
         }
     }
 
@@ -126,8 +134,10 @@ impl<'a> Round<'a> {
                 for peer in self.next_peers(&view, to_all) {
                     let mark = (!self.unresponsive.contains(&peer)).then(|| *marks.borrow());
                     let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
+                    let client = self.client(&view, &peer);
                     calls.push(async move {
-                        let answer = timeout(limit, ask::call(shared, &peer, mark)).await;
+                        let call = async { ask::call(shared, client?, &peer, mark).await };
+                        let answer = timeout(limit, call).await;
                         let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
                         (peer, answer, to_all)
                     });
@@ -150,6 +160,8 @@ impl<'a> Round<'a> {
                 Ok(evidence) => {
                     if shared.faults.get().unanswered.remove(&peer) {
                         shared.detours.all().remove(&peer);
+                        // Others may be back too, and a large ring retries only a few at a time.
+                        call_all |= !to_all && rotation::is_large(peers(&view).count());
                     }
                     // Send the peer no new mark until the directory is durably recorded as old.
                     let settled = match evidence {
@@ -177,19 +189,42 @@ impl<'a> Round<'a> {
         let is_member = |peer: &NodeId| view.endpoint(peer).is_some();
         faults.unanswered.retain(is_member);
         faults.unreplicated.retain(is_member);
-        self.turn = (self.turn + PEERS_PER_MARK) % count.max(1);
+        self.rotation.advance(count);
+        let failed = peers(view).filter(|peer| faults.unanswered.contains(&peer.node_id));
+        let failed = failed.map(|peer| (&peer.node_id, peer.availability));
+        let retries = self.rotation.retries(failed, count);
         let should_call = |(at, peer): &(usize, &NodeId)| {
-            all || (at + count - self.turn) % count < PEERS_PER_MARK
+            all || self.rotation.includes(*at, count)
                 || self.unresponsive.contains(*peer)
-                || faults.unanswered.contains(*peer)
+                || retries.contains(peer)
         };
         let chosen = peers(view)
             .map(|peer| &peer.node_id)
             .enumerate()
             .filter(should_call);
         let mut chosen = Vec::from_iter(chosen.map(|(_, peer)| peer.clone()));
+        self.clients.retain(|peer, _| chosen.contains(peer));
         chosen.retain(|peer| self.calling.insert(peer.clone()));
         chosen
+    }
+
+    /// In a large ring, a peer's connection lasts only for its turn, because the keepalive pings of idle
+    /// connections to all peers would cost far more than the calls.
+    fn client(&mut self, view: &NodeView, peer: &NodeId) -> Result<Peer, String> {
+        let endpoint = view.endpoint(peer).ok_or("it is no longer a member")?;
+        if !rotation::is_large(peers(view).count()) {
+            let client = self.shared.peer(peer, endpoint);
+            return client.map_err(|error| error.to_string());
+        }
+        if let Some((known, client)) = self.clients.get(peer)
+            && known == endpoint
+        {
+            return Ok(client.clone());
+        }
+        let client = self.shared.transient_peer(peer, endpoint);
+        let client = client.map_err(|error| error.to_string())?;
+        (self.clients).insert(peer.clone(), (endpoint.clone(), client.clone()));
+        Ok(client)
     }
 
     /// Records a replica as current once enough of its peers have responded. Returns whether any
