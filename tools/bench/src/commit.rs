@@ -69,7 +69,7 @@ pub fn measure(report: &mut Report, quick: bool) {
             Part::Failover("-STOP"),
             "leader frozen to next commit",
             "ms",
-            Goal::None,
+            Goal::AtMost(1.5),
         ),
     ];
     let (rounds, seconds) = if quick { (3, 1) } else { (7, 3) };
