@@ -96,8 +96,9 @@ pub(crate) fn adopt(
         Some(expected) if expected != digest(&text) => return Err(interrupted()),
         Some(_) => {}
     }
-    let mut adopted: Box<RingState> =
-        serde_json::from_str(&text).map_err(|_| cannot_adopt("the rebuilt state is unreadable"))?;
+    // `from_str` would compile the state's decoders a second time.
+    let mut adopted: Box<RingState> = serde_json::from_slice(text.as_bytes())
+        .map_err(|_| cannot_adopt("the rebuilt state is unreadable"))?;
     if adopted.generation <= ring.generation.max(state.generation_floor)
         || adopted.epoch <= ring.epoch
     {
