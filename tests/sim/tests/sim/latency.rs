@@ -163,6 +163,13 @@ impl Cluster {
         let (old, _) = self.read(1);
         let killed = self.sim.elapsed();
         stop(self, old);
+        // A read that was forwarded to the old leader would first wait for its own timeout.
+        self.on(old % 3 + 1, async move |node| {
+            let mut standings = node.standings();
+            let elected =
+                standings.wait_for(|now| now.leader.as_ref().is_some_and(|it| it.id != old));
+            elected.await.unwrap();
+        });
         let (new, _) = self.read(old % 3 + 1);
         (old, new, self.sim.elapsed() - killed)
     }

@@ -7,7 +7,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
-mod balance;
+mod balancer;
 mod batches;
 mod latency;
 mod procedures;
