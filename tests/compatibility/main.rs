@@ -7,4 +7,4 @@ mod level_two;
 mod stored;
 mod upgrade;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_annulus-under-test");
+const BINARY: &str = env!("CARGO_BIN_EXE_annulus_under_test");

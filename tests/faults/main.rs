@@ -21,4 +21,4 @@ mod setup;
 mod slow_link;
 
 /// The binary under test; cargo builds it for this package's tests.
-const BINARY: &str = env!("CARGO_BIN_EXE_annulus-under-test");
+const BINARY: &str = env!("CARGO_BIN_EXE_annulus_under_test");

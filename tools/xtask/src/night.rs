@@ -186,7 +186,7 @@ impl Part {
     fn run(self, night: &Night, histories: &Path) -> Result<()> {
         match self {
             Self::Build => Cargo::new(["test", "--workspace", "--no-run"]).run(),
-            Self::Dev => Cargo::program(&built("annulus-under-test")?)
+            Self::Dev => Cargo::program(&built("annulus_under_test")?)
                 .arg("dev")
                 .run(),
             Self::Upgrade => check("upgrade"),
