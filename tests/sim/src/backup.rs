@@ -2,6 +2,9 @@
 
 use std::{fs, io, path::Path, path::PathBuf};
 
+use annulus_agent::identity::IdentityFile;
+use annulus_ring::RingName;
+
 use crate::process::NodePlan;
 
 /// The store's disk and the agent's files at one moment.
@@ -23,6 +26,16 @@ impl Backup {
         }
         let disk = node.disk.image();
         Ok(Self { disk, files })
+    }
+
+    /// The data-directory ID, which changes when a node discards its data after an aborted join.
+    #[must_use]
+    pub fn directory_id(&self, ring: &RingName, node: &NodePlan) -> Option<u128> {
+        let (_, bytes) = (self.files.iter()).find(|(path, _)| path.ends_with("identity"))?;
+        let dir = tempfile::tempdir().ok()?;
+        fs::write(dir.path().join("identity"), bytes).ok()?;
+        let identity = IdentityFile::open(dir.path(), ring, &node.name).ok()?;
+        Some(identity.get().birth)
     }
 
     /// Restores the backup. The node must be stopped.

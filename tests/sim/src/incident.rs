@@ -327,7 +327,7 @@ impl Runner<'_, '_> {
 
     fn restore(&mut self, replicas: &[String]) -> Result<(), String> {
         let owner = &replicas[0];
-        if !self.world.backups.contains_key(owner) {
+        if !self.world.can_restore(owner) {
             self.world.back_up();
             self.hold(MIN_BACKUP_AGE)?;
         }

@@ -258,6 +258,16 @@ impl World<'_> {
         }
     }
 
+    /// Whether `host` has a backup of its current directory. The leader refuses one of an earlier incarnation.
+    #[must_use]
+    pub fn can_restore(&self, host: &str) -> bool {
+        let (Some(node), Some(backup)) = (self.node(host), self.backups.get(host)) else {
+            return false;
+        };
+        let id = |backup: &Backup| backup.directory_id(&self.ring, node);
+        Backup::of(node).is_ok_and(|current| id(&current) == id(backup))
+    }
+
     fn restore(&mut self, host: &str, random: &mut fastrand::Rng) {
         self.stop(host, random);
         if let (Some(node), Some(backup)) = (self.node(host), self.backups.get(host)) {
