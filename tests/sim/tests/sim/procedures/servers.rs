@@ -95,6 +95,13 @@ fn the_cluster_grows_to_five_and_shrinks_to_one_by_removing_leaders() {
             // The removed server keeps running and must not disrupt the others.
             cluster.world.servers.retain(|server| server.id != id);
         }
+        // A watcher may try each removed server in turn, which takes longer than the final check allows.
+        cluster.heal_for(Duration::ZERO);
+        let removed_at = cluster.world.progress().epoch;
+        cluster.wait("every watcher to find the last server", |world| {
+            let held = world.held();
+            held.iter().all(|held| *held > removed_at).then_some(())
+        });
     });
 }
 
