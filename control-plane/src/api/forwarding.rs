@@ -15,7 +15,7 @@ use annulus_security::Caller;
 use annulus_security::handshake_failure;
 use bytes::Bytes;
 use futures::future::join_all;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tonic::{
     Code, Request, Status,
     metadata::{BinaryMetadataValue, MetadataMap},
@@ -26,7 +26,7 @@ use super::status::ApiError;
 use crate::{
     config::ms,
     context::Context,
-    raft::{Leader, dial::was_not_delivered},
+    raft::{Leader, Standing, dial::was_not_delivered},
 };
 
 /// Metadata that marks a forwarded call, which must not be forwarded again.
@@ -48,6 +48,7 @@ pub(crate) struct Call {
     probe: Duration,
     /// The longest wait for an election.
     election: Duration,
+    standings: watch::Receiver<Standing>,
 }
 
 /// The server that should handle a call.
@@ -83,6 +84,7 @@ impl Call {
             cluster_id: context.node.cluster_id(),
             probe: probe_timeout(context),
             election: context.node.timing().leader_wait(),
+            standings: context.node.standings(),
         }
     }
 
@@ -209,10 +211,18 @@ pub(crate) async fn await_leader<T>(
     access: Access,
     answer: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, ApiError> {
+    let answer = async {
+        match access {
+            Access::Read => leader.unless_replaced(call.standings.clone(), answer).await,
+            // The write may itself replace the leader, as a transfer does.
+            Access::Write => Some(answer.await),
+        }
+    };
     // Time out locally too, in case the leader accepts the call and never responds.
     let status = match tokio::time::timeout(call.time_left(), answer).await {
-        Ok(Ok(response)) => return Ok(response.into_inner()),
-        Ok(Err(status)) => status,
+        Ok(Some(Ok(response))) => return Ok(response.into_inner()),
+        Ok(Some(Err(status))) => status,
+        Ok(None) => return Err(ApiError::LeaderMoved),
         Err(_) => Status::deadline_exceeded(""),
     };
     Err(forwarding_error(leader, access, status))
@@ -414,6 +424,41 @@ pub(crate) async fn probe(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_ends_a_forwarded_read_but_not_a_forwarded_write() {
+        let leader = |id| Leader {
+            id,
+            endpoint: format!("server-{id}:7700"),
+        };
+        let (_sender, standings) = watch::channel(Standing {
+            leader: Some(leader(2)),
+            ..Standing::default()
+        });
+        let second = Duration::from_secs(1);
+        let call = Call {
+            caller: Caller::default(),
+            reason: None,
+            action: None,
+            deadline: Instant::now() + 10 * second,
+            forwarded: false,
+            cluster_id: None,
+            probe: second,
+            election: second,
+            standings,
+        };
+        let forward = async |to, access| {
+            let response = async {
+                tokio::time::sleep(second).await;
+                Ok(tonic::Response::new(()))
+            };
+            await_leader(&call, &leader(to), access, response).await
+        };
+        let read = forward(1, Access::Read).await;
+        assert!(matches!(read, Err(ApiError::LeaderMoved)), "{read:?}");
+        assert!(forward(1, Access::Write).await.is_ok());
+        assert!(forward(2, Access::Read).await.is_ok());
+    }
 
     #[test]
     fn probe_detects_unreachable_misaddressed_empty_and_foreign_servers() {

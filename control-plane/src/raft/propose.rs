@@ -24,6 +24,8 @@ pub const MAX_ENTRY_BYTES: u64 = 8 << 20;
 /// The delay between two attempts, unless the Raft status changes sooner.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+const LEADER_REPLACED: &str = "the leader was replaced before it responded";
+
 /// The result of one attempt to propose.
 pub(super) enum Attempt {
     Done(Outcome),
@@ -101,7 +103,14 @@ pub(super) async fn propose(
             }
             Ok(Route::Local) => as_leader(node, &request, until).await,
             Ok(Route::Remote(leader)) => {
-                let attempt = forward_to_leader(node, &leader, &request, until).await;
+                let attempt = forward_to_leader(node, &leader, &request, until);
+                // Without an ID the request cannot be retried, so only this leader can tell its outcome.
+                let attempt = match request.request_id {
+                    Some(_) => leader.unless_replaced(node.standings(), attempt).await,
+                    None => Some(attempt.await),
+                };
+                let attempt =
+                    attempt.unwrap_or_else(|| Attempt::MaybeAppended(LEADER_REPLACED.to_owned()));
                 if let Attempt::NotAppended(reason) = &attempt {
                     last = Some((leader.endpoint, reason.clone()));
                 }
@@ -349,10 +358,9 @@ async fn remote_read_index(node: &Node, leader: &Leader, until: Instant) -> Resu
     let request = node
         .peers()
         .addressed(leader.id, left(until), v1::ReadIndexRequest {});
-    let response = client
-        .read_index(request)
-        .await
-        .map_err(|status| status.message().to_owned())?;
+    let response = leader.unless_replaced(node.standings(), client.read_index(request));
+    let response = response.await.ok_or(LEADER_REPLACED)?;
+    let response = response.map_err(|status| status.message().to_owned())?;
     let read = response.into_inner().read_log_id;
     read.map(wire::log_id_in)
         .ok_or_else(|| "the leader returned no read index".to_owned())

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use tokio::sync::watch;
+
 /// This server's current Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
@@ -23,6 +25,24 @@ pub struct Leader {
     pub id: u64,
     /// The leader's endpoint, as `host:port`.
     pub endpoint: String,
+}
+
+impl Leader {
+    /// Awaits this leader's response, or returns `None` once another server leads. A frozen leader
+    /// keeps its connections open, so the call itself would only time out.
+    pub(crate) async fn unless_replaced<T>(
+        &self,
+        mut standings: watch::Receiver<Standing>,
+        response: impl Future<Output = T>,
+    ) -> Option<T> {
+        let has_other = |now: &Standing| now.leader.as_ref().is_some_and(|it| it.id != self.id);
+        let replaced = async { standings.wait_for(has_other).await.is_ok() };
+        tokio::select! {
+            biased;
+            response = response => Some(response),
+            true = replaced => None,
+        }
+    }
 }
 
 /// One server of the Raft group, either a voter or a learner.

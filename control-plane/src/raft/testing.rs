@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
-use annulus_membership::{Command, Entry};
+use annulus_membership::{Command, Entry, Request, RequestId};
 use annulus_ring::ClusterId;
 use openraft::alias::OneshotReceiverOf;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -219,6 +220,19 @@ impl Log {
 pub async fn write_ticks(node: &Node, count: usize) -> Result<(), String> {
     let writes = (0..count).map(|_| write(node, Command::Tick { elapsed_ms: 1 }));
     futures::future::try_join_all(writes).await.map(drop)
+}
+
+/// On any server, proposes a tick with a request ID.
+///
+/// # Errors
+/// The tick was not committed within `deadline`.
+pub async fn propose_tick(node: &Node, id: u128, deadline: Duration) -> Result<(), String> {
+    let request = Request {
+        request_id: Some(RequestId(id)),
+        command: Command::Tick { elapsed_ms: 1 },
+    };
+    let outcome = node.propose(request, deadline).await;
+    outcome.map(drop).map_err(|error| error.to_string())
 }
 
 /// On the leader, appends an entry of about `bytes` bytes, without validation. The entry changes no

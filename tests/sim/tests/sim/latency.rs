@@ -163,13 +163,6 @@ impl Cluster {
         let (old, _) = self.read(1);
         let killed = self.sim.elapsed();
         stop(self, old);
-        // A read that was forwarded to the old leader would first wait for its own timeout.
-        self.on(old % 3 + 1, async move |node| {
-            let mut standings = node.standings();
-            let elected =
-                standings.wait_for(|now| now.leader.as_ref().is_some_and(|it| it.id != old));
-            elected.await.unwrap();
-        });
         let (new, _) = self.read(old % 3 + 1);
         (old, new, self.sim.elapsed() - killed)
     }
@@ -232,6 +225,16 @@ fn a_punctual_leader_that_falls_silent_is_replaced_within_its_lease() {
         assert!(took < LEASE, "seed {seed}: {took:?}");
         assert_eq!(cluster.read(new), (new, term + 1), "seed {seed}");
     }
+}
+
+#[test]
+fn a_proposal_forwarded_to_a_silent_leader_is_retried_as_soon_as_it_is_replaced() {
+    let mut cluster = Cluster::start(1, 2, Timing::DEFAULT);
+    cluster.idle(1, 1);
+    let (old, _) = cluster.read(1);
+    cluster.power_off(old);
+    let propose = async |node: Node| testing::propose_tick(&node, 1, LEASE).await;
+    assert_eq!(cluster.on(old % 3 + 1, propose), Ok(()));
 }
 
 #[test]
