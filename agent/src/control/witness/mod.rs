@@ -29,7 +29,7 @@ mod ask;
 mod rotation;
 mod verdict;
 
-use rotation::Rotation;
+use rotation::{PeerState, Rotation};
 pub(crate) use verdict::record_as_empty;
 
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,12 +126,11 @@ impl<'a> Round<'a> {
     async fn run(mut self, marks: &watch::Receiver<u64>) {
         let shared = self.shared;
         let mut calls = FuturesUnordered::new();
-        let (mut next, mut call_all) = (Instant::now(), false);
+        let mut next = Instant::now();
         while shared.guard.trust().round == self.number {
             let view = shared.guard.view();
             if Instant::now() >= next {
-                let to_all = std::mem::take(&mut call_all);
-                for peer in self.next_peers(&view, to_all) {
+                for peer in self.next_peers(&view) {
                     let mark = (!self.unresponsive.contains(&peer)).then(|| *marks.borrow());
                     let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
                     let client = self.client(&view, &peer);
@@ -139,7 +138,7 @@ impl<'a> Round<'a> {
                         let call = async { ask::call(shared, client?, &peer, mark).await };
                         let answer = timeout(limit, call).await;
                         let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
-                        (peer, answer, to_all)
+                        (peer, answer)
                     });
                 }
                 let proving = self.prove(&view);
@@ -150,7 +149,7 @@ impl<'a> Round<'a> {
                         MARK_INTERVAL
                     };
             }
-            let (peer, answer, to_all) = tokio::select! {
+            let (peer, answer) = tokio::select! {
                 biased;
                 Some(call) = calls.next() => call,
                 () = tokio::time::sleep_until(next) => continue,
@@ -160,8 +159,7 @@ impl<'a> Round<'a> {
                 Ok(evidence) => {
                     if shared.faults.get().unanswered.remove(&peer) {
                         shared.detours.all().remove(&peer);
-                        // Others may be back too, and a large ring retries only a few at a time.
-                        call_all |= !to_all && rotation::is_large(peers(&view).count());
+                        self.record_change(&view, &peer, false);
                     }
                     // Send the peer no new mark until the directory is durably recorded as old.
                     let settled = match evidence {
@@ -174,35 +172,36 @@ impl<'a> Round<'a> {
                 }
                 Err(error) => {
                     debug!(%peer, %error, "cannot exchange marks with a peer");
-                    // After a new failure, call all peers, because others may be unreachable too.
-                    let is_new = shared.faults.get().unanswered.insert(peer);
-                    call_all |= is_new && !to_all;
+                    if shared.faults.get().unanswered.insert(peer.clone()) {
+                        self.record_change(&view, &peer, true);
+                    }
                 }
             }
             self.prove(&shared.guard.view());
         }
     }
 
-    fn next_peers(&mut self, view: &NodeView, all: bool) -> Vec<NodeId> {
-        let count = peers(view).count();
+    fn record_change(&mut self, view: &NodeView, peer: &NodeId, is_failing: bool) {
+        if let Some(member) = peers(view).find(|member| member.node_id == *peer) {
+            self.rotation.record_change(PeerState {
+                availability: member.availability,
+                is_failing,
+            });
+        }
+    }
+
+    fn next_peers(&mut self, view: &NodeView) -> Vec<NodeId> {
         let mut faults = self.shared.faults.get();
         let is_member = |peer: &NodeId| view.endpoint(peer).is_some();
         faults.unanswered.retain(is_member);
         faults.unreplicated.retain(is_member);
-        self.rotation.advance(count);
-        let failed = peers(view).filter(|peer| faults.unanswered.contains(&peer.node_id));
-        let failed = failed.map(|peer| (&peer.node_id, peer.availability));
-        let retries = self.rotation.retries(failed, count);
-        let should_call = |(at, peer): &(usize, &NodeId)| {
-            all || self.rotation.includes(*at, count)
-                || self.unresponsive.contains(*peer)
-                || retries.contains(peer)
-        };
-        let chosen = peers(view)
-            .map(|peer| &peer.node_id)
-            .enumerate()
-            .filter(should_call);
-        let mut chosen = Vec::from_iter(chosen.map(|(_, peer)| peer.clone()));
+        let states = Vec::from_iter(peers(view).map(|peer| PeerState {
+            availability: peer.availability,
+            is_failing: faults.unanswered.contains(&peer.node_id),
+        }));
+        let chosen = (peers(view).zip(self.rotation.next(&states)))
+            .filter(|(peer, is_due)| *is_due || self.unresponsive.contains(&peer.node_id));
+        let mut chosen = Vec::from_iter(chosen.map(|(peer, _)| peer.node_id.clone()));
         self.clients.retain(|peer, _| chosen.contains(peer));
         chosen.retain(|peer| self.calling.insert(peer.clone()));
         chosen
