@@ -134,13 +134,17 @@ fn listed(sets: &RangeSets<'_>, own: Handle) -> bool {
 /// The slots of which a member should hold a live replica, in order. One scan of the flat table.
 #[must_use]
 pub fn live_slots(snapshot: &Snapshot, own: Handle) -> Vec<Slot> {
+    const BLOCK: usize = 32;
     let table = &snapshot.layout.slots;
-    let cells = (0_u32..)
-        .zip(table.flat())
-        .filter(|(_, handle)| **handle == own);
-    let mut slots: Vec<Slot> = cells
-        .map(|(at, _)| Slot(at / u32::from(table.rf())))
-        .collect();
+    // In a large ring most blocks lack the member. Unlike `any`, this test compiles to vector instructions.
+    let has_member = |block: &[Handle]| block.iter().fold(false, |has, one| has | (*one == own));
+    let mut slots = Vec::new();
+    for (first, block) in (0_u32..).step_by(BLOCK).zip(table.flat().chunks(BLOCK)) {
+        if has_member(block) {
+            let cells = (first..).zip(block).filter(|(_, handle)| **handle == own);
+            slots.extend(cells.map(|(at, _)| Slot(at / u32::from(table.rf()))));
+        }
+    }
     if let Some(transition) = snapshot
         .transition
         .as_ref()
@@ -491,6 +495,23 @@ mod tests {
             attempt: 1,
             watermark,
             complete,
+        }
+    }
+
+    #[test]
+    fn live_slots_are_found_at_every_position_of_a_table_of_several_blocks() {
+        let mut snapshot = view([&[A, B], &[A, B]], [1, 1], None).snapshot;
+        let mut table = SlotTable::empty(6, 3);
+        for slot in 0..64_u16 {
+            let set = [0, 21, 42].map(|offset| Handle((slot + offset) % 64));
+            table.set(Slot(slot.into()), &set);
+        }
+        snapshot.layout.slots = table.clone();
+        for own in (0..64).map(Handle) {
+            let listed = table
+                .slots()
+                .filter(|slot| table.list(*slot).contains(&own));
+            assert_eq!(live_slots(&snapshot, own), Vec::from_iter(listed));
         }
     }
 
