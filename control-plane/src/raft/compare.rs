@@ -30,9 +30,7 @@ pub(crate) async fn run(node: Node) {
         node.raft().runtime_config().elect(!is_wrong);
         if is_wrong && standing.is_leader() {
             let healthy = reports.iter().find(|(id, report)| {
-                **id != standing.server_id
-                    && is_voter(&standing, **id)
-                    && report.divergence.is_none()
+                **id != standing.server_id && standing.is_voter(**id) && report.divergence.is_none()
             });
             if let Some((id, _)) = healthy {
                 // Ignore a failure, because the next comparison tries again.
@@ -59,10 +57,6 @@ async fn record(node: &Node, verdict: Verdict) {
     }
 }
 
-fn is_voter(standing: &Standing, id: u64) -> bool {
-    standing.servers.get(&id).is_some_and(|server| server.voter)
-}
-
 /// Decides whether this server's state hash is correct, at the newest index with enough hashes. A
 /// majority of the voters wins. Without a majority the leader's hash wins, so clients never see two
 /// different states.
@@ -74,7 +68,7 @@ fn verdict(standing: &Standing, reports: &Reports) -> Option<Verdict> {
         .iter()
         .filter(|(id, report)| {
             **id != own_id
-                && is_voter(standing, **id)
+                && standing.is_voter(**id)
                 && !report.replay_failed
                 && !report.hashes.is_empty()
         })
@@ -91,7 +85,7 @@ fn verdict(standing: &Standing, reports: &Reports) -> Option<Verdict> {
             .collect();
         let votes = |hash: &Bytes| theirs.iter().filter(|other| **other == hash).count();
         let agreeing = votes(&own.sha256);
-        if agreeing > 0 && agreeing + usize::from(is_voter(standing, own_id)) >= quorum {
+        if agreeing > 0 && agreeing + usize::from(standing.is_voter(own_id)) >= quorum {
             return Some(Verdict::Agrees(own.index));
         }
         let outvoted = theirs.iter().any(|hash| votes(hash) >= quorum);

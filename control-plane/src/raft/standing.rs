@@ -86,6 +86,11 @@ impl Standing {
         self.role == Role::Leader
     }
 
+    /// Whether server `id` is a voter.
+    pub(super) fn is_voter(&self, id: u64) -> bool {
+        self.servers.get(&id).is_some_and(|server| server.voter)
+    }
+
     /// Whether this server belongs to an initialized cluster.
     #[must_use]
     pub fn initialised(&self) -> bool {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use annulus_control_plane::raft::{
     self, MemoryStorage, Node, NodeConfig, Storage, Timing, testing,
 };
-use annulus_ring::FeatureLevel;
+use annulus_ring::{ClusterId, FeatureLevel};
 use annulus_sim::net;
 use futures::{FutureExt, future::LocalBoxFuture};
 use tokio::sync::{mpsc, oneshot};
@@ -21,6 +21,10 @@ fn host(id: u64) -> String {
     format!("server-{id}")
 }
 
+fn endpoint(id: u64) -> String {
+    net::endpoint(&host(id)).to_string()
+}
+
 struct Cluster {
     sim: turmoil::Sim<'static>,
     jobs: BTreeMap<u64, mpsc::Sender<Job>>,
@@ -32,6 +36,13 @@ impl Cluster {
     }
 
     fn start_at(level: FeatureLevel, seed: u64, round_trip_ms: u64, timing: Timing) -> Self {
+        let mut cluster = Self::launch(&SERVERS, seed, round_trip_ms, timing);
+        cluster.init(SERVERS, level);
+        cluster
+    }
+
+    /// Starts servers that belong to no cluster.
+    fn launch(ids: &[u64], seed: u64, round_trip_ms: u64, timing: Timing) -> Self {
         raft::seed_this_thread(seed);
         let one_way = Duration::from_millis(round_trip_ms / 2);
         let mut sim = turmoil::Builder::new()
@@ -43,7 +54,7 @@ impl Cluster {
             .rng_seed(seed)
             .build();
         let mut jobs = BTreeMap::new();
-        for id in SERVERS {
+        for &id in ids {
             let disk = MemoryStorage::default();
             disk.set_sync(Duration::from_millis(5));
             let config = NodeConfig {
@@ -72,15 +83,16 @@ impl Cluster {
                 }
             });
         }
-        let mut cluster = Self { sim, jobs };
-        let servers = SERVERS.map(|id| (id, net::endpoint(&host(id)).to_string()));
-        cluster.idle(1, 1);
-        cluster
-            .on(1, async move |node| {
-                node.init_at(servers.into(), Some(level), DEADLINE).await
-            })
-            .unwrap();
-        cluster
+        Self { sim, jobs }
+    }
+
+    fn init(&mut self, voters: [u64; 3], level: FeatureLevel) -> ClusterId {
+        let servers = voters.map(|id| (id, endpoint(id)));
+        self.idle(voters[0], 1);
+        self.on(voters[0], async move |node| {
+            node.init_at(servers.into(), Some(level), DEADLINE).await
+        })
+        .unwrap()
     }
 
     /// Runs `job` on a server's own host, with that host's clock and network.
@@ -224,6 +236,26 @@ fn a_punctual_leader_that_falls_silent_is_replaced_within_its_lease() {
         let (_, new, took) = cluster.fail_over(Cluster::power_off);
         assert!(took < LEASE, "seed {seed}: {took:?}");
         assert_eq!(cluster.read(new), (new, term + 1), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_learner_does_not_campaign_when_the_leader_stops() {
+    let stops = [Cluster::kill_process, Cluster::power_off];
+    for (seed, stop) in (1..=6).zip(stops.into_iter().cycle()) {
+        // Servers campaign in the order of their IDs, so the learner has the lowest.
+        let mut cluster = Cluster::launch(&[1, 2, 3, 4], seed, 2, Timing::DEFAULT);
+        let name = cluster.init([2, 3, 4], FeatureLevel::NEWEST);
+        let (old, term) = cluster.read(2);
+        let enlist = async move |node| testing::enlist(&node, name).await;
+        cluster.on(1, enlist).unwrap();
+        let add = async |node| testing::add_learner(&node, 1, endpoint(1)).await;
+        cluster.on(old, add).unwrap();
+        cluster.idle(1, 1);
+        stop(&mut cluster, old);
+        let (new, new_term) = cluster.read(1);
+        assert_ne!(new, 1, "seed {seed}");
+        assert_eq!(new_term, term + 1, "seed {seed}: split vote");
     }
 }
 
