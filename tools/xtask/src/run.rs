@@ -1,7 +1,7 @@
 //! Runs cargo and other programs as child processes, and times build steps.
 
 use std::{
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     path::{Path, PathBuf},
     process::Command,
     time::Instant,
@@ -30,7 +30,7 @@ impl Cargo {
     pub fn new<const N: usize>(args: [&str; N]) -> Self {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
         Self {
-            command: Command::new(cargo),
+            command: command(cargo),
             shown: vec!["cargo".to_owned()],
         }
         .args(args)
@@ -39,7 +39,7 @@ impl Cargo {
     /// Creates a command for another program.
     pub fn program(path: &Path) -> Self {
         Self {
-            command: Command::new(path),
+            command: command(path),
             shown: vec![path.display().to_string()],
         }
     }
@@ -109,6 +109,19 @@ impl Cargo {
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         })
     }
+}
+
+/// A command without the variables in which `cargo run` describes this package. The build script of `ring`
+/// depends on them, so a child Cargo would rebuild it and most of the workspace.
+fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    command
 }
 
 /// Builds a helper binary of the test suite and returns its path. It is built with the tests, because
