@@ -149,19 +149,33 @@ impl Night {
                 .with_context(|| format!("cannot empty {}", histories.display()))?;
         }
         check("system")?;
-        let test = Cargo::new(["test", "--workspace", "--tests", "--no-fail-fast"])
-            .args(["--", "--include-ignored", "--skip", "nightly_rolling"])
+        let filter = self.filter.as_deref();
+        let ordinary = self
+            .test_command(histories, "3")
+            .args(["--include-ignored", "--skip", "nightly_"])
+            .arg(filter.unwrap_or_default())
+            .run();
+        // One cluster with 2^14 slots keeps two cores busy, and several starve each other's timers.
+        let large = self
+            .test_command(histories, "1")
+            .args(["--ignored", "--skip", "nightly_rolling"])
+            .arg(filter.unwrap_or("nightly_"))
+            .run();
+        ordinary.and(large)
+    }
+
+    fn test_command(&self, histories: &Path, threads: &str) -> Cargo {
+        let test = Cargo::new(["test", "--workspace", "--tests", "--no-fail-fast", "--"])
+            .args(["--test-threads", threads])
             .env("ANNULUS_HISTORIES", &histories.to_string_lossy())
             .env("ANNULUS_NIGHT_PERCENT", &self.percent.to_string());
         let unset = |(name, ..): &&(&str, u64, u64)| std::env::var_os(name).is_none();
-        let test = LONG_FORMS
+        LONG_FORMS
             .iter()
             .filter(unset)
             .fold(test, |test, (name, day, night)| {
                 test.env(name, &self.between(*day, *night).to_string())
-            });
-        let filter = self.filter.iter();
-        filter.fold(test, |test, filter| test.arg(filter)).run()
+            })
     }
 }
 
