@@ -9,7 +9,7 @@ use std::{
 
 use annulus_proto::v1;
 use annulus_ring::{Epoch, Slot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     context::{Shared, telemetry::Sample},
@@ -20,6 +20,8 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The pause before a failed count of foreign keys is repeated.
+const RECOUNT_DELAY: Duration = Duration::from_millis(250);
 /// Rates are averaged over this many intervals.
 const INTERVALS: usize = 5;
 /// Slots kept per interval. The rate of a slot that is not always among them is a lower bound.
@@ -84,10 +86,36 @@ pub(crate) async fn sample(shared: Arc<Shared>) {
             stale_requests: uses_guard.then_some(stale),
             hottest_rate: uses_guard.then_some(hottest),
         });
+        let next = Instant::now() + INTERVAL;
+        let pause = async {
+            if foreign_keys.is_none() {
+                recount(&shared, next).await;
+            }
+            sleep_until(next).await;
+        };
         tokio::select! {
             biased;
             () = shared.stop.cancelled() => return,
-            () = sleep(INTERVAL) => {}
+            () = pause => {}
+        }
+    }
+}
+
+/// Counts the foreign keys until that succeeds or `deadline` passes. A store is often not ready for the
+/// agent's first sample, and the leader holds the node's join back only briefly.
+async fn recount(shared: &Shared, deadline: Instant) {
+    loop {
+        sleep(RECOUNT_DELAY).await;
+        let store = shared.store.inner();
+        if let Ok(Ok(keys)) = simulated::blocking(move || store.foreign_keys()).await {
+            shared.telemetry.sample.send_modify(|sample| {
+                sample.load.foreign_keys = keys;
+                sample.load.foreign_keys_unknown = false;
+            });
+            return;
+        }
+        if Instant::now() + RECOUNT_DELAY >= deadline {
+            return;
         }
     }
 }

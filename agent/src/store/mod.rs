@@ -488,7 +488,7 @@ pub trait RangeStore: Send + Sync + 'static {
 
     /// For a cache: how many of its keys the ring did not write, if receiving slots would delete some of
     /// them. The leader then refuses the node's join unless the operator accepts that. Called every 2 s
-    /// while the node is not a member.
+    /// while the node is not a member, and sooner after an error.
     ///
     /// # Errors
     /// [`StoreError::Backend`] if the store cannot tell now. The join is refused then too.

@@ -1,10 +1,16 @@
 //! Load in heartbeats and metrics.
 
+use std::sync::{Arc, atomic::Ordering};
+
 use annulus_agent::Intent;
 use prometheus_client::{encoding::text, registry::Registry};
 
 use crate::{
-    OTHER, SLOT, placed,
+    OTHER, SLOT,
+    leader::Leader,
+    memory::MemoryStore,
+    node::Node,
+    placed,
     ring::{Ring, stamp},
     until,
 };
@@ -59,4 +65,22 @@ async fn only_admitted_client_requests_count_as_load() {
     .await;
     assert!(has("snapshot_age_seconds "));
     assert!(has("adoption_duration_seconds_count ") && !has("adoption_duration_seconds_count 0"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_count_of_foreign_keys_is_repeated_before_the_next_sample() {
+    let (leader, control, _task) = Leader::start().await;
+    let store = Arc::<MemoryStore>::default();
+    store.fails_count.store(true, Ordering::SeqCst);
+    let dir = Arc::new(tempfile::tempdir().unwrap());
+    let _node = Node::start_on("a", &leader, &control, dir, store.clone(), None).await;
+    let reported = leader.until("a", "the count", |one| one.load.foreign_keys == 7);
+    assert!(!reported.await.load.foreign_keys_unknown);
+    // Each sample counts and then reads the usage, so two counts in a row include a repeat.
+    let counts = ["foreign_keys"; 2];
+    until("the next sample", async || {
+        store.measurements.lock().unwrap().len() >= 4
+    })
+    .await;
+    assert_eq!(store.measurements.lock().unwrap()[2..4], counts);
 }

@@ -128,6 +128,10 @@ pub struct MemoryStore {
     pub forgets_cuts: AtomicBool,
     /// A callback to run during the next digest.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    /// If set, the next count of foreign keys fails.
+    pub fails_count: AtomicBool,
+    /// The calls that measured the load, in order.
+    pub measurements: Mutex<Vec<&'static str>>,
 }
 
 impl MemoryStore {
@@ -292,6 +296,22 @@ fn cut_of(area: &Area, from: Option<Position>) -> Cut {
 }
 
 impl RangeStore for MemoryStore {
+    fn usage(&self) -> Option<annulus_agent::Usage> {
+        self.measurements.lock().unwrap().push("usage");
+        None
+    }
+
+    fn foreign_keys(&self) -> Result<u64, StoreError> {
+        self.measurements.lock().unwrap().push("foreign_keys");
+        if self.fails_count.swap(false, Ordering::SeqCst) {
+            return Err(StoreError::Backend {
+                doing: "count",
+                source: "not ready".into(),
+            });
+        }
+        Ok(7)
+    }
+
     fn read_page(
         &self,
         slot: Slot,

@@ -16,6 +16,8 @@ use crate::api::{forwarding::Call, status::ApiError};
 
 /// The longest wait for a node's count. It lets an agent find a new leader.
 const MAX_WAIT: Duration = Duration::from_secs(8);
+/// The part of a call's time that is kept for committing the command.
+const COMMIT_RESERVE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The most nodes that a message names.
 const NAMED_NODES: usize = 3;
@@ -51,7 +53,8 @@ pub(super) async fn check(
     if nodes.is_empty() {
         return Ok(());
     }
-    let deadline = Instant::now() + MAX_WAIT.min(call.work_timeout() / 2);
+    let time = call.work_timeout();
+    let deadline = Instant::now() + MAX_WAIT.min(time - COMMIT_RESERVE.min(time / 2));
     let mut connected = BTreeSet::new();
     let mut is_validated = false;
     loop {
