@@ -23,7 +23,7 @@ use crate::{LookupError, PlacedTable, published::Published};
 /// Identifies one snapshot of a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochRef {
-    /// Rises when a backup is restored.
+    /// Rises when a backup is restored, or the ring is recovered or created again.
     pub generation: Generation,
     /// The epoch within the generation.
     pub epoch: Epoch,

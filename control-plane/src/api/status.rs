@@ -143,7 +143,7 @@ pub(crate) enum ApiError {
         "the outcome is unknown: {0}; retry with the same request id, or check the status first"
     )]
     Unknown(String),
-    /// The limit on open watch streams is reached.
+    /// The limit on open watch streams, or on the open calls of one identity, is reached.
     #[error(transparent)]
     TooManyStreams(#[from] TooManyStreams),
     /// This server's state cannot be trusted.
