@@ -152,6 +152,12 @@ impl Test {
             .args(["--", "--include-ignored", "--exact", &self.name])
             .env("RUSTC_WORKSPACE_WRAPPER", "")
             .env("CARGO_INCREMENTAL", "1")
+            // A change recompiles every unit that it touches, so they must be small.
+            .env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "256")
+            // Otherwise each package would build the dependencies again, with its own set of features.
+            .env("CARGO_RESOLVER_FEATURE_UNIFICATION", "workspace")
+            .env("CARGO_UNSTABLE_FEATURE_UNIFICATION", "true")
+            .env("RUSTC_BOOTSTRAP", "1")
             .dir(workspace)
             .output()?;
         for (summary, passed) in [
