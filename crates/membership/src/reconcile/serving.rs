@@ -126,9 +126,17 @@ impl<'a> Fleet<'a> {
         sets: RangeSets<'_>,
         counts: impl Fn(&Replica<'_>) -> bool,
     ) -> bool {
+        self.has_working_quorum(sets, |one| !one.lacks(slot) && counts(one))
+    }
+
+    fn has_working_quorum(
+        &self,
+        sets: RangeSets<'_>,
+        counts: impl Fn(&Replica<'_>) -> bool,
+    ) -> bool {
         let counts = |handle: &&Handle| {
             self.get(**handle)
-                .is_some_and(|one| one.works() && !one.lacks(slot) && counts(one))
+                .is_some_and(|one| one.works() && counts(one))
         };
         // Cache clients write to the replicas themselves and skip those that are down. But a store that
         // replicates, such as `kv`, needs its quorums on a cache ring too, and reports failed calls.
@@ -147,10 +155,14 @@ impl<'a> Fleet<'a> {
     /// Whether `owner` would reach a write quorum. One failed call is enough to exclude a peer.
     pub(crate) fn reaches_quorum(&self, slot: Slot, sets: RangeSets<'_>, owner: Handle) -> bool {
         let report = self.get(owner).and_then(|one| one.report);
+        // An owner that lacks its replica opens an empty one as soon as it is replaced.
+        let replaced = sets.owner().filter(|present| *present != owner);
+        let stores = |peer: &Replica<'_>| !peer.lacks(slot) || Some(peer.member.handle) == replaced;
         // An owner stores each write before it replicates it.
         report.is_none_or(|report| !report.full)
-            && self.has_quorum(slot, sets, |peer| {
-                report.is_none_or(|report| !report.failing.contains_key(&peer.member.node_id))
+            && self.has_working_quorum(sets, |peer| {
+                stores(peer)
+                    && report.is_none_or(|one| !one.failing.contains_key(&peer.member.node_id))
             })
     }
 

@@ -183,6 +183,28 @@ fn every_promise_holds_at_the_seal_limit_and_in_concurrent_failovers() {
     }
 }
 
+/// If every replica must acknowledge, the old set has no write quorum until the rebuilt owner is replaced.
+#[test]
+fn a_member_can_be_rebuilt_at_every_step_of_a_transition() {
+    let agents = String::from_iter((0..7).map(|at| format!("agent n{at} z{} 100\n", at % 3 + 1)));
+    for quorums in ["rf=2 w=2 r=2", "rf=3 w=3 r=2"] {
+        for rounds in 0..24 {
+            let scenario = format!(
+                "upgrades\nring layout=rendezvous bits=3 {quorums} seed=27 soak=1500 grace=500\n{agents}\
+                 found accept n0 n1 n2 n3 n4 n5 n6\nlayout tokens:2\n{}rebuilds n5\nrests\n",
+                "goes\n".repeat(rounds)
+            );
+            let (world, violation) = episode::replay(&verb::parse(&scenario).unwrap(), None);
+            assert_eq!(violation, None, "{scenario}");
+            let ring = world.ring_state().unwrap();
+            assert!(
+                ring.members.values().any(|one| one.incarnation.0 > 1),
+                "{scenario}"
+            );
+        }
+    }
+}
+
 /// Replays the scenarios in `found/`, each of which once violated an invariant.
 #[test]
 fn saved_counterexamples_no_longer_violate_an_invariant() {
