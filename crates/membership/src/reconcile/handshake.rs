@@ -107,6 +107,12 @@ pub fn handshake(ring: &RingState, hello: &Hello) -> HandshakeAction {
         }
         if let Some(lost) = current.filter(|current| current.lost) {
             return match check_settings(ring, lost, reported) {
+                // A restore lost this directory's registration. It must forget that incarnation, or it
+                // would be refused under the next one.
+                Ok(()) if !hello.incarnation.is_zero() => HandshakeAction::Welcome {
+                    incarnation: hello.incarnation,
+                    discard: true,
+                },
                 Ok(()) => HandshakeAction::Propose(RingCommand::Register(reported.clone())),
                 Err(rejection) => HandshakeAction::Refuse(rejection),
             };
