@@ -399,7 +399,11 @@ impl Episode {
             .iter()
             .for_each(|line| self.run_line(line));
         (0..40).for_each(|_| self.run_line("goes"));
-        ["unhold", "tick 9000", "thins"]
+        // A drained member has nothing to rebuild.
+        self.run_line("upgrades");
+        self.run_line("maintain n3 1000 accept");
+        (0..CROWDED_MOVES).for_each(|_| self.run_line("declares n3"));
+        ["maintain n3 0", "unhold", "tick 9000", "thins"]
             .iter()
             .for_each(|line| self.run_line(line));
         (0..CROWDED_MOVES)

@@ -7,6 +7,8 @@ use annulus_balance::MAX_MOVES;
 use annulus_membership::{
     HandOver, PinKind, Reports, RingCommand, RingState, State,
     balance::{Mode, Moves, Transfer},
+    balancing::Unsupported,
+    loads::Activity,
 };
 use annulus_ring::{Availability, Member, MemberState, NodeId, Slot};
 
@@ -135,7 +137,11 @@ pub fn check_proposal(
     command: &RingCommand,
     now_ms: u64,
 ) -> Result<(), String> {
-    let is_by_load = is_on(ring) && reports.loads().unsupported(ring).is_none();
+    let gave_up = matches!(
+        reports.loads().activity(),
+        Activity::Unsupported(Unsupported::Unmeasured(node)) if !traffic.is_measured(node, now_ms)
+    );
+    let is_by_load = is_on(ring) && reports.loads().unsupported(ring).is_none() && !gave_up;
     match command {
         RingCommand::Balance { .. } => {
             ensure(is_by_load, || "a round on an unsupported ring".to_owned())?;

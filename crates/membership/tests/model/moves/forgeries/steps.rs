@@ -73,7 +73,8 @@ pub const FORGERIES: &[Forgery] = &[
         };
         let over_at = one.step_since_ms + ring.config.soak_ms;
         let waits = match one.step {
-            Step::Prepared => one.target.iter().any(leaves),
+            // A single replica has no successor to hand over to before the switch.
+            Step::Prepared => one.target.iter().any(leaves) && !ring.seals_at_switch(),
             Step::Switched => !one.settle_now && world.state.ring_time_ms < over_at,
             _ => false,
         };
