@@ -9,7 +9,8 @@ use annulus_proto::{
     v1,
 };
 use annulus_ring::{
-    Checksum, ClusterId, Epoch, Generation, Lookup, Position, RingName, Slot, SnapshotError,
+    Checksum, ClusterId, Epoch, Generation, Handle, Lookup, Position, RingName, Slot,
+    SnapshotError,
     copies::{Retained, Told},
 };
 use bytes::Bytes;
@@ -278,6 +279,9 @@ impl TryFrom<v1::Directive> for Directive {
             permits,
             paused: message.paused,
             restart: message.restart,
+            dead: (message.dead.into_iter())
+                .filter_map(|handle| u16::try_from(handle).ok().map(Handle))
+                .collect(),
             tombstone_grace: message
                 .tombstone_grace_ms
                 .map(std::time::Duration::from_millis),

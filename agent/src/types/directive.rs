@@ -6,7 +6,7 @@ use std::{
 };
 
 use annulus_proto::v1;
-use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
+use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, admission::NodeView};
 
 /// A handover or failover batch that this node takes part in.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,4 +47,14 @@ pub(crate) struct Directive {
     pub tombstone_grace: Option<Duration>,
     /// The leader's judgment of this node's start and stop; `None` if it makes none.
     pub restart: Option<v1::RestartStatus>,
+    /// The members that an operator has declared dead.
+    pub dead: BTreeSet<Handle>,
+}
+
+impl Directive {
+    /// The other replicas of `slot` that are not declared dead, and so may still respond.
+    pub(crate) fn living_peers(&self, view: &NodeView, slot: Slot) -> impl Iterator<Item = Handle> {
+        let replicas = view.sets(slot).read_set().iter().copied();
+        replicas.filter(|one| Some(*one) != view.own && !self.dead.contains(one))
+    }
 }

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_agent::{Copy, RangeStore as _};
+use annulus_proto::v1;
 use annulus_ring::{SessionId, Slot, Step};
 
 use crate::{
@@ -101,6 +102,41 @@ async fn damage_on_every_replica_is_reported_across_restarts_until_it_is_cleared
     touch(ring.node("b"), "clear-damage");
     let is_clear = |one: &Reported| one.problem.is_none();
     ring.leader.until("b", "no problem", is_clear).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_owner_is_accepted_only_once_every_other_replica_is_declared_dead() {
+    let ring = filled(Ring::of_three().await).await;
+    let owner = ring.node("a");
+    lose_a_record(&owner.store, Copy::Live);
+    reports(&ring, "a", "await repair").await;
+    let view = owner.guard.view();
+    let others = &view.sets(SLOT).old[1..];
+    let accept = async || {
+        touch(owner, "accept-old-data");
+        let file = owner.dir.path().join("accept-old-data");
+        eventually("the file to be taken", || !file.exists()).await;
+    };
+    let declare_dead = |count: usize| {
+        let dead = others[..count].iter().map(|one| one.0.into()).collect();
+        let directive = v1::Directive {
+            dead,
+            ..v1::Directive::default()
+        };
+        ring.leader.direct("a", directive);
+    };
+    declare_dead(1);
+    // The second file is taken only after the first has had its effect.
+    accept().await;
+    accept().await;
+    assert!(!owner.guard.is_trusted(SLOT));
+    declare_dead(2);
+    eventually("trust", || {
+        touch(owner, "accept-old-data");
+        owner.guard.is_trusted(SLOT)
+    })
+    .await;
+    reports(&ring, "a", "may be lost").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -219,6 +219,7 @@ pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive
             may_exit: directive.may_exit,
         }),
         tombstone_grace_ms: directive.tombstone_grace_ms,
+        dead: directive.dead.iter().map(|one| one.0.into()).collect(),
         joint: directive
             .joint
             .into_iter()

@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Duration};
 use annulus_kv::{KvClient, KvClientConfig, pb::ReadMode};
 use annulus_ring::NodeId;
 use annulus_tests::{
-    cluster::{CHANGE_TIMEOUT, Cluster, Node, RingPlan},
+    cluster::{CHANGE_TIMEOUT, Cluster, Node, RingPlan, json_u64},
     files::copy_dir,
     probe::Probe,
     wait::{until, until_true},
@@ -31,9 +31,24 @@ impl Ring {
     }
 
     async fn start_with(plan: RingPlan<'_>) -> Self {
-        let mut cluster = Cluster::start(crate::BINARY).await;
+        let cluster = Cluster::start(crate::BINARY).await;
+        cluster.create_ring(plan).await;
+        Self::bootstrap(cluster).await
+    }
+
+    async fn with_two_replicas() -> Self {
+        let cluster = Cluster::start(crate::BINARY).await;
+        let line = "ring create users --rf 2 --slot-bits 5 --soak 200ms --grace 1s";
+        let _ = cluster
+            .annulus(&Vec::from_iter(line.split(' ')))
+            .await
+            .done();
+        Self::bootstrap(cluster).await
+    }
+
+    async fn bootstrap(mut cluster: Cluster) -> Self {
         let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-        cluster.bootstrap_new_ring(plan, &nodes).await;
+        cluster.bootstrap(RING, &nodes).await;
         let kv = KvClient::new(cluster.client(RING).await);
         let keys = (0..100).map(|at| Bytes::from(format!("k{at}"))).collect();
         let ring = Self { cluster, kv, keys };
@@ -77,6 +92,20 @@ impl Ring {
     async fn run(&self, line: &str) {
         let args = Vec::from_iter(line.split(' '));
         let _ = self.cluster.annulus(&args).await.done();
+    }
+
+    /// Forces the removal of a killed node once it is marked down, and returns the change's ID.
+    async fn remove(&self, name: &str) -> u64 {
+        let line = format!("node remove users {name} --dead --stopped killed --detach -o json");
+        let args = Vec::from_iter(line.split(' '));
+        until(CHANGE_TIMEOUT, "the removal to be accepted", || async {
+            let ran = self.cluster.annulus(&args).await;
+            match ran.code {
+                0 => Ok(json_u64(&ran.json()["change_id"])),
+                _ => Err(ran.stderr),
+            }
+        })
+        .await
     }
 
     async fn owns_slots(&self, name: &str, owns: bool) {
@@ -331,4 +360,47 @@ async fn an_incoming_replica_that_is_restored_during_the_soak_is_repaired() {
     ring.node("n2").process.kill().await;
     ring.put("new").await;
     ring.reads("new").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_restarts_as_the_last_replica_supplies_the_removal_of_its_peer() {
+    let mut ring = Ring::with_two_replicas().await;
+    for name in ["n1", "n2"] {
+        ring.node(name).process.kill().await;
+    }
+    ring.node("n1").process.start();
+    let change = ring.remove("n2").await;
+    ring.cluster.change_is(RING, change, "done").await;
+    ring.reads("old").await;
+    ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_owner_whose_other_replica_is_removed_resumes_once_an_operator_accepts_it() {
+    let mut ring = Ring::with_two_replicas().await;
+    // The backup lacks the slots that n1 gets back from n4.
+    ring.cluster.add_nodes(RING, &[("n4", "z1")]).await;
+    ring.cluster.run_change("join", RING, "n4").await;
+    let backup = ring.back_up("n1").await;
+    ring.cluster.run_change("drain", RING, "n4").await;
+    ring.put("new").await;
+    ring.node("n2").process.kill().await;
+    ring.owns_slots("n2", false).await;
+    ring.restore("n1", &backup).await;
+    ring.logs("n1", ALARM).await;
+    let change = ring.remove("n2").await;
+    let file = ring.node("n1").data_dir.join("agent/accept-old-data");
+    // The node may take a file before it has heard of the removal.
+    until(CHANGE_TIMEOUT, "n1 to resume its slots", || async {
+        std::fs::write(&file, "").expect("a file of the test");
+        let report = ring.cluster.annulus(&["check"]).await.stdout;
+        let is_waiting = report.contains("replica_untrusted");
+        (!is_waiting).then_some(()).ok_or(report)
+    })
+    .await;
+    ring.cluster.change_is(RING, change, "done").await;
+    ring.put("newer").await;
+    ring.reads("newer").await;
+    ring.holds_everything("n1").await;
+    ring.cluster.assert_no_panics();
 }

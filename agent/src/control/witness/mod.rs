@@ -247,7 +247,13 @@ impl<'a> Round<'a> {
         }
         let unresponsive = peers(view).filter(|peer| self.unresponsive.contains(&peer.node_id));
         let unresponsive = BTreeSet::from_iter(unresponsive.map(|peer| peer.handle));
+        let directive = self.shared.directive.borrow().clone();
         let lacks_answers = |slot: &Slot| {
+            let mut living = directive.living_peers(view, *slot);
+            if !living.any(|one| unresponsive.contains(&one)) {
+                // No more responses can come, and a forced removal needs this replica as its source.
+                return false;
+            }
             let replicas = view.sets(*slot).read_set();
             let others = replicas.iter().filter(|one| Some(**one) != view.own);
             let answers = others.filter(|one| !unresponsive.contains(one)).count();

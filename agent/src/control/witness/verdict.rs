@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use annulus_ring::Slot;
 use tracing::{error, info, warn};
 
 use crate::{
@@ -66,8 +67,8 @@ pub(super) async fn watch_store_signal(shared: &Arc<Shared>) {
 }
 
 /// Lets the replicas of a restored directory take part in failovers again if [`ACCEPT_FILE`] exists.
-/// Owned slots must still fail over, which merges what the replicas hold, unless w is 1 and so no
-/// failover can happen without the owner.
+/// Owned slots must still fail over, which merges what the replicas hold, unless no failover can happen:
+/// w is 1, or all other replicas are declared dead.
 pub(super) async fn accept_if_asked(shared: &Arc<Shared>, view: &NodeView) {
     let trust = shared.guard.trust();
     if trust.old.slots.is_empty() {
@@ -78,9 +79,21 @@ pub(super) async fn accept_if_asked(shared: &Arc<Shared>, view: &NodeView) {
     if !matches!(removed, Ok(Ok(()))) {
         return;
     }
-    let stays = shared_slots(view).filter(|slot| {
-        trust.is_old(view, *slot) && view.owns(*slot) && view.confirmations(*slot) > 1
+    let directive = shared.directive.borrow().clone();
+    let owned = shared_slots(view).filter(|slot| trust.is_old(view, *slot) && view.owns(*slot));
+    let (stays, mut missing): (Vec<Slot>, Vec<Slot>) = owned.partition(|slot| {
+        view.confirmations(*slot) > 1 && directive.living_peers(view, *slot).next().is_some()
     });
+    missing.retain(|slot| view.unheld.contains(slot));
+    if !missing.is_empty() {
+        let opened = shared.store.call(move |store| store.open_live(&missing));
+        if let Err(error) = opened.await {
+            warn!(%error, "cannot open the missing replicas; create {ACCEPT_FILE} again");
+            return;
+        }
+        // Adopting the view again begins their terms.
+        shared.found_old.notify_one();
+    }
     shared.change_old(|old| *old = SlotSet::of(view, stays));
     warn!("an operator accepted the old replicas; acknowledged writes may be lost");
 }

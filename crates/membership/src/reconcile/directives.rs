@@ -1,6 +1,8 @@
 //! Builds each agent's directive.
 
-use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
+use std::collections::BTreeSet;
+
+use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot};
 
 use crate::{
     BatchId, HandoverBatch, Reports, RingState, State,
@@ -29,6 +31,8 @@ pub struct Directive {
     pub paused: bool,
     /// The age at which an owner may collect a tombstone, in ms; `None` if it must collect none.
     pub tombstone_grace_ms: Option<u64>,
+    /// The members that a forced removal declares dead.
+    pub dead: BTreeSet<Handle>,
     /// See [`crate::NodeReport::ready`].
     pub ready: bool,
     /// See [`crate::NodeReport::may_exit`].
@@ -98,6 +102,7 @@ pub fn directive(
         && ring.repartition.is_none();
     Directive {
         tombstone_grace_ms: collects.then_some(ring.config.grace_ms),
+        dead: ring.dead_handles(),
         ready: reports.node(node).is_some_and(|report| report.ready),
         may_exit: reports.node(node).is_some_and(|report| report.may_exit),
         everyone_adopted: reports.everyone_adopted,

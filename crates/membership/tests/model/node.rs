@@ -405,6 +405,34 @@ impl Node {
         });
     }
 
+    /// An operator accepts the directory, so the missing replicas of slots whose data was given up start
+    /// empty. An owned slot must fail over instead, unless all its other replicas are declared dead.
+    /// Returns those slots.
+    pub fn accept_old_data(&mut self, ring: &RingState) -> Vec<Slot> {
+        let mut opened = Vec::new();
+        let (Some(me), Some(refills)) = (self.handle(ring), &mut self.refills) else {
+            return opened;
+        };
+        let is_dead = |one: &Handle| {
+            (ring.by_handle(*one)).is_some_and(|member| ring.is_force_removed(&member.node_id))
+        };
+        refills.retain(|slot| {
+            let sets = ring.sets(*slot);
+            let owns = sets.owner() == Some(me);
+            let is_last = sets.read_set().iter().all(|one| *one == me || is_dead(one));
+            let mut removals = ring.forced_removals();
+            let opens = removals.any(|(_, one)| one.gives_up(*slot)) && (is_last || !owns);
+            if opens {
+                let start = owns.then(|| Position::new(ring.reigns[slot.index()], 0));
+                self.live.insert(*slot, start.unwrap_or_default());
+                self.unheld.remove(slot);
+                opened.push(*slot);
+            }
+            !opens
+        });
+        opened
+    }
+
     /// Whether this directory replaced a lost one, and has yet to fetch the slot.
     pub fn awaits_refill(&self, slot: Slot) -> bool {
         (self.refills.as_ref()).is_none_or(|refills| refills.contains(&slot))

@@ -220,6 +220,13 @@ fn follows_status_advice(world: &mut World) {
         let (_, id) = wait.split_once("roll back with `annulus node abort RING ")?;
         id.trim_end_matches('`').parse().ok().map(ChangeId)
     }));
+    if waits.iter().any(|wait| wait.contains("`accept-old-data`")) {
+        let ring = ring.clone();
+        let nodes = world.nodes.values_mut();
+        for slot in nodes.flat_map(|node| node.accept_old_data(&ring)) {
+            world.acknowledged.remove(&slot);
+        }
+    }
     for change in changes {
         world.request(RingCommand::Abort { change });
     }
@@ -344,6 +351,7 @@ fn at_rest(world: &World) -> bool {
             .values()
             .all(|member| member.availability == Availability::Up)
         && !ring.members.keys().any(|id| reports.is_damped(id))
+        && !ring.members.keys().any(|id| ring.registered(id).is_some_and(|one| one.rebuilding))
         // A rollback can end before the leader notices that the restored owner is dead.
         && !ring.members.keys().any(|id| world.nodes.get(id).is_some_and(|node| !node.runs))
         && next_step(
