@@ -390,6 +390,13 @@ impl IncomingReplica {
         let is_outrun = mark.pending || self.prevented > 0;
         if base_missing || short || (verify && is_outrun) {
             let cut = Box::pin(self.shared.repair(slot, copy, mark.held)).await?;
+            if mark.held > Some(cut) {
+                // An owner commits before it replicates, so it is behind only if it has lost writes and an
+                // operator accepted that. It could never verify this replica.
+                warn!(%slot, %cut, "the owner is behind its staging replica, copying the slot again");
+                self.start_next_attempt().await?;
+                return Ok(false);
+            }
             // Sequence numbers are comparable only within one ownership term.
             let held = mark.held.filter(|held| held.reign == cut.reign);
             self.lag = cut.seq.saturating_sub(held.map_or(0, |held| held.seq));

@@ -167,6 +167,21 @@ async fn a_staging_replica_that_is_damaged_after_its_verification_is_copied_agai
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_staging_replica_that_is_ahead_of_its_owner_is_copied_again() {
+    let ring = filled(Ring::of_three().await).await;
+    ring.advance_to(1, "g", Step::Copying).await;
+    // The owner is left as if an operator had accepted its restored directory.
+    let owner = ring.node("a");
+    let term = owner.guard.view().reign(SLOT);
+    owner.store.forget_everything();
+    owner.store.open_live(&[SLOT]).unwrap();
+    owner.store.begin_reign(&[(SLOT, term)]).unwrap();
+    ring.enter(1, "g", Step::CatchingUp).await;
+    let staged = (ring.node("g").store).newest(SLOT, Copy::Staging(SessionId(1)));
+    assert_eq!(staged, live(owner, SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn digests_that_a_split_left_unknown_are_computed_and_are_no_problem() {
     let ring = filled(Ring::bootstrapped(&["a", "b"]).await).await;
     let store = &ring.node("a").store;
