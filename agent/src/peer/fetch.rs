@@ -391,6 +391,8 @@ impl Shared {
         let end = merge.run(stream, &mut Progress::Nothing).await?;
         let (cut, fork) = (end.cut, end.fork);
         if from.is_none_or(|held| held.reign < cut.reign) {
+            // A write of the old term that is still on its way to the disk would escape the check.
+            self.guard.drained(vec![slot], self.guard.view().seq).await;
             // Only a replica in the fork's term can use it. An older one checks all its records.
             let above = fork.filter(|fork| from.is_some_and(|held| held.reign == fork.reign));
             self.discard_divergent(&source, slot, copy, above).await?;

@@ -135,6 +135,30 @@ async fn a_failover_keeps_acknowledged_writes_and_discards_divergent_records() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_a_deposed_owner_stores_late_is_discarded_too() {
+    let ring = three().await;
+    let (owner, successor) = (ring.node("a"), ring.node("b"));
+    ring.nodes.write("a", SLOT, "k", Some("1")).await.unwrap();
+    let place = crate::placed(SLOT);
+    let admission = owner.guard.admit(place, stamp(owner), Intent::Write).await;
+    let admission = admission.unwrap();
+    let intent = (ring.leader).publish(|script| script.last_changes[0] = script.epoch);
+    ring.leader.adopted(&["b", "g"], intent).await;
+    ring.fence(1, "b", &["b", "g"]).await;
+    ring.take_tails(1, "b", &["g"]).await;
+    let term = Epoch(ring.take_over("b").await);
+    eventually("the new term", || owner.guard.view().reign(SLOT) == term).await;
+    // The repair of the old owner's replica has had time to run.
+    ring.await_heartbeats("a").await;
+    owner.store.assign(SLOT, "late".into(), Some("1".into()));
+    drop(admission);
+    eventually("equal replicas", || {
+        live(owner, SLOT) == live(successor, SLOT)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_seal_is_durable_and_lifted_by_a_committed_abort() {
     let ring = three().await;
     let third = ring.node("g");

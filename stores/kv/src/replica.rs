@@ -68,7 +68,8 @@ impl Node {
             reign,
             session,
         };
-        let admission: ReplicaAdmission = self.guard.admit_replica(slot, stamp).await?;
+        let admission: Arc<ReplicaAdmission> =
+            Arc::new(self.guard.admit_replica(slot, stamp).await?);
         // Check the sender after the epoch check, which may wait for a newer epoch with another owner.
         self.check_sender(sender, slot)?;
         let refuse = |cause: Cause| cause.at(admission.epoch);
@@ -82,7 +83,13 @@ impl Node {
             claim => claim,
         };
         self.store
-            .merge_durably(slot, admission.copy, records, acknowledged)
+            .merge_durably(
+                slot,
+                admission.copy,
+                records,
+                acknowledged,
+                admission.clone(),
+            )
             .await
             .map_err(|error| refuse(error.into()))?;
         if admission.copy == Copy::Live
@@ -94,9 +101,6 @@ impl Node {
         {
             repair(slot);
         }
-        // Release the admission only now, so that the node cannot acknowledge a newer epoch while this
-        // write is in progress.
-        drop(admission);
         Ok(())
     }
 

@@ -512,15 +512,24 @@ impl Store {
         self.inner.writer.submit(Work::Merge(merge), done)
     }
 
-    /// As [`Store::submit`], but waits until the records are durable.
+    /// As [`Store::submit`], but waits until the records are durable. `admission` is kept until then,
+    /// even if the caller gives up.
     pub(crate) async fn merge_durably(
         &self,
         slot: Slot,
         copy: Copy,
         records: Vec<Record>,
         acknowledged: Option<Position>,
+        admission: impl Send + 'static,
     ) -> Result<(), StoreError> {
-        wait_for_job(|done| self.submit(slot, copy, records, acknowledged, done)).await
+        wait_for_job(|done| {
+            let done = Box::new(move |result| {
+                drop(admission);
+                done(result);
+            });
+            self.submit(slot, copy, records, acknowledged, done)
+        })
+        .await
     }
 
     /// Starts an ownership term in the owner's live replica, unless it has started already.

@@ -213,14 +213,19 @@ impl Node {
         let submit = |writes: &[Arc<Write>], acknowledged| {
             let records = writes.iter().map(|write| write.record.clone()).collect();
             let (node, submitted) = (self.clone(), writes.to_vec());
-            let done = move |result: Result<(), StoreError>| match result {
-                Ok(()) => node.committed(&submitted, own),
-                Err(error) => {
-                    // The commit failed, but may still have reached the disk.
-                    let refused = Cause::Unknown(error.to_string()).at(node.epoch());
-                    submitted
-                        .iter()
-                        .for_each(|write| node.fail(write, refused.clone()));
+            // A write that fails while it is queued is still stored, so it stays in flight until then.
+            let in_flight = admission.clone();
+            let done = move |result: Result<(), StoreError>| {
+                drop(in_flight);
+                match result {
+                    Ok(()) => node.committed(&submitted, own),
+                    Err(error) => {
+                        // The commit failed, but may still have reached the disk.
+                        let refused = Cause::Unknown(error.to_string()).at(node.epoch());
+                        submitted
+                            .iter()
+                            .for_each(|write| node.fail(write, refused.clone()));
+                    }
                 }
             };
             self.store
