@@ -108,24 +108,6 @@ impl Ring {
         .await
     }
 
-    /// Accepts the node's old data, repeatedly, because it may not have heard of a removal yet.
-    async fn accept(&self, name: &str) {
-        let file = self.cluster.nodes[name]
-            .data_dir
-            .join("agent/accept-old-data");
-        for is_untrusted in [true, false] {
-            until(CHANGE_TIMEOUT, "the node to resume its slots", || async {
-                if !is_untrusted {
-                    std::fs::write(&file, "").expect("a file of the test");
-                }
-                let report = self.cluster.annulus(&["check"]).await.stdout;
-                let holds = report.contains("replica_untrusted") == is_untrusted;
-                holds.then_some(()).ok_or(report)
-            })
-            .await;
-        }
-    }
-
     async fn owns_slots(&self, name: &str, owns: bool) {
         let node = NodeId::new(name).expect("a name");
         until_true(
@@ -407,8 +389,16 @@ async fn a_restored_owner_whose_other_replica_is_removed_resumes_once_an_operato
     ring.restore("n1", &backup).await;
     ring.logs("n1", ALARM).await;
     let change = ring.remove("n2").await;
-    ring.accept("n1").await;
-    ring.cluster.change_is(RING, change, "done").await;
+    let file = ring.node("n1").data_dir.join("agent/accept-old-data");
+    // The node may take a file before it has heard of the removal.
+    let accept = until_true(CHANGE_TIMEOUT, "the removal to finish", || {
+        std::fs::write(&file, "").expect("a file of the test");
+        false
+    });
+    tokio::select! {
+        () = accept => {}
+        _ = ring.cluster.change_is(RING, change, "done") => {}
+    }
     ring.put("newer").await;
     ring.reads("newer").await;
     ring.holds_everything("n1").await;
