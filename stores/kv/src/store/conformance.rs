@@ -226,6 +226,27 @@ mod tests {
     }
 
     #[test]
+    fn a_queued_write_keeps_its_admission_after_the_caller_gives_up() {
+        let dir = scratch();
+        drop(open(FJALL, dir.path()).unwrap());
+        let (store, faults) = open_faulty(FJALL, dir.path()).unwrap();
+        store.open_live(&[Slot(0)]).unwrap();
+        let record = Record {
+            key: Bytes::from_static(b"k"),
+            version: Position::new(annulus_ring::Epoch(1), 1),
+            value: Some(Bytes::new()),
+        };
+        let (admission, released) = std::sync::mpsc::channel::<()>();
+        let hanging = faults.gate.lock().unwrap();
+        let write = store.merge_durably(Slot(0), Copy::Live, vec![record], None, admission);
+        assert!(futures::FutureExt::now_or_never(write).is_none());
+        let is_held = released.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty);
+        drop(hanging);
+        assert!(is_held && released.recv().is_err());
+        assert!(store.get(Slot(0), b"k").unwrap().is_some());
+    }
+
+    #[test]
     fn a_hanging_sync_is_reported_as_a_stall_without_client_writes() {
         let dir = scratch();
         drop(open(FJALL, dir.path()).unwrap());
