@@ -105,6 +105,20 @@ async fn damage_on_every_replica_is_reported_across_restarts_until_it_is_cleared
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_acceptance_on_an_intact_node_does_not_cover_later_damage() {
+    let ring = filled(Ring::of_three().await).await;
+    let replica = ring.node("b");
+    touch(replica, "accept-old-data");
+    let file = replica.dir.path().join("accept-old-data");
+    eventually("the file to be deleted", || !file.exists()).await;
+    for name in ["a", "b"] {
+        lose_a_record(&ring.node(name).store, Copy::Live);
+        reports(&ring, name, "await repair").await;
+    }
+    assert!(!replica.guard.is_trusted(SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_owner_is_accepted_only_once_every_other_replica_is_declared_dead() {
     let ring = filled(Ring::of_three().await).await;
     let owner = ring.node("a");

@@ -76,8 +76,9 @@ async fn advance(shared: &Arc<Shared>, durable: watch::Sender<u64>) {
     loop {
         let view = membership(shared).await;
         (shared.marks.get().peers).retain(|node, _| view.endpoint(node).is_some());
-        verdict::accept_if_asked(shared, &view).await;
         shared.faults.get().writing_since = Some(Instant::now());
+        // This too can hang on a stalled disk.
+        verdict::accept_if_asked(shared, &view).await;
         let saved = shared.save_marks().await;
         shared.faults.get().writing_since = None;
         match &saved {

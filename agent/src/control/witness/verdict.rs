@@ -71,12 +71,18 @@ pub(super) async fn watch_store_signal(shared: &Arc<Shared>) {
 /// w is 1, or all other replicas are declared dead.
 pub(super) async fn accept_if_asked(shared: &Arc<Shared>, view: &NodeView) {
     let trust = shared.guard.trust();
-    if trust.old.slots.is_empty() {
+    let is_old = !trust.old.slots.is_empty();
+    if !is_old && (trust.unasked || !trust.unproven.slots.is_empty()) {
         return;
     }
     let path = shared.config.dir.join(ACCEPT_FILE);
     let removed = simulated::blocking(move || std::fs::remove_file(path)).await;
     if !matches!(removed, Ok(Ok(()))) {
+        return;
+    }
+    if !is_old {
+        // A file that stayed would be backed up, and would accept a later loss that no operator has seen.
+        warn!("deleted {ACCEPT_FILE} without effect, because no replica is old or damaged");
         return;
     }
     let directive = shared.directive.borrow().clone();
