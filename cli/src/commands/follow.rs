@@ -108,7 +108,7 @@ pub async fn follow(
         eprintln!("{}", progress::follow_up_hint(global, ring, &[change_id]));
         return Ok(());
     }
-    progress::print_accepted(global, &message, &hints::notes(&accepted, ring));
+    progress::announce(global, &message, ring, &mut accepted);
     progress::wait(global, admin, ring, change_id).await?;
     if let Ok(view) = ring_view(admin, ring).await {
         accepted.epoch = view.epoch.0;

@@ -361,7 +361,7 @@ async fn commit(
         return Ok(());
     }
     let sentence = format!("plan {plan} is committed as {changes}");
-    progress::print_accepted(global, &sentence, &hints::notes(&accepted, ring));
+    progress::announce(global, &sentence, ring, &mut accepted);
     // Wait for each change, because they can end at different times.
     let epoch = submit::wait_for_all(global, admin, ring, &accepted.change_ids).await?;
     let leavers: Vec<String> = planned.changes.iter().filter_map(syntax::leaver).collect();

@@ -9,6 +9,7 @@ use std::{
 
 use annulus_client::{AdminClient, AdminError};
 use annulus_membership::condition::Code;
+use annulus_proto::v1::MutationResponse;
 use annulus_ring::RingName;
 use indicatif::ProgressBar;
 
@@ -17,6 +18,7 @@ use crate::{
     exit::{Failure, Result},
     input::{DEFAULT_ENDPOINTS, Global},
     output::{
+        hints,
         render::{Output, bar_style, print_notes, size},
         views::{ChangeView, RepartitionView, RingView},
     },
@@ -213,7 +215,7 @@ impl Meter {
         if ring.paused.is_some() {
             message.push_str("; the ring is paused");
         } else if let Some(sentence) = transition.waiting_for.last() {
-            message.push_str(&format!("; waiting for {sentence}"));
+            message.push_str(&format!("; {}", whole_sentence(ring, sentence)));
         }
         let copies = (transition.copied.into(), transition.copies.into());
         self.line(prefix, copies, message);
@@ -272,6 +274,15 @@ impl Drop for Meter {
     }
 }
 
+/// Restores the words "waiting for", which the view strips from the blockers that begin with them.
+fn whole_sentence(ring: &RingView, blocker: &str) -> String {
+    if ring.conditions.iter().any(|one| one.message == blocker) {
+        blocker.to_owned()
+    } else {
+        format!("waiting for {blocker}")
+    }
+}
+
 fn step_of(message: &str) -> &str {
     message.split(';').next().unwrap_or_default()
 }
@@ -282,6 +293,15 @@ pub fn print_accepted(global: &Global, sentence: &str, notes: &[String]) {
         eprintln!("{sentence}");
     }
     print_notes(notes);
+}
+
+/// Like [`print_accepted`], for a response that is printed again when its change is done. A table then
+/// omits the notes, and JSON still includes them.
+pub fn announce(global: &Global, sentence: &str, ring: &RingName, accepted: &mut MutationResponse) {
+    print_accepted(global, sentence, &hints::notes(accepted, ring));
+    if global.output == Output::Table {
+        accepted.notes.clear();
+    }
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::{
     exit::{Failure, Kind, Result},
     input::Global,
     output::{
-        hints, progress,
+        progress,
         render::{self, Render, Wide, commas},
         views::{ChangeView, RingView},
     },
@@ -351,7 +351,7 @@ impl Request<'_> {
             );
             return Ok(());
         }
-        progress::print_accepted(global, &sentence, &hints::notes(&accepted, name));
+        progress::announce(global, &sentence, name, &mut accepted);
         let epoch = wait_for_all(global, admin, name, &accepted.change_ids).await?;
         accepted.epoch = epoch.unwrap_or(accepted.epoch);
         if self.verb == "drain" {

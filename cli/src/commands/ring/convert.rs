@@ -13,7 +13,7 @@ use crate::{
         Global,
         values::{parse_nonzero_rate, token_count},
     },
-    output::{hints, progress, render::Output},
+    output::progress,
 };
 
 /// `annulus ring convert`.
@@ -83,12 +83,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs)
     if args.change.detach {
         return print_done(global, &ring, "converting", &accepted);
     }
-    let notes = hints::notes(&accepted, &ring);
-    progress::print_accepted(global, "the conversion is accepted", &notes);
+    progress::announce(global, "the conversion is accepted", &ring, &mut accepted);
     accepted.epoch = progress::wait_until_converted(admin, &ring, accepted.epoch).await?;
-    if global.output == Output::Table {
-        // `print_accepted` has printed them. JSON output still includes them.
-        accepted.notes.clear();
-    }
     print_done(global, &ring, "converted", &accepted)
 }
