@@ -33,6 +33,8 @@ pub enum AdminRequest {
     Replication(u32),
     /// Force the removal of a dead member, without accepting any data loss.
     Remove(String),
+    /// Like [`Self::Remove`], and confirm that the member's process is stopped.
+    RemoveStopped(String),
     /// Declare a dead member's directory lost, so that an empty one may replace it.
     Rebuild(String),
     /// Set how long a member may miss heartbeats before it is marked down.
@@ -56,7 +58,7 @@ impl std::fmt::Display for AdminRequest {
             Self::AbortRepartition => write!(f, "abort repartition"),
             Self::Double => write!(f, "double"),
             Self::Replication(rf) => write!(f, "replication {rf}"),
-            Self::Remove(node) => write!(f, "remove {node}"),
+            Self::Remove(node) | Self::RemoveStopped(node) => write!(f, "remove {node}"),
             Self::Rebuild(node) => write!(f, "rebuild {node}"),
             Self::DownAfter(time) => write!(f, "down after {time:?}"),
             Self::Abort(change) => write!(f, "abort {change}"),
@@ -147,6 +149,7 @@ impl Admin {
         request_id: Bytes,
     ) -> Result<v1::MutationResponse, AdminError> {
         let ring = self.ring.to_string();
+        let is_stopped = matches!(admin_request, AdminRequest::RemoveStopped(_));
         match admin_request {
             AdminRequest::Join(node) => {
                 let request = v1::JoinNodeRequest {
@@ -233,12 +236,15 @@ impl Admin {
                 };
                 self.client.set_replication(request).await
             }
-            AdminRequest::Remove(node) => {
+            AdminRequest::Remove(node) | AdminRequest::RemoveStopped(node) => {
                 let request = v1::RemoveNodeRequest {
                     request_id,
                     ring,
                     node,
-                    burial: Some(v1::Burial::default()),
+                    burial: Some(v1::Burial {
+                        stopped: is_stopped.then(|| "the test killed it".to_owned()),
+                        ..v1::Burial::default()
+                    }),
                     ..v1::RemoveNodeRequest::default()
                 };
                 self.client.remove_node(request).await

@@ -58,6 +58,7 @@ const RESTARTED_TWICE: &str = "second restart on an old directory";
 const OLD_REPLICA: &str = "old directory on a non-owner replica";
 const SLOW_PEER: &str = "old directory with a peer that answers late";
 const STILL_CATCHING_UP: &str = "survivors that are still catching up";
+const LAST_REPLICA: &str = "last replica that restarts beside a dead one";
 const PAST_THE_BOUND: &str = "fault that outlasts the allowed outage";
 /// Peers may not detect a restored backup that was taken in the node's last 3 s, so use an older one.
 const MIN_BACKUP_AGE: Duration = Duration::from_secs(4);
@@ -112,6 +113,7 @@ impl Incident {
             OLD_REPLICA,
             SLOW_PEER,
             STILL_CATCHING_UP,
+            LAST_REPLICA,
             PAST_THE_BOUND,
         ];
         ROTATION.into_iter().map(Self::kind).chain(variations)
@@ -193,6 +195,7 @@ impl Runner<'_, '_> {
         let owner = replicas[0].clone();
         match incident {
             Incident::Death => self.kill(&owner),
+            Incident::ForcedRemoval if self.random.bool() => self.remove_one_of_two()?,
             Incident::ForcedRemoval | Incident::ReplicationWhileDead => {
                 self.kill(&owner);
                 self.hold(self.down + DETECTION)?;
@@ -236,6 +239,33 @@ impl Runner<'_, '_> {
         };
         let replicas = sets.filter(|set| !set.is_empty()).min_by_key(lacks_backup);
         replicas.ok_or_else(|| "no slot has an owner".to_owned())
+    }
+
+    /// Kills both replicas of a slot at rf 2, restarts one, and removes the other. The survivor has no peer
+    /// that could confirm its directory, and the removal needs it as its source.
+    fn remove_one_of_two(&mut self) -> Result<(), String> {
+        self.world.shared.with(|state| state.stop_changes = true);
+        self.order(AdminRequest::Replication(2))?;
+        self.wait_for_rest()?;
+        let mut replicas = self.draw_replicas(Incident::ForcedRemoval)?;
+        self.random.shuffle(&mut replicas);
+        self.kill(&replicas[0]);
+        if let [_, survivor] = &replicas[..] {
+            self.note(LAST_REPLICA);
+            self.kill(survivor);
+            self.heal_from(1);
+        }
+        self.hold(self.down + DETECTION)?;
+        self.order(AdminRequest::RemoveStopped(replicas.swap_remove(0)))?;
+        self.wait_for_rest()
+    }
+
+    fn wait_for_rest(&mut self) -> Result<(), String> {
+        self.world.shared.with(|state| state.at_rest = false);
+        self.wait("come to rest", "the ring", |runner| {
+            runner.world.shared.with(|state| state.at_rest)
+        })?;
+        self.hold(Duration::ZERO)
     }
 
     fn restart_in_turn(&mut self, replicas: &[String]) -> Result<(), String> {
@@ -369,7 +399,12 @@ impl Runner<'_, '_> {
     }
 
     fn heal(&mut self) {
-        for fault in std::mem::take(&mut self.running) {
+        self.heal_from(0);
+    }
+
+    /// Ends the running faults except the first `kept`.
+    fn heal_from(&mut self, kept: usize) {
+        for fault in self.running.split_off(kept) {
             self.world.say(&format!("ENDED {fault}"));
             self.world.end(&fault, self.random);
         }

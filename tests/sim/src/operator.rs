@@ -145,7 +145,7 @@ fn operation(request: &AdminRequest) -> &'static str {
         AdminRequest::AbortRepartition => "abort repartition",
         AdminRequest::Double => "double",
         AdminRequest::Replication(_) => "replication",
-        AdminRequest::Remove(_) => "forced removal",
+        AdminRequest::Remove(_) | AdminRequest::RemoveStopped(_) => "forced removal",
         AdminRequest::Rebuild(_) => "rebuild",
         AdminRequest::DownAfter(_) => "liveness",
         AdminRequest::Abort(_) => "abort",
