@@ -88,7 +88,10 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         "NoSurvivor" | "Survivors" => {
             return format!("{review}to give up the data, retry with `--begin-empty {quoted}`");
         }
-        "NotStopped" => "stop the process, then retry with `--stopped \"who checked, and how\"`",
+        "NotStopped" => {
+            "make sure that no process runs on the node's old directory, then retry with \
+             `--stopped \"who checked, and how\"`"
+        }
         "NodeDown" => {
             return format!("to force its removal, run `annulus node remove RING {node} --dead`");
         }

@@ -183,6 +183,11 @@ fn is_running(ring: &RingView, node: &NodeView) -> bool {
         || node.linked == Some(true) && node.heard_ms_ago.is_some_and(|ms| ms.0 < suspect_ms)
 }
 
+/// Whether a member's forced removal is queued or running. Such a node is refused if it restarts.
+fn is_declared_dead(ring: &RingView, node: &NodeView) -> bool {
+    ring.condition(Code::NodeDeclaredDead, &node.node).is_some()
+}
+
 /// The ring's conditions whose code this CLI knows.
 fn conditions(ring: &RingView) -> impl Iterator<Item = (Code, &ConditionView)> {
     ring.conditions

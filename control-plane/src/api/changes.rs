@@ -17,7 +17,7 @@ pub(super) fn forced_removal(message: v1::Burial) -> ForcedRemoval {
     }
 }
 
-fn spans(slots: &[v1::SlotSpan]) -> Spans {
+pub(super) fn spans(slots: &[v1::SlotSpan]) -> Spans {
     let span = |span: &v1::SlotSpan| (Slot(span.first), Slot(span.last));
     Spans(slots.iter().map(span).collect())
 }

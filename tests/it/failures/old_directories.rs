@@ -95,8 +95,8 @@ impl Ring {
     }
 
     /// Forces the removal of a killed node once it is marked down, and returns the change's ID.
-    async fn remove(&self, name: &str) -> u64 {
-        let line = format!("node remove users {name} --dead --stopped killed --detach -o json");
+    async fn remove(&self, name: &str, confirmation: &str) -> u64 {
+        let line = format!("node remove users {name} --dead {confirmation} --detach -o json");
         let args = Vec::from_iter(line.split(' '));
         until(CHANGE_TIMEOUT, "the removal to be accepted", || async {
             let ran = self.cluster.annulus(&args).await;
@@ -369,7 +369,7 @@ async fn a_node_that_restarts_as_the_last_replica_supplies_the_removal_of_its_pe
         ring.node(name).process.kill().await;
     }
     ring.node("n1").process.start();
-    let change = ring.remove("n2").await;
+    let change = ring.remove("n2", "--stopped killed").await;
     ring.cluster.change_is(RING, change, "done").await;
     ring.reads("old").await;
     ring.cluster.assert_no_panics();
@@ -388,7 +388,27 @@ async fn a_restored_owner_whose_other_replica_is_removed_resumes_once_an_operato
     ring.owns_slots("n2", false).await;
     ring.restore("n1", &backup).await;
     ring.logs("n1", ALARM).await;
-    let change = ring.remove("n2").await;
+    let digest = until(CHANGE_TIMEOUT, "slots at risk", || async {
+        let args = ["node", "at-risk", RING, "n2", "-o", "json"];
+        let ran = ring.cluster.annulus(&args).await;
+        let lost = (ran.code == 0).then(|| ran.json()["lost"].clone());
+        let lost = lost.filter(|lost| lost["count"] != 0);
+        lost.map(|lost| lost["digest"].as_str().expect("a digest").to_owned())
+            .ok_or(ran.stderr)
+    })
+    .await;
+    // Only the leader knows that n1 is old, so try each server.
+    let args = Vec::from_iter("node remove users n2 --dead --stopped killed --detach".split(' '));
+    for server in ring.cluster.endpoints.chunks(1) {
+        let ran = ring.cluster.annulus_at(server, &args).await;
+        let _ = ran.refused(&["--lost"]);
+    }
+    let plan = Vec::from_iter("plan make users remove n2 --stopped killed".split(' '));
+    let _ = ring.cluster.annulus(&plan).await.refused(&["--lost"]);
+    let confirmation = format!("--stopped killed --lost {digest}");
+    let change = ring.remove("n2", &confirmation).await;
+    let report = ring.cluster.annulus(&["check"]).await.stdout;
+    assert!(!report.contains("down (n2)"), "{report}");
     let file = ring.node("n1").data_dir.join("agent/accept-old-data");
     // The node may take a file before it has heard of the removal.
     let accept = until_true(CHANGE_TIMEOUT, "the removal to finish", || {

@@ -6,7 +6,9 @@ use annulus_membership::condition::Code;
 use futures::{StreamExt, stream};
 use tokio::{net::TcpStream, time::timeout};
 
-use super::{conditions, current_rings, is_presumed_up, is_running, report::Check};
+use super::{
+    conditions, current_rings, is_declared_dead, is_presumed_up, is_running, report::Check,
+};
 use crate::{
     admin::survey::PROBE_LIMIT,
     output::views::{ClusterView, NodeView, RingView},
@@ -80,6 +82,7 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         *code == Code::DiskStalled && condition.node.as_ref() == Some(&node.node)
     });
     let is_awaited = ring.condition(Code::RebuildPending, &node.node).is_some();
+    let is_dead = is_declared_dead(ring, node);
     let can_rebuild = ring.can_rebuild() && node.replica_ranges > 0;
     let holds_state = ring.exclusive && node.replica_ranges > 0;
     let (name, ring) = (&node.node, Some(ring.ring.as_str()));
@@ -107,6 +110,11 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         .unwrap_or(if node.down { "down" } else { "up" });
     let (code, remedy) = match state {
         "up" => return true,
+        "down" if is_dead => (
+            "node_down",
+            "it was declared dead, so leave it stopped; `annulus status RING` shows its removal"
+                .to_owned(),
+        ),
         "suspect" => (
             "node_suspect",
             "check its process, load and network".to_owned(),

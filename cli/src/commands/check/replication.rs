@@ -3,7 +3,7 @@
 use annulus_membership::condition::Code;
 
 use super::{
-    conditions, current_rings, is_running,
+    conditions, current_rings, is_declared_dead, is_running,
     report::{
         Check,
         Status::{Critical, Warning},
@@ -73,9 +73,10 @@ fn is_away(node: &NodeView) -> bool {
         && node.replica_ranges > 0
 }
 
-/// The remedy for missing replicas. It advises a restart only for nodes that are not running.
+/// The remedy for missing replicas. It advises a restart only for nodes that are not running and can
+/// return.
 fn restore_replicas(ring: &RingView) -> String {
-    let down = || ring.nodes.iter().filter(|node| node.down);
+    let down = || (ring.nodes.iter()).filter(|node| node.down && !is_declared_dead(ring, node));
     let stopped = down().filter(|node| !is_running(ring, node));
     let stopped = Vec::from_iter(stopped.map(|node| node.node.as_str()));
     if !stopped.is_empty() {
@@ -95,6 +96,8 @@ fn restore_replicas(ring: &RingView) -> String {
             .to_owned()
     } else if conditions(ring).any(|(code, _)| code == Code::DiskFull) {
         "free up space on the nodes whose disks are full; they then resume by themselves".to_owned()
+    } else if conditions(ring).any(|(code, _)| code == Code::NodeDeclaredDead) {
+        "wait for the forced removal; `annulus status RING` shows what it waits for".to_owned()
     } else if ring.exclusive {
         "restart the services that `annulus status RING` reports as failing; a restarted one serves once its \
          old lease has expired. `annulus node remove RING NODE --dead` reassigns a node's slots without their state"
@@ -270,6 +273,23 @@ mod tests {
             let check = checked(nodes, blocked);
             assert!(format!("{check:?}").contains(advice), "{check:?}");
         }
+    }
+
+    #[test]
+    fn a_restart_is_not_advised_for_a_node_that_was_declared_dead() {
+        let dead = ConditionView {
+            code: Code::NodeDeclaredDead.as_str().to_owned(),
+            node: Some("a".to_owned()),
+            ..ConditionView::default()
+        };
+        let mut ring = RingView {
+            nodes: vec![down("a", false), down("b", false)],
+            conditions: vec![dead],
+            ..RingView::default()
+        };
+        assert!(restore_replicas(&ring).contains("that are down (b)"));
+        ring.nodes.pop();
+        assert!(restore_replicas(&ring).starts_with("wait for the forced removal"));
     }
 
     #[test]

@@ -339,6 +339,7 @@ impl RingView {
         }
         let is_unexplained = |node: &&NodeView| {
             let mut codes = [
+                Code::NodeDeclaredDead,
                 Code::NodeRefused,
                 Code::RebuildPending,
                 Code::NodeRebuilding,

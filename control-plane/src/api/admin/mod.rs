@@ -54,8 +54,8 @@ pub(crate) struct Admin {
 type Decoded = Result<RingCommand, ApiError>;
 
 impl Admin {
-    /// Validates the request ID and the ring name, and proposes `command` if it fits on the disks and
-    /// deletes no foreign keys. `accept` allows the deletion.
+    /// Validates the request ID and the ring name, and proposes `command` if it fits on the disks, confirms
+    /// its risks and deletes no foreign keys. `accept` allows the deletion.
     async fn change(
         &self,
         call: &Call,
@@ -69,6 +69,7 @@ impl Admin {
         if !accept {
             foreign_keys::check(self, call, request_id, &ring, &command).await?;
         }
+        risk::check(self, call, request_id, &ring, &command).await?;
         space::check(self, call, request_id, &ring, &command).await?;
         self.propose(call, request_id, ring, command).await
     }

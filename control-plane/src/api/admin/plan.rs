@@ -58,7 +58,10 @@ pub(super) async fn make(
     };
     let name = ring.clone();
     match run_blocking(move || plan_command(&name, &base, &planned)).await? {
-        Ok(command) => admin.propose(call, request_id, ring, command).await,
+        Ok(command) => {
+            super::risk::check(admin, call, request_id, &ring, &command).await?;
+            admin.propose(call, request_id, ring, command).await
+        }
         Err(rejection) => Err(super::risk::unless_held(admin, call, &ring, rejection.into()).await),
     }
 }
@@ -75,6 +78,7 @@ pub(super) async fn commit(
     if !request.accept {
         super::foreign_keys::check(admin, call, request_id, &ring, &command).await?;
     }
+    super::risk::check(admin, call, request_id, &ring, &command).await?;
     if !request.ignore_space {
         super::space::check(admin, call, request_id, &ring, &command).await?;
     }

@@ -1,13 +1,16 @@
 //! The slots that a forced removal puts at risk, and the running nodes that still hold them.
 
-use annulus_membership::{Rejection, condition::running_but_down};
+use annulus_membership::{
+    Change, Command, Rejection, Request, RequestId, RingCommand, Spans, State,
+    at_risk_from_old_replicas, condition::running_but_down,
+};
 use annulus_proto::{convert, grpc, v1};
-use annulus_ring::RingName;
+use annulus_ring::{NodeId, RingName};
 
 use super::{Admin, unknown_ring};
 use crate::api::{
     changes,
-    forwarding::{Call, Place, forward},
+    forwarding::{Access, Call, Place, admin_of, await_leader, forward},
     status::ApiError,
 };
 
@@ -30,12 +33,22 @@ pub(super) async fn slots_at_risk(
             answer => return answer,
         }
     }
+    assess(admin, &name, &node)
+}
+
+/// The risk according to this server's state and reports.
+fn assess(admin: &Admin, name: &RingName, node: &NodeId) -> Result<v1::SlotsAtRisk, ApiError> {
+    let context = &admin.context;
     let now_ms = context.clock.now_ms();
     context.read_state(|state| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        let (lost, empty) = annulus_membership::slots_at_risk(ring, &node)?;
-        let running = context.streams.with_reports(&name, |reports| {
-            running_but_down(ring, reports, lost.slots().chain(empty.slots()), now_ms)
+        let ring = state.rings.get(name).ok_or_else(|| unknown_ring(name))?;
+        let (lost, empty) = annulus_membership::slots_at_risk(ring, node)?;
+        let (lost, running) = context.streams.with_reports(name, |reports| {
+            let old = at_risk_from_old_replicas(ring, reports, &ring.members[node]);
+            let lost = Spans::of(lost.slots().chain(old));
+            let running =
+                running_but_down(ring, reports, lost.slots().chain(empty.slots()), now_ms);
+            (lost, running)
         });
         Ok(v1::SlotsAtRisk {
             lost: changes::span_messages(&lost),
@@ -45,6 +58,124 @@ pub(super) async fn slots_at_risk(
             running: running.iter().map(ToString::to_string).collect(),
         })
     })
+}
+
+/// Fails if `command` forces a removal without confirming the slots that old replicas put at risk. Only the
+/// leader's reports show those, so the state machine cannot check them.
+pub(super) async fn check(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+) -> Result<(), ApiError> {
+    let may_remove = match command {
+        RingCommand::Change { change, .. } => change.forced_removal().is_some(),
+        RingCommand::StorePlan { changes, .. } => {
+            changes.iter().any(|one| one.forced_removal().is_some())
+        }
+        command => matches!(command, RingCommand::CommitPlan { .. }),
+    };
+    if !may_remove {
+        return Ok(());
+    }
+    let context = &admin.context;
+    // A follower may lack the plan, or the answer to an earlier try.
+    call.linearize(context).await?;
+    let changes = context.read_state(|state| changes_of(state, name, command));
+    for (node, removal) in changes.iter().filter_map(Change::forced_removal) {
+        let recorded = context.read_state(|state| {
+            let ring = state.rings.get(name)?;
+            annulus_membership::slots_at_risk(ring, node).ok()
+        });
+        // The proposal gives the reason why the node cannot be removed.
+        let Some((recorded, _)) = recorded else {
+            continue;
+        };
+        let slots = lost_slots(admin, call, name, node).await?;
+        if slots == recorded || slots.slots().all(|slot| removal.gives_up(slot)) {
+            continue;
+        }
+        if context.read_state(|state| needs_only_confirmation(state, request_id, name, command)) {
+            let (node, ranges) = (node.clone(), slots.count());
+            let rejection = Rejection::MayLose {
+                node,
+                ranges,
+                slots,
+            };
+            return Err(unless_held(admin, call, name, rejection.into()).await);
+        }
+    }
+    Ok(())
+}
+
+fn changes_of(state: &State, name: &RingName, command: &RingCommand) -> Vec<Change> {
+    match command {
+        RingCommand::Change { change, .. } => vec![change.clone()],
+        RingCommand::StorePlan { changes, .. } => changes.clone(),
+        RingCommand::CommitPlan { plan } => {
+            let plan = state.rings.get(name).and_then(|ring| ring.plans.get(plan));
+            plan.map(|plan| plan.changes.clone()).unwrap_or_default()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Whether the request is new, and the state machine would accept it or ask for a confirmation. Otherwise
+/// the proposal gives the better response.
+fn needs_only_confirmation(
+    state: &State,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+) -> bool {
+    let request = Request {
+        request_id: None,
+        command: Command::Ring {
+            ring: name.clone(),
+            command: command.clone(),
+        },
+    };
+    state.answer(request_id).is_none()
+        && matches!(
+            state.check(&request),
+            Ok(_) | Err(Rejection::MayLose { .. } | Rejection::NotStopped { .. })
+        )
+}
+
+/// The slots that may lose acknowledged writes, as the leader knows them.
+async fn lost_slots(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+    node: &NodeId,
+) -> Result<Spans, ApiError> {
+    let standing = admin.context.node.standing();
+    let risk = match standing.leader.as_ref().filter(|_| !standing.is_leader()) {
+        None => assess(admin, name, node),
+        Some(leader) => {
+            let request = v1::SlotsAtRiskRequest {
+                ring: name.to_string(),
+                node: node.to_string(),
+            };
+            // Ask as this server, because a caller that may make the change need not be allowed to read.
+            let mut client = admin_of(&admin.context, &leader.endpoint)?;
+            await_leader(
+                call,
+                leader,
+                Access::Read,
+                client.get_slots_at_risk(request),
+            )
+            .await
+        }
+    };
+    match risk {
+        Ok(risk) => Ok(changes::spans(&risk.lost)),
+        // A leader that is too old gets no reports of old replicas, and one that refuses will refuse the
+        // proposal too.
+        Err(ApiError::LeaderTooOld(_) | ApiError::Passed(_)) => Ok(Spans::default()),
+        Err(error) => Err(error),
+    }
 }
 
 /// If `error` asks the operator to accept data loss while a running node still holds that data, returns

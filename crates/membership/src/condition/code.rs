@@ -55,6 +55,7 @@ codes! {
     Batches = "batches", "More batches are running than are listed.";
     Handover = "handover", "A handover batch is running.";
     Failover = "failover", "A failover batch is running.";
+    NodeDeclaredDead = "node_declared_dead", "A member's forced removal is queued or running, so it cannot reconnect.";
     SafetyWindow = "safety_window", "A node that was declared dead may still serve.";
     SlotsAbandoned = "slots_abandoned", "Slots without a live replica wait to be recreated empty.";
     ChainBlocked = "chain_blocked", "The next transition of a chain waits for a node.";

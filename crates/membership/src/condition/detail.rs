@@ -89,6 +89,7 @@ pub(super) enum Detail {
         batch: BatchId,
         successor: NodeId,
     },
+    NodeDeclaredDead,
     SafetyWindow {
         left_ms: u64,
     },
@@ -130,6 +131,11 @@ pub(super) enum Detail {
         heard: Heartbeat,
         stopped: bool,
         change: Option<ChangeId>,
+    },
+    /// The condition's node is the owner, and was declared dead.
+    AwaitingRemoval {
+        /// The slots' other replicas that are down and were not declared dead.
+        stopped: Vec<NodeId>,
     },
     AwaitingHandover {
         successor: NodeId,
@@ -210,6 +216,7 @@ impl Detail {
             Self::Batches { .. } => Code::Batches,
             Self::Handover { .. } => Code::Handover,
             Self::Failover { .. } => Code::Failover,
+            Self::NodeDeclaredDead => Code::NodeDeclaredDead,
             Self::SafetyWindow { .. } => Code::SafetyWindow,
             Self::SlotsAbandoned { .. } => Code::SlotsAbandoned,
             Self::ChainBlocked { .. } => Code::ChainBlocked,
@@ -217,7 +224,8 @@ impl Detail {
             Self::AwaitingProbe { .. } => Code::AwaitingProbe,
             Self::AwaitingReconnect { .. }
             | Self::AwaitingEvidence { .. }
-            | Self::AwaitingConnection { .. } => Code::AwaitingNode,
+            | Self::AwaitingConnection { .. }
+            | Self::AwaitingRemoval { .. } => Code::AwaitingNode,
             Self::AwaitingSpace { .. } => Code::AwaitingSpace,
             Self::AwaitingHandover { .. } => Code::AwaitingHandover,
             Self::JointBlocked { .. } => Code::JointBlocked,

@@ -130,10 +130,12 @@ pub fn conditions(
 }
 
 /// One sentence for each condition, with the command that would help. A recoverable outage is
-/// left out, because the failover batch that ends it has its own sentence.
+/// left out, because the failover batch that ends it has its own sentence. So is the fact that a node was
+/// declared dead, which delays nothing.
 #[must_use]
 pub fn sentences(conditions: &[Condition]) -> Vec<String> {
-    let shown = conditions.iter().filter(|one| !one.is_recoverable());
+    let is_shown = |one: &&Condition| !one.is_recoverable() && one.code() != Code::NodeDeclaredDead;
+    let shown = conditions.iter().filter(is_shown);
     shown.map(ToString::to_string).collect()
 }
 
@@ -188,6 +190,11 @@ impl Observed<'_> {
         self.ring.is_down(node)
             && !self.is_running(node)
             && self.reports.recovering_ms(node, self.now_ms).is_none()
+    }
+
+    /// Whether a member is stopped and could return. A member that was declared dead would be refused.
+    fn can_restart(self, node: &NodeId) -> bool {
+        self.is_stopped(node) && !self.ring.is_force_removed(node)
     }
 
     fn liveness(self, node: &NodeId) -> Option<LivenessState> {

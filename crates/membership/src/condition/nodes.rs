@@ -6,11 +6,13 @@ use super::{Condition, Detail, Observed, Since};
 use crate::{LivenessState, OutageCause, outages, removal, steps::current};
 
 impl Observed<'_> {
-    /// A member's rebuild and its refused handshake. Neither needs a report from the node.
+    /// A member's forced removal, rebuild and refused handshake. None needs a report from the node.
     pub(super) fn directory(self, node: &NodeId, found: &mut Vec<Condition>) {
         let (ring, is_connected) = (self.ring, self.is_connected(node));
         match ring.registered(node) {
-            _ if ring.is_force_removed(node) => {}
+            _ if ring.is_force_removed(node) => {
+                found.push(Condition::at(node, Detail::NodeDeclaredDead));
+            }
             Some(one) if one.lost && !is_connected => {
                 found.push(Condition::at(node, Detail::RebuildPending));
             }
@@ -92,7 +94,7 @@ impl Observed<'_> {
         for outage in outages(self.ring, self.reports, self.now_ms) {
             let replicas = self.replicas(outage.slots.iter().copied());
             let mut stopped = replicas.clone();
-            stopped.retain(|node| self.is_stopped(node) && !self.ring.is_force_removed(node));
+            stopped.retain(|node| self.can_restart(node));
             let mut old = replicas.clone();
             old.retain(|node| {
                 current(self.ring, self.reports, node).is_some_and(|report| {
@@ -129,7 +131,7 @@ impl Observed<'_> {
     pub(super) fn drained(self, found: &mut Vec<Condition>) {
         let ring = self.ring;
         for node in ring.members.keys() {
-            if removal::drained(ring, node).is_some() && self.is_stopped(node) {
+            if removal::drained(ring, node).is_some() && self.can_restart(node) {
                 let copies = ring.retained.iter().filter(|copies| copies.node == *node);
                 found.push(
                     Condition::at(node, Detail::DrainedNodeDown)

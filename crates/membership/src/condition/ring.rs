@@ -36,6 +36,7 @@ impl Observed<'_> {
         if ring.chain.is_some()
             && ring.transition.is_none()
             && let Some(node) = chain::blocker(ring)
+            && !ring.is_force_removed(node)
         {
             let stopped = !self.is_running(node);
             let blocked = Condition::at(node, Detail::ChainBlocked { stopped });

@@ -9,6 +9,9 @@ use crate::{
     CONVERSION_BUDGET_MS, ChangeId, OutageCause, evidence::Proof, plan::space::Size, steps::Missing,
 };
 
+const REMOVE_THE_LOST: &str =
+    "run `annulus node remove RING NODE --dead --detach` for each node that is permanently lost";
+
 impl Display for Condition {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let node = self.node.as_ref().map_or("", NodeId::as_str);
@@ -149,6 +152,9 @@ impl Display for Condition {
                 "failover batch {batch}: {successor} is taking over {slots} slot(s) from {node}, \
                  which cannot serve them"
             ),
+            Detail::NodeDeclaredDead => {
+                write!(f, "{node} was declared dead, and is refused if it restarts")
+            }
             Detail::SafetyWindow { left_ms } => write!(
                 f,
                 "{node} was declared dead, but may serve until its safety window expires in at most \
@@ -199,13 +205,26 @@ impl Display for Condition {
                  when space is freed, or run {}",
                 abort(*change)
             ),
-            Detail::AwaitingConnection { owner, successor, heard, stopped, change } => write!(
-                f,
-                "waiting for {node} to connect ({heard}) so that {owner} can hand over {slots} \
-                 slot(s) to {successor}; {} its agent, or run {}",
-                if *stopped { "restart" } else { "check" },
-                abort(*change)
-            ),
+            Detail::AwaitingConnection { owner, successor, heard, stopped, change } => {
+                write!(
+                    f,
+                    "waiting for {node} to connect ({heard}) so that {owner} can hand over {slots} \
+                     slot(s) to {successor}; {} its agent, or run {}",
+                    if *stopped { "restart" } else { "check" },
+                    abort(*change)
+                )?;
+                if *stopped {
+                    write!(f, "; if it is permanently lost, run {remove}")?;
+                }
+                Ok(())
+            }
+            Detail::AwaitingRemoval { stopped } => {
+                write!(f, "waiting for {slots} slot(s) to fail over from {node}, which was declared dead")?;
+                if !stopped.is_empty() {
+                    write!(f, "; restart {}, or {REMOVE_THE_LOST}", join(stopped, " or "))?;
+                }
+                Ok(())
+            }
             Detail::AwaitingHandover { successor, delay } => {
                 write!(f, "waiting for {node} to hand over {slots} slot(s) to {successor}")?;
                 match delay {
@@ -302,9 +321,15 @@ fn outage(
         write!(
             f,
             "; the old replicas on {} cannot be repaired without an owner. Start each node on the \
-             newest directory that you have, then create the file `accept-old-data` in its agent \
-             directory (DATA_DIR/agent for kv); writes that no replica holds are lost",
+             newest directory that you have, ",
             join(old, ", ")
+        )?;
+        if !stopped.is_empty() {
+            write!(f, "{REMOVE_THE_LOST}, ")?;
+        }
+        f.write_str(
+            "then create the file `accept-old-data` in the agent directory of each old replica \
+             (DATA_DIR/agent for kv); writes that no replica holds are lost",
         )?;
     }
     Ok(())

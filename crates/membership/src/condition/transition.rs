@@ -44,7 +44,7 @@ impl Observed<'_> {
         if transition.step >= Step::Verified
             && let Some((node, slots)) = joint_blocker(ring, reports, self.now_ms)
         {
-            let stopped = self.is_stopped(&node);
+            let stopped = self.can_restart(&node);
             let blocked = Condition::at(&node, Detail::JointBlocked { stopped });
             found.push(
                 blocked
@@ -121,8 +121,15 @@ impl Observed<'_> {
     fn outgoing_owners(self, transition: &TransitionState, found: &mut Vec<Condition>) {
         let ring = self.ring;
         let mut pairs: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
+        let dead = ring.dead_handles();
         for (slot, successor) in required_handovers(ring, transition) {
             let owner = ring.slots.list(slot)[0];
+            // The slots of a dead owner fail over, and not necessarily to their planned successors.
+            let successor = if dead.contains(&owner) {
+                owner
+            } else {
+                successor
+            };
             pairs.entry((owner, successor)).or_default().push(slot);
         }
         let name = |handle| ring.by_handle(handle).map(|member| &member.node_id);
@@ -139,12 +146,18 @@ impl Observed<'_> {
                     let successor = successor.clone();
                     Condition::at(owner, Detail::AwaitingHandover { successor, delay })
                 }
+                Some(dead) if dead == owner && ring.is_force_removed(dead) => {
+                    let mut stopped = self.replicas(slots.iter().copied());
+                    stopped.retain(|node| self.can_restart(node));
+                    let condition = Condition::at(dead, Detail::AwaitingRemoval { stopped });
+                    condition.with_since(self.unresponsive_since(dead))
+                }
                 Some(absent) => {
                     let detail = Detail::AwaitingConnection {
                         owner: owner.clone(),
                         successor: successor.clone(),
                         heard: self.heard(absent),
-                        stopped: self.is_stopped(absent),
+                        stopped: self.can_restart(absent),
                         change: transition.changes.first().copied(),
                     };
                     Condition::at(absent, detail).with_since(self.unresponsive_since(absent))

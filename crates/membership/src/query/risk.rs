@@ -1,8 +1,8 @@
 //! Risks that an operator must confirm before a command is proposed.
 
-use annulus_ring::{Availability, NodeId, Step};
+use annulus_ring::{Availability, Handle, Member, NodeId, Slot, Step};
 
-use crate::{ChangeId, ChangePhase, Rejection, RingState, Spans, removal};
+use crate::{ChangeId, ChangePhase, Rejection, Reports, RingState, Spans, removal, steps::current};
 
 /// What a forced removal of `node` puts at risk: the slots that may lose acknowledged writes, and
 /// the slots without a live replica. Both are empty for a cache ring. O(slots x rf).
@@ -17,6 +17,35 @@ pub fn slots_at_risk(ring: &RingState, node: &NodeId) -> Result<(Spans, Spans), 
     }
     let at_risk = removal::AtRisk::about(ring, member);
     Ok((Spans::of(at_risk.too_few), Spans::of(at_risk.nobody)))
+}
+
+/// The slots of `dead` that may lose acknowledged writes because running replicas report old or missing
+/// data, and no owner can repair them. The state machine counts those replicas as intact, so the leader
+/// checks this before it proposes a forced removal. O(slots x rf).
+#[must_use]
+pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Member) -> Vec<Slot> {
+    let old = Vec::from_iter(ring.members.values().filter_map(|member| {
+        let report = current(ring, reports, &member.node_id)?;
+        let counts = ring.is_intact(member.handle) && !report.untrusted.is_empty();
+        counts.then_some((member.handle, &report.untrusted))
+    }));
+    if old.is_empty() || ring.config.is_cache() {
+        return Vec::new();
+    }
+    let w = ring.replication().w;
+    let is_at_risk = |slot: &Slot| {
+        let list = ring.slots.list(*slot);
+        let is_old = |handle: &Handle| {
+            (old.iter()).any(|(other, slots)| other == handle && slots.contains(slot))
+        };
+        let is_current = |handle: &Handle| ring.is_intact(*handle) && !is_old(handle);
+        list.contains(&dead.handle)
+            && list.iter().any(is_old)
+            // An owner stores every write before it replicates it.
+            && !is_current(&list[0])
+            && list.iter().filter(|one| is_current(one)).count() < removal::quorum(ring, w, *slot)
+    };
+    ring.slots.slots().filter(is_at_risk).collect()
 }
 
 /// Checks that aborting `change` gives no replicas back to a node that is down or `unresponsive`.

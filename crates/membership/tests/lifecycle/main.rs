@@ -17,6 +17,7 @@ mod expiry;
 mod failover;
 mod failures;
 mod fleet;
+mod forced_removals;
 mod layouts;
 mod plans;
 mod problems;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use annulus_ring::{Availability, Member, Zone};
 
 use crate::{
-    Change, ChangeRecord, ForcedRemoval, Reports, RingCommand, RingState, decide,
+    Change, ChangeRecord, ForcedRemoval, Reports, RingCommand, RingState,
+    at_risk_from_old_replicas, decide,
     plan::space::{Disks, Shortage},
 };
 
@@ -21,6 +22,9 @@ const RECONNECT_MS: u64 = 30_000;
 /// The removal of the member that has been down longest, if its delay has passed and the removal is safe.
 pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let member = overdue(ring, reports, now_ms)?;
+    if !at_risk_from_old_replicas(ring, reports, member).is_empty() {
+        return None;
+    }
     let change = Change::Remove {
         node: member.node_id.clone(),
         // Confirm no risks, so a removal that could lose data is left to an operator.
