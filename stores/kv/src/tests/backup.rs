@@ -83,7 +83,11 @@ async fn an_export_has_each_unchanged_key_once_despite_writes_a_handover_and_a_r
     let client = cluster.client().await;
     let mut data = fill(&cluster, &client).await;
     client.delete(b"small7").await.unwrap();
-    data.remove(&b"small7"[..]);
+    let deleted = data.remove(&b"small7"[..]).unwrap();
+    until("n1 has the tombstone", || {
+        !cluster.has(1, b"small7", &deleted)
+    })
+    .await;
     let changed = cluster.key_of(&[1, 2, 0], 0);
     client.put(&changed, "old").await.unwrap();
     let (exported, file) = export_around(&client, async {

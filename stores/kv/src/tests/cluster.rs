@@ -338,6 +338,13 @@ impl Cluster {
         record
             .is_ok_and(|record| record.is_some_and(|record| record.value.as_deref() == Some(value)))
     }
+
+    /// Waits until n0, n1 and n2 have this value. A write is acknowledged once two of them do, and
+    /// [`Self::hand_over`] does not bring the new owner up to date.
+    pub async fn until_all_have(&self, key: &[u8], value: &[u8]) {
+        let replicated = || (0..3).all(|handle| self.has(handle, key, value));
+        until("all replicas have the value", replicated).await;
+    }
 }
 
 fn node_id(handle: u16) -> NodeId {

@@ -16,6 +16,7 @@ async fn sealed_replicas_stop_an_old_owner_from_acknowledging_without_a_safety_w
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
     client.put(&key, "old").await.unwrap();
+    cluster.until_all_have(&key, b"old").await;
     // A failover begins: n1 and n2 seal the ownership term, and n0 is unaware of it.
     cluster.next_epoch(&[slot], false);
     for node in 1..3 {

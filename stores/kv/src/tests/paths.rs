@@ -173,10 +173,7 @@ async fn without_a_quorum_nothing_is_acknowledged_and_the_outcome_is_unknown() {
     let hasty = cluster.client_with(Duration::from_millis(300)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     patient.put(&key, "old").await.unwrap();
-    until("all have the old value", || {
-        (0..3).all(|node| cluster.has(node, &key, b"old"))
-    })
-    .await;
+    cluster.until_all_have(&key, b"old").await;
     cluster.kill(1).await;
     cluster.kill(2).await;
     let unknown = hasty.put(&key, "new").await.unwrap_err();
@@ -270,10 +267,7 @@ async fn up_to_date_replicas_need_no_disk_sync_after_a_handover() {
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
     client.put(&key, "v").await.unwrap();
-    until("all hold it", || {
-        (0..3).all(|node| cluster.has(node, &key, b"v"))
-    })
-    .await;
+    cluster.until_all_have(&key, b"v").await;
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
     for node in 0..3 {
@@ -503,19 +497,13 @@ async fn a_stale_client_is_served_by_the_owner_and_forwarded_by_others() {
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
     stale.put(&key, "one").await.unwrap();
-    until("all have it", || {
-        (0..3).all(|node| cluster.has(node, &key, b"one"))
-    })
-    .await;
+    cluster.until_all_have(&key, b"one").await;
     // The next epoch does not change this slot, so the owner still serves the stale client.
     cluster.next_epoch(&[], false);
     (0..3).for_each(|node| cluster.adopt(node));
     let written = stale.put(&key, "two").await.unwrap();
     assert_eq!(written.epoch, Epoch(2), "the answer says the node's epoch");
-    until("all have it", || {
-        (0..3).all(|node| cluster.has(node, &key, b"two"))
-    })
-    .await;
+    cluster.until_all_have(&key, b"two").await;
     // The following epoch hands the slot to n1. The client does not get it, so n0 forwards the write.
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
@@ -694,10 +682,7 @@ async fn a_deposed_owner_acknowledges_nothing() {
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
     client.put(&key, "old").await.unwrap();
-    until("all have it", || {
-        (0..3).all(|node| cluster.has(node, &key, b"old"))
-    })
-    .await;
+    cluster.until_all_have(&key, b"old").await;
     // n1 and n2 know the new ownership term. n0 does not, and the client still sends to n0.
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
