@@ -110,9 +110,21 @@ impl Call {
     /// Waits until this server has applied every entry committed before now. Returns the read index.
     pub(crate) async fn linearize(&self, context: &Context) -> Result<u64, ApiError> {
         match context.node.linearize(self.leader_timeout()).await {
-            Ok(index) => Ok(index),
+            Ok(index) => {
+                self.await_cluster_id(context).await;
+                Ok(index)
+            }
             Err(error) => Err(explain(context, error.into()).await),
         }
+    }
+
+    /// Waits for a new cluster's ID, which is committed shortly after the first election. If initialization
+    /// was interrupted, the call continues after [`Self::leader_timeout`] and finds no ID.
+    async fn await_cluster_id(&self, context: &Context) {
+        let mut applied = context.node.applied();
+        let committed =
+            async { while !context.node.has_cluster_id() && applied.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(self.leader_timeout(), committed).await;
     }
 
     /// Finds the leader. If that is this server, confirms its leadership with a majority.
@@ -132,7 +144,10 @@ impl Call {
                 match context.node.linearize(left).await {
                     // `linearize` also succeeds on a follower, so check that this server is still the
                     // leader.
-                    Ok(_) if context.node.standing().is_leader() => return Ok(Place::Here),
+                    Ok(_) if context.node.standing().is_leader() => {
+                        self.await_cluster_id(context).await;
+                        return Ok(Place::Here);
+                    }
                     Ok(_) => continue,
                     Err(error) => return Err(explain(context, error.into()).await),
                 }

@@ -14,11 +14,7 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Initializes the cluster if this server has the lowest ID in `servers`, retrying until a cluster
 /// exists.
 pub(crate) async fn run(node: &Node, servers: &BTreeMap<u64, String>) {
-    let Some(&first) = servers
-        .keys()
-        .next()
-        .filter(|_| !init::has_cluster_id(node))
-    else {
+    let Some(&first) = servers.keys().next().filter(|_| !node.has_cluster_id()) else {
         return;
     };
     // Only the first server initializes. Two servers would choose different cluster IDs.
@@ -27,10 +23,10 @@ pub(crate) async fn run(node: &Node, servers: &BTreeMap<u64, String>) {
         return;
     }
     let mut logged = String::new();
-    while !init::has_cluster_id(node) {
+    while !node.has_cluster_id() {
         match attempt(node, servers).await {
             Ok(cluster_id) => tracing::info!(%cluster_id, "cluster initialized"),
-            Err(reason) if reason != logged && !init::has_cluster_id(node) => {
+            Err(reason) if reason != logged && !node.has_cluster_id() => {
                 tracing::warn!(reason, "not initializing a cluster");
                 logged = reason;
             }

@@ -25,7 +25,7 @@ pub(super) async fn init(
     let until = Instant::now() + deadline;
     check(node.server_id(), &servers)?;
     // Repeating the call on an existing cluster must not raise its feature level.
-    let level = if has_cluster_id(node) {
+    let level = if node.has_cluster_id() {
         FeatureLevel::FIRST
     } else {
         initial_level(node, &servers, level).await?
@@ -81,10 +81,6 @@ pub(super) fn check_unclaimed(id: u64, report: &v1::InspectResponse) -> Result<(
     }
 }
 
-pub(super) fn has_cluster_id(node: &Node) -> bool {
-    node.shared().read(|state, _| state.cluster_id.is_some())
-}
-
 /// The requested feature level, or by default the highest that every server supports.
 async fn initial_level(
     node: &Node,
@@ -117,7 +113,7 @@ async fn initial_level(
 async fn set_level(node: &Node, level: FeatureLevel, until: Instant) -> Result<(), InitError> {
     let left = || until.saturating_duration_since(Instant::now());
     node.linearize(left()).await.map_err(unknown)?;
-    if level > node.shared().level() && !has_cluster_id(node) {
+    if level > node.shared().level() && !node.has_cluster_id() {
         let request = Request {
             request_id: Some(RequestId(runtime::generator().random())),
             command: Command::RaiseLevel { level },

@@ -221,6 +221,11 @@ impl Node {
         applied.or_else(|| self.log().cluster().get())
     }
 
+    /// Whether this server has applied the cluster ID, which is the last step of initialization.
+    pub(crate) fn has_cluster_id(&self) -> bool {
+        self.shared().read(|state, _| state.cluster_id.is_some())
+    }
+
     /// This server's Raft timers.
     #[must_use]
     pub fn timing(&self) -> Timing {

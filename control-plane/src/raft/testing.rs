@@ -270,6 +270,16 @@ pub async fn enlist(node: &Node, cluster: ClusterId) -> Result<(), String> {
     node.enlist(cluster, None).await
 }
 
+/// Makes these enlisted servers the voters of a new cluster, and leaves out the rest of initialization.
+///
+/// # Errors
+/// This server is already a member of a cluster.
+pub async fn initialize_voters(node: &Node, servers: &BTreeMap<u64, String>) -> Result<(), String> {
+    let voters = servers.iter().map(|(id, at)| (*id, BasicNode::new(at)));
+    let initialized = node.raft().initialize(BTreeMap::from_iter(voters)).await;
+    initialized.map_err(|error| error.to_string())
+}
+
 /// On the leader, adds a learner and waits until it has caught up. It remains a learner until a call of
 /// [`change_voters`] lists it.
 ///

@@ -35,6 +35,12 @@ async fn track(context: &Context, health: &Health) {
             Some(_) => Err("this server's state has diverged"),
             None => progress.readiness(applied.index),
         };
+        let readiness = match readiness {
+            Ok(()) if !node.has_cluster_id() => {
+                Err("the cluster's initialization has not finished")
+            }
+            other => other,
+        };
         if readiness.is_ok() && !was_ready {
             // The publisher's task may lag behind the state, and subscribing publishes the newest epoch.
             for ring in applied.epochs.keys() {

@@ -17,6 +17,7 @@ mod divergence;
 mod earlier;
 mod foreign_keys;
 mod health;
+mod initialization;
 mod largest_ring;
 mod lineage;
 mod monitoring;

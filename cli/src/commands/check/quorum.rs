@@ -53,6 +53,12 @@ pub fn with_mixed_clusters(mut check: Check, mixed: Option<String>, ambiguous: b
 
 pub fn check(cluster: &ClusterView) -> Check {
     let mut check = Check::new(NAME, "");
+    if cluster.cluster_id.is_empty() {
+        let message =
+            "the servers have a leader, but the cluster's initialization has not finished";
+        let remedy = "run `annulus cluster init` again, with the same servers";
+        check.add(Critical, "not_initialized", None, message, remedy);
+    }
     let mut healthy = 0;
     for server in &cluster.servers {
         let name = format!("server {} at {}", server.id, server.endpoint);
@@ -145,7 +151,7 @@ pub(super) mod tests {
         let check = check(&ClusterView {
             servers,
             last_log_index: 5_000.into(),
-            ..ClusterView::default()
+            ..voters(0)
         });
         assert_eq!(check.codes(), ["server_lagging", "server_diverged"]);
         assert_eq!(check.summary, "3 of 5 voters healthy; 0 more may fail");
@@ -157,9 +163,18 @@ pub(super) mod tests {
             ..ServerView::default()
         };
         ClusterView {
+            cluster_id: "7".repeat(32),
             servers: vec![voter; count],
             ..ClusterView::default()
         }
+    }
+
+    #[test]
+    fn a_cluster_with_a_leader_but_no_id_is_not_initialized() {
+        let mut cluster = voters(3);
+        assert!(check(&cluster).codes().is_empty());
+        cluster.cluster_id.clear();
+        assert_eq!(check(&cluster).codes(), ["not_initialized"]);
     }
 
     #[test]

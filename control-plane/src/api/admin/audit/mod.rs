@@ -23,7 +23,6 @@ use crate::{
         status::ApiError,
     },
     context::Context,
-    raft::ReadError,
 };
 use describe::{Describe, printable};
 pub(super) use list::list;
@@ -76,11 +75,12 @@ pub(super) async fn submit(
     mut command: Command,
 ) -> Result<Outcome, ApiError> {
     // Auditing needs a feature level above 1. A follower that has not yet applied the new level would omit
-    // the record, so it catches up first.
-    if !is_enabled(context) && !context.node.standing().is_leader() {
-        match context.node.linearize(call.leader_timeout()).await {
-            Ok(_) | Err(ReadError::Diverged(_)) => {}
-            Err(error) => return Err(explain(context, error.into()).await),
+    // the record, so it catches up first. So does any server of a cluster that is still initializing.
+    let node = &context.node;
+    if !node.has_cluster_id() || (!is_enabled(context) && !node.standing().is_leader()) {
+        match call.linearize(context).await {
+            Ok(_) | Err(ApiError::Diverged(_)) => {}
+            Err(error) => return Err(error),
         }
     }
     if let Some(action) = &call.action

@@ -1,0 +1,78 @@
+//! A new cluster between its first election and the commit of its ID.
+
+use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
+
+use annulus_control_plane::{Config, raft::testing};
+use annulus_proto::{convert, v1};
+use annulus_ring::ClusterId;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tonic_health::{
+    ServingStatus,
+    pb::{HealthCheckRequest, health_client::HealthClient},
+};
+
+use crate::support::{Cluster, cause, channel, create, within};
+
+const ID: ClusterId = ClusterId(7);
+/// Long enough for a server that does not wait for the ID to answer.
+const HEAD_START: Duration = Duration::from_millis(700);
+
+async fn elected_without_id(count: u64, configure: impl Fn(&mut Config)) -> Cluster {
+    let cluster = Cluster::start(count, configure).await;
+    let mut servers = BTreeMap::new();
+    for server in cluster.named() {
+        let node = cluster.server(server.id as usize).node();
+        testing::enlist(node, ID).await.unwrap();
+        servers.insert(server.id, server.endpoint);
+    }
+    let first = cluster.server(1).node();
+    testing::initialize_voters(first, &servers).await.unwrap();
+    cluster.leader().await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_to_the_leader_and_to_a_follower_wait_for_the_cluster_id() {
+    let cluster = elected_without_id(3, |config| {
+        config.raft.election_timeout_ms = NonZeroU32::new(2_000).unwrap();
+        config.limits.call_ms = NonZeroU32::new(30_000).unwrap();
+    })
+    .await;
+    let calls = async |server: usize| {
+        let [mut one, mut two, mut three] = [(); 3].map(|()| cluster.admin(server));
+        let (status, backup, created) = tokio::join!(
+            one.get_cluster_status(v1::ClusterStatusRequest::default()),
+            two.save_backup(v1::SaveBackupRequest::default()),
+            three.create_ring(create(&format!("r{server}"))),
+        );
+        let id = status.unwrap().into_inner().cluster_id;
+        let failures = [backup.err(), created.err()].map(|error| error.as_ref().map(cause));
+        assert_eq!((id, failures), (convert::id128_bytes(ID.0), [None, None]));
+    };
+    let finish = async {
+        sleep(HEAD_START).await;
+        cluster.init().await
+    };
+    tokio::join!(calls(1), calls(2), finish);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_is_not_ready_until_an_interrupted_initialization_is_repeated() {
+    let cluster = elected_without_id(1, |_| {}).await;
+    let mut health = HealthClient::new(channel(&cluster.endpoint(1)));
+    let statuses = health.watch(HealthCheckRequest::default()).await;
+    let mut statuses = statuses.unwrap().into_inner();
+    let mut ready = async || {
+        while statuses.message().await.unwrap().unwrap().status() != ServingStatus::Serving.into() {
+        }
+    };
+    let refused = cluster.admin(1).create_ring(create("r")).await.unwrap_err();
+    let expected = ("NotInitialised".to_owned(), Code::FailedPrecondition);
+    assert_eq!(cause(&refused), expected);
+    assert!(timeout(HEAD_START, ready()).await.is_err());
+
+    assert_eq!(cluster.init().await, convert::id128_bytes(ID.0));
+    within("readiness", ready()).await;
+    cluster.create(1).await;
+}
