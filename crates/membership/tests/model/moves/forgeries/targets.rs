@@ -44,6 +44,11 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     ("target-unchanged", |world, pick| {
         altered(world, |ring, target| {
+            // An unchanged set is valid while the quorums change, so `decide` would accept a table that
+            // the layout does not prescribe.
+            if fold::fold(ring).requorum(ring).is_some() {
+                assigned(world)?;
+            }
             let change = pick_of(target, pick)?;
             change.to = List::from_slice(ring.slots.list(change.slot));
             Some(())
