@@ -1,11 +1,11 @@
 //! A new cluster between its first election and the commit of its ID.
 
-use std::{collections::BTreeMap, num::NonZeroU32, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroU32, pin::pin, time::Duration};
 
 use annulus_control_plane::{Config, raft::testing};
 use annulus_proto::{convert, v1};
 use annulus_ring::ClusterId;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::Code;
 use tonic_health::{
     ServingStatus,
@@ -15,8 +15,8 @@ use tonic_health::{
 use crate::support::{Cluster, cause, channel, create, within};
 
 const ID: ClusterId = ClusterId(7);
-/// Long enough for a server that does not wait for the ID to answer.
-const HEAD_START: Duration = Duration::from_millis(700);
+/// How long the tests watch for an answer that must not come. A slow machine cannot fail them through it.
+const SILENCE: Duration = Duration::from_millis(700);
 
 async fn elected_without_id(count: u64, configure: impl Fn(&mut Config)) -> Cluster {
     let cluster = Cluster::start(count, configure).await;
@@ -50,11 +50,10 @@ async fn calls_to_the_leader_and_to_a_follower_wait_for_the_cluster_id() {
         let failures = [backup.err(), created.err()].map(|error| error.as_ref().map(cause));
         assert_eq!((id, failures), (convert::id128_bytes(ID.0), [None, None]));
     };
-    let finish = async {
-        sleep(HEAD_START).await;
-        cluster.init().await
-    };
-    tokio::join!(calls(1), calls(2), finish);
+    let mut answers = pin!(async { tokio::join!(calls(1), calls(2)) });
+    let early = timeout(SILENCE, &mut answers).await;
+    assert!(early.is_err(), "the calls ended before the ID existed");
+    tokio::join!(within("the answers", answers), cluster.init());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,7 +69,7 @@ async fn a_server_is_not_ready_until_an_interrupted_initialization_is_repeated()
     let refused = cluster.admin(1).create_ring(create("r")).await.unwrap_err();
     let expected = ("NotInitialised".to_owned(), Code::FailedPrecondition);
     assert_eq!(cause(&refused), expected);
-    assert!(timeout(HEAD_START, ready()).await.is_err());
+    assert!(timeout(SILENCE, ready()).await.is_err());
 
     assert_eq!(cluster.init().await, convert::id128_bytes(ID.0));
     within("readiness", ready()).await;
