@@ -39,8 +39,8 @@ else:
     print(sum(call._state.method.endswith("/Watch") for call in calls), flush=True)
 os._exit(0)
 """
-C_FORK = """
-if ctypes.PyDLL(None).fork():
+LOOKUP_IN_CHILD = """
+if os.fork():
     os.wait()
 else:
     try:
@@ -49,6 +49,14 @@ else:
         print(error, flush=True)
 os._exit(0)
 """
+# A fork in C does not reset the GIL, so the child hangs if another thread was waiting for it.
+C_FORK = """
+import threading
+client._stop_watch()
+for thread in set(threading.enumerate()) - {threading.current_thread()}:
+    thread.join()
+assert client.lookup("a").epoch == 10
+""" + LOOKUP_IN_CHILD.replace("os.fork", "ctypes.PyDLL(None).fork")
 
 
 class Resuming(unittest.TestCase):
@@ -77,11 +85,10 @@ class Resuming(unittest.TestCase):
 
     @patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0")
     def test_a_child_raises_without_grpcs_fork_support(self):
-        script = C_FORK.replace("ctypes.PyDLL(None)", "os")
-        self.assertIn("did not resume after a fork", self.output(script))
+        self.assertIn("did not resume after a fork", self.output(LOOKUP_IN_CHILD))
 
     @unittest.skipUnless(sys.platform == "linux", "needs MADV_WIPEONFORK")
-    # gRPC's own fork handler can hang on an open stream.
+    # gRPC's own fork handler can hang on a channel that is still closing.
     @patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0")
     def test_a_fork_that_skips_pythons_hooks_raises(self):
         self.assertIn("did not resume after a fork", self.output(C_FORK))
