@@ -54,7 +54,7 @@ pub struct DriverState {
     pub bootstrapped: bool,
     /// Tells the operator to stop requesting changes.
     pub stop_changes: bool,
-    /// Whether every requested change has finished.
+    /// Whether every requested change has finished, and so has any realignment after it.
     pub at_rest: bool,
     /// The number of changes that were accepted while another was in progress.
     pub overlaps: usize,
@@ -319,6 +319,7 @@ impl Operator {
         let at_rest = running.is_none()
             && repartition.is_none()
             && status.converting_since_epoch == 0
+            && status.transitions_left.is_none()
             && status.changes.iter().all(is_over);
         self.plan.shared.with(|state| {
             let converted = status.changes.iter().filter(|change| {
