@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
-use openraft::rt::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -26,7 +25,7 @@ pub(super) async fn check(node: &Node) -> Duration {
     if silence < timing.heartbeat_overdue() {
         return timing.heartbeat_overdue() - silence;
     }
-    let (vote, standing) = (current_vote(node), node.standing());
+    let (vote, standing) = (node.vote(), node.standing());
     // At feature level 1 the leader may run version 0.1.0, which relies on its lease to reject commands,
     // so the lease must not end early.
     let can_end_lease = !node.shared().level().is_first();
@@ -60,16 +59,11 @@ pub(super) fn grant(
     node: &Node,
     request: &VoteRequest<TypeConfig>,
 ) -> Option<VoteResponse<TypeConfig>> {
-    let (vote, last_log_id) = (current_vote(node), node.log().last_log_id());
-    let is_granted = request.leadership_transfer
+    let (vote, last_log_id) = (node.vote(), node.log().last_log_id());
+    let is_granted = request.leadership_transfer_from == Some(vote)
         && node.contact().suspects(vote)
-        && request.vote > vote
         && request.last_log_id >= last_log_id;
     is_granted.then(|| VoteResponse::new(vote, last_log_id, true))
-}
-
-fn current_vote(node: &Node) -> Vote {
-    node.raft().metrics().borrow_watched().vote
 }
 
 /// Sends the leader a pre-vote, which has no effect on a live one. Returns whether it is now suspected.
@@ -103,7 +97,7 @@ async fn fails_probe(node: &Node, leader: &Leader, vote: Vote) -> bool {
 async fn majority_agrees(node: &Node, standing: &Standing, leader: &Leader, vote: Vote) -> bool {
     let candidacy = Vote::new(vote.leader_id.term + 1, node.server_id());
     let mut request = VoteRequest::new(candidacy, node.log().last_log_id());
-    request.leadership_transfer = true;
+    request.leadership_transfer_from = Some(vote);
     let voters = standing.servers.iter().filter(|(_, server)| server.voter);
     let needed = voters.clone().count() / 2;
     let others = voters.filter(|(id, _)| ![leader.id, node.server_id()].contains(id));

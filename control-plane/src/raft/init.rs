@@ -55,6 +55,9 @@ pub(super) async fn init(
         Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
             return Err(bad("the list must include this server".to_owned()));
         }
+        Err(RaftError::APIError(InitializeError::InvalidMembership(error))) => {
+            return Err(bad(error.to_string()));
+        }
         Err(RaftError::Fatal(error)) => {
             return Err(InitError::Fatal {
                 reason: error.to_string(),

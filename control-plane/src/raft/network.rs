@@ -18,8 +18,8 @@ use openraft::network::{
     RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
 use prost::Message as _;
@@ -30,7 +30,6 @@ use super::coalesce::coalesce;
 use super::dial::{Dial, DialError};
 use super::log_store::ClusterIdentity;
 use super::outages::Outages;
-use super::runtime::TIMEOUT_FLOOR;
 use super::types::{Snapshot, TypeConfig, Vote};
 use super::{Shared, Timing, Voter, lock, stored, wire};
 
@@ -213,12 +212,6 @@ fn failed(status: &Status) -> RpcError {
     }
 }
 
-/// Shortens the timeout `limit` so that it fires before openraft cancels the call, which would hide the
-/// failure.
-fn before_cancellation(limit: Duration, option: &RPCOption) -> Duration {
-    limit.min(option.soft_ttl().max(TIMEOUT_FLOOR * 9 / 10))
-}
-
 /// The innermost error, which tonic hides behind "transport error".
 pub(super) fn root_cause(status: &Status) -> String {
     std::iter::successors(std::error::Error::source(status), |error| error.source())
@@ -236,7 +229,8 @@ impl Peer {
         client.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
-    /// Runs a call under its deadline.
+    /// Runs a call under its deadline. openraft waits for a call beyond the time in its [`RPCOption`], which
+    /// for a heartbeat may be shorter than a round trip.
     async fn call<T>(
         &self,
         action: RPCTypes,
@@ -282,11 +276,10 @@ impl Peer {
     async fn ask(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: &RPCOption,
         pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client(Lane::Heartbeat)?;
-        let deadline = before_cancellation(self.peers.timing.vote_timeout(), option);
+        let deadline = self.peers.timing.vote_timeout();
         let request = self
             .peers
             .addressed(self.target, deadline, wire::vote_request_out(&request));
@@ -309,13 +302,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+        _option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let mut client = self.client(self.lane)?;
+        let range = wire::AppendRange::of(&request);
         let message = wire::append_out(request)
             .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
         let deadline = match self.lane {
-            Lane::Heartbeat => before_cancellation(self.peers.timing.heartbeat_timeout(), &option),
+            Lane::Heartbeat => self.peers.timing.heartbeat_timeout(),
             Lane::Log | Lane::Snapshot | Lane::Request => {
                 APPEND_TIMEOUT
                     + Duration::from_secs(message.encoded_len() as u64 / MIN_BYTES_PER_SECOND)
@@ -324,7 +318,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let request = self.peers.addressed(self.target, deadline, message);
         let call = async move { client.append(request).await };
         let response = self.call(RPCTypes::AppendEntries, deadline, call).await?;
-        wire::append_response_in(response)
+        wire::append_response_in(response, range)
             .map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 
@@ -332,10 +326,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -345,18 +336,18 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.ask(request, &option, false).await
+        self.ask(request, false).await
     }
 
     /// Overrides the trait's default, which grants every pre-vote without asking the peer.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.ask(request, &option, true).await
+        self.ask(request, true).await
     }
 
     async fn full_snapshot(
@@ -395,10 +386,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let mut client = self.client(Lane::Heartbeat)?;
-        let deadline = before_cancellation(self.peers.timing.vote_timeout(), &option);
+        let deadline = self.peers.timing.vote_timeout();
         let request = self
             .peers
             .addressed(self.target, deadline, wire::transfer_out(&request));

@@ -27,7 +27,7 @@ use super::network::{Network, Peers};
 use super::service::RaftService;
 use super::standing::{Role, Voter};
 use super::standing_feed::{PROGRESS_INTERVAL, StandingFeed};
-use super::types::{Raft, TypeConfig};
+use super::types::{Raft, TypeConfig, Vote};
 use super::{
     Applied, Dial, InitError, Leader, ProposeError, ReadError, Shared, Standing, StartError,
     Timing, early_election, lock, propose, wire,
@@ -460,6 +460,11 @@ impl Node {
 
     pub(super) fn raft(&self) -> &Raft {
         &self.inner.raft
+    }
+
+    /// This server's vote, which names the leader once it is committed.
+    pub(super) fn vote(&self) -> Vote {
+        self.inner.raft.metrics().borrow_watched().vote
     }
 
     pub(super) fn peers(&self) -> &Peers {

@@ -1,4 +1,5 @@
-//! Adds, removes and moves servers, with learners and joint consensus.
+//! Adds, removes and moves servers, with learners and joint consensus. openraft skips the joint
+//! configuration where all old and new majorities intersect, as when one voter is added or removed.
 //!
 //! Each step follows from the current Raft membership, so any leader can continue a change when
 //! its request is repeated.
@@ -350,7 +351,7 @@ impl<'a> Group<'a> {
                 >= self.log_id
         })
         .await;
-        let learners: Vec<u64> = self.membership.learner_ids().collect();
+        let learners: Vec<u64> = self.membership.non_write_voter_ids().collect();
         tracing::info!(voters = ?self.voters(), ?learners, "changed the servers");
         Ok(())
     }

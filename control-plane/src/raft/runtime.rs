@@ -1,8 +1,7 @@
 //! The tokio runtime for openraft, with an RNG that can be seeded.
 //!
 //! openraft draws election timeouts from its runtime's RNG. The default one cannot be seeded, so
-//! simulations could not be replayed. Apart from the RNG and [`TIMEOUT_FLOOR`], everything is delegated
-//! to [`TokioRuntime`].
+//! simulations could not be replayed. Everything else is delegated to [`TokioRuntime`].
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -15,12 +14,6 @@ use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::task::{JoinError, JoinHandle};
-
-/// openraft cancels a heartbeat after one heartbeat interval and a vote after the shortest election
-/// timeout, and has no setting for either. A longer round trip would then fail every call. Raising
-/// its timeouts to this floor lets the deadlines in `network` decide. Election timers and leases
-/// compare instants and are not affected.
-pub(super) const TIMEOUT_FLOOR: Duration = Duration::from_secs(1);
 
 thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
@@ -105,7 +98,7 @@ impl AsyncRuntime for SeededTokio {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(TIMEOUT_FLOOR), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -150,16 +150,17 @@ impl Service for RaftService {
                 } => newer(&node, &error),
                 error => error.into(),
             })?;
-            node.raft().append_entries(request).await.map_err(stopped)
+            let range = wire::AppendRange::of(&request);
+            let result = node.raft().append_entries(request).await.map_err(stopped)?;
+            Ok::<_, Status>(wire::append_response_out(&result, range))
         };
-        let response = if is_large {
+        let answer = if is_large {
             // Spawn, so that the append finishes even if the leader's call times out. Otherwise every
             // retry could time out while decoding the same large entry.
             tokio::spawn(append).await.map_err(stopped)?
         } else {
             append.await
         }?;
-        let answer = wire::append_response_out(response);
         if answer.outcome() != v1::append_response::Outcome::HigherVote {
             self.node.heard_leader();
         }
@@ -170,7 +171,7 @@ impl Service for RaftService {
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
-        let request = wire::vote_request_in(self.validated(request)?)?;
+        let request = wire::vote_request_in(self.validated(request)?, self.node.vote())?;
         let response = self.node.raft().vote(request).await.map_err(stopped)?;
         Ok(Response::new(wire::vote_response_out(response)))
     }
@@ -179,7 +180,7 @@ impl Service for RaftService {
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
-        let request = wire::vote_request_in(self.validated(request)?)?;
+        let request = wire::vote_request_in(self.validated(request)?, self.node.vote())?;
         let response = match early_election::grant(&self.node, &request) {
             Some(granted) => granted,
             None => self.node.raft().pre_vote(request).await.map_err(stopped)?,

@@ -4,7 +4,8 @@
 use annulus_proto::v1;
 use openraft::impls::leader_id_std::LeaderId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 
 use super::types::{LogEntry, LogId, Payload, RaftEntry, TypeConfig, Vote, log_id};
@@ -27,6 +28,24 @@ pub(super) enum WireError {
     },
     #[error("entries are not consecutive: {found} follows {before}")]
     Order { before: u64, found: u64 },
+    #[error("the response refers to a log position that the request did not contain")]
+    OutOfRange,
+}
+
+/// The part of the log that an append covers. A response is encoded relative to it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AppendRange {
+    prev: Option<LogId>,
+    /// Equals `prev` if the append has no entries.
+    last: Option<LogId>,
+}
+
+impl AppendRange {
+    pub(super) fn of(request: &AppendEntriesRequest<TypeConfig>) -> Self {
+        let prev = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        Self { prev, last }
+    }
 }
 
 impl From<WireError> for tonic::Status {
@@ -141,20 +160,22 @@ fn entry_in(entry: v1::RaftEntry) -> Result<RaftEntry, WireError> {
     Ok(RaftEntry { log_id, payload })
 }
 
+/// Drops openraft's conflict hint. Without one, the leader finds the matching entry by binary search.
 pub(super) fn append_response_out(
-    response: AppendEntriesResponse<TypeConfig>,
+    result: &AppendResult<TypeConfig>,
+    range: AppendRange,
 ) -> v1::AppendResponse {
     use v1::append_response::Outcome;
     let mut wire = v1::AppendResponse::default();
-    let outcome = match response {
-        AppendEntriesResponse::Success => Outcome::Success,
-        AppendEntriesResponse::PartialSuccess(matched) => {
+    let outcome = match result {
+        Ok(matched) if *matched == range.last => Outcome::Success,
+        Ok(matched) => {
             wire.matched = matched.map(log_id_out);
             Outcome::Partial
         }
-        AppendEntriesResponse::Conflict => Outcome::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => {
-            wire.higher_vote = Some(vote_out(vote));
+        Err(AppendError::Conflict { .. }) => Outcome::Conflict,
+        Err(AppendError::HigherVote(vote)) => {
+            wire.higher_vote = Some(vote_out(*vote));
             Outcome::HigherVote
         }
     };
@@ -164,15 +185,21 @@ pub(super) fn append_response_out(
 
 pub(super) fn append_response_in(
     response: v1::AppendResponse,
-) -> Result<AppendEntriesResponse<TypeConfig>, WireError> {
+    range: AppendRange,
+) -> Result<AppendResult<TypeConfig>, WireError> {
     use v1::append_response::Outcome;
     match response.outcome() {
-        Outcome::Success => Ok(AppendEntriesResponse::Success),
-        Outcome::Partial => Ok(AppendEntriesResponse::PartialSuccess(
-            response.matched.map(log_id_in),
-        )),
-        Outcome::Conflict => Ok(AppendEntriesResponse::Conflict),
-        Outcome::HigherVote => vote_in(response.higher_vote).map(AppendEntriesResponse::HigherVote),
+        Outcome::Success => Ok(Ok(range.last)),
+        Outcome::Partial => {
+            let matched = response.matched.map(log_id_in);
+            let was_sent = (range.prev..=range.last).contains(&matched);
+            was_sent.then_some(Ok(matched)).ok_or(WireError::OutOfRange)
+        }
+        Outcome::Conflict => {
+            let log_id = range.prev.ok_or(WireError::OutOfRange)?;
+            Ok(Err(AppendError::Conflict { log_id, hint: None }))
+        }
+        Outcome::HigherVote => Ok(Err(AppendError::HigherVote(vote_in(response.higher_vote)?))),
         Outcome::Unspecified => Err(WireError::Unknown {
             field: "outcome",
             found: response.outcome,
@@ -184,15 +211,22 @@ pub(super) fn vote_request_out(request: &VoteRequest<TypeConfig>) -> v1::VoteReq
     v1::VoteRequest {
         vote: Some(vote_out(request.vote)),
         last_log: request.last_log_id.map(log_id_out),
-        leader_transfer: request.leadership_transfer,
+        leader_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
+/// Decodes a vote request for a server whose own vote is `current`.
+///
+/// A leadership transfer overrides only the lease of the leader that authorized it. The message does not
+/// name that leader, but the candidate campaigns for the next term, and a term has one leader.
 pub(super) fn vote_request_in(
     request: v1::VoteRequest,
+    current: Vote,
 ) -> Result<VoteRequest<TypeConfig>, WireError> {
-    let mut asked = VoteRequest::new(vote_in(request.vote)?, request.last_log.map(log_id_in));
-    asked.leadership_transfer = request.leader_transfer;
+    let vote = vote_in(request.vote)?;
+    let mut asked = VoteRequest::new(vote, request.last_log.map(log_id_in));
+    let is_next_term = current.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
+    asked.leadership_transfer_from = (request.leader_transfer && is_next_term).then_some(current);
     Ok(asked)
 }
 
@@ -272,6 +306,65 @@ mod tests {
 
     #[test]
     fn append_response_without_an_outcome_is_rejected() {
-        append_response_in(v1::AppendResponse::default()).unwrap_err();
+        append_response_in(v1::AppendResponse::default(), range(Some(4), 6)).unwrap_err();
+    }
+
+    fn range(prev: Option<u64>, last: u64) -> AppendRange {
+        AppendRange {
+            prev: prev.map(|index| log_id(1, index)),
+            last: Some(log_id(1, last)),
+        }
+    }
+
+    /// Servers of every release send and expect these outcomes.
+    #[test]
+    fn append_results_keep_their_released_encoding() {
+        use v1::append_response::Outcome;
+        let conflict = AppendError::Conflict {
+            log_id: log_id(1, 4),
+            hint: None,
+        };
+        let higher = AppendError::HigherVote(Vote::new(2, 3));
+        for (result, outcome) in [
+            (Ok(Some(log_id(1, 6))), Outcome::Success),
+            (Ok(Some(log_id(1, 5))), Outcome::Partial),
+            (Err(conflict), Outcome::Conflict),
+            (Err(higher), Outcome::HigherVote),
+        ] {
+            let sent = range(Some(4), 6);
+            let response = append_response_out(&result, sent);
+            assert_eq!(response.outcome(), outcome);
+            assert_eq!(append_response_in(response, sent).unwrap(), result);
+        }
+    }
+
+    #[test]
+    fn append_response_outside_the_request_is_rejected() {
+        let conflict = AppendError::Conflict {
+            log_id: log_id(1, 4),
+            hint: None,
+        };
+        for result in [Ok(Some(log_id(1, 7))), Err(conflict)] {
+            let response = append_response_out(&result, range(Some(4), 8));
+            let error = append_response_in(response, range(None, 6)).unwrap_err();
+            assert!(matches!(error, WireError::OutOfRange), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_leadership_transfer_overrides_only_the_lease_of_the_previous_term() {
+        let authorized = |term, leader_transfer| {
+            let request = v1::VoteRequest {
+                vote: Some(vote_out(Vote::new(term, 2))),
+                last_log: None,
+                leader_transfer,
+            };
+            let request = vote_request_in(request, Vote::new_committed(5, 1)).unwrap();
+            request.leadership_transfer_from
+        };
+        assert_eq!(authorized(6, true), Some(Vote::new_committed(5, 1)));
+        assert_eq!(authorized(6, false), None);
+        assert_eq!(authorized(5, true), None);
+        assert_eq!(authorized(7, true), None);
     }
 }
