@@ -2,7 +2,7 @@
 name: annulus
 
 x-server: &server
-  image: annulus:0.1.1
+  image: annulus:0.3.0
   # The image is built locally. A registry's image of the same name is not this project's.
   pull_policy: never
   restart: unless-stopped

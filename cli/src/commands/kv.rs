@@ -97,7 +97,7 @@ pub enum KvCommand {
         /// File written by `annulus kv export`, or - for standard input
         file: PathBuf,
     },
-    /// Convert a stopped node's data directory back to the previous release's format (offline)
+    /// Convert a stopped node's data directory back to the format of version 0.1.1 (offline)
     ///
     /// Run it as the directory's owner before you roll a node back. It needs free space for a
     /// second copy of the data. If it is interrupted, run it again.

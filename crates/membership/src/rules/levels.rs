@@ -58,7 +58,7 @@ const LEVEL_1: Rules = Rules {
     balances_load: false,
     hashes_by_part: false,
 };
-/// Released. Do not edit.
+/// Released in 0.1.1. Do not edit.
 const LEVEL_2: Rules = Rules {
     skips_stopped_cache_owners: true,
     concurrent_batches: true,
@@ -66,6 +66,7 @@ const LEVEL_2: Rules = Rules {
     collects_tombstones: true,
     ..LEVEL_1
 };
+/// Released in 0.2.0. Do not edit: the next change to a rule, command or stored field opens level 4.
 const LEVEL_3: Rules = Rules {
     time_may_fall: true,
     fails_over_by_slot: true,
