@@ -23,14 +23,22 @@ use crate::fixture::{self, Fixture, object, text};
 
 #[tokio::test]
 async fn replaying_a_recorded_log_reproduces_every_epoch() {
-    for name in ["format-1/commands-log", "format-2/commands-log"] {
+    for name in [
+        "format-1/commands-log",
+        "format-2/commands-log",
+        "format-3/commands-log",
+    ] {
         Fixture::start(name).await.assert_checksums().await;
     }
 }
 
 #[tokio::test]
 async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
-    for name in ["format-1/commands-snapshot", "format-2/commands-snapshot"] {
+    for name in [
+        "format-1/commands-snapshot",
+        "format-2/commands-snapshot",
+        "format-3/commands-snapshot",
+    ] {
         Fixture::start(name).await.assert_checksums().await;
     }
 }

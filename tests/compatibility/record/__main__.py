@@ -5,15 +5,20 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+import balancer
 import client_files
 import cluster
 import commands
+import exclusive
+import fjall
+import rebuild
 import redis_ring
 import repartition
 import sidecar
 import tokens
 
 NAMES = ["commands", "cluster", "tokens", "repartition", "redis", "sidecar", "clients"]
+NAMES += ["fjall", "rebuild", "balancer", "exclusive"]
 
 
 def _absolute(text: str) -> Path:
@@ -42,6 +47,10 @@ def main() -> None:
             "sidecar": lambda: sidecar.record(binary, work, output),
             "redis": lambda: redis_ring.record(binary, work, output),
             "clients": lambda: client_files.record(binary, source, work, output),
+            "fjall": lambda: fjall.record(binary, work, output),
+            "rebuild": lambda: rebuild.record(binary, work, output),
+            "balancer": lambda: balancer.record(binary, work, output),
+            "exclusive": lambda: exclusive.record(binary, work, output),
         }
         for name in args.only or NAMES:
             print(f"recording {name}", flush=True)

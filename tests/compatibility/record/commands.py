@@ -26,6 +26,7 @@ def record(binary: Path, source: Path, build: Path, work: Path, output: Path) ->
     _check_outcomes(log, snapshot)
     write_gzip(output / "commands.jsonl.gz", "\n".join([*entries, ""]).encode())
     write_gzip(output / "commands.snapshot.gz", snapshot)
+    coverage["state_hash"] = model.state_hash(_content(snapshot)["state"])
     write_json(output / "commands.json", coverage)
 
     # Epochs that the server publishes as leader are also part of the fixture.

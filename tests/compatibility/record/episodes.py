@@ -6,12 +6,14 @@ from typing import Any
 
 import features
 import scripted
-from model import Decision, Model
+from model import BALANCED, EXCLUSIVE, EXCLUSIVE_BALANCED, Decision, Model
 
 # Episodes 11 to 14 need too many entries or edit the state without a log entry.
 CANDIDATES = [*range(11), *range(15, 90), 115, 118, 119, 124, 128, 130]
 # More repartitions and moves of single replicas.
 CANDIDATES += [*range(133, 400, 16)]
+for first in (BALANCED, EXCLUSIVE, EXCLUSIVE_BALANCED):
+    CANDIDATES += range(first, first + 10)
 # Rejections do not change a ring, so the log keeps only a few of each shape.
 MAX_REPEATS = 3
 MAX_TICK_MS = 10_000
@@ -23,6 +25,10 @@ STOP_AFTER = [
     "RingCommand::Repartition",
     "RingCommand::BeginCutover",
     "RingCommand::Unseal",
+    "RingCommand::Balance",
+    "RingCommand::Rebuild",
+    "RingCommand::Restart",
+    "RingCommand::Reassign",
 ]
 
 

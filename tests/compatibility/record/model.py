@@ -8,11 +8,42 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+UNOPTIMIZED = ["annulus-balance", "annulus-membership", "annulus-ring"]
+UNOPTIMIZED += ["serde_json", "sha2"]
 APPLY = "let effect = self.state.apply(&entry);"
 # A restore replaces the state without a log entry, so episodes lose their backups.
 CAPTURE = "crate::export::capture(&entry, &effect.outcome); self.backup = None;"
 REPLACE = "self.state = state;"
 STOP = "crate::export::stop();"
+EXCLUSIVE_APPLY = """let effect = self.state.apply(&Entry {
+            wall_ms: self.now_ms,
+            request_id: None,
+            command,
+        });"""
+EXCLUSIVE_CAPTURE = """
+let entry = Entry { wall_ms: self.now_ms, request_id: None, command };
+let effect = self.state.apply(&entry);
+crate::export::capture(&entry, &effect.outcome);
+"""
+EXCLUSIVE_PLAY = """
+pub fn play_one(episode: u64, balances: bool) {
+    let mut world = World::new(1, episode);
+    if balances && !balance::start(&mut world) {
+        return;
+    }
+    let disturb = if balances { balance::disturb } else { moves::disturb };
+    for _ in 0..EPISODE_STEPS {
+        disturb(&mut world);
+        forgeries::all_are_rejected(&mut world);
+        world.round();
+    }
+}
+"""
+# The release's model runs the balancer from the first number on. `model_export.rs`
+# maps the other two to the model of exclusive rings.
+BALANCED = 2_000_000_000
+EXCLUSIVE = 3_000_000_000
+EXCLUSIVE_BALANCED = 4_000_000_000
 
 
 @dataclass(frozen=True)
@@ -48,6 +79,11 @@ class Model:
         self._write_input(entries)
         return list(json.loads(self._run("adopt", RING=ring)))
 
+    def state_hash(self, state: dict[str, Any]) -> str:
+        """Returns the hash by which the release's servers compare their states."""
+        self._write_input([state])
+        return bytes(json.loads(self._run("hash_state"))).hex()
+
     def variants(self) -> dict[str, list[str]]:
         """Returns the variant names of the command enums and of `Rejection`."""
         return dict(json.loads(self._run("list_variants")))
@@ -64,7 +100,7 @@ class Model:
         command = ["cargo", "test", "-j1", "--no-run", "--locked"]
         command += ["-p", "annulus-membership", "--test", "model"]
         command += ["--message-format=json-render-diagnostics"]
-        for name in ("annulus-membership", "annulus-ring", "serde_json", "sha2"):
+        for name in UNOPTIMIZED:
             command += ["--config", f"profile.dev.package.{name}.opt-level=0"]
         output = subprocess.check_output(command, cwd=self.directory, timeout=900)
         built = (json.loads(line).get("executable") for line in output.splitlines())
@@ -90,6 +126,9 @@ def add_export(source: Path) -> None:
     main.write_text(main.read_text() + "mod export;\n")
     text = world.read_text().replace(APPLY, APPLY + CAPTURE)
     world.write_text(text.replace(REPLACE, REPLACE + STOP))
+    main, world = tests / "exclusive/mod.rs", tests / "exclusive/world.rs"
+    main.write_text(main.read_text() + EXCLUSIVE_PLAY)
+    world.write_text(world.read_text().replace(EXCLUSIVE_APPLY, EXCLUSIVE_CAPTURE))
 
 
 def _parse(output: str) -> list[Decision]:

@@ -9,12 +9,16 @@ use std::{
 };
 
 use annulus_membership::{
-    Change, Command, Entry, HandOver, Outcome, Rejection, RingCommand, State, recovery,
+    Change, Command, Entry, HandOver, HashCache, Outcome, Rejection, RingCommand, State, recovery,
 };
 use annulus_ring::RingName;
 use serde_json::{json, to_string};
 
-use super::{episode, variants};
+use super::{episode, exclusive, variants};
+
+/// The first episode numbers of exclusive rings, as in `model.py`.
+const EXCLUSIVE: u64 = 3_000_000_000;
+const EXCLUSIVE_BALANCED: u64 = 4_000_000_000;
 
 thread_local! {
     static LINES: RefCell<String> = const { RefCell::new(String::new()) };
@@ -38,7 +42,11 @@ pub fn capture(entry: &Entry, outcome: &Outcome) {
 #[test]
 fn play() {
     let number = env::var("EPISODE").unwrap().parse().unwrap();
-    assert_eq!(episode::play(1, number, None).violation, None);
+    match number {
+        EXCLUSIVE_BALANCED.. => exclusive::play_one(number - EXCLUSIVE_BALANCED, true),
+        EXCLUSIVE.. => exclusive::play_one(number - EXCLUSIVE, false),
+        _ => assert_eq!(episode::play(1, number, None).violation, None),
+    }
     fs::write("output", LINES.take()).unwrap();
 }
 
@@ -66,6 +74,12 @@ fn adopt() {
     let absent = assessment.absent.clone();
     let commands = assessment.adopt(&absent, state.wall_ms).unwrap();
     fs::write("output", to_string(&commands).unwrap()).unwrap();
+}
+
+#[test]
+fn hash_state() {
+    let state: State = serde_json::from_str(&fs::read_to_string("input").unwrap()).unwrap();
+    fs::write("output", to_string(&state.hash(HashCache::Refresh)).unwrap()).unwrap();
 }
 
 #[test]

@@ -82,6 +82,11 @@ class Release:
         """Closes a daemon's standard input and waits for its clean shutdown."""
         self._children[name].communicate(timeout=30)
 
+    def kill(self, name: str) -> None:
+        child = self._children.pop(name)
+        child.kill()
+        child.wait()
+
     def start_server(self, flags: str = "") -> None:
         self.start("s1", SERVER_PORT, f"serve --id 1 --data-dir s1 {flags}")
 

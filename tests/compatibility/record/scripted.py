@@ -12,7 +12,7 @@ Json = dict[str, Any]
 START_MS = 1_700_000_000_000
 HASHES = ["siphash-2-4", "murmur3-x64-128", "md5-64", "fnv1a-mix-64", "crc32-mix"]
 NODE = {"node": "n1", "incarnation": 1}
-START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 2}}]
+START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 3}}]
 
 
 def surround(model: Model, episodes: list[Json]) -> list[Json]:
@@ -21,6 +21,8 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
         _create("early"),
         START[0],
         _create("too-early", hash_tags=True),
+        {"RaiseLevel": {"level": 2}},
+        _create("too-early", kind="cache", exclusive=True),
         START[1],
     ]
     before += _cache_ring("cache-timed", {"time": {"time_ms": 60_000}})
@@ -39,7 +41,9 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
         {"Ring": {"ring": "recovered", "command": command}}
         for command in model.adoption(_timed(entries), "recovered")
     ]
-    return _timed(entries + _requests("c", adoption))
+    log = _timed(entries + _requests("c", adoption))
+    # From feature level 3, a corrected clock lowers the recorded time.
+    return [*log, {"wall_ms": START_MS, "command": {"Tick": {"elapsed_ms": 1}}}]
 
 
 def _timed(entries: list[Json]) -> list[Json]:
