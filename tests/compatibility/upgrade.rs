@@ -120,6 +120,20 @@ fn release() -> PathBuf {
     PathBuf::from(dir.expect("run `cargo x nightly --only upgrade`"))
 }
 
+/// The highest feature level of the release that created `cluster`.
+async fn initial_level(cluster: &Cluster) -> FeatureLevel {
+    let status = cluster.annulus(&["status", "-o", "json"]).await.json();
+    // Version 0.1.0 reports none.
+    serde_json::from_value::<Option<FeatureLevel>>(status["feature_level"].clone())
+        .unwrap()
+        .unwrap_or(FeatureLevel::FIRST)
+}
+
+/// Whether the release of `level` has `kv` store format 1, which the current version converts.
+fn has_store_format_1(level: FeatureLevel) -> bool {
+    level < FeatureLevel(3)
+}
+
 /// Stops a converted node, asserts that the old binary refuses its directory, and downgrades it.
 async fn downgrade_node(cluster: &mut Cluster, name: &str, old: &Path) {
     let dir = data_dir(cluster, name);
@@ -138,6 +152,7 @@ async fn downgrade_node(cluster: &mut Cluster, name: &str, old: &Path) {
 async fn nightly_rolling_a_lone_node_back_keeps_the_writes_of_both_versions() {
     let old = &release().join("target/release/annulus");
     let mut cluster = Cluster::start(old.to_str().unwrap()).await;
+    let level = initial_level(&cluster).await;
     let create = ["ring", "create", RING, "--rf=1", "--w=1", "--r=1"];
     let _ = cluster.annulus(&create).await.done();
     cluster.bootstrap(RING, &NODES[..1]).await;
@@ -151,7 +166,9 @@ async fn nightly_rolling_a_lone_node_back_keeps_the_writes_of_both_versions() {
         let deleted = written.swap_remove(0).key;
         kv.delete(&deleted).await.unwrap();
 
-        downgrade_node(&mut cluster, "n1", old).await;
+        if has_store_format_1(level) {
+            downgrade_node(&mut cluster, "n1", old).await;
+        }
         restart(process(&mut cluster, "n1"), old).await;
         records::assert_served(&kv, &written).await;
         assert_eq!(kv.get(&deleted).await.unwrap().value, None);
@@ -174,6 +191,9 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     };
     // `cluster.annulus` is the old CLI throughout.
     let mut cluster = Cluster::start_with(old.to_str().unwrap(), setup).await;
+    let level = initial_level(&cluster).await;
+    // A release with the newest feature level does not block `finalize`, and is not refused after it.
+    let raises_level = level < FeatureLevel::NEWEST;
     // The soak keeps the join open until the test ends it.
     let ring = RingPlan {
         name: RING,
@@ -206,7 +226,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     timeline.at_step(CHANGE_TIMEOUT, Step::Copying).await;
 
     for name in ["s1", "s2", "s3", "n1", "n2", "n3", "n4", "n5", "n6", "n7"] {
-        if name != "s1" {
+        if name != "s1" && raises_level {
             new_cli(&cluster, FINALIZE)
                 .await
                 .refused(&["UpgradeBlocked"]);
@@ -214,13 +234,18 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
         replace(&mut cluster, &load, name, new).await;
     }
     for name in ["s2", "n2"] {
-        if name == "n2" {
+        if name == "n2" && has_store_format_1(level) {
             downgrade_node(&mut cluster, name, old).await;
         }
         replace(&mut cluster, &load, name, old).await;
-        new_cli(&cluster, FINALIZE)
-            .await
-            .refused(&[&format!("runs version {version}")]);
+        if raises_level {
+            new_cli(&cluster, FINALIZE)
+                .await
+                .refused(&[&format!("runs version {version}")]);
+        }
+        if name == "s2" && !level.is_first() {
+            leadership_moves_between_versions(&cluster).await;
+        }
         assert!(process(&mut cluster, name).stop().await.success());
         copy_dir(
             &data_dir(&cluster, name),
@@ -229,7 +254,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
         replace(&mut cluster, &load, name, new).await;
     }
     let verified = new_cli(&cluster, VERIFY).await;
-    let newer_directory = if version == "0.1.0" {
+    let newer_directory = if level.is_first() {
         verified.refused(&["FeatureLevelTooLow"]);
         format!("format {}", FeatureLevel::NEWEST)
     } else {
@@ -249,7 +274,9 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     timeline.at_step(CHANGE_TIMEOUT, Step::Switched).await;
     let _ = cluster.annulus(&["node", "settle", RING]).await.done();
     cluster.change_is(RING, join, "done").await;
-    old_binary_is_refused(&mut cluster, &load, old, &newer_directory).await;
+    if raises_level {
+        old_binary_is_refused(&mut cluster, &load, old, level, &newer_directory).await;
+    }
 
     let outcome = load.stop().await;
     let keys = outcome.read_back_and_check().await;
@@ -334,16 +361,31 @@ async fn replace(cluster: &mut Cluster, load: &Load, name: &str, binary: &Path) 
     );
 }
 
+/// Transfers the leadership to the old server 2 and back, and commits an entry under each leader.
+async fn leadership_moves_between_versions(cluster: &Cluster) {
+    for id in ["1", "2", "3"] {
+        let transfer = ["cluster", "transfer-leader", id];
+        let _ = new_cli(cluster, &transfer).await.done();
+        let _ = new_cli(cluster, VERIFY).await.done();
+    }
+}
+
 /// Asserts that the old binary refuses a directory once the upgrade is finalized, and cannot rejoin the
 /// cluster with a copy of the directory from before.
-async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path, message: &str) {
+async fn old_binary_is_refused(
+    cluster: &mut Cluster,
+    load: &Load,
+    old: &Path,
+    level: FeatureLevel,
+    message: &str,
+) {
     wait_until_marked(&data_dir(cluster, "n2")).await;
     for name in ["s2", "n2"] {
         let (own, copy) = (
             data_dir(cluster, name),
             cluster.dir().join(format!("{name}-copy")),
         );
-        if name == "n2" {
+        if name == "n2" && has_store_format_1(level) {
             // The store's format is then no obstacle, but the feature level still is.
             downgrade_node(cluster, name, old).await;
         }

@@ -43,7 +43,7 @@ enum Part {
     Dev,
     /// A rolling upgrade from each release
     Upgrade,
-    /// cargo-semver-checks against each release
+    /// cargo-semver-checks and apidiff against each release
     Api,
     /// cargo-deny
     Dependencies,
