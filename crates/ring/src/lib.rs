@@ -47,6 +47,7 @@ pub mod log;
 pub mod lookup;
 pub mod name;
 pub mod node;
+pub mod outage;
 pub mod place;
 pub mod placement;
 pub mod range_set;

@@ -220,7 +220,15 @@ impl World {
                 return Err(Unserved::Unreached);
             }
         }
-        view.judge(place, stamp, intent)?;
+        let outage = &self.nodes[&asked.node_id].outage;
+        let (takes_part, has_restarted) = (outage.takes_part(slot), outage.resumed.is_some());
+        // As the guard of a node without a leader does, which admits the most.
+        let is_ahead = view.serves_newer(stamp) && !self.is_cache();
+        view.judge(place, if is_ahead { view.stamp() } else { stamp }, intent)?;
+        if !takes_part {
+            let epoch = view.epoch();
+            return Err(Refusal::Isolated { epoch, slot }.into());
+        }
         if self.newest().map(|newest| newest.slot(key)) != Some(slot) {
             let what = format!("{} serves a key from its former slot {slot}", asked.node_id);
             self.fail("RIGHT-PLACE", what);
@@ -252,6 +260,12 @@ impl World {
                 self.check_not_stale(slot, before, "written");
                 self.check_current_term(&view, slot, at);
                 self.acknowledged.insert(slot, at);
+                if has_restarted {
+                    self.coverage.outage("served after a restart");
+                }
+                if is_ahead {
+                    self.coverage.outage("served a newer client");
+                }
             }
         }
         Ok(())
@@ -279,7 +293,17 @@ impl World {
             let held = heir.and_then(|heir| self.nodes[&heir.node_id].live.get(&slot));
             sets.step == Some(Step::FlippingBack) && sets.replaces_all() && held == Some(&at)
         };
-        if ring.converted != view.converted || (reign != Some(at.reign) && !is_inherited()) {
+        // A slot that was given up restarts empty when a new replica adopts that epoch.
+        let is_not_begun = || {
+            let begun = ring
+                .begun_empty
+                .get(&slot)
+                .filter(|begun| at.reign < **begun);
+            let has_begun = |node: &Node| node.live.get(&slot).map(|held| &held.reign) >= begun;
+            begun.is_some() && !self.nodes.values().any(has_begun)
+        };
+        let is_current = reign == Some(at.reign) || is_inherited() || is_not_begun();
+        if ring.converted != view.converted || !is_current {
             let what = format!("slot {slot}: {at} is acknowledged in the reign of {reign:?}");
             self.fail("ONE-OWNER", what);
         }
@@ -310,6 +334,7 @@ impl World {
             let node = self.listens(&peer.node_id, &peer.endpoint);
             node.is_some_and(|node| {
                 self.in_window(node.id(), slot).is_ok()
+                    && node.outage.takes_part(slot)
                     && node.view.judge_voter(slot, reign, epoch).is_ok()
             })
         };
@@ -332,7 +357,9 @@ impl World {
             };
             let copy = if peer.node_id == *owner {
                 Ok(Copy::Live)
-            } else if let Some(node) = self.listens(&peer.node_id, &peer.endpoint) {
+            } else if let Some(node) = self.listens(&peer.node_id, &peer.endpoint)
+                && node.outage.takes_part(slot)
+            {
                 let in_time = self.in_window(&peer.node_id, slot);
                 let new = node.view.await_epoch(stamp.generation, stamp.epoch);
                 in_time

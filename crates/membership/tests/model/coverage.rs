@@ -152,6 +152,8 @@ pub struct Coverage {
     pub restores: BTreeMap<Option<Step>, u64>,
     /// What the load balancer did, and the rules by which its commands were rejected.
     pub balancer: BTreeMap<String, u64>,
+    /// What nodes did without a leader.
+    pub outages: BTreeMap<&'static str, u64>,
     failures: BTreeMap<(Failure, Option<Step>), u64>,
     rejections: BTreeMap<String, u64>,
     commands: BTreeMap<String, (u64, u64)>,
@@ -239,6 +241,10 @@ impl Coverage {
             self.phases(before, after, &name);
             self.refused_later(before, after);
         }
+    }
+
+    pub fn outage(&mut self, row: &'static str) {
+        *self.outages.entry(row).or_default() += 1;
     }
 
     pub fn count_balancer(&mut self, row: &str) {
@@ -383,6 +389,7 @@ impl Coverage {
         sum(&mut self.phase_edges, other.phase_edges);
         sum(&mut self.restores, other.restores);
         sum(&mut self.balancer, other.balancer);
+        sum(&mut self.outages, other.outages);
         sum(&mut self.failures, other.failures);
         sum(&mut self.rejections, other.rejections);
         sum_both(&mut self.commands, other.commands);

@@ -3,6 +3,7 @@
 
 pub mod balance;
 pub mod level_two;
+pub mod outage;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -438,6 +439,7 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
     };
     episode.world.planted = planted;
     let panicked = catch_unwind(AssertUnwindSafe(|| match number % RARE_EPISODE_PERIOD {
+        _ if number >= outage::FIRST_WITH_OUTAGES => episode.has_outages(number),
         _ if number >= balance::FIRST_WITH_BALANCER => episode.balances(number),
         _ if number >= FIRST_WITH_RESTORES => episode.restores(number),
         kind @ 11..15 => episode.crowds(kind - 11),

@@ -23,6 +23,7 @@ mod invariants;
 mod level_two;
 mod moves;
 mod node;
+mod outage;
 mod run;
 mod self_test;
 mod shrink;

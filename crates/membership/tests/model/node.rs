@@ -13,10 +13,10 @@ use annulus_membership::{
 use annulus_ring::{
     Epoch, Handle, Incarnation, NodeId, Position, RingName, SessionId, Slot, Step,
     admission::{Intent, NodeView, ReplicaStamp},
-    copies::{Copy, Held, Holding, Told},
+    copies::{Before, Copy, Held, Holding, Told},
 };
 
-use super::{intake::Intake, world::EpochView};
+use super::{intake::Intake, outage::node::Outage, world::EpochView};
 
 /// A staging replica.
 #[derive(Clone, Debug, Default)]
@@ -117,6 +117,7 @@ pub struct Node {
     pub stopping: bool,
     /// The last report. It is durable, and starts each new control stream.
     pub report: Report,
+    pub outage: Outage,
     /// The node's directory from before its disk was wiped.
     pub aside: Option<Box<Node>>,
 }
@@ -153,6 +154,7 @@ impl Node {
             refills: Some(BTreeSet::new()),
             stopping: false,
             report: Report::default(),
+            outage: Outage::default(),
             aside: None,
         }
     }
@@ -255,6 +257,7 @@ impl Node {
     pub fn forget(&mut self) {
         self.view = NodeView::unknown(self.view.ring.clone(), self.view.node.clone());
         self.intake.iter_mut().for_each(Intake::restart);
+        self.outage.restart();
         self.report.repartition = None;
         (self.stopping, self.report.stopping_ms) = (false, None);
     }
@@ -280,7 +283,8 @@ impl Node {
         for (slot, at) in &mut self.live {
             let admitted = self.view.judge_place(self.view.place(*slot)).is_ok();
             let owned = self.view.judge_owner(*slot, None, Some(Intent::Write));
-            if admitted && owned.is_ok() && !self.old.contains(slot) {
+            let is_trusted = !self.old.contains(slot) && self.outage.takes_part(*slot);
+            if admitted && owned.is_ok() && is_trusted {
                 at.seq += 1;
             }
         }
@@ -357,8 +361,14 @@ impl Node {
 
     /// Updates the replicas before the node serves under a new epoch, using the real agent's rules.
     fn obey(&mut self, facts: Told<'_>, me: Handle) {
-        let asked = facts.before(me, &self.held(), true, self.adopted);
-        self.retain(asked.retain);
+        let mut asked = facts.before(me, &self.held(), true, self.adopted);
+        self.retain(std::mem::take(&mut asked.retain));
+        self.prepare(asked);
+        self.retain(facts.given_up(me, &self.held()));
+    }
+
+    /// Makes the replica changes that retain nothing.
+    pub fn prepare(&mut self, asked: Before) {
         for (session, slots) in asked.promote {
             for slot in slots {
                 let staged = self.staging.remove(&(session, slot));
@@ -388,7 +398,6 @@ impl Node {
         for (slot, reign) in asked.begin {
             self.live.insert(slot, Position::new(reign, 0));
         }
-        self.retain(facts.given_up(me, &self.held()));
     }
 
     /// After a rebuild, fetches each missing replica from its owner.
@@ -438,7 +447,7 @@ impl Node {
         (self.refills.as_ref()).is_none_or(|refills| refills.contains(&slot))
     }
 
-    fn judges_by(&self, ring: &RingState, shown: &EpochView, own: Option<Handle>) -> NodeView {
+    pub fn judges_by(&self, ring: &RingState, shown: &EpochView, own: Option<Handle>) -> NodeView {
         NodeView {
             incarnation: Some(self.incarnation),
             lookup: Some(shown.lookup.clone()),
@@ -460,7 +469,7 @@ impl Node {
         }
     }
 
-    fn held(&self) -> Held {
+    pub fn held(&self) -> Held {
         let live = self.live.iter().map(|(slot, at)| Holding {
             slot: *slot,
             copy: Copy::Live,
@@ -485,7 +494,7 @@ impl Node {
         }
     }
 
-    fn handle(&self, ring: &RingState) -> Option<Handle> {
+    pub fn handle(&self, ring: &RingState) -> Option<Handle> {
         let member = ring.members.get(self.id())?;
         (member.incarnation == self.incarnation).then_some(member.handle)
     }

@@ -48,11 +48,12 @@ pub struct Answered {
 }
 
 /// The view of one epoch: its snapshot, and the per-slot data that only agents get.
+#[derive(Clone, Debug)]
 pub struct EpochView {
     pub lookup: Arc<Lookup>,
     pub reigns: Arc<[Epoch]>,
     pub last_changes: Arc<[Epoch]>,
-    /// The state at this epoch. Kept only for epochs that a restore could lose.
+    /// The state at this epoch. Kept only if a restore could lose the epoch, or nodes keep their views.
     pub state: Option<Arc<RingState>>,
 }
 
@@ -101,6 +102,8 @@ pub struct World {
     /// Whether random moves change the layout.
     pub varies_layout: bool,
     pub backup: Option<State>,
+    /// Whether nodes can pass on their views and resume from them.
+    pub keeps_views: bool,
     pub planted: Option<Planted>,
     pub mutant: Option<Mutant>,
 }
@@ -131,6 +134,7 @@ impl World {
             violation: None,
             varies_layout: false,
             backup: None,
+            keeps_views: false,
             planted: None,
             mutant: None,
         }
@@ -250,6 +254,19 @@ impl World {
             && let Some(node) = self.nodes.get_mut(node)
         {
             node.forget();
+        }
+        // To give up a slot, the operator confirms that none of its replicas has returned meanwhile.
+        let ring = &self.state.rings[&self.ring];
+        if ring.forced_removals().any(|(_, one)| !one.empty.is_empty()) {
+            for (id, _) in ring
+                .forced_removals()
+                .filter(|(_, one)| one.stopped.is_some())
+            {
+                let node = self.nodes.get_mut(id);
+                if let Some(node) = node.filter(|node| node.outage.resumed.is_some()) {
+                    node.forget();
+                }
+            }
         }
     }
 
@@ -427,7 +444,10 @@ impl World {
                 return false;
             }
             match handshake(ring, &node.hello()) {
-                HandshakeAction::Refuse(rejection) => return self.refuse(&rejection),
+                HandshakeAction::Refuse(rejection) => {
+                    self.nodes.get_mut(id).unwrap().outage.forbid();
+                    return self.refuse(&rejection);
+                }
                 HandshakeAction::Propose(command) => {
                     if let Outcome::Rejected(_) = self.request(command) {
                         return false;
@@ -471,7 +491,7 @@ impl World {
                 lookup: Arc::new(Lookup::compile(snapshot).expect("what is published has sense")),
                 reigns: ring.reigns.as_slice().into(),
                 last_changes: ring.last_changes.as_slice().into(),
-                state: self.backup.as_ref().map(|_| Arc::new(ring.clone())),
+                state: (self.backup.is_some() || self.keeps_views).then(|| Arc::new(ring.clone())),
             });
         }
         Some(self.shown.as_ref()?.lookup.clone())
@@ -485,7 +505,10 @@ impl World {
         if ring.is_force_removed(id) {
             // The leader disconnects a node that is being removed by force.
             self.reports.unlink(id);
-            self.nodes.get_mut(id)?.linked = false;
+            let node = self.nodes.get_mut(id)?;
+            if std::mem::take(&mut node.linked) {
+                node.outage.forbid();
+            }
             return None;
         }
         if !self
@@ -513,6 +536,18 @@ impl World {
         };
         let node = self.nodes.get_mut(id)?;
         node.renewed_ms = self.now_ms;
+        let directive = node.outage.receive(id, shown, ring, directive);
+        if !node.outage.vouches.is_empty() {
+            self.coverage.outage("held back");
+        }
+        let Some(directive) = directive else {
+            node.persisted.clone_from(&shown.state);
+            return Some(InFlightReport {
+                node: id.clone(),
+                incarnation: node.incarnation,
+                report: node.report.clone(),
+            });
+        };
         let deleted = node.act((ring, shown, facts), &directive, &heads, &tails);
         if self.mutant != Some(Mutant::NoSeal) {
             node.seal_for_switch(facts);
@@ -596,7 +631,8 @@ fn heads(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, asker: &Node) -> Vec<
             cut,
             answers: is_new
                 && view.judge_source(slot, &asked).is_ok()
-                && !owner.old.contains(&slot),
+                && !owner.old.contains(&slot)
+                && owner.outage.takes_part(slot),
             sent: fed.then_some(sent),
         })
     };

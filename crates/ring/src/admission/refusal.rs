@@ -149,10 +149,12 @@ pub enum Refusal {
         /// The requested slot.
         slot: Slot,
     },
-    /// The node has lost contact with the control plane, and the ring forbids serving while isolated.
+    /// The node has no contact with the control plane, and may not serve the slot without it. Either the
+    /// ring forbids that, or the node has restarted and its peers have not confirmed its saved view.
     #[error(
-        "slot {slot}: this node lost contact with the control plane at epoch {epoch}, and the ring \
-         forbids serving while isolated; try another replica or restore the connection"
+        "slot {slot}: this node has no contact with the control plane at epoch {epoch}, and either it \
+         restarted and may not resume the slot, or the ring forbids serving while isolated; try \
+         another replica or restore the connection"
     )]
     Isolated {
         /// This node's epoch.

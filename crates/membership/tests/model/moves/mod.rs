@@ -10,12 +10,14 @@ mod layouts;
 mod leaders;
 mod limits;
 mod operators;
+mod outage;
 mod recovery;
 mod repartition;
 mod restarts;
 mod setup;
 
 pub use changes::quotes;
+pub use outage::served_keys;
 
 use annulus_membership::{RingState, TransitionState};
 use annulus_ring::{MemberState, NodeId};
@@ -40,6 +42,7 @@ pub const TABLES: &[&[Verb]] = &[
     repartition::VERBS,
     restarts::VERBS,
     balance::VERBS,
+    outage::VERBS,
 ];
 
 /// The number of rounds without heartbeats after which dead nodes are marked down.

@@ -146,6 +146,8 @@ fn restore(world: &mut World, _: Words<'_>) {
     let step = adopted.transition.as_ref().map(|one| one.step);
     *world.coverage.restores.entry(step).or_default() += 1;
     world.coverage.restored(adopted);
+    let reporting = world.nodes.values_mut().filter(|node| node.runs);
+    reporting.for_each(|node| node.outage.forbid());
     world.replace_servers(state);
 }
 
