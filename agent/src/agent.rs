@@ -12,7 +12,8 @@ use crate::{
     control::{
         adopt::Adopter,
         hand_over::{self, HandOver},
-        load, monitor,
+        inbox::Inbox,
+        load, monitor, outage,
         stream::ControlStream,
         tasks::Tasks,
         witness,
@@ -88,8 +89,10 @@ impl Agent {
         let tasks = Tasks::default();
         let adoption = Adopter::new(shared.clone()).run(new_views, new_directives, new_orders);
         tasks.spawn("epoch adoption", adoption);
-        let stream = ControlStream::new(shared.clone(), gate, views, directives, orders);
+        let inbox = Arc::new(Inbox::new(shared.clone(), views, directives));
+        let stream = ControlStream::new(shared.clone(), gate, inbox.clone(), orders);
         tasks.spawn("control stream", stream.run());
+        tasks.spawn("outage", outage::run(shared.clone(), inbox));
         tasks.spawn("repair", transfer::maintain_replicas(shared.clone()));
         tasks.spawn("witness", witness::run(shared.clone()));
         tasks.spawn("catch-up after a start", transfer::resume(shared.clone()));
@@ -178,7 +181,8 @@ impl Agent {
     /// Whether the agent is running and not handing over, has not been rejected, has a view or a leader,
     /// and no disk write has lasted for the ring's down time. After a restart, a member must also have
     /// caught up once, so that it can stand in for a peer. A node is ready before it joins, and stays
-    /// ready through a control-plane outage.
+    /// ready through a control-plane outage. If it restarts during one, it is ready once it has resumed
+    /// all its slots and caught up.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let status = self.status();
@@ -188,6 +192,8 @@ impl Agent {
         let stalled = !down.is_zero() && self.shared.stalled_for() >= Some(down);
         let restart = *self.shared.restart.get();
         let restarting = restart.is_returning || restart.away_ms.is_some();
+        let resumed = self.shared.guard.trust().resumed.clone();
+        let informed = informed && resumed.is_none_or(|resumed| resumed.is_complete);
         running && informed && !stalled && !restarting && status.refused.is_none()
     }
 
@@ -206,6 +212,7 @@ impl Agent {
         self.shared.metrics.register(registry);
         let registry = registry.sub_registry_with_prefix("annulus_agent");
         self.shared.damage.register(registry);
+        self.shared.outage.register(registry);
         registry.register_collector(Box::new(self.shared.telemetry.clone()));
     }
 

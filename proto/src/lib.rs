@@ -40,3 +40,6 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The largest backup, in bytes. It is twice the state that one server can send to another.
 pub const MAX_BACKUP_BYTES: u64 = 2 << 30;
+
+/// The most earlier epochs that a view lists, and so the furthest that a node can catch up from its peers.
+pub const MAX_ANCESTORS: usize = 256;

@@ -19,8 +19,8 @@ use tonic::transport::Channel;
 use crate::{
     context::{
         assignment::Assignment, board::Board, damage::Damage, faults::Faults, intake::Intake,
-        reachability::Detours, read_back::ReadBacks, restart::Restart, space::DiskSpace,
-        suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
+        outage::Outage, reachability::Detours, read_back::ReadBacks, restart::Restart,
+        space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
@@ -36,6 +36,7 @@ pub(crate) mod board;
 pub(crate) mod damage;
 mod faults;
 pub(crate) mod intake;
+pub(crate) mod outage;
 mod reachability;
 pub(crate) mod read_back;
 mod restart;
@@ -78,6 +79,7 @@ pub(crate) struct Shared {
     pub marks: MarkFile,
     pub faults: Faults,
     pub restart: Restart,
+    pub outage: Outage,
     pub view_log: ViewLog,
     pub store: StoreHandle,
     pub space: DiskSpace,
@@ -150,6 +152,7 @@ impl Shared {
             marks,
             faults: Faults::default(),
             restart: Restart::new(known.held),
+            outage: Outage::default(),
             view_log: ViewLog::new(&config.dir),
             store: StoreHandle::new(store),
             space: DiskSpace::default(),

@@ -1,10 +1,13 @@
 //! The control stream to the leader, and adoption of the epochs that it delivers.
 
 pub(crate) mod adopt;
+mod ancestry;
 pub(crate) mod hand_over;
+pub(crate) mod inbox;
 mod integrity;
 pub(crate) mod load;
 pub(crate) mod monitor;
+pub(crate) mod outage;
 mod problem;
 mod servers;
 mod slot_load;

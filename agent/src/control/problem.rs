@@ -2,7 +2,7 @@
 
 use annulus_proto::v1::{Problem, problem::Severity};
 
-use super::integrity;
+use super::{integrity, outage::doubts};
 use crate::{
     context::Shared, guard::trust::shared_slots, identity::integrity::now_seconds, store::Health,
 };
@@ -31,6 +31,7 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
     let waiting = Vec::from_iter(damaged.intersection(&old).copied());
     let now = now_seconds();
     let notes = [
+        doubts::problem(shared),
         integrity::loss(&damage, view.converted, &shared.config.dir),
         integrity::repair(&damage, &waiting, now),
         integrity::scrub(&scrub, now),

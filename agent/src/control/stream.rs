@@ -18,7 +18,7 @@ use annulus_security::{Expect, Gate};
 use annulus_util::Backoff;
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, oneshot},
     time::{Instant, MissedTickBehavior, sleep_until, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -29,11 +29,11 @@ use crate::{
     context::{Leader, Shared},
     control::{
         adopt::{Order, StepError},
+        inbox::Inbox,
         problem,
         servers::Servers,
         slot_load, tls,
-        views::Views,
-        wire::{View, WireError},
+        wire::WireError,
         witness,
     },
     guard::window::Moment,
@@ -79,12 +79,10 @@ impl Warnings {
 pub(crate) struct ControlStream {
     shared: Arc<Shared>,
     gate: Gate,
-    views: watch::Sender<Option<View>>,
-    directives: watch::Sender<Option<Arc<Directive>>>,
+    inbox: Arc<Inbox>,
     orders: mpsc::Sender<Order>,
     /// A random ID for this process, which distinguishes two processes that use the same directory.
     boot: u128,
-    held: Views,
     servers: Servers,
     /// The leader asked for this node's view in the next handshake.
     send_view: bool,
@@ -131,6 +129,17 @@ enum End {
     },
     /// The control plane rejected this node.
     Refused(v1::LinkRefused),
+}
+
+impl End {
+    /// Whether a leader has said that this node's view may no longer be the ring's.
+    fn is_rejection(&self) -> bool {
+        match self {
+            Self::Again | Self::LeaderAt(_) => false,
+            Self::Recovering { .. } => true,
+            Self::Refused(rejection) => rejection.name != NO_CLUSTER,
+        }
+    }
 }
 
 /// Why a control stream failed.
@@ -187,8 +196,7 @@ impl ControlStream {
     pub(crate) fn new(
         shared: Arc<Shared>,
         gate: Gate,
-        views: watch::Sender<Option<View>>,
-        directives: watch::Sender<Option<Arc<Directive>>>,
+        inbox: Arc<Inbox>,
         orders: mpsc::Sender<Order>,
     ) -> Self {
         let cluster_id = shared.identity.get().cluster_id;
@@ -196,11 +204,9 @@ impl ControlStream {
             servers: Servers::open(&shared.config.dir, &shared.config.control, cluster_id),
             shared,
             gate,
-            views,
-            directives,
+            inbox,
             orders,
             boot: simulated::unique(),
-            held: Views::default(),
             send_view: false,
             problem: None,
             failing: BTreeSet::new(),
@@ -215,10 +221,7 @@ impl ControlStream {
     }
 
     async fn reconnect_loop(&mut self) {
-        let shared = self.shared.clone();
-        self.held = simulated::blocking(move || Views::load(&shared))
-            .await
-            .unwrap_or_default();
+        self.inbox.load().await;
         let mut hint = None;
         let mut hops = 0;
         let mut retry = Backoff::new(RETRY.0, RETRY.1);
@@ -231,7 +234,11 @@ impl ControlStream {
             let mut welcomed = false;
             let sent_view = self.send_view;
             let ended = self.run_stream(&endpoint, &mut welcomed).await;
+            if ended.as_ref().is_ok_and(End::is_rejection) {
+                self.shared.forbid_resume();
+            }
             self.disconnected();
+            self.inbox.note_attempt();
             if welcomed {
                 connected_at = Instant::now();
                 self.servers.rewind(&endpoint);
@@ -280,12 +287,12 @@ impl ControlStream {
                 }
                 Ok(End::Refused(rejection)) => {
                     let (name, message) = (rejection.name, rejection.message);
-                    if name == SECOND_PROCESS && self.order(Order::StopServing).await.is_ok() {
+                    if name == SECOND_PROCESS && self.stop_serving().await.is_ok() {
                         // Two processes with one node ID would both act as owner (invariant ONE-OWNER).
                         warn!(%endpoint, %epoch, "another process registered as this node, no longer serving requests");
                     }
                     if STOP_SERVING.contains(&name.as_str()) {
-                        let _stopping = self.order(Order::StopServing).await;
+                        let _stopping = self.stop_serving().await;
                     }
                     let removed = name == REMOVED_INCARNATION && !rejection.replaced;
                     let pause = match (removed, rejection.r#final) {
@@ -370,7 +377,7 @@ impl ControlStream {
             adopted_epoch: known.adopted,
             takes_deltas: true,
         };
-        let horizon = self.directives.borrow().as_ref().map(|last| last.horizon);
+        let horizon = self.inbox.horizon();
         let sessions = held.sessions().into_iter().chain(held.retained.into_keys());
         let lineage = v1::Lineage {
             history: self.servers.history(known.cluster_id),
@@ -380,9 +387,7 @@ impl ControlStream {
                 .chain(horizon)
                 .fold(known.waves_over, u64::max),
             last_session: sessions.max().map_or(0, |session| session.0),
-            ..self
-                .held
-                .lineage(&self.shared, std::mem::take(&mut self.send_view))
+            ..self.inbox.lineage(std::mem::take(&mut self.send_view))
         };
         let service = self.shared.store.inner().service();
         let load = self.shared.telemetry.sample.borrow().load.clone();
@@ -407,6 +412,7 @@ impl ControlStream {
         let dial = self.shared.config.dial.clone().expecting(Expect::Server);
         let channel = dial.snapshot_channel(endpoint)?;
         let (out, outgoing) = mpsc::channel(16);
+        let vouches = self.shared.vouch_count();
         let hello = from_agent::Message::Hello(self.hello().await?);
         let hello_sent = Moment::now();
         send(&out, hello).await?;
@@ -443,6 +449,10 @@ impl ControlStream {
             endpoint: endpoint.clone(),
             channel,
         }));
+        if self.shared.vouch_count() != vouches {
+            // This stream's first directive could predate the vouch, and would settle it wrongly.
+            return Ok(End::Again);
+        }
         self.shared.status.send_modify(|status| {
             status.linked_to = Some(endpoint.clone());
             status.refused = None;
@@ -527,6 +537,7 @@ impl ControlStream {
             return Err(StreamError::Cluster { found, expected });
         }
         if welcome.discard {
+            self.shared.forbid_resume();
             let (answer, done) = oneshot::channel();
             self.order(Order::Discard(answer)).await?;
             done.await.map_err(|_| StreamError::Stopping)??;
@@ -570,6 +581,11 @@ impl ControlStream {
             self.order(Order::Welcomed).await?;
         }
         Ok(false)
+    }
+
+    async fn stop_serving(&self) -> Result<(), StreamError> {
+        self.inbox.withdraw();
+        self.order(Order::StopServing).await
     }
 
     async fn order(&self, order: Order) -> Result<(), StreamError> {
@@ -708,8 +724,8 @@ impl ControlStream {
         match message.message {
             Some(to_agent::Message::View(view)) => self.view(&view)?,
             Some(to_agent::Message::Directive(directive)) => {
-                let directive = Directive::try_from(directive)?;
-                self.directives.send_replace(Some(Arc::new(directive)));
+                self.inbox
+                    .receive_directive(Directive::try_from(directive)?);
             }
             Some(to_agent::Message::Leader(leader)) => return Ok(Some(leader_at(&leader))),
             Some(to_agent::Message::Refused(refused)) => return Ok(Some(End::Refused(refused))),
@@ -719,18 +735,11 @@ impl ControlStream {
         Ok(None)
     }
 
-    fn view(&mut self, message: &v1::View) -> Result<(), StreamError> {
-        match self.held.receive(&self.shared, message) {
-            Ok(Some(view)) => {
-                self.views.send_replace(Some(view));
-                Ok(())
-            }
-            Ok(None) => Ok(()),
-            Err(error) => {
-                error!(%error, epoch = %self.shared.guard.view().epoch(), "rejected an invalid view, keeping the last valid one");
-                Err(error.into())
-            }
-        }
+    fn view(&self, message: &v1::View) -> Result<(), StreamError> {
+        self.inbox.receive_view(message).map_err(|error| {
+            error!(%error, epoch = %self.shared.guard.view().epoch(), "rejected an invalid view, keeping the last valid one");
+            error.into()
+        })
     }
 }
 

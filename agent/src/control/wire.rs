@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_proto::{
-    convert::{self, ConvertError},
+    convert::{self, ConvertError, EpochRef},
     delta::{self, DeltaError},
     snapshot::{self, DecodeError, Expect},
     v1,
@@ -15,8 +15,9 @@ use annulus_ring::{
 };
 use bytes::Bytes;
 
+use super::ancestry::Ancestry;
 use crate::{
-    context::board::ReportData,
+    context::{board::ReportData, outage::Offer},
     store::DigestAt,
     types::{
         directive::{Directive, HandoverBatch},
@@ -25,9 +26,12 @@ use crate::{
     },
 };
 
-/// A view from the leader, checked and compiled.
+/// A view, checked and compiled.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
+    /// Whether the view came from a peer or from disk. It then lacks `retained`, so the node neither
+    /// retains replicas under it nor acknowledges it.
+    pub is_provisional: bool,
     pub checksum: Checksum,
     pub lookup: Arc<Lookup>,
     pub reigns: Arc<[Epoch]>,
@@ -69,15 +73,24 @@ impl View {
         }
     }
 
+    pub(crate) fn id(&self) -> EpochRef {
+        EpochRef {
+            generation: self.generation(),
+            epoch: self.epoch(),
+            checksum: self.checksum,
+        }
+    }
+
     fn held(&self) -> (Generation, Epoch, Checksum) {
         (self.generation(), self.epoch(), self.checksum)
     }
 }
 
 /// A view with the bytes of its snapshot, which the next delta starts from.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Viewed {
     pub view: View,
+    pub ancestry: Ancestry,
     pub manifest: Bytes,
     bytes: v1::SnapshotBytes,
     message: v1::View,
@@ -94,7 +107,45 @@ impl Viewed {
             manifest: Some(self.manifest.clone()),
             delta: None,
             changed: Vec::new(),
+            ancestors: self.ancestry.message(),
             ..self.message.clone()
+        }
+    }
+
+    /// Marks the view as one that no leader has sent to this process.
+    pub(crate) fn into_provisional(mut self) -> Self {
+        (self.view.is_provisional, self.view.retained) = (true, Arc::default());
+        self.message.retained.clear();
+        self
+    }
+
+    /// Records that this view follows `earlier`, or equals it.
+    pub(crate) fn descend_from(&mut self, earlier: &Self) {
+        let known = earlier.ancestry.iter().chain([earlier.view.id()]);
+        self.ancestry = Ancestry::of(
+            self.view.lookup.snapshot(),
+            known.chain(self.ancestry.iter()),
+        );
+    }
+}
+
+impl Offer for Viewed {
+    fn id(&self) -> EpochRef {
+        self.view.id()
+    }
+
+    fn lookup(&self) -> &Arc<Lookup> {
+        &self.view.lookup
+    }
+
+    fn policy(&self) -> RingPolicy {
+        self.view.terms
+    }
+
+    fn message(&self) -> v1::View {
+        v1::View {
+            retained: Vec::new(),
+            ..self.full()
         }
     }
 }
@@ -137,11 +188,16 @@ pub(crate) enum WireError {
         positions: usize,
         slots: usize,
     },
+    #[error(
+        "view: the leader is at epoch {found}, but this node has epoch {held} from a peer or its disk"
+    )]
+    Behind { found: Epoch, held: Epoch },
     #[error("directive without an epoch; upgrade the control plane")]
     NoEpoch,
 }
 
-/// Verifies and compiles a view. A delta is applied to `before`. O(slots x rf).
+/// Verifies and compiles a view, which must be newer than `before`. A delta is applied to that one.
+/// The ancestry has only the epochs that the message names. O(slots x rf).
 pub(crate) fn view(
     message: &v1::View,
     ring: &RingName,
@@ -185,6 +241,9 @@ pub(crate) fn view(
             slots,
         });
     };
+    let ancestors = message.ancestors.iter().cloned().map(EpochRef::try_from);
+    let ancestors = ancestors.collect::<Result<Vec<_>, _>>()?;
+    let ancestry = Ancestry::of(&snapshot, ancestors.into_iter());
     let snapshot = Arc::new(snapshot);
     let lookup = match before {
         Some(before) => before.view.lookup.updated(snapshot)?,
@@ -198,6 +257,7 @@ pub(crate) fn view(
     });
     let retained = retained.collect::<Result<Retained, ConvertError>>()?;
     let view = View {
+        is_provisional: false,
         checksum,
         lookup: Arc::new(lookup.with_services(snapshot::services(&bytes)?)),
         reigns,
@@ -220,6 +280,7 @@ pub(crate) fn view(
         .or(before.map(|before| &before.manifest));
     Ok(Viewed {
         view,
+        ancestry,
         manifest: manifest.cloned().unwrap_or_default(),
         bytes,
         message: message.clone(),

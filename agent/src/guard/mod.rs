@@ -313,7 +313,17 @@ impl EpochGuard {
         self.check_trust(&self.inner.view.load(), slot).is_ok()
     }
 
+    /// Fails if the node has restarted without a leader, and has not resumed the slot.
+    fn check_resumed(&self, view: &NodeView, slot: Slot) -> Result<(), Refusal> {
+        if self.inner.trust.load().takes_part(view, slot) {
+            return Ok(());
+        }
+        let epoch = view.epoch();
+        Err(Refusal::Isolated { epoch, slot })
+    }
+
     fn check_trust(&self, view: &NodeView, slot: Slot) -> Result<(), Verdict> {
+        self.check_resumed(view, slot)?;
         let trust = self.inner.trust.load();
         let refusal = || Refusal::Sealed {
             epoch: view.epoch(),
@@ -429,9 +439,11 @@ impl EpochGuard {
         slots.map(Slot).collect()
     }
 
-    /// Admits a client's request. Waits up to [`BEHIND_WAIT`] if the client has a newer epoch.
+    /// Admits a client's request.
     ///
-    /// The owner also serves a client with an old epoch, which learns the new one from the response. On
+    /// The owner also serves a client with an old epoch, which learns the new one from the response. On a
+    /// durable ring with w > rf / 2, it serves one with a newer epoch too, because the write quorum
+    /// rejects a deposed owner. Other requests with a newer epoch wait for it, up to [`BEHIND_WAIT`]. On
     /// [`Refusal::Converted`], the slots were renumbered, so locate the key again.
     ///
     /// # Errors
@@ -442,7 +454,8 @@ impl EpochGuard {
         stamp: Stamp,
         intent: Intent,
     ) -> Result<Admission, Refusal> {
-        let mut result = self.admit_internal(place, stamp, intent).await;
+        let judge = |view: &NodeView| self.judge_client(view, place, stamp, intent);
+        let mut result = self.admit_by(place.slot, intent, judge).await;
         if let Ok(admission) = &mut result {
             admission.token.count_request();
             admission.add_cost(1);
@@ -466,7 +479,26 @@ impl EpochGuard {
         result
     }
 
-    /// As [`Self::admit`], for the store's own background work, which does not count as load.
+    fn judge_client(
+        &self,
+        view: &NodeView,
+        place: Place,
+        stamp: Stamp,
+        intent: Intent,
+    ) -> Result<(), Verdict> {
+        if view.serves_newer(stamp) && !self.is_cache() {
+            let verdict = view.judge(place, view.stamp(), intent);
+            // While the client's epoch can still arrive, it gives a better answer than a rejection.
+            let is_served = verdict.is_ok() && view.owns(place.slot);
+            if is_served || self.inner.isolated.load(Ordering::Relaxed) {
+                return verdict;
+            }
+        }
+        view.judge(place, stamp, intent)
+    }
+
+    /// As [`Self::admit`], for the store's own background work, which does not count as load. It always
+    /// waits for the epoch of `stamp`.
     ///
     /// # Errors
     /// [`Refusal`].
@@ -476,7 +508,16 @@ impl EpochGuard {
         stamp: Stamp,
         intent: Intent,
     ) -> Result<Admission, Refusal> {
-        let slot = place.slot;
+        let judge = |view: &NodeView| view.judge(place, stamp, intent);
+        self.admit_by(place.slot, intent, judge).await
+    }
+
+    async fn admit_by(
+        &self,
+        slot: Slot,
+        intent: Intent,
+        judge: impl Fn(&NodeView) -> Result<(), Verdict>,
+    ) -> Result<Admission, Refusal> {
         let owned = intent != Intent::ReadAny;
         self.in_touch(slot)
             .map_err(|refusal| self.refused(refusal))?;
@@ -485,7 +526,8 @@ impl EpochGuard {
                 self.in_window(slot)?;
             }
             self.locked(slot, owned, |view, token| {
-                view.judge(place, stamp, intent)?;
+                judge(view)?;
+                self.check_resumed(view, slot)?;
                 if owned {
                     self.check_trust(view, slot)?;
                 } else if self.inner.trust.load().is_old(view, slot) {
@@ -513,6 +555,7 @@ impl EpochGuard {
             self.locked(slot, false, |view, token| {
                 view.await_epoch(stamp.generation, stamp.epoch)?;
                 let copy = view.judge_replica(slot, stamp)?;
+                self.check_resumed(view, slot)?;
                 let (epoch, reign) = (view.epoch(), view.reign(slot));
                 Ok(ReplicaAdmission {
                     epoch,
@@ -540,7 +583,9 @@ impl EpochGuard {
     ) -> Result<(), Refusal> {
         let confirm = || -> Result<(), Verdict> {
             self.in_window(slot)?;
-            self.inner.view.load().judge_voter(slot, reign, epoch)
+            let view = self.inner.view.load();
+            view.judge_voter(slot, reign, epoch)?;
+            Ok(self.check_resumed(&view, slot)?)
         };
         self.admit_or_wait(confirm).await
     }

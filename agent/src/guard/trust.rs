@@ -3,10 +3,12 @@
 //! After a start, a replica is *unproven* until enough peers have confirmed that the directory is
 //! current. If a peer shows that it was restored from an earlier copy, the replica is *old* until it
 //! matches an owner's digest. Neither kind serves as owner, reports a fence, or is a source of data.
+//!
+//! A process that has had no view from a leader takes part only in the slots that it has *resumed*.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use annulus_ring::{Slot, admission::NodeView, copies::live_slots};
+use annulus_ring::{Epoch, Slot, admission::NodeView, copies::live_slots};
 
 use crate::types::slot_set::SlotSet;
 
@@ -18,9 +20,32 @@ pub(crate) struct Trust {
     pub unasked: bool,
     pub unproven: SlotSet,
     pub old: SlotSet,
+    /// Set while all views of this process have come from its disk or its peers.
+    pub resumed: Option<Arc<Resumed>>,
+}
+
+/// The slots in which a restarted node takes part without a leader.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Resumed {
+    /// The epoch in which the numbering of `slots` took effect.
+    pub converted: Epoch,
+    pub slots: BTreeSet<Slot>,
+    /// Whether these are all of the node's slots.
+    pub is_complete: bool,
+}
+
+impl Resumed {
+    pub(crate) fn contains(&self, view: &NodeView, slot: Slot) -> bool {
+        self.converted == view.converted && self.slots.contains(&slot)
+    }
 }
 
 impl Trust {
+    /// Whether the node may act as the slot's owner, replica or confirmer.
+    pub(crate) fn takes_part(&self, view: &NodeView, slot: Slot) -> bool {
+        (self.resumed.as_ref()).is_none_or(|resumed| resumed.contains(view, slot))
+    }
+
     pub(crate) fn is_unproven(&self, view: &NodeView, slot: Slot) -> bool {
         has_peers(view, slot) && (self.unasked || self.unproven.contains(view, slot))
     }
@@ -43,6 +68,11 @@ fn has_peers(view: &NodeView, slot: Slot) -> bool {
 
 /// The slots that this node receives writes for, and that other nodes replicate, in order.
 pub(crate) fn shared_slots(view: &NodeView) -> impl Iterator<Item = Slot> {
+    (written_slots(view).into_iter()).filter(|slot| has_peers(view, *slot))
+}
+
+/// The slots that this node receives writes for.
+pub(crate) fn written_slots(view: &NodeView) -> BTreeSet<Slot> {
     // A node of a large ring holds few of the slots, so only those are looked up.
     let mut slots = BTreeSet::new();
     if let (Some(lookup), Some(own)) = (&view.lookup, view.own) {
@@ -52,8 +82,6 @@ pub(crate) fn shared_slots(view: &NodeView) -> impl Iterator<Item = Slot> {
         slots.extend(live_slots(snapshot, own));
         slots.extend(incoming.map(|change| change.slot));
     }
-    slots.into_iter().filter(|slot| {
-        let hosts = |own| view.sets(*slot).write_set().contains(&own);
-        has_peers(view, *slot) && view.own.is_some_and(hosts)
-    })
+    slots.retain(|slot| (view.own).is_some_and(|own| view.sets(*slot).write_set().contains(&own)));
+    slots
 }

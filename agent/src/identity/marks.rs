@@ -21,6 +21,7 @@ use super::{
     disk::Disk,
     integrity::{DamageRecord, ScrubProgress},
     io_error,
+    resume::ResumeRecord,
 };
 use crate::types::{simulated, slot_set::SlotSet, sync::lock};
 
@@ -44,6 +45,8 @@ pub(crate) struct Marks {
     pub damage: DamageRecord,
     #[serde(default)]
     pub scrub: ScrubProgress,
+    #[serde(default)]
+    pub resume: ResumeRecord,
 }
 
 impl Marks {

@@ -1,4 +1,5 @@
-//! The last view on disk, from which a restored control plane can rebuild the ring.
+//! The last view on disk, from which a restored control plane can rebuild the ring, and from which the
+//! node can resume without a leader.
 //!
 //! The file holds a full view followed by the views received since, most of them deltas. Each record
 //! is `length, SHA-256, protobuf`. Reading stops at the first damaged record.
@@ -57,6 +58,11 @@ impl ViewLog {
         };
         let mut rest = &bytes[..];
         Ok(std::iter::from_fn(|| decode(&mut rest)).collect())
+    }
+
+    /// Makes the next staged view replace the file, so that it may repeat the last epoch.
+    pub(crate) fn start_over(&self) {
+        *lock(&self.staged) = Staged::default();
     }
 
     /// Queues `received`, or its `full` form if the file is due for a rewrite.

@@ -41,6 +41,7 @@ mod sender;
 pub(crate) mod shadow;
 mod source;
 mod stage;
+mod statement;
 pub(crate) mod unconfirmed;
 mod witness;
 
@@ -363,6 +364,15 @@ impl peer_server::Peer for PeerService {
         witness::answer(&self.shared, caller, request)
             .await
             .map(Response::new)
+    }
+
+    async fn fetch_view(
+        &self,
+        request: Request<v1::FetchViewRequest>,
+    ) -> Result<Response<v1::FetchViewResponse>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
+        self.source_stamp(request.into_inner().stamp, 0, false)?;
+        statement::pass_on(&self.shared).map(Response::new)
     }
 
     async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<Chunks>, Status> {

@@ -1,10 +1,12 @@
 //! Serves `Witness` calls: returns the caller's last known mark, and records that it may have lost.
 
+use std::sync::Arc;
+
 use annulus_proto::v1;
 use annulus_ring::{Epoch, Position, Slot};
 use tonic::Status;
 
-use super::{CHUNK_BYTES, broken, interrupt::Interrupt};
+use super::{CHUNK_BYTES, broken, interrupt::Interrupt, statement};
 use crate::{
     context::Shared,
     guard::SourceStamp,
@@ -16,7 +18,7 @@ const RECENT_WRITES: u64 = 256;
 
 /// Handles one call. It works without a view, because all nodes may be starting at once.
 pub(super) async fn answer(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     caller: SourceStamp,
     request: v1::WitnessRequest,
 ) -> Result<v1::WitnessResponse, Status> {
@@ -27,6 +29,7 @@ pub(super) async fn answer(
             request.receiver
         )));
     }
+    let statement = statement::state(shared, &caller, &request).await;
     let is_member = super::member(&shared.guard.view(), &caller).is_ok();
     let mark = {
         let peers = &mut shared.marks.get().peers;
@@ -56,7 +59,11 @@ pub(super) async fn answer(
         });
         newer = found.await.map_err(|error| broken(&error))?;
     }
-    Ok(v1::WitnessResponse { mark, newer })
+    Ok(v1::WitnessResponse {
+        mark,
+        newer,
+        ..statement
+    })
 }
 
 /// The newest record above the owner's position that the owner must hold.

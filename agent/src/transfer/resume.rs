@@ -17,13 +17,36 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// Runs until every replica has caught up once, and then idles until the agent stops.
 pub(crate) async fn resume(shared: Arc<Shared>) {
     let work = async {
-        while shared.restart.get().catching_up > 0 {
-            has_view(&shared).await;
-            shared.numbering.until_renumbered(rounds(&shared)).await;
+        let had_data = shared.restart.get().catching_up;
+        has_view(&shared).await;
+        if shared.guard.trust().resumed.is_some() {
+            tokio::select! {
+                biased;
+                () = has_leader_view(&shared) => {}
+                () = catch_up_once(&shared) => {}
+            }
+            // That view may assign other slots than the saved one.
+            report(&shared, had_data as usize);
         }
-        std::future::pending::<()>().await;
+        catch_up_once(&shared).await;
     };
     shared.stop.run_until_cancelled(work).await;
+}
+
+/// Never returns.
+async fn catch_up_once(shared: &Arc<Shared>) {
+    while shared.restart.get().catching_up > 0 {
+        shared.numbering.until_renumbered(rounds(shared)).await;
+    }
+    std::future::pending().await
+}
+
+async fn has_leader_view(shared: &Shared) {
+    let mut changes = shared.guard.changes();
+    while shared.guard.trust().resumed.is_some() {
+        // Cannot fail, because the guard keeps the sender alive.
+        drop(changes.changed().await);
+    }
 }
 
 async fn has_view(shared: &Shared) {

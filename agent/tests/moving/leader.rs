@@ -65,6 +65,10 @@ pub struct Script {
     pub elsewhere: Option<String>,
     /// The name of the rejection that every handshake gets.
     pub rejects: Option<&'static str>,
+    /// The only node to which `rejects` applies, if not all.
+    pub rejects_only: Option<&'static str>,
+    /// The members that are marked down.
+    pub down: Vec<&'static str>,
     pub permits: bool,
     /// Whether responses to `ConfirmPermit` are held back.
     pub permits_late: bool,
@@ -132,6 +136,8 @@ impl Leader {
             endpoints: BTreeMap::new(),
             elsewhere: None,
             rejects: None,
+            rejects_only: None,
+            down: Vec::new(),
             permits: true,
             permits_late: false,
             frozen: BTreeSet::new(),
@@ -244,7 +250,10 @@ impl Leader {
                 weight: Weight::new(1).unwrap(),
                 endpoint: Endpoint::new(&script.endpoints[*node]).unwrap(),
                 state: MemberState::Active,
-                availability: Availability::Up,
+                availability: match script.down.contains(node) {
+                    true => Availability::Down,
+                    false => Availability::Up,
+                },
             })
             .collect();
         members.sort_by(|one, other| one.node_id.cmp(&other.node_id));
@@ -461,9 +470,11 @@ impl link_server::Link for Service {
             let discard = script.aborted_births.contains(&hello.birth);
             (script.elsewhere.clone(), discard, incarnation)
         };
-        let rejection = leader.script().rejects.map(|name| {
+        let is_meant = leader.script().rejects_only.is_none_or(|only| only == node);
+        let rejection = leader.script().rejects.filter(|_| is_meant).map(|name| {
             to_agent::Message::Refused(v1::LinkRefused {
                 name: name.to_owned(),
+                recovery: (name == "Recovering").then(v1::RecoveryAck::default),
                 ..Default::default()
             })
         });

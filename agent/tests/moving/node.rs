@@ -1,8 +1,11 @@
 //! A test node: an agent, an in-memory store and a minimal write path.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU32, Ordering},
+use std::{
+    os::fd::AsFd,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
 };
 
 use annulus_agent::{
@@ -13,6 +16,7 @@ use annulus_client::{Dial, DialSettings};
 use annulus_ring::{Endpoint, Epoch, Handle, NodeId, Position, RingName, Slot, Weight, Zone};
 use bytes::Bytes;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::server::TcpIncoming;
 
 use crate::{leader::Leader, memory::MemoryStore};
@@ -29,7 +33,17 @@ pub struct Node {
     pub deaf: AtomicBool,
     /// How many replicated writes the node has rejected or dropped.
     pub refused: AtomicU32,
+    socket: std::net::TcpListener,
+    closing: CancellationToken,
     server: tokio::task::JoinHandle<()>,
+}
+
+/// A stopped node. It keeps its port, so that no other test can take it.
+pub struct Closed {
+    name: &'static str,
+    pub dir: Arc<tempfile::TempDir>,
+    pub store: Arc<MemoryStore>,
+    socket: std::net::TcpListener,
 }
 
 impl Drop for Node {
@@ -53,6 +67,41 @@ impl Node {
         bytes_per_second: Option<u64>,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self::listen(
+            listener,
+            name,
+            leader,
+            control,
+            dir,
+            store,
+            bytes_per_second,
+        )
+    }
+
+    /// Starts a node that was [closed](Self::close), at the same address.
+    pub fn start_again(closed: Closed, leader: &Leader, control: &Endpoint) -> Self {
+        let listener = TcpListener::from_std(closed.socket).unwrap();
+        Self::listen(
+            listener,
+            closed.name,
+            leader,
+            control,
+            closed.dir,
+            closed.store,
+            None,
+        )
+    }
+
+    fn listen(
+        listener: TcpListener,
+        name: &'static str,
+        leader: &Leader,
+        control: &Endpoint,
+        dir: Arc<tempfile::TempDir>,
+        store: Arc<MemoryStore>,
+        bytes_per_second: Option<u64>,
+    ) -> Self {
+        let socket = listener.as_fd().try_clone_to_owned().unwrap().into();
         let endpoint = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
         leader
             .script()
@@ -102,10 +151,12 @@ impl Node {
         let agent = Agent::start(config, store.clone()).unwrap();
         let routes = gate.routes(tonic::service::Routes::new(agent.peer_service()));
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let closing = CancellationToken::new();
+        let closed = closing.clone().cancelled_owned();
         let server = tokio::spawn(async move {
             let server = tonic::transport::Server::builder().add_routes(routes);
             server
-                .serve_with_incoming(gate.incoming(incoming))
+                .serve_with_incoming_shutdown(gate.incoming(incoming), closed)
                 .await
                 .unwrap();
         });
@@ -122,6 +173,8 @@ impl Node {
             guard,
             deaf,
             refused: AtomicU32::new(0),
+            socket,
+            closing,
             server,
         }
     }
@@ -132,6 +185,19 @@ impl Node {
         self.server.abort();
         self.agent.shutdown().await;
         (dir, store)
+    }
+
+    /// As [`Self::stop`], but also waits until the node's connections are closed.
+    pub async fn close(mut self) -> Closed {
+        self.agent.shutdown().await;
+        self.closing.cancel();
+        (&mut self.server).await.unwrap();
+        Closed {
+            name: self.name,
+            dir: self.dir.clone(),
+            store: self.store.clone(),
+            socket: self.socket.try_clone().unwrap(),
+        }
     }
 
     async fn replicate(

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use annulus_agent::{Copy, Intent, RangeStore, Stamp};
+use annulus_agent::{Copy, Intent, RangeStore};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, Generation, Position};
+use annulus_ring::{Epoch, Position};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -139,18 +139,6 @@ async fn bootstrap_starts_every_replica_at_the_beginning_of_the_first_term() {
             assert_eq!(mark.held, Some(bootstrapped), "{name} {slot}");
         }
     }
-    // A request with an unknown future epoch waits briefly, and is then rejected.
-    let ahead = Stamp {
-        generation: Generation(1),
-        epoch: Epoch(99),
-    };
-    let refused = ring
-        .node("a")
-        .guard
-        .admit(crate::placed(SLOT), ahead, Intent::Write)
-        .await
-        .unwrap_err();
-    assert_eq!(refused.kind(), "behind");
 }
 
 /// Changes the snapshot's header and first member as a later release might, and recomputes the checksum.

@@ -152,10 +152,11 @@ async fn an_agent_rebuilds_the_full_view_from_deltas() {
     for (epoch, view) in &whole.views {
         let same = response.views.iter().find(|(other, _)| other == epoch);
         if let Some((_, other)) = same {
-            // Retained replicas differ between nodes, so leave them out of the comparison.
+            // Retained replicas and skipped epochs differ between streams, so leave them out.
             let retained = view.retained.clone();
             let other = v1::View {
                 retained,
+                ancestors: view.ancestors.clone(),
                 ..other.clone()
             };
             assert_eq!(other, *view, "epoch {epoch}");
@@ -163,6 +164,14 @@ async fn an_agent_rebuilds_the_full_view_from_deltas() {
         }
     }
     assert!(compared >= 3, "{compared}");
+    // Each view lists the epochs that its stream skipped, so that a peer can link its own to it.
+    let mut sent = 0;
+    for (epoch, view) in &response.views {
+        let listed = view.ancestors.iter().rev().map(|one| one.epoch);
+        assert_eq!(Vec::from_iter(listed), Vec::from_iter(sent + 1..*epoch));
+        sent = *epoch;
+    }
+    assert!(!response.views[0].1.ancestors.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

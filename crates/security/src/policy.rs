@@ -93,7 +93,7 @@ pub fn lookup(path: &str) -> Option<Policy> {
         (
             "annulus.v1.Peer",
             "Pull" | "Tail" | "Digest" | "FencedTail" | "Sift" | "Leaves" | "Compare" | "Shadow"
-            | "Identify" | "ReadBatch" | "Stage" | "Collect" | "Witness",
+            | "Identify" | "ReadBatch" | "Stage" | "Collect" | "Witness" | "FetchView",
         )
         | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar") => {
             unbuffered(&[Node], Scope::NodeRing)

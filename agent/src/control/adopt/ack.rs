@@ -16,6 +16,14 @@ impl Adopter {
         };
         let known = self.shared.identity.get();
         let epoch = view.epoch();
+        if view.is_provisional {
+            if view.order() == (known.generation, known.adopted) {
+                // An earlier process has committed and acknowledged this epoch.
+                self.commit(&view, own).await?;
+            }
+            self.uncommitted = false;
+            return Ok(());
+        }
         let behind = match self.new_terms.take() {
             _ if view.terms.exclusive => 0,
             Some(slots) => {
@@ -26,11 +34,7 @@ impl Adopter {
         };
         // Do this before the ack is persisted, so that a failure here is retried with the ack.
         self.joint(&view, own).await?;
-        let adopted = self.node_view(&view, own);
-        self.shared
-            .store
-            .call(move |store| store.commit_epoch(&adopted))
-            .await?;
+        self.commit(&view, own).await?;
         let snapshot = view.lookup.snapshot().clone();
         let (generation, cluster_id) = (view.generation(), snapshot.cluster_id);
         self.remember(move |known| {
@@ -67,6 +71,12 @@ impl Adopter {
             self.shared.rejected.notify_one();
         }
         Ok(())
+    }
+
+    async fn commit(&mut self, view: &View, own: Option<Handle>) -> Result<(), StepError> {
+        let adopted = self.node_view(view, own);
+        let commit = move |store: &dyn RangeStore| store.commit_epoch(&adopted);
+        Ok(self.shared.store.call(commit).await?)
     }
 
     /// Logs the slots whose requests block the ack, because a missing ack holds up the whole ring.

@@ -19,15 +19,14 @@ impl Adopter {
             warn!(epoch = %view.epoch(), adopted = %known.adopted, "ignored an outdated view");
             return Ok(());
         }
-        if place > (known.generation, known.adopted) {
+        if place > (known.generation, known.adopted) && !view.is_provisional {
             self.pending_since.get_or_insert_with(Instant::now);
         }
-        let shared = self.shared.clone();
-        if let Err(error) = simulated::blocking(move || shared.view_log.sync()).await? {
-            // A node with a full disk must still adopt epochs, or it could not be drained.
-            warn!(%error, epoch = %view.epoch(), "cannot save the view for recovery");
-        }
-        let done = self.begin(&view).await;
+        let done = async {
+            self.save(&view).await?;
+            self.begin(&view).await
+        };
+        let done = done.await;
         if done.is_err() {
             self.failed_view = Some(view);
             return done;
@@ -37,7 +36,30 @@ impl Adopter {
         self.direct().await
     }
 
+    /// Makes the view durable, or else keeps a later process from resuming from an older one.
+    async fn save(&mut self, view: &View) -> Result<(), StepError> {
+        let shared = self.shared.clone();
+        let Err(error) = simulated::blocking(move || shared.view_log.sync()).await? else {
+            return Ok(());
+        };
+        if let Some(oldest) = &mut self.shared.marks.get().resume.oldest_view {
+            *oldest = view.order().max(*oldest);
+        }
+        // A node with a full disk must still adopt epochs, or it could not be drained. The marks are
+        // overwritten in place, so they need no space.
+        if self.shared.save_marks().await.is_err() && view.is_provisional {
+            return Err(StepError::Save(error));
+        }
+        warn!(%error, epoch = %view.epoch(), "cannot save the view; after a restart, this node needs a leader");
+        Ok(())
+    }
+
     async fn begin(&mut self, view: &View) -> Result<(), StepError> {
+        if view.is_provisional && !self.has_had_leader {
+            self.shared.guard.change_trust(|trust| {
+                trust.resumed.get_or_insert_default();
+            });
+        }
         self.shared.guard.set_terms(view.terms);
         let next = self.node_view(view, self.own_handle(view));
         self.shared
@@ -59,7 +81,7 @@ impl Adopter {
         let known = self.shared.identity.get();
         let member = view.lookup.snapshot().member(&known.node_id);
         member
-            .filter(|member| member.incarnation == known.incarnation)
+            .filter(|member| member.incarnation == known.incarnation && !self.is_refused)
             .map(|member| member.handle)
     }
 
@@ -91,7 +113,19 @@ impl Adopter {
             .unheld(u32::try_from(unheld.len()).unwrap_or(u32::MAX));
         self.unheld = Arc::new(unheld);
         let adopted = self.install_view(view, own);
-        (self.uncommitted, self.is_refused) = (true, false);
+        self.uncommitted = true;
+        self.has_had_leader |= !view.is_provisional;
+        if self.has_had_leader && self.shared.guard.trust().resumed.is_some() {
+            self.shared.guard.change_trust(|trust| {
+                trust.resumed = None;
+                // The leader's view may name replicas and peers that the check of the directory missed.
+                trust.reset();
+            });
+        }
+        if !self.shared.guard.trust().old.slots.is_empty() {
+            // Which of them to report depends on the view.
+            self.shared.board.touch();
+        }
         debug!(epoch = %view.epoch(), step = ?adopted.step(), "adopted view, draining requests");
         // The slots that changed since the last ack, including in views that were skipped.
         let changed = changed_since(&view.last_changes, known.adopted);
@@ -141,6 +175,7 @@ impl Adopter {
         });
         if was_member && own.is_none() {
             warn!(epoch = %view.epoch(), "no longer a member, reconnecting to the leader for instructions");
+            self.shared.forbid_resume();
             self.shared.rejected.notify_one();
         }
         Ok(())

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Only the newest view is adopted, without waiting for an older one to drain. Every step can safely be
-//! repeated after a failure or a restart.
+//! repeated after a failure or a restart. A provisional view stops at the drain: the rest waits until the
+//! leader sends that epoch or a newer one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,7 +52,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) enum Order {
     /// The control plane has registered this directory and assigned its incarnation.
     Welcomed,
-    /// Stop serving until the next handshake, for example because another process took this node ID.
+    /// Stop serving until a leader sends a view again, for example because another process took this node ID.
     StopServing,
     /// Discard the data of an aborted join, choose a new data-directory ID, and send the result.
     Discard(oneshot::Sender<Result<(), StepError>>),
@@ -76,6 +77,8 @@ pub(crate) enum StepError {
          expected none; stop the node and check `annulus status`"
     )]
     LiveData { live: usize },
+    #[error("cannot save a peer's view: {0}")]
+    Save(#[source] std::io::Error),
     #[error("a blocking task failed: {0}")]
     Join(#[from] tokio::task::JoinError),
 }
@@ -120,8 +123,10 @@ pub(crate) struct Adopter {
     new_terms: Option<BTreeSet<Slot>>,
     /// When the oldest unacknowledged epoch arrived.
     pending_since: Option<Instant>,
-    /// Whether the node was told to stop serving, and has adopted no view since.
+    /// Whether the node was told to stop serving, and no leader has sent a view since.
     is_refused: bool,
+    /// Whether this process has adopted a view from a leader.
+    has_had_leader: bool,
     /// On an exclusive ring: batches up to this ID began before this process's first directive.
     inherited_batches: Option<u64>,
 }
@@ -154,6 +159,7 @@ impl Adopter {
             new_terms: None,
             pending_since: None,
             is_refused: false,
+            has_had_leader: false,
             inherited_batches: None,
         }
     }
@@ -177,7 +183,10 @@ impl Adopter {
                 Ok(()) = views.changed() => {
                     let view = views.borrow_and_update().clone();
                     match view {
-                        Some(view) => self.adopt(view).await,
+                        Some(view) => {
+                            self.is_refused &= view.is_provisional;
+                            self.adopt(view).await
+                        }
                         None => Ok(()),
                     }
                 }
@@ -263,7 +272,7 @@ impl Adopter {
                 None => Ok(()),
             },
             Order::StopServing => {
-                self.is_refused = true;
+                (self.is_refused, self.failed_view) = (true, None);
                 self.serve_nothing();
                 Ok(())
             }

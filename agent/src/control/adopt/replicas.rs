@@ -43,7 +43,9 @@ impl Adopter {
         });
         plan.found.extend(&rebuilt);
         plan.unheld.retain(|slot| !rebuilt.contains(slot));
-        self.retain(plan.retain, view.epoch()).await?;
+        if !view.is_provisional {
+            self.retain(plan.retain, view.epoch()).await?;
+        }
         for (session, slots) in plan.promote {
             let count = slots.len();
             self.shared

@@ -35,8 +35,8 @@ impl Seals {
 }
 
 /// The slots of `batch` that this node must seal, with their terms. An owner seals a handover, and
-/// every replica seals a failover.
-fn to_seal(batch: &HandoverBatch, view: &View, own: Handle) -> Vec<(Slot, Epoch)> {
+/// every replica seals a failover. A term that began after the epoch `ordered` shows that the batch is over.
+fn to_seal(batch: &HandoverBatch, ordered: Epoch, view: &View, own: Handle) -> Vec<(Slot, Epoch)> {
     let slots = batch.slots.iter().filter_map(|slot| {
         let term = *view.reigns.get(slot.index())?;
         let sets = view.lookup.sets(*slot);
@@ -45,7 +45,7 @@ fn to_seal(batch: &HandoverBatch, view: &View, own: Handle) -> Vec<(Slot, Epoch)
         } else {
             sets.owner() == Some(own)
         };
-        seals.then_some((*slot, term))
+        (seals && term <= ordered).then_some((*slot, term))
     });
     let slots: Vec<_> = slots.collect();
     if !batch.is_failover && slots.len() < batch.slots.len() {
@@ -75,7 +75,9 @@ impl Adopter {
         // Seal only new batches. An older one was sealed when first seen, so without a seal it has ended.
         for batch in directive.batches.values().filter(|batch| batch.id > seen) {
             let own = own.filter(|_| batch.is_failover || batch.owner == known.node_id);
-            let slots = own.map(|own| to_seal(batch, view, own)).unwrap_or_default();
+            let slots = own
+                .map(|own| to_seal(batch, directive.epoch, view, own))
+                .unwrap_or_default();
             if !slots.is_empty() {
                 seals.entry(batch.id).or_insert(slots);
             }

@@ -27,6 +27,13 @@ impl Adopter {
             self.shared.board.session(session);
             self.session = session;
         }
+        if view.is_provisional {
+            // Only a leader can use a new transfer, and only its directive says if the ring is paused.
+            if step >= Some(Step::Switched) {
+                self.work.close_session().await;
+            }
+            return Ok(());
+        }
         let held = self.held().await?;
         for over in held.sessions() {
             if Some(over) != session {

@@ -37,8 +37,9 @@ pub(super) async fn call(
         receiver: peer.to_string(),
         mark: mark.unwrap_or(0),
         owned,
+        ..v1::WitnessRequest::default()
     };
-    let v1::WitnessResponse { mark, newer } = match client.witness(request).await {
+    let v1::WitnessResponse { mark, newer, .. } = match client.witness(request).await {
         Ok(response) => response.into_inner(),
         // An agent of an older release lacks this RPC. It is reachable, but has no evidence.
         Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(None),

@@ -27,6 +27,10 @@ pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> b
     let view = super::membership(shared).await;
     let is_news = shared.guard.trust().old.slots.is_empty();
     shared.change_old(|old| *old = SlotSet::of(&view, shared_slots(&view)));
+    if shared.guard.trust().resumed.is_some() {
+        // The saved view is as old as the rest of the directory.
+        shared.forbid_resume();
+    }
     let before = shared.marks.get().clone();
     shared.marks.get().cover(evidence.mark);
     let saved = shared.save_marks().await;

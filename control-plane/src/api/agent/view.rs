@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use annulus_membership::RingState;
 use annulus_proto::{
+    MAX_ANCESTORS,
     convert::{self, EpochRef},
     v1,
 };
-use annulus_ring::{Epoch, NodeId, SessionId, Slot};
+use annulus_ring::{Checksum, Epoch, Generation, NodeId, SessionId, Slot};
 
 use super::session::Session;
 use crate::api::{publish, repartition};
@@ -43,6 +44,9 @@ impl Session {
                     .and_then(|_| self.context.manifests.get(state, ring)),
                 ..v1::View::default()
             };
+            if known.epoch > self.view_epoch.next() {
+                view.ancestors = skipped(&snapshot_store.epochs(ring), self.view_epoch, known);
+            }
             // If a newer epoch was applied after the delta was computed, send the full snapshot.
             let delta = delta.filter(|(to, _)| *to == known.epoch);
             let since = match (delta, self.base) {
@@ -75,6 +79,29 @@ impl Session {
             Some((at, view))
         })
     }
+}
+
+/// The newest of the `stored` epochs between `sent` and the ring's current one.
+fn skipped(
+    stored: &[(Generation, Epoch, Checksum)],
+    sent: Epoch,
+    ring: &RingState,
+) -> Vec<v1::EpochRef> {
+    let stored = stored
+        .iter()
+        .rev()
+        .map(|&(generation, epoch, checksum)| EpochRef {
+            generation,
+            epoch,
+            checksum,
+        });
+    stored
+        .filter(|one| {
+            one.generation == ring.generation && sent < one.epoch && one.epoch < ring.epoch
+        })
+        .take(MAX_ANCESTORS)
+        .map(Into::into)
+        .collect()
 }
 
 fn begun_empty(ring: &RingState) -> Vec<v1::BegunEmpty> {

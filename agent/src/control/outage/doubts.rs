@@ -1,0 +1,81 @@
+//! Handles a peer that this node vouched for, and that was declared dead before this node next heard from a
+//! leader. The declaration may predate the peer's restart, so the node holds back until the peer, or an
+//! operator, confirms that it does not serve.
+
+use std::time::Duration;
+
+use annulus_ring::NodeId;
+use futures::future::join_all;
+use tracing::{info, warn};
+
+use super::call;
+use crate::{
+    context::Shared,
+    control::inbox::Inbox,
+    types::{simulated, sync::lock},
+};
+
+/// The file that an operator creates in the agent's directory to confirm that the peers are stopped.
+const CONFIRM_FILE: &str = "confirm-stopped";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The problem to report to the leader, if the node holds back.
+pub(in crate::control) fn problem(shared: &Shared) -> Option<String> {
+    let doubted = lock(&shared.outage.doubted);
+    let names = Vec::from_iter(doubted.iter().map(NodeId::as_str)).join(", ");
+    (!doubted.is_empty()).then(|| {
+        format!(
+            "it follows no instructions, because it let {names} serve without a leader, and the forced \
+             removal may predate that. Stop {names}, or let this node reach {names}. If stopped, create {}",
+            shared.config.dir.join(CONFIRM_FILE).display()
+        )
+    })
+}
+
+pub(super) async fn resolve(shared: &Shared, inbox: &Inbox) {
+    let mut has_warned = false;
+    // A file from before the start says nothing about the present.
+    take_confirmation(shared).await;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let doubted = lock(&shared.outage.doubted).clone();
+        if doubted.is_empty() {
+            has_warned = false;
+            continue;
+        }
+        if !std::mem::replace(&mut has_warned, true) {
+            take_confirmation(shared).await;
+            warn!(
+                reason = problem(shared),
+                "holding back the leader's instructions"
+            );
+        }
+        let is_confirmed = take_confirmation(shared).await;
+        let settle = async |peer: &NodeId| {
+            if is_confirmed || has_stopped_serving(shared, peer).await {
+                info!(%peer, by_operator = is_confirmed, "a peer that this node vouched for no longer serves");
+                inbox.settle(peer);
+            }
+        };
+        join_all(doubted.iter().map(settle)).await;
+    }
+}
+
+async fn take_confirmation(shared: &Shared) -> bool {
+    let path = shared.config.dir.join(CONFIRM_FILE);
+    let removed = simulated::blocking(move || std::fs::remove_file(path)).await;
+    matches!(removed, Ok(Ok(())))
+}
+
+/// Asks the peer, which thereby learns that this node has a newer view.
+async fn has_stopped_serving(shared: &Shared, peer: &NodeId) -> bool {
+    let vouch = shared.marks.get().resume.vouches.get(peer).cloned();
+    let (Some(vouch), Some(offer)) = (vouch, shared.offer()) else {
+        return false;
+    };
+    let answer = call::ask(shared, offer.id(), peer, &vouch.endpoint, false).await;
+    // Under the view that this node stated, the peer could still use the vouch.
+    answer.is_ok_and(|answer| {
+        !answer.has_resumed && (answer.statement).is_none_or(|one| one.stamp.epoch > vouch.epoch)
+    })
+}
