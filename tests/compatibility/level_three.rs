@@ -74,11 +74,15 @@ async fn a_cluster_killed_during_a_rebuild_finishes_it_and_keeps_every_key() {
     fixture.wait_for_nodes().await;
     until(CHANGE_TIMEOUT, "n3's replicas to be repaired", || async {
         let status = status(&fixture).await;
-        let unfinished = ["node_rebuilding", "replica_untrusted"];
-        let is_done = !unfinished.iter().any(|code| status.contains(code));
+        let is_done = !status.contains("node_rebuilding");
         is_done.then_some(()).ok_or(status)
     })
     .await;
+    let status = status(&fixture).await;
+    assert!(
+        !status.contains("replica_untrusted"),
+        "ended early: {status}"
+    );
     fixture.assert_kv_keys().await;
 
     // Without n1, every read needs the rebuilt node.

@@ -217,8 +217,18 @@ impl Shared {
     pub(crate) fn untrusted(&self) -> BTreeSet<Slot> {
         let (view, trust) = (self.guard.view(), self.guard.trust());
         let mut slots = BTreeSet::clone(&view.unheld);
-        if !trust.old.slots.is_empty() {
-            slots.extend(shared_slots(&view).filter(|slot| trust.is_old(&view, *slot)));
+        if trust.old.slots.is_empty() {
+            return slots;
+        }
+        slots.extend(shared_slots(&view).filter(|slot| trust.is_old(&view, *slot)));
+        if view.own.is_none() || trust.resumed.is_some() {
+            // The node does not know its present slots yet. An empty answer would end its rebuild.
+            match self.identity.get().cut {
+                Some(cut) if trust.old == SlotSet::all() => {
+                    slots.extend((0..1 << cut.slot_bits).map(Slot));
+                }
+                Some(_) | None => slots.extend(&trust.old.slots),
+            }
         }
         slots
     }
