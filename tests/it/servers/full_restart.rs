@@ -18,13 +18,11 @@ use annulus_tests::{
 };
 
 const RING: &str = "outage";
-/// The minimum time between two epochs, which leaves time to kill the servers after all nodes adopt one.
-const EPOCH_INTERVAL: Duration = Duration::from_millis(800);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throughout() {
-    let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
+    let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
     cluster
         .bootstrap_new_ring(RingPlan::small(RING), &nodes[..3])
@@ -54,8 +52,6 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
             .epochs()
             .await
             .expect("it lives");
-        // Nothing may delay the kill after this. An epoch that reaches only some nodes stops writes.
-        cluster.adopted(RING).await;
         cluster.kill_servers().await;
 
         let (looked_up, acked) = (lookups.count(), load.ack_count());

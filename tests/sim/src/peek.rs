@@ -137,6 +137,53 @@ impl Peek {
         })
     }
 
+    /// The kinds of the open changes and other running operations, and the transition's step.
+    #[must_use]
+    pub fn activity(&self, ring: &RingName) -> Option<BTreeSet<&'static str>> {
+        let open = self.open().clone()?;
+        open.shared.read(|state, _| {
+            let ring = state.rings.get(ring)?;
+            let changes = ring.changes.values().filter(|one| !one.phase.ended());
+            let is_rebuilt = |node| ring.registered(node).is_some_and(|one| one.rebuilding);
+            let batches = || ring.batches.values();
+            let last_round = ring.balance.rounds.back();
+            let others = [
+                ("repartition", ring.repartition.is_some()),
+                ("conversion", ring.conversion.is_some()),
+                ("realignment", ring.chain.is_some()),
+                ("handover", batches().any(|one| one.intent.is_none())),
+                ("failover", batches().any(|one| one.intent.is_some())),
+                ("rebuild", ring.members.keys().any(is_rebuilt)),
+                ("planned stop", !ring.maintenance.is_empty()),
+                (
+                    "balancer",
+                    last_round.is_some_and(|one| one.moves.slot_count() > one.moved.len()),
+                ),
+            ];
+            let others = others
+                .into_iter()
+                .filter_map(|(name, runs)| runs.then_some(name));
+            let step = ring.transition.as_ref().map(|one| one.step.as_str());
+            Some(
+                changes
+                    .map(|one| one.change.kind())
+                    .chain(others)
+                    .chain(step)
+                    .collect(),
+            )
+        })
+    }
+
+    /// The ID of a change in the running transition.
+    #[must_use]
+    pub fn running_change(&self, ring: &RingName) -> Option<u64> {
+        let open = self.open().clone()?;
+        open.shared.read(|state, _| {
+            let transition = state.rings.get(ring)?.transition.as_ref()?;
+            transition.changes.first().map(|change| change.0)
+        })
+    }
+
     /// The balancer's progress, if the server is running and has the ring.
     #[must_use]
     pub fn balance(&self, ring: &RingName) -> Option<BalanceProgress> {

@@ -279,18 +279,7 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     for (_, fault, _) in &schedule.injected {
         *faults.entry(fault.kind()).or_default() += 1;
     }
-    let mut history = world.seen.so_far();
-    if let Some(end) = world.shared.with(|state| state.replica_counts_end) {
-        let mut later = history.observations.split_off(end);
-        later.retain(|seen| !matches!(seen, Observation::Copied(_)));
-        history.observations.extend(later);
-    }
-    if layouts.is_cache() {
-        // A cache may lose entries and copies. All other invariants apply to it.
-        history
-            .observations
-            .retain(|seen| !matches!(seen, Observation::Operation(_) | Observation::Copied(_)));
-    }
+    let history = judged_history(&world, layouts);
     let verdict = judge(&history);
     let judged = verdict.violations.first().map(ToString::to_string);
     let mut run = Run {
@@ -332,6 +321,23 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
         }
     }
     run
+}
+
+/// The observations that the checker can judge on this ring.
+pub(crate) fn judged_history(world: &World<'_>, layouts: Layouts) -> History {
+    let mut history = world.seen.so_far();
+    if let Some(end) = world.shared.with(|state| state.replica_counts_end) {
+        let mut later = history.observations.split_off(end);
+        later.retain(|seen| !matches!(seen, Observation::Copied(_)));
+        history.observations.extend(later);
+    }
+    if layouts.is_cache() {
+        // A cache may lose entries and copies. All other invariants apply to it.
+        history
+            .observations
+            .retain(|seen| !matches!(seen, Observation::Operation(_) | Observation::Copied(_)));
+    }
+    history
 }
 
 pub(crate) fn describe_panic(panic: &(dyn Any + Send)) -> String {

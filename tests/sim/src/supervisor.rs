@@ -2,12 +2,13 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use annulus_agent::{EpochGuard, NodeView};
 use annulus_kv::{HandOver, Server};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -20,6 +21,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Supervisor {
     terminate: Arc<AtomicBool>,
     ready: Arc<AtomicBool>,
+    guard: Arc<Mutex<Option<EpochGuard>>>,
 }
 
 impl Supervisor {
@@ -34,6 +36,16 @@ impl Supervisor {
         self.ready.store(false, Relaxed);
     }
 
+    fn guard(&self) -> MutexGuard<'_, Option<EpochGuard>> {
+        self.guard.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The view of the last process that started.
+    #[must_use]
+    pub fn view(&self) -> Option<Arc<NodeView>> {
+        self.guard().as_ref().map(EpochGuard::view)
+    }
+
     /// The result of the last readiness probe.
     #[must_use]
     pub fn is_ready(&self) -> bool {
@@ -42,6 +54,7 @@ impl Supervisor {
 
     /// Probes the node until it is told to stop, and then runs its handover.
     pub async fn run(&self, server: &Server) -> HandOver {
+        *self.guard() = Some(server.guard());
         while !self.terminate.load(Relaxed) {
             self.ready.store(server.is_ready(), Relaxed);
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -204,6 +204,17 @@ impl World<'_> {
         self.sim.host(plan.host(), move || plan.clone().run());
     }
 
+    /// Starts a client that runs `program`, and returns its host.
+    pub fn add_program<F>(&mut self, program: impl Fn(ClientPlan) -> F + 'static) -> String
+    where
+        F: Future<Output = turmoil::Result> + 'static,
+    {
+        let plan = self.next_client();
+        let host = plan.host();
+        self.sim.host(host.clone(), move || program(plan.clone()));
+        host
+    }
+
     /// Starts a reader of raw watch streams.
     pub fn add_watcher(&mut self) {
         let plan = self.next_client();
@@ -400,6 +411,21 @@ impl World<'_> {
     #[must_use]
     pub fn ownership(&self) -> Option<Ownership> {
         self.leader_peek()?.ownership(&self.ring)
+    }
+
+    /// What the ring is doing according to the leader; see [`Peek::activity`].
+    #[must_use]
+    pub fn activity(&self) -> BTreeSet<&'static str> {
+        let activity = self
+            .leader_peek()
+            .and_then(|peek| peek.activity(&self.ring));
+        activity.unwrap_or_default()
+    }
+
+    /// A change of the running transition.
+    #[must_use]
+    pub fn running_change(&self) -> Option<u64> {
+        self.leader_peek()?.running_change(&self.ring)
     }
 
     /// Returns the ring's progress according to the most up-to-date server.

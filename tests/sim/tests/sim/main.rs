@@ -2,7 +2,8 @@
 //!
 //! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
 //! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
-//! Every third seed also simulates an exclusive ring. With `ANNULUS_SIM_BALANCER=1`, only the seeds that
+//! Every seed also simulates a control-plane outage, and every third an exclusive ring.
+//! With `ANNULUS_SIM_BALANCER=1`, only the seeds that
 //! run the load balancer are simulated.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
@@ -10,6 +11,7 @@
 mod balancer;
 mod batches;
 mod latency;
+mod outages;
 mod procedures;
 mod restarts;
 
@@ -86,6 +88,9 @@ struct Sum {
 fn every_promise_holds() {
     if let Some(seed) = env_number("ANNULUS_SIM_SEED") {
         annulus_sim::logs::print();
+        let outage = outages::run(seed, Record::printed());
+        println!("{outage}");
+        assert_eq!(outage.broken, None);
         if seed.is_multiple_of(SEED_STRIDE) {
             let run = run_exclusive(seed, Record::printed());
             println!("{run}");
@@ -99,6 +104,9 @@ fn every_promise_holds() {
     let required = env_number("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
     let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(1);
     sweep_exclusive(first, required);
+    if !is_balancer_only() {
+        outages::sweep(first, required);
+    }
     let sum = sweep(first, required);
     if sum.counted >= FULL_COVERAGE && !is_balancer_only() {
         let was_drawn = |name: &&str| sum.runs.iter().any(|run| run.drawn.contains(name));
@@ -243,7 +251,7 @@ fn print_totals(sum: &Sum, took: Duration) {
 #[test]
 #[ignore = "slow"]
 fn lookups_keep_working_through_a_one_hour_control_plane_outage() {
-    let seen = std::thread::spawn(|| annulus_sim::outage::an_hour(1));
+    let seen = std::thread::spawn(|| annulus_sim::outage::hour::an_hour(1));
     let seen = seen.join().unwrap();
     println!("{seen:?}");
     let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
