@@ -213,9 +213,9 @@ impl Survey {
             None if is_handshake(error) => CHECK_TLS,
             None => "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running",
             Some(_) if self.servers.is_empty() => {
-                "run `annulus cluster init` once, with all servers in --endpoints in ID order; \
-                 with --initial-cluster, start every listed server instead. If the servers lost \
-                 their data, see `annulus backup restore --help`"
+                "if the servers lost their data, do not initialize them: see `annulus backup restore \
+                 --help`. For a new cluster, run `annulus cluster init` once, with all servers in \
+                 --endpoints in ID order; with --initial-cluster, start every listed server instead"
             }
             Some(_) if !self.uninitialized.is_empty() => {
                 "restart each server with its original data directory; do not run `annulus \
@@ -223,7 +223,7 @@ impl Survey {
             }
             Some(_) => {
                 "start the unreachable servers; `annulus status --local` shows the last known \
-                 state. If most servers are lost, see `annulus cluster recover --help`"
+                 state. Only if most servers are gone for good, see `annulus cluster recover --help`"
             }
         }
     }

@@ -3,6 +3,7 @@
 mod certificates;
 mod changes;
 mod load;
+mod outage;
 mod quorum;
 mod reachability;
 mod replication;
@@ -128,9 +129,9 @@ pub async fn examine(
     );
     let reachability = reachability::check(&cluster, !options.no_probe);
     let skipped = |name| Check::skipped(name, "needs a leader");
-    if let Some(outage) = outage {
+    if let Some(quorum) = outage {
         return Ok(Report::new([
-            quorum::with_mixed_clusters(outage, mixed, ambiguous),
+            quorum::with_mixed_clusters(outage::describe(quorum, &cluster), mixed, ambiguous),
             skipped(versions::NAME),
             certificates,
             reachability.await,

@@ -97,7 +97,19 @@ async fn the_check_command_tracks_a_cluster_from_healthy_to_unreachable_with_onl
     .await;
     cluster.servers[1].kill().await;
     kill(&mut cluster, "n3").await;
-    shows(&cluster, &check, 1, &["no_quorum", "node_unreachable"]).await;
+    let report = shows(
+        &cluster,
+        &check,
+        1,
+        &[
+            "no_quorum",
+            "node_unreachable",
+            "outage_traffic",
+            "outage_limits",
+        ],
+    )
+    .await;
+    assert!(!report.contains("annulus node"), "{report}");
     cluster.servers[0].kill().await;
     let json = shows(&cluster, &format!("{check} -o json"), 1, &[]).await;
     let report: Value = serde_json::from_str(&json).expect("JSON");

@@ -26,12 +26,20 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
     let (mut members, mut maintained, mut up) = (0, 0, 0);
     let mut probes = Vec::new();
     for ring in current_rings(cluster) {
-        peers(&mut check, ring);
+        if !stale {
+            peers(&mut check, ring);
+        }
         for node in &ring.nodes {
             if !node.member || node.state == "removed" {
                 continue;
             }
             members += 1;
+            if stale {
+                // Only the leader judges liveness, and no remedy for a node works without it.
+                up += 1;
+                probes.push((ring, node));
+                continue;
+            }
             if let Some(refused) = ring.condition(Code::NodeRefused, &node.node) {
                 let remedy = "follow the message; the node keeps trying to connect";
                 check.warn("node_refused", Some(&ring.ring), &refused.message, remedy);
@@ -41,11 +49,15 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
             } else if liveness(&mut check, ring, node) {
                 up += 1;
                 if probe {
-                    probes.push(async move { (ring, node, connect(&node.endpoint).await) });
+                    probes.push((ring, node));
                 }
             }
         }
     }
+    let probes = probes.into_iter();
+    let probes = Vec::from_iter(
+        probes.map(|(ring, node)| async move { (ring, node, connect(&node.endpoint).await) }),
+    );
     let mut results = stream::iter(probes).buffered(CONCURRENT_PROBES);
     while let Some((ring, node, result)) = results.next().await {
         let Err(error) = result else { continue };
@@ -56,6 +68,13 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
         );
         let remedy = "check its process, its --advertise address and the firewall; pass --no-probe if \
                       this host is not meant to reach data nodes";
+        let remedy = match stale {
+            true => {
+                "if it has stopped and was not declared dead, start it on its own directory and address; \
+                     pass --no-probe if this host is not meant to reach data nodes"
+            }
+            false => remedy,
+        };
         check.warn("node_unreachable", Some(&ring.ring), message, remedy);
     }
     check.summary = format!("{up} of {members} members up and reachable");
@@ -63,7 +82,7 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
         check.summary += &format!(", {maintained} in maintenance");
     }
     if stale {
-        check.summary += " (last known membership)";
+        check.summary = format!("{up} of {members} members reachable (last known membership)");
     }
     check
 }
@@ -185,6 +204,30 @@ fn peers(check: &mut Check, ring: &RingView) {
 mod tests {
     use super::*;
     use crate::output::views::ConditionView;
+
+    #[tokio::test]
+    async fn no_removal_or_rebuild_is_advised_without_a_leader() {
+        let closed = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let node = NodeView {
+            endpoint: closed.local_addr().expect("an address").to_string(),
+            member: true,
+            down: true,
+            replica_ranges: 8,
+            ..NodeView::default()
+        };
+        drop(closed);
+        let mut cluster = ClusterView::default();
+        cluster.rings.push(RingView {
+            rf: 3,
+            nodes: vec![node],
+            ..RingView::default()
+        });
+        let check = check(&cluster, true).await;
+        assert_eq!(check.codes(), ["node_unreachable"]);
+        assert!(!format!("{check:?}").contains("annulus node"), "{check:?}");
+    }
 
     #[test]
     fn a_rebuild_is_advised_for_a_down_node_only_if_there_are_other_replicas() {
