@@ -197,6 +197,11 @@ impl Agent {
         running && informed && !stalled && !restarting && status.refused.is_none()
     }
 
+    /// Whether the node stays out of slots because it restarted without a leader.
+    pub(crate) fn awaits_leader(&self) -> bool {
+        self.shared.outage.waiting.get() > 0
+    }
+
     /// Prepares a planned stop: hands the slots that this node owns to their other replicas, and puts the
     /// node in maintenance until it is back and has caught up, for at most `away` (up to an hour).
     ///

@@ -169,10 +169,15 @@ impl NodeServer {
             .spawn(self.health.spawn("gRPC listener", serving.map(drop)));
         let agent = Arc::downgrade(&self.agent);
         self.health.poll_ready(move || {
-            let ready = agent.upgrade().filter(|agent| agent.is_ready()).map(drop);
-            let ready = ready.ok_or(
-                "the node is starting, catching up or refused; see its log and `annulus status`",
-            );
+            let ready = match agent.upgrade() {
+                Some(agent) if agent.is_ready() => Ok(()),
+                Some(agent) if agent.awaits_leader() => {
+                    Err("the node has reached no leader, and cannot serve all its slots without one; see its log")
+                }
+                Some(_) | None => {
+                    Err("the node is starting, catching up or refused; see its log and `annulus status`")
+                }
+            };
             check().map(move |store| store.and(ready))
         });
     }

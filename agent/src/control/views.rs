@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use annulus_proto::{convert, snapshot::DecodeError, v1};
-use annulus_ring::{ClusterId, RingName};
+use annulus_ring::{ClusterId, RingName, copies::live_slots};
 use bytes::Bytes;
 use tracing::warn;
 
@@ -55,6 +55,8 @@ pub(super) enum Unusable {
          from a version before 0.3.0"
     )]
     Forbidden,
+    #[error("the directory has none")]
+    Missing,
     #[error("the node has adopted a newer view that it could not save")]
     Outdated,
     #[error("the ring is exclusive, has a safety window or stops when isolated")]
@@ -167,12 +169,17 @@ impl Views {
         Ok(self.keep(shared, &next.full(), next))
     }
 
-    /// Starts to use the view on disk. `None` if there is none, or a leader has sent one.
+    /// Starts to use the view on disk. `None` if a leader has sent one.
     pub(super) fn resume(&mut self, shared: &Shared) -> Result<Option<View>, Unusable> {
-        let Some(stored) = self.stored.as_ref().filter(|_| self.received.is_none()) else {
+        if self.received.is_some() {
             return Ok(None);
-        };
-        let (known, view) = (shared.identity.get(), &stored.view);
+        }
+        let known = shared.identity.get();
+        let view = &self.stored.as_ref().ok_or(Unusable::Missing)?.view;
+        let snapshot = view.lookup.snapshot();
+        let own = snapshot.member(&known.node_id);
+        let slots = own.map_or(0, |own| live_slots(snapshot, own.handle).len());
+        (shared.outage.waiting).set(i64::try_from(slots).unwrap_or(i64::MAX));
         let oldest = shared.marks.get().resume.oldest_view;
         if view.order()
             < oldest

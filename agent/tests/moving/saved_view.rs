@@ -192,8 +192,20 @@ async fn a_restored_directory_is_not_served() {
     let old = fs::read(&marks).unwrap();
     tokio::time::sleep(TWO_ROUNDS).await;
     lose_the_leader(&ring).await;
-    restart_with(&mut ring, "a", |_| fs::write(&marks, old).unwrap()).await;
+    let mut current = Vec::new();
+    let restore = |_: &Path| {
+        current = fs::read(&marks).unwrap();
+        fs::write(&marks, old).unwrap();
+    };
+    restart_with(&mut ring, "a", restore).await;
     stays_out(&ring, "the peers have seen later marks").await;
+    // The mistake does no harm to the real directory.
+    restart_with(&mut ring, "a", |_| fs::write(&marks, current).unwrap()).await;
+    resumes(&ring).await;
+    assert_eq!(
+        ring.node("a").agent.metrics().epoch.get(),
+        epoch(ring.node("a")).0 as i64
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -212,6 +224,16 @@ async fn a_node_at_another_address_is_not_served() {
     .await;
     ring.nodes.0.push(Arc::new(moved));
     stays_out(&ring, "the first process may still run").await;
+    let (mut registry, mut page) = (
+        prometheus_client::registry::Registry::default(),
+        String::new(),
+    );
+    ring.node("a").agent.register_metrics(&mut registry);
+    prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
+    assert!(
+        page.contains("annulus_agent_unresumed_ranges 2\n"),
+        "{page}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -22,6 +22,8 @@ impl Adopter {
                 self.commit(&view, own).await?;
             }
             self.uncommitted = false;
+            let gauge = &self.shared.metrics.epoch;
+            gauge.set(i64::try_from(epoch.0).unwrap_or(i64::MAX));
             return Ok(());
         }
         let behind = match self.new_terms.take() {

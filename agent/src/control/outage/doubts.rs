@@ -24,10 +24,11 @@ pub(in crate::control) fn problem(shared: &Shared) -> Option<String> {
     let doubted = lock(&shared.outage.doubted);
     let names = Vec::from_iter(doubted.iter().map(NodeId::as_str)).join(", ");
     (!doubted.is_empty()).then(|| {
+        let path = shared.config.dir.join(CONFIRM_FILE);
         format!(
             "it follows no instructions, because it let {names} serve without a leader, and the forced \
              removal may predate that. Stop {names}, or let this node reach {names}. If stopped, create {}",
-            shared.config.dir.join(CONFIRM_FILE).display()
+            std::path::absolute(&path).unwrap_or(path).display()
         )
     })
 }

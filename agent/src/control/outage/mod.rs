@@ -173,6 +173,10 @@ impl<'a> Gossip<'a> {
         match &used {
             Ok(true) => info!("no leader is reachable, asking the peers to confirm the saved view"),
             Ok(false) => {}
+            // A new node may well start before the servers.
+            Err(Unusable::Missing) => {
+                info!("no leader is reachable, and this node has no saved view to serve from")
+            }
             Err(reason) => {
                 warn!(%reason, "no leader is reachable, and this node cannot serve from its saved view")
             }

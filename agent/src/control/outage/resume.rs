@@ -199,7 +199,8 @@ impl<'a> Resumer<'a> {
             None => warn!(
                 slots,
                 peers = named.join(","),
-                "slots wait for a leader, or for these peers to confirm the saved view"
+                "slots wait for a leader, or for these peers to confirm the saved view; \
+                 a peer that is stopped, was rejected or runs a version before 0.3.0 cannot"
             ),
         }
     }

@@ -132,7 +132,8 @@ impl<'a> Round<'a> {
             let view = shared.guard.view();
             if Instant::now() >= next {
                 for peer in self.next_peers(&view) {
-                    let mark = (!self.unresponsive.contains(&peer)).then(|| *marks.borrow());
+                    let mark =
+                        (!self.unresponsive.contains(&peer)).then(|| self.mark_to_send(marks));
                     let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
                     let client = self.client(&view, &peer);
                     calls.push(async move {
@@ -179,6 +180,15 @@ impl<'a> Round<'a> {
                 }
             }
             self.prove(&shared.guard.view());
+        }
+    }
+
+    /// A restarted node that may not resume serves nothing, and sends no mark. A copy that was started by
+    /// mistake therefore does not make the real directory look old.
+    fn mark_to_send(&self, marks: &watch::Receiver<u64>) -> u64 {
+        match self.shared.guard.trust().resumed.is_some() && self.shared.offer().is_none() {
+            true => 0,
+            false => *marks.borrow(),
         }
     }
 

@@ -43,7 +43,8 @@ pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> b
         let (node, reason) = (&view.node, evidence.reason);
         error!(epoch = %view.epoch(),
             "the data directory of {node} is older than what {node} acknowledged: {reason}. It was \
-             copied or restored from a backup. Its slots fail over, and its replicas are repaired");
+             copied or restored from a backup. Once it has a leader, its slots fail over and its replicas \
+             are repaired");
     }
     saved.is_ok()
 }

@@ -12,8 +12,11 @@ const TRAFFIC: &str = "while no server leads, nodes and clients that have a snap
     fails over, moves or is deleted. Sealed slots stay unavailable, and rings with a lease or safety window \
     stop when it expires";
 const PRECAUTIONS: &str = "bring the servers back first. Until then, keep every node and client running, \
-    start a stopped node only on its own directory and address, and wipe nothing";
-const RESTORE: &str = "bring the servers back; nothing done on the nodes can shorten this";
+    start a stopped node only on its own directory and address, and wipe nothing. If you must restart nodes \
+    while a member is unreachable, restart one at a time";
+const RESTORE: &str = "bring the servers back";
+const START_MEMBERS: &str = "bring the servers back. Until then, start the members that have stopped, \
+    unless they were declared dead: restarted nodes need their confirmation";
 
 /// Adds the effects of the outage to `check`, for each ring in the last known state.
 pub fn describe(mut check: Check, cluster: &ClusterView) -> Check {
@@ -22,7 +25,9 @@ pub fn describe(mut check: Check, cluster: &ClusterView) -> Check {
         let limits = limits(ring);
         if !limits.is_empty() {
             let message = format!("as of epoch {}, {}", ring.epoch, limits.join("; "));
-            check.warn("outage_limits", Some(&ring.ring), message, RESTORE);
+            let has_down = ring.nodes.iter().any(|node| node.member && node.down);
+            let remedy = if has_down { START_MEMBERS } else { RESTORE };
+            check.warn("outage_limits", Some(&ring.ring), message, remedy);
         }
     }
     check
@@ -66,7 +71,7 @@ fn limits(ring: &RingView) -> Vec<String> {
     let down = Vec::from_iter(down.map(|node| node.node.as_str()));
     if !down.is_empty() {
         limits.push(format!(
-            "{} member(s) are marked down ({}), so a node that restarts may not resume the slots that it shares with them",
+            "{} member(s) are marked down ({}), so they stay out if they restart, and while they are stopped no other node can resume a slot that it shares with them",
             down.len(),
             down[..down.len().min(NAMED_NODES)].join(", ")
         ));

@@ -111,7 +111,7 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         check.warn("disk_stalled", ring, &condition.message, remedy);
     } else if let Some(problem) = &node.problem {
         let message = format!("{name} reports: {problem}");
-        let remedy = "check its log and the store or service behind it";
+        let remedy = "follow the message, or check its log and the store or service behind it";
         check.warn("node_problem", ring, message, remedy);
     }
     if is_presumed_up(node) {
