@@ -230,6 +230,7 @@ impl Driver<'_> {
         let owner = self.random.choice(owners.unwrap_or_default());
         let owner = owner.ok_or("the ring has no owner")?;
         match aim {
+            "replace" => self.order(AdminRequest::Replace(owner, format!("n{NODES}")))?,
             "planned stop" => self.start(Fault::Terminated(owner)),
             "failover" | "remove" | "rebuild" => self.lose(owner, aim)?,
             _ => {}
