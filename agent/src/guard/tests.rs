@@ -519,7 +519,7 @@ async fn waiting_for_in_flight_requests_covers_those_admitted_during_a_view_chan
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_with_a_newer_epoch_waits_briefly_for_that_epoch() {
+async fn an_owner_serves_a_newer_client_at_once_but_other_requests_wait_briefly_for_their_epoch() {
     let guard = EpochGuard::detached(NodeView::unknown(
         RingName::new("r").unwrap(),
         NodeId::new("a").unwrap(),
@@ -533,20 +533,21 @@ async fn a_request_with_a_newer_epoch_waits_briefly_for_that_epoch() {
         "behind",
         "after the wait, and before any view"
     );
-    let waiting = tokio::spawn({
-        let guard = guard.clone();
-        async move {
-            guard
-                .admit(place(SLOT), stamp(3), Intent::Write)
-                .await
-                .map(|one| one.epoch)
-        }
+    let [client, internal] = [true, false].map(|is_client| {
+        let (guard, place) = (guard.clone(), place(SLOT));
+        tokio::spawn(async move {
+            let admission = match is_client {
+                true => guard.admit(place, stamp(3), Intent::Write).await,
+                false => guard.admit_internal(place, stamp(3), Intent::Write).await,
+            };
+            admission.map(|one| one.epoch)
+        })
     });
     tokio::task::yield_now().await;
     guard.adopt(ViewBuilder::of("a", 2).view());
-    tokio::task::yield_now().await;
+    assert_eq!(client.await.unwrap(), Ok(Epoch(2)));
     guard.adopt(ViewBuilder::of("a", 3).view());
-    assert_eq!(waiting.await.unwrap(), Ok(Epoch(3)));
+    assert_eq!(internal.await.unwrap(), Ok(Epoch(3)));
 }
 
 #[tokio::test(start_paused = true)]

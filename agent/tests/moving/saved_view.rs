@@ -181,6 +181,24 @@ async fn a_saved_view_that_is_older_than_an_adopted_one_is_not_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_could_not_save_a_fetched_view_does_not_resume_from_the_one_before() {
+    let mut ring = Ring::of_three().await;
+    let fail_rewrites = |dir: &Path| fs::create_dir(dir.join("view.tmp")).unwrap();
+    restart_with(&mut ring, "a", fail_rewrites).await;
+    let has_view = || ring.node("a").guard.view().lookup.is_some();
+    eventually("the leader sends its view", has_view).await;
+    ring.leader.freeze(&["a"]);
+    let newest = ring.leader.publish(|_| {});
+    ring.leader.adopted(&["b", "c"], newest).await;
+    lose_the_leader(&ring).await;
+    let has_fetched = || epoch(ring.node("a")) == epoch(ring.node("b"));
+    eventually("a fetches the view", has_fetched).await;
+    let unblock = |dir: &Path| fs::remove_dir(dir.join("view.tmp")).unwrap();
+    restart_with(&mut ring, "a", unblock).await;
+    stays_out(&ring, "the view is outdated").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_directory_is_not_served() {
     let mut ring = Ring::of_three().await;
     let marks = ring.node("a").dir.path().join("marks");

@@ -165,10 +165,12 @@ async fn an_agent_rebuilds_the_full_view_from_deltas() {
     }
     assert!(compared >= 3, "{compared}");
     // Each view lists the epochs that its stream skipped, so that a peer can link its own to it.
+    // A new stream, as after a leader change, has skipped all earlier ones.
     let mut sent = 0;
     for (epoch, view) in &response.views {
-        let listed = view.ancestors.iter().rev().map(|one| one.epoch);
-        assert_eq!(Vec::from_iter(listed), Vec::from_iter(sent + 1..*epoch));
+        let listed = Vec::from_iter(view.ancestors.iter().rev().map(|one| one.epoch));
+        let skipped = [sent, 0].map(|sent| Vec::from_iter(sent + 1..*epoch));
+        assert!(skipped.contains(&listed), "{sent} to {epoch}: {listed:?}");
         sent = *epoch;
     }
     assert!(!response.views[0].1.ancestors.is_empty());
