@@ -65,7 +65,7 @@ impl Vouch {
     }
 
     /// Whether the node must not adopt a view, because a slot that `peer` may still serve has restarted
-    /// empty in it. `begun_empty` has the view's restarts.
+    /// empty in it. `begun_empty` has the view's restarts of the slots that this node holds.
     #[must_use]
     pub fn blocks_view(
         &self,
