@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, HashName, RingName, Strategy};
+use annulus_ring::{Epoch, HashName, NodeId, RingName, Strategy};
 use bytes::Bytes;
 
 use crate::judge::{Accepted, Listed, Observation, Outcome, Recorder, Request, Span};
@@ -35,6 +35,8 @@ pub enum AdminRequest {
     Remove(String),
     /// Like [`Self::Remove`], and confirm that the member's process is stopped.
     RemoveStopped(String),
+    /// Like [`Self::RemoveStopped`], and give up the data of every slot that the removal puts at risk.
+    RemoveLosing(String),
     /// Declare a dead member's directory lost, so that an empty one may replace it.
     Rebuild(String),
     /// Set how long a member may miss heartbeats before it is marked down.
@@ -58,7 +60,9 @@ impl std::fmt::Display for AdminRequest {
             Self::AbortRepartition => write!(f, "abort repartition"),
             Self::Double => write!(f, "double"),
             Self::Replication(rf) => write!(f, "replication {rf}"),
-            Self::Remove(node) | Self::RemoveStopped(node) => write!(f, "remove {node}"),
+            Self::Remove(node) | Self::RemoveStopped(node) | Self::RemoveLosing(node) => {
+                write!(f, "remove {node}")
+            }
             Self::Rebuild(node) => write!(f, "rebuild {node}"),
             Self::DownAfter(time) => write!(f, "down after {time:?}"),
             Self::Abort(change) => write!(f, "abort {change}"),
@@ -149,7 +153,14 @@ impl Admin {
         request_id: Bytes,
     ) -> Result<v1::MutationResponse, AdminError> {
         let ring = self.ring.to_string();
-        let is_stopped = matches!(admin_request, AdminRequest::RemoveStopped(_));
+        let is_stopped = !matches!(admin_request, AdminRequest::Remove(_));
+        let at_risk = match &admin_request {
+            AdminRequest::RemoveLosing(node) => {
+                let node = NodeId::new(node).expect("a valid name");
+                self.client.slots_at_risk(&self.ring, &node).await?
+            }
+            _ => v1::SlotsAtRisk::default(),
+        };
         match admin_request {
             AdminRequest::Join(node) => {
                 let request = v1::JoinNodeRequest {
@@ -236,14 +247,17 @@ impl Admin {
                 };
                 self.client.set_replication(request).await
             }
-            AdminRequest::Remove(node) | AdminRequest::RemoveStopped(node) => {
+            AdminRequest::Remove(node)
+            | AdminRequest::RemoveStopped(node)
+            | AdminRequest::RemoveLosing(node) => {
                 let request = v1::RemoveNodeRequest {
                     request_id,
                     ring,
                     node,
                     burial: Some(v1::Burial {
                         stopped: is_stopped.then(|| "the test killed it".to_owned()),
-                        ..v1::Burial::default()
+                        lost: at_risk.lost,
+                        empty: at_risk.empty,
                     }),
                     ..v1::RemoveNodeRequest::default()
                 };

@@ -146,6 +146,7 @@ fn operation(request: &AdminRequest) -> &'static str {
         AdminRequest::Double => "double",
         AdminRequest::Replication(_) => "replication",
         AdminRequest::Remove(_) | AdminRequest::RemoveStopped(_) => "forced removal",
+        AdminRequest::RemoveLosing(_) => "removal with data loss",
         AdminRequest::Rebuild(_) => "rebuild",
         AdminRequest::DownAfter(_) => "liveness",
         AdminRequest::Abort(_) => "abort",

@@ -18,7 +18,7 @@ use crate::{
     admin::AdminRequest,
     balance::{self, Balancing},
     faults::{Fault, Schedule},
-    judge::judge,
+    judge::{History, Moment, Observation, judge},
     layouts::Layouts,
     record::Record,
     run::{describe_panic, judged_history, recover, step, until},
@@ -28,9 +28,11 @@ use crate::{
 mod exceptions;
 pub mod hour;
 mod probe;
+mod removal;
 
 use exceptions::Nodes;
 use probe::Probe;
+use removal::{BEGIN_EMPTY, CONFIRMED, UNSEEN};
 
 const NODES: usize = 6;
 const DOWN_TIME: Duration = Duration::from_secs(2);
@@ -54,8 +56,8 @@ const RESTARTS: [&str; 3] = [
 ];
 const RETURN: &str = "removed node returns";
 
-/// What the ring is doing when the servers die, as [`Peek::activity`](crate::peek::Peek::activity) names it.
-const OPERATIONS: [&str; 15] = [
+/// What the ring is doing when the servers die. Most are named by [`Peek::activity`](crate::peek::Peek::activity).
+const OPERATIONS: [&str; 17] = [
     "join",
     "drain",
     "replace",
@@ -71,6 +73,8 @@ const OPERATIONS: [&str; 15] = [
     "planned stop",
     "balancer",
     "realignment",
+    BEGIN_EMPTY,
+    UNSEEN,
 ];
 
 /// Everything that must occur in a long series of runs.
@@ -78,7 +82,7 @@ pub fn everything() -> impl Iterator<Item = &'static str> {
     (OPERATIONS.into_iter())
         .chain(Step::ALL.map(Step::as_str))
         .chain(RESTARTS)
-        .chain([HALF_EPOCH, CLIENT_AHEAD, CLIENT_BEHIND, RETURN])
+        .chain([HALF_EPOCH, CLIENT_AHEAD, CLIENT_BEHIND, RETURN, CONFIRMED])
 }
 
 /// The result of one seed.
@@ -125,7 +129,8 @@ pub fn run(seed: u64, record: Record) -> Run {
     (0..NODES).for_each(|_| world.add_node());
     let members = match aim {
         _ if layouts.chains => NODES,
-        "drain" | "remove" | "replication" => 5,
+        BEGIN_EMPTY => NODES,
+        "drain" | "remove" | "replication" | UNSEEN => 5,
         _ => random.usize(3..=5),
     };
     world.add_operator(members, layouts);
@@ -147,6 +152,9 @@ pub fn run(seed: u64, record: Record) -> Run {
         layouts,
         probes,
         nodes: Nodes::default(),
+        cuts: Vec::new(),
+        removed: BTreeSet::new(),
+        data_lost_at: None,
         run: Run {
             seed,
             ..Run::default()
@@ -154,13 +162,29 @@ pub fn run(seed: u64, record: Record) -> Run {
     };
     let outcome = catch_unwind(AssertUnwindSafe(|| driver.play(aim)));
     let broken = outcome.unwrap_or_else(|panic| Err(describe_panic(&*panic)));
-    let verdict = judge(&judged_history(&driver.world, layouts));
+    let mut history = judged_history(&driver.world, layouts);
+    if let Some(lost_at) = driver.data_lost_at {
+        forget_older_keys(&mut history, lost_at);
+    }
+    let verdict = judge(&history);
     let judged = verdict.violations.first().map(ToString::to_string);
     Run {
         broken: judged.or(broken.err()),
         record: driver.world.record.all(),
         ..driver.run
     }
+}
+
+/// Drops the operations on keys that were in use when the operator gave up data.
+fn forget_older_keys(history: &mut History, lost_at: Moment) {
+    let older = history.observations.iter().filter_map(|seen| match seen {
+        Observation::Operation(one) if one.span.begin <= lost_at => Some(one.key.clone()),
+        _ => None,
+    });
+    let older = BTreeSet::from_iter(older);
+    history
+        .observations
+        .retain(|seen| !matches!(seen, Observation::Operation(one) if older.contains(&one.key)));
 }
 
 /// A ring on which the operator may start the operation `aim`.
@@ -179,7 +203,7 @@ fn layouts(aim: &str, random: &mut fastrand::Rng) -> Layouts {
             doubles: aim == "conversion",
             ..plain
         },
-        "join" | "drain" | "replace" => Layouts {
+        "join" | "drain" | "replace" | BEGIN_EMPTY => Layouts {
             single: random.u8(..4) == 0,
             ..plain
         },
@@ -194,6 +218,11 @@ struct Driver<'w> {
     /// The probing clients, with their hosts.
     probes: [(String, Probe); 2],
     nodes: Nodes,
+    /// The partitions that end when the servers die.
+    cuts: Vec<Fault>,
+    /// The nodes that the operator has removed by force.
+    removed: BTreeSet<String>,
+    data_lost_at: Option<Moment>,
     run: Run,
 }
 
@@ -214,8 +243,15 @@ impl Driver<'_> {
             self.restart_some();
             self.check(Duration::ZERO)?;
         }
+        let stay_stopped = !self.removed.is_empty() && self.random.bool();
+        if stay_stopped {
+            self.stop_removed();
+        }
         for host in self.world.server_hosts() {
             self.end(Fault::PowerCut(host));
+        }
+        if stay_stopped {
+            self.confirm_stopped()?;
         }
         recover(&mut self.world, &mut Schedule::new(self.run.seed))?;
         if aim == "balancer" {
@@ -233,6 +269,8 @@ impl Driver<'_> {
             "replace" => self.order(AdminRequest::Replace(owner, format!("n{NODES}")))?,
             "planned stop" => self.start(Fault::Terminated(owner)),
             "failover" | "remove" | "rebuild" => self.lose(owner, aim)?,
+            BEGIN_EMPTY => return self.remove_all_replicas(),
+            UNSEEN => return self.remove_unseen(owner),
             _ => {}
         }
         self.wait(AIM_TIMEOUT, |world| world.activity().contains(aim))?;
@@ -272,32 +310,16 @@ impl Driver<'_> {
         Ok(())
     }
 
-    /// Kills a node for good, and then has the operator remove or rebuild it, if that is the `aim`.
-    fn lose(&mut self, node: String, aim: &str) -> Result<(), String> {
-        self.world.shared.with(|state| state.stop_changes = true);
-        self.order(AdminRequest::DownAfter(DOWN_TIME))?;
-        self.start(Fault::Killed(node.clone()));
-        if aim == "failover" {
-            return Ok(());
+    /// Drops what the servers send to `hosts`. Reports still arrive, so that the leader can commit the
+    /// next step.
+    fn cut_off(&mut self, hosts: &[String]) {
+        for server in self.world.server_hosts() {
+            for host in hosts {
+                let cut = Fault::OneWayPartition(server.clone(), host.clone());
+                self.world.begin(&cut, &mut self.random);
+                self.cuts.push(cut);
+            }
         }
-        self.wait(2 * DOWN_TIME, |_| false)?;
-        self.nodes.rejected.insert(node.clone());
-        if aim == "remove" {
-            return self.order(AdminRequest::RemoveStopped(node));
-        }
-        self.order(AdminRequest::Rebuild(node.clone()))?;
-        if self
-            .world
-            .shared
-            .with(|state| state.drawn.contains("rebuild"))
-        {
-            let seen = &self.world.seen;
-            self.world
-                .shared
-                .with(|state| state.end_replica_counts(seen));
-            self.world.wipe_and_restart(&node, &mut self.random);
-        }
-        Ok(())
     }
 
     /// Kills the servers, often just after an epoch that some hosts cannot receive. Returns how long the
@@ -313,16 +335,10 @@ impl Driver<'_> {
             0 => drop(hosts.pop()),
             _ => hosts.retain(|_| self.random.bool()),
         }
-        // Reports still arrive, so that the leader can commit the next step.
-        let cuts = servers.iter().flat_map(|server| {
-            (hosts.iter()).map(|host| Fault::OneWayPartition(server.clone(), host.clone()))
-        });
-        let cuts = Vec::from_iter(cuts);
         self.run.drawn.extend(self.world.activity());
-        if !cuts.is_empty() {
+        if !hosts.is_empty() {
             let epoch = self.world.progress().epoch;
-            cuts.iter()
-                .for_each(|cut| self.world.begin(cut, &mut self.random));
+            self.cut_off(&hosts);
             self.wait(Duration::from_millis(400), |world| {
                 world.progress().epoch > epoch
             })?;
@@ -340,6 +356,7 @@ impl Driver<'_> {
         }
         // What the servers sent is lost, and so is the end of their connections.
         self.wait(Duration::from_millis(50), |_| false)?;
+        let cuts = std::mem::take(&mut self.cuts);
         if !loses_power {
             cuts.iter()
                 .for_each(|cut| self.world.end(cut, &mut self.random));
@@ -366,9 +383,12 @@ impl Driver<'_> {
         let kind = self.random.usize(..RESTARTS.len());
         hosts.truncate([1, 2, NODES][kind]);
         self.run.drawn.insert(RESTARTS[kind]);
+        if !self.removed.is_empty() && self.random.bool() {
+            hosts.retain(|host| !self.removed.contains(host));
+            hosts.extend(self.removed.iter().cloned());
+        }
         for host in hosts {
-            let was_removed =
-                self.run.drawn.contains("remove") && self.nodes.rejected.contains(&host);
+            let was_removed = self.removed.contains(&host);
             self.run.drawn.extend(was_removed.then_some(RETURN));
             let fault = [Fault::Killed, Fault::PowerCut][self.random.usize(..2)](host.clone());
             self.start(fault.clone());

@@ -9,7 +9,7 @@ use annulus_control_plane::raft::{
 };
 use annulus_proto::v1;
 use annulus_ring::Generation;
-use annulus_sim::{clock::Skew, net::endpoint};
+use annulus_sim::{clock::Skew, faults::Fault, net::endpoint};
 
 use super::{
     cluster::{Cluster, HOSTS, RETRY},
@@ -69,6 +69,26 @@ fn restore(cluster: &mut Cluster, backup: &Backup, id: u64, clock: Skew) {
     );
 }
 
+/// Keeps all servers down while some nodes restart, so that they try their saved views.
+fn outage(cluster: &mut Cluster) {
+    let delay = Duration::from_millis(cluster.random.u64(..500));
+    cluster.heal_for(delay);
+    let (world, random) = (&mut cluster.world, &mut cluster.random);
+    world.say("OUTAGE");
+    let servers = Vec::from_iter(world.server_hosts().into_iter().map(Fault::Killed));
+    servers.iter().for_each(|kill| world.begin(kill, random));
+    let share = random.u8(1..=3);
+    for host in world.node_hosts() {
+        if random.u8(..3) < share {
+            let cut = Fault::PowerCut(host);
+            world.begin(&cut, random);
+            world.end(&cut, random);
+        }
+    }
+    world.run_for(Duration::from_secs(5)).unwrap();
+    servers.iter().for_each(|kill| world.end(kill, random));
+}
+
 fn adopt_request(cluster: &mut Cluster, absent: Vec<String>) -> v1::AdoptRingRequest {
     v1::AdoptRingRequest {
         request_id: cluster.random.u128(..).to_be_bytes().to_vec().into(),
@@ -113,6 +133,11 @@ fn adopt(cluster: &mut Cluster, absent: Vec<String>) -> Generation {
             .all(|held| *held >= snapshot.epoch)
             .then_some(())
     });
+    lift_brakes(cluster);
+    snapshot.generation
+}
+
+fn lift_brakes(cluster: &mut Cluster) {
     let release = v1::BrakeRequest {
         ring: cluster.world.ring.to_string(),
         ..v1::BrakeRequest::default()
@@ -121,7 +146,6 @@ fn adopt(cluster: &mut Cluster, absent: Vec<String>) -> Generation {
         admin.pause_ring(release.clone()).await?;
         admin.hold_ring(release.clone()).await
     });
-    snapshot.generation
 }
 
 #[test]
@@ -165,6 +189,25 @@ fn a_cluster_restored_from_one_server_can_add_servers_before_ring_recovery() {
         add(cluster, 11, HOSTS[1]);
         add(cluster, 12, HOSTS[3]);
         adopt(cluster, Vec::new());
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn nodes_may_restart_without_servers_before_during_and_after_a_recovery() {
+    simulate(|cluster| {
+        let backup = save(cluster);
+        change_owners(cluster);
+        outage(cluster);
+        restore(cluster, &backup, 10, Skew::default());
+        outage(cluster);
+        let request = adopt_request(cluster, Vec::new());
+        cluster.call("adoption", async move |admin| {
+            admin.adopt_ring(request.clone()).await
+        });
+        outage(cluster);
+        cluster.world.vacate(HOSTS[2]);
+        lift_brakes(cluster);
     });
 }
 
