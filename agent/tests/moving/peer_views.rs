@@ -16,6 +16,18 @@ use crate::{
 /// Long enough for a node without a leader to start from its saved view and call all its peers twice.
 pub const TWO_ROUNDS: Duration = Duration::from_millis(3_500);
 
+/// The failover of slot 0 from a to b.
+pub fn failover_to_b() -> v1::Wave {
+    v1::Wave {
+        id: 1,
+        owner: "a".to_owned(),
+        successor: "b".to_owned(),
+        slots: vec![0],
+        silent_owner: true,
+        ..v1::Wave::default()
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fetched_view_is_served_but_acknowledged_and_retained_only_when_the_leader_sends_it() {
     let ring = Ring::of_three().await;
@@ -171,17 +183,9 @@ async fn the_last_directive_of_a_failover_does_not_seal_the_term_that_follows_it
         (script.reigns[0], script.last_changes[0]) = (script.epoch, script.epoch);
     });
     ring.leader.adopted(&["c"], committed).await;
-    let wave = v1::Wave {
-        id: 1,
-        owner: "a".to_owned(),
-        successor: "b".to_owned(),
-        slots: vec![0],
-        silent_owner: true,
-        ..v1::Wave::default()
-    };
     let late = v1::Directive {
         epoch: intent,
-        wave: Some(wave),
+        wave: Some(failover_to_b()),
         ..v1::Directive::default()
     };
     ring.leader.direct("c", late);

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use crate::{
     OTHER, SLOT,
     node::{Closed, Node, epoch},
-    peer_views::TWO_ROUNDS,
+    peer_views::{TWO_ROUNDS, failover_to_b},
     placed,
     ring::{Ring, eventually, stamp},
 };
@@ -66,6 +66,14 @@ async fn stays_out(ring: &Ring, why: &str) {
     ];
     assert_eq!(served, [false; 4], "{why}");
     assert!(!node.agent.is_ready(), "{why}");
+}
+
+/// The JSON in a `marks` file, or null.
+fn marks_in(file: &[u8]) -> serde_json::Value {
+    let text = String::from_utf8_lossy(file);
+    let json = &text[text.find(r#"{"own""#).unwrap_or(text.len())..];
+    let mut values = serde_json::Deserializer::from_str(json).into_iter();
+    values.next().and_then(Result::ok).unwrap_or_default()
 }
 
 async fn resumes(ring: &Ring) {
@@ -208,7 +216,12 @@ async fn a_restored_directory_is_not_served() {
     })
     .await;
     let old = fs::read(&marks).unwrap();
-    tokio::time::sleep(TWO_ROUNDS).await;
+    let peer_marks = ring.node("b").dir.path().join("marks");
+    eventually("b has seen a later mark", || {
+        let seen = marks_in(&fs::read(&peer_marks).unwrap_or_default())["peers"]["a"][1].as_u64();
+        seen > marks_in(&old)["own"].as_u64()
+    })
+    .await;
     lose_the_leader(&ring).await;
     let mut current = Vec::new();
     let restore = |_: &Path| {
@@ -298,16 +311,8 @@ async fn a_node_fences_nothing_for_a_dead_peer_that_it_vouched_for_until_an_oper
     ring.leader.publish(|script| {
         (script.down, script.last_changes[0]) = (vec!["a"], script.epoch);
     });
-    let wave = v1::Wave {
-        id: 1,
-        owner: "a".to_owned(),
-        successor: "b".to_owned(),
-        slots: vec![0],
-        silent_owner: true,
-        ..v1::Wave::default()
-    };
     let failover = v1::Directive {
-        wave: Some(wave),
+        wave: Some(failover_to_b()),
         dead: vec![0],
         ..v1::Directive::default()
     };
