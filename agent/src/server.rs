@@ -145,7 +145,7 @@ impl NodeServer {
     {
         // A response is several small packets, and Nagle's algorithm would delay each one.
         let sockets = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let incoming = self.gate.incoming(annulus_daemon::with_backoff(sockets));
+        let incoming = self.gate.incoming(annulus_daemon::limited(sockets));
         self.serve_incoming(incoming, services, check);
     }
 

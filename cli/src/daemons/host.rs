@@ -1,4 +1,4 @@
-//! Handles SIGHUP, and logs local problems that would otherwise look like failures of peers.
+//! Raises the open-file limit, handles SIGHUP, and logs local problems that would otherwise look like failures of peers.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ const STALL: Duration = Duration::from_secs(2);
 
 /// Starts the background tasks. Call it within the runtime, before the daemon opens its data.
 pub fn watch() {
+    annulus_daemon::descriptors::raise_limit();
     ignore_hangups();
     tokio::spawn(async {
         loop {

@@ -124,7 +124,13 @@ impl Dashboard {
         // Require a random token, because every user of this machine can connect to loopback.
         let token = hex::encode(rand::random::<[u8; 16]>());
         let url = format!("http://{}/{token}/", listener.local_addr()?);
-        let server = tokio::spawn(axum::serve(listener, http::router(token, source)).into_future());
+        let server = tokio::spawn(
+            axum::serve(
+                annulus_daemon::Listener(listener),
+                http::router(token, source),
+            )
+            .into_future(),
+        );
         Ok(Self { url, server })
     }
 }

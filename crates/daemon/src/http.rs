@@ -10,7 +10,7 @@ use axum::{
 use tokio::{net::TcpListener, task::JoinHandle};
 
 use crate::{
-    exposition,
+    Listener, exposition,
     health::{Health, Probe, State},
 };
 
@@ -42,9 +42,8 @@ pub fn serve(
         .route("/livez", route(State::liveness))
         .route("/readyz", route(State::readiness));
     let stop = health.stop.clone();
-    // axum pauses after accept errors by itself.
-    let serving =
-        axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned());
+    let serving = axum::serve(Listener(listener), router)
+        .with_graceful_shutdown(stop.clone().cancelled_owned());
     health.spawn("HTTP listener", async move {
         tokio::select! {
             served = serving => if let Err(error) = served {

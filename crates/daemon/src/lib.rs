@@ -1,11 +1,12 @@
 //! Health checks, task supervision and listeners shared by the server, the relay and the data nodes.
 
 mod accept;
+pub mod descriptors;
 mod exposition;
 mod grpc;
 mod health;
 pub mod http;
 
-pub use accept::with_backoff;
+pub use accept::{Listener, limited};
 pub use health::{Health, Readiness};
 pub use tonic_health::pb::health_server::SERVICE_NAME as HEALTH_SERVICE;

@@ -37,7 +37,7 @@ pub fn serve_gated(
     gate: &Gate,
     stop: CancellationToken,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-    let incoming = gate.incoming(annulus_daemon::with_backoff(incoming));
+    let incoming = gate.incoming(annulus_daemon::limited(incoming));
     Box::pin(router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
 }
 

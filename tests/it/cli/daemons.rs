@@ -125,17 +125,32 @@ pub async fn check(address: &str, service: &str) -> Option<ServingStatus> {
 
 async fn survives_its_host(command: &str) -> Daemon {
     let mut daemon = Daemon::alone(command);
-    daemon
-        .process
-        .set_wrapper(&["sh", "-c", "ulimit -n 64; exec \"$@\"", "sh"]);
+    let limits = "ulimit -n 128; ulimit -Sn 64; exec \"$@\"";
+    daemon.process.set_wrapper(&["sh", "-c", limits, "sh"]);
     daemon.process.start();
     daemon.is_live(false).await;
+    let proc = format!("/proc/{}", daemon.process.pid());
+    let limits = std::fs::read_to_string(format!("{proc}/limits")).expect("a running daemon");
+    let files = limits.lines().find(|line| line.contains("open files"));
+    assert_eq!(
+        files.expect("a limit").matches("128").count(),
+        2,
+        "{limits}"
+    );
     daemon.process.signal("HUP");
     daemon.logs("ignoring SIGHUP").await;
-    let connect = |_| TcpStream::connect(&daemon.grpc).expect("queued");
-    let connections: Vec<_> = (0..80).map(connect).collect();
-    daemon.logs("cannot accept connections").await;
-    daemon.logs("out of file descriptors").await;
+    let addresses = [&daemon.grpc, &daemon.http].into_iter().cycle().take(160);
+    let connections = Vec::from_iter(addresses.map(|at| TcpStream::connect(at).expect("queued")));
+    for mut last in &connections[158..] {
+        last.set_read_timeout(Some(STARTUP_TIMEOUT))
+            .expect("a timeout");
+        assert_eq!(last.read(&mut [0]).ok(), Some(0), "it is not closed");
+    }
+    daemon
+        .logs("closing new connections to keep file descriptors")
+        .await;
+    let open = std::fs::read_dir(format!("{proc}/fd")).expect("a running daemon");
+    assert!(open.count() < 80);
     drop(connections);
     daemon.is_live(false).await;
     daemon
