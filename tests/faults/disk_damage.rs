@@ -10,7 +10,7 @@ use annulus_kv::{KvClient, pb::ReadMode};
 use annulus_ring::{NodeId, Slot, Snapshot};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT, json_u64},
-    files::copy_dir,
+    files::{copy_dir, files_in},
     loaded_cluster::{LoadedCluster, server_name},
     probe::Probe,
     process::Process,
@@ -20,20 +20,6 @@ use annulus_tests::{
 
 use crate::setup::{self, RING};
 
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir)
-        .expect("a directory of the test")
-        .flatten()
-    {
-        match entry.path() {
-            path if path.is_dir() => found.extend(files(&path)),
-            path => found.push(path),
-        }
-    }
-    found
-}
-
 /// The length of a file without its holes. A journal is created sparse and written from its start.
 fn size(file: &Path) -> u64 {
     file.metadata()
@@ -41,7 +27,7 @@ fn size(file: &Path) -> u64 {
 }
 
 fn largest(dir: &Path) -> PathBuf {
-    files(dir)
+    files_in(dir)
         .into_iter()
         .filter(|file| !file.ends_with("ballast"))
         .max_by_key(|file| size(file))
@@ -187,7 +173,7 @@ async fn smoke_a_process_with_a_damaged_directory_refuses_to_start_or_serves_cor
 fn flip_in_tables(dir: &Path, record: &Record) -> bool {
     let start = &record.value[..16];
     let mut flipped = false;
-    for table in files(&dir.join("fjall/keyspaces/1/tables")) {
+    for table in files_in(&dir.join("fjall/keyspaces/1/tables")) {
         let mut bytes = std::fs::read(&table).expect("read a table");
         if let Some(at) = bytes.windows(start.len()).position(|found| found == start) {
             bytes[at] ^= 1;

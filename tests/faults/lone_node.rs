@@ -37,7 +37,11 @@ pub struct LoneNode {
 impl LoneNode {
     /// Starts a server and creates the ring. The node has a 2 MiB memtable, and is not started.
     pub async fn new() -> Self {
-        let cluster = Cluster::set_up(crate::BINARY, 1, Setup::default());
+        Self::with(Setup::default()).await
+    }
+
+    pub async fn with(setup: Setup) -> Self {
+        let cluster = Cluster::set_up(crate::BINARY, 1, setup);
         let mut cluster = Cluster::initialize(cluster).await;
         cluster.set_node_option("--memory", "16MiB");
         let create = format!("ring create {RING} --slot-bits 3 --rf 1 --w 1 --r 1");

@@ -14,6 +14,7 @@ mod growth;
 mod half_open;
 mod kill_and_freeze;
 mod lone_node;
+mod own_data;
 mod partitions;
 mod power_cut;
 mod restarts;

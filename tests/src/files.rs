@@ -1,6 +1,26 @@
-//! Copies whole directories, as a backup or a cloned machine would.
+//! Lists directories, and copies them as a backup or a cloned machine would.
 
-use std::{path::Path, process::Command};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// The files under a directory, sorted.
+///
+/// # Panics
+/// If a directory cannot be read.
+#[must_use]
+pub fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in dir.read_dir().expect("a directory of the test").flatten() {
+        match entry.path() {
+            path if path.is_dir() => found.extend(files_in(&path)),
+            path => found.push(path),
+        }
+    }
+    found.sort();
+    found
+}
 
 /// Copies the contents of a directory recursively. Sparse files, such as journals, stay sparse. No process
 /// may be writing to the directory.

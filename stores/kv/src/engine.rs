@@ -8,18 +8,23 @@ mod fjall;
 mod redb;
 
 use std::{
+    collections::BTreeMap,
     io,
     ops::{ControlFlow, Range},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use bytes::Bytes;
+use rustix::io::Errno;
 
 pub(crate) use self::redb::Redb;
 
 /// The default engine, a log-structured merge tree.
-pub const FJALL: EngineKind = EngineKind::new("fjall", fjall::open);
-/// A copy-on-write B-tree. It writes more per change, reads its whole file after a crash, and reuses freed
+pub const FJALL: EngineKind = EngineKind {
+    open_checked: Some(fjall::open_checked),
+    ..EngineKind::new("fjall", fjall::open)
+};
+/// A copy-on-write B-tree. It writes more per change, reads its whole file at each start, and reuses freed
 /// space instead of returning it.
 pub const REDB: EngineKind = EngineKind::new("redb", redb::open);
 /// The engines that come with this crate.
@@ -38,19 +43,49 @@ pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 /// memory, in bytes, that it may use for caches and buffers.
 pub type Open = fn(&Path, u64) -> Result<Box<dyn Engine>>;
 
+/// As [`Open`], but changes no file unless the check passes.
+type OpenChecked = fn(&Path, u64, &Check<'_>) -> Result<Box<dyn Engine>>;
+
+/// What the store verifies before an engine opens.
+pub(crate) struct Check<'a> {
+    pub range: Range<&'a [u8]>,
+    pub judge: &'a dyn Fn(&Inspection) -> Result<()>,
+}
+
+impl Check<'_> {
+    const NOTHING: Self = Self {
+        range: &[]..&[],
+        judge: &|_| Ok(()),
+    };
+}
+
+/// The rows of a [`Check`]'s range in a closed engine.
+pub(crate) struct Inspection {
+    pub rows: BTreeMap<Bytes, Bytes>,
+    /// The values that recovery gives the range's first key, in order, each with its file.
+    pub first_row: Vec<(PathBuf, Bytes)>,
+    /// The file with the last commits.
+    pub journal: PathBuf,
+}
+
 /// An engine's name, and how to open it.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineKind {
     /// Names the engine's folder in the data directory. A directory opens only with the same name.
     pub name: &'static str,
     pub(crate) open: Open,
+    pub(crate) open_checked: Option<OpenChecked>,
 }
 
 impl EngineKind {
     /// `name` must consist of lowercase letters and digits.
     #[must_use]
     pub const fn new(name: &'static str, open: Open) -> Self {
-        Self { name, open }
+        Self {
+            name,
+            open,
+            open_checked: None,
+        }
     }
 }
 
@@ -76,8 +111,8 @@ pub trait Engine: Send + Sync + 'static {
     /// With `sync`, this commit and all earlier ones are durable when the call returns.
     ///
     /// # Errors
-    /// After [`EngineError::NoSpace`] or [`EngineError::Stopped`], the store reopens the engine and repeats
-    /// the commit. Any other error ends the node.
+    /// After [`EngineError::NoSpace`], [`EngineError::NoDescriptors`] or [`EngineError::Stopped`], the store
+    /// reopens the engine and repeats the commit. Any other error ends the node.
     fn commit(&self, changes: &[Change], sync: bool) -> Result<()>;
 
     /// Whether commits will soon have to wait for background work. Copies from other nodes then pause, so
@@ -112,6 +147,15 @@ pub trait Engine: Send + Sync + 'static {
     /// # Errors
     /// Any error ends the node.
     fn discard_unreadable(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Called after [`Upkeep::wants_reopening`], before the store closes the engine and opens it again.
+    /// Writes wait meanwhile, and no row may change.
+    ///
+    /// # Errors
+    /// The store reopens the engine in any case.
+    fn prepare_reopening(&self) -> Result<()> {
         Ok(())
     }
 }
@@ -157,6 +201,12 @@ pub struct Upkeep {
     pub needs_space: bool,
     /// A range in which the engine has found damage that it can remove. It may be empty if no row is lost.
     pub unreadable: Option<Range<Bytes>>,
+    /// The file with that damage, for the operator.
+    pub unreadable_file: Option<PathBuf>,
+    /// Whether even deletes would take the space that the engine needs to free any.
+    pub refuses_deletes: bool,
+    /// Whether the engine has work that it can finish only by being opened again.
+    pub wants_reopening: bool,
 }
 
 /// Why an engine's call failed.
@@ -166,6 +216,9 @@ pub enum EngineError {
     /// The disk or the quota is full.
     #[error("no space left on the disk")]
     NoSpace,
+    /// The process or the system is at its limit of open files.
+    #[error("no file descriptors are left; raise the open-file limit")]
+    NoDescriptors,
     /// Stored data is corrupt.
     #[error("{0}")]
     Damaged(String),
@@ -180,6 +233,13 @@ pub enum EngineError {
 impl From<io::Error> for EngineError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
+            _ if matches!(
+                Errno::from_io_error(&error),
+                Some(Errno::MFILE | Errno::NFILE)
+            ) =>
+            {
+                Self::NoDescriptors
+            }
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
                 Self::Damaged(error.to_string())

@@ -1,6 +1,6 @@
 //! Measures file systems and directories.
 
-use std::{os::unix::fs::MetadataExt, path::Path};
+use std::{fs::File, os::unix::fs::MetadataExt, path::Path};
 
 /// The size of a file system, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -26,4 +26,11 @@ pub(crate) fn used_bytes(path: &Path) -> u64 {
         Ok(entries) => entries.flatten().map(|one| used_bytes(&one.path())).sum(),
         Err(_) => path.metadata().map_or(0, |file| file.blocks() * 512),
     }
+}
+
+/// Where the file's first hole begins, if no data follows it. Moves the file's position.
+pub(crate) fn data_end(file: &File) -> Option<u64> {
+    use rustix::fs::{SeekFrom, seek};
+    let hole = seek(file, SeekFrom::Hole(0)).ok()?;
+    seek(file, SeekFrom::Data(hole)).is_err().then_some(hole)
 }

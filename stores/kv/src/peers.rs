@@ -27,12 +27,13 @@ use tokio::{
 use tonic::metadata::MetadataValue;
 
 use crate::{
+    full_peers::Kind,
     lock,
     node::Node,
     pb::{self, replica_client::ReplicaClient},
     refused::{Cause, Refused},
     replica::POSITION_TAKEN,
-    wire::{FULL_HEADER, NEEDED_HEADER},
+    wire::{FULL_HEADER, NEEDED_HEADER, TAKES_DELETES},
     write::Write,
 };
 
@@ -81,11 +82,14 @@ struct Queue {
     /// The number of pushes before acknowledged writes may be dropped from the queue again. Dropping
     /// them can leave it over its limits, and repeating that at every push would take quadratic time.
     shorten_after: usize,
+    /// Wakes the sender of a full peer.
+    has_new_deletes: bool,
 }
 
 impl Queue {
     fn push(&mut self, write: Arc<Write>) {
         self.bytes += write.record.payload_bytes();
+        self.has_new_deletes |= write.record.value.is_none();
         self.ready.push_back(write);
         self.shorten_after = self.shorten_after.saturating_sub(1);
         let full = self.ready.len() + self.later.len() > QUEUE_ITEMS || self.bytes > QUEUE_BYTES;
@@ -239,13 +243,9 @@ impl Node {
         let mut backoff = Backoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         loop {
             let full = self.full_peers.contains(&queues.node);
-            let batch = if full {
-                tokio::time::sleep(FULL_POLL_INTERVAL).await;
-                let view = self.guard.view();
-                let needed = |write: &Write| write.needs_full_peer(&self.full_peers, &view);
-                queues.writes().take_only(needed)
-            } else {
-                queues.writes().take()
+            let batch = match full {
+                true => self.batch_for_full_peer(&queues).await,
+                false => queues.writes().take(),
             };
             if batch.is_empty() && !full {
                 let next_retry = queues.writes().later.front().map(|(at, _)| *at);
@@ -284,6 +284,23 @@ impl Node {
         }
     }
 
+    /// Waits for the next poll of a full peer, or for a delete that it takes. Returns such deletes, and the
+    /// writes that have no quorum without the peer.
+    async fn batch_for_full_peer(&self, queues: &PeerQueues) -> Vec<Arc<Write>> {
+        let takes_deletes = self.full_peers.takes(&queues.node, Kind::Delete);
+        let delete_queued = async {
+            while !(takes_deletes && std::mem::take(&mut queues.writes().has_new_deletes)) {
+                queues.queued.notified().await;
+            }
+        };
+        let _ = tokio::time::timeout(FULL_POLL_INTERVAL, delete_queued).await;
+        let view = self.guard.view();
+        queues.writes().take_only(|write| {
+            (takes_deletes && write.record.value.is_none())
+                || write.needs_full_peer(&self.full_peers, &view)
+        })
+    }
+
     /// Sends one batch. On failure, returns the writes that may not have arrived. A peer that is `full`
     /// is told to store the batch anyway, and gets even an empty one, to learn whether it still is.
     async fn send_batch(
@@ -295,7 +312,7 @@ impl Node {
         let view = self.guard.view();
         let Some(endpoint) = view.endpoint(&queues.node).cloned() else {
             // The peer is no longer a member, so no write set includes it.
-            self.full_peers.set(&queues.node, false);
+            self.full_peers.set(&queues.node, None);
             return Ok(());
         };
         let mut sent = Vec::with_capacity(batch.len());
@@ -345,8 +362,8 @@ impl Node {
             .max_encoding_message_size(crate::limits::MAX_MESSAGE_BYTES);
         let results = match tokio::time::timeout(CALL_TIMEOUT, client.replicate(request)).await {
             Ok(Ok(response)) => {
-                let is_full = response.metadata().contains_key(FULL_HEADER);
-                self.full_peers.set(&queues.node, is_full);
+                let full = response.metadata().get(FULL_HEADER);
+                (self.full_peers).set(&queues.node, full.map(|value| value == TAKES_DELETES));
                 response.into_inner().results
             }
             Ok(Err(status)) => return Err((back(sent), explain::status(&status))),

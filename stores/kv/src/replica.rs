@@ -16,7 +16,7 @@ use crate::{
     node::Node,
     pb::{self, replica_server::Replica},
     refused::{Cause, Refused, WRONG_CLUSTER, WRONG_NODE, WRONG_RING},
-    wire::{FULL_HEADER, NEEDED_HEADER},
+    wire::{FULL_HEADER, NEEDED_HEADER, TAKES_DELETES},
 };
 
 /// The error name for a record whose position is already taken by a different record.
@@ -77,8 +77,8 @@ impl Node {
         if has_all.map_err(refuse)? {
             return Ok(());
         }
-        let payload = records.iter().map(Record::payload_bytes).sum();
-        let _claim = match self.store.claim_space(records.len(), payload) {
+        let claim = (self.store).claim_space(records.iter().map(|one| (&one.key, &one.value)));
+        let _claim = match claim {
             Err(error) if !needed => return Err(refuse(error.into())),
             claim => claim,
         };
@@ -269,8 +269,12 @@ impl Replica for ReplicaService {
         }
         let mut response = Response::new(pb::ReplicateResponse { results });
         if node.store.is_full() {
-            let metadata = response.metadata_mut();
-            metadata.insert(FULL_HEADER, MetadataValue::from_static("1"));
+            let value = if node.store.takes_deletes() {
+                TAKES_DELETES
+            } else {
+                "1"
+            };
+            (response.metadata_mut()).insert(FULL_HEADER, MetadataValue::from_static(value));
         }
         Ok(response)
     }

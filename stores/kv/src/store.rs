@@ -37,13 +37,17 @@ mod tests;
 use std::{
     collections::BTreeSet,
     fs::File,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, atomic::AtomicU64},
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use annulus_agent::store::{Copy, KeyHash, Record, Space, StoreError};
 use annulus_ring::{Epoch, Position, Slot};
+use bytes::Bytes;
 use prometheus_client::metrics::{
     counter::Counter,
     histogram::{Histogram, exponential_buckets},
@@ -141,6 +145,10 @@ struct Shared {
     last_stop: AtomicU64,
     /// The replicas in which a read has met damage since their last read-back.
     suspects: Mutex<BTreeSet<AreaId>>,
+    /// The last file from which the engine has discarded rows.
+    damaged_file: Mutex<Option<PathBuf>>,
+    /// For tests: the disk counts as full, whatever is measured.
+    pretends_full: AtomicBool,
     swept_tombstones: Counter,
     compactions: Counter,
     /// When the running commit began.
@@ -172,6 +180,9 @@ impl Shared {
 
     /// Measures the disk; see [`Disk::measure`].
     fn space(&self) -> Option<Space> {
+        if self.pretends_full.load(Relaxed) {
+            return Some(Space::new(0, None, true));
+        }
         self.disk()?.measure()
     }
 
@@ -184,6 +195,15 @@ impl Shared {
     fn damaged(&self, id: AreaId, slot: Slot) -> StoreError {
         lock(&self.suspects).insert(id);
         let what = "a part of the replica".to_owned();
+        StoreError::Damaged { slot, what }
+    }
+
+    /// The error for a read of a replica from which the engine has discarded rows.
+    fn awaits_read_back(&self, slot: Slot) -> StoreError {
+        let what = match &*lock(&self.damaged_file) {
+            Some(file) => format!("the file {}", file.display()),
+            None => "a part of the replica".to_owned(),
+        };
         StoreError::Damaged { slot, what }
     }
 
@@ -312,6 +332,8 @@ impl Store {
             key_hash: Mutex::default(),
             last_stop: AtomicU64::new(0),
             suspects: Mutex::new(suspects),
+            damaged_file: Mutex::default(),
+            pretends_full: AtomicBool::new(false),
             swept_tombstones: Counter::default(),
             compactions: Counter::default(),
             committing_since: Mutex::default(),
@@ -349,25 +371,37 @@ impl Store {
 
     /// Whether the store rejects new writes for lack of disk space.
     pub(crate) fn is_full(&self) -> bool {
-        self.shared().disk().is_some_and(|disk| disk.is_full())
+        let shared = self.shared();
+        shared.pretends_full.load(Relaxed) || shared.disk().is_some_and(|disk| disk.is_full())
     }
 
-    /// Admits new records with `payload` bytes in total. Keep the claim until they are stored.
-    pub(crate) fn claim_space(
+    /// Whether a full store still has room for deletes.
+    pub(crate) fn takes_deletes(&self) -> bool {
+        self.shared().disk().is_none_or(Disk::takes_deletes)
+    }
+
+    /// Admits new records, given as keys and values. Keep the claim until they are stored.
+    pub(crate) fn claim_space<'a>(
         &self,
-        records: usize,
-        payload: usize,
+        records: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
     ) -> Result<Option<Claim>, StoreError> {
+        let (mut count, mut payload, mut delete) = (0, 0, true);
+        for (key, value) in records {
+            count += 1;
+            payload += key.len() + value.as_ref().map_or(0, Bytes::len);
+            delete &= value.is_none();
+        }
+        if !delete && self.shared().pretends_full.load(Relaxed) {
+            return Err(StoreError::NoSpace { free_bytes: 0 });
+        }
         let disk = self.shared().disk();
-        disk.map(|disk| disk.claim(records, payload)).transpose()
+        (disk.map(|disk| disk.claim(count, payload, delete))).transpose()
     }
 
-    /// Makes the disk count as full, or as it is measured.
-    #[cfg(test)]
-    pub(crate) fn pretend_full(&self, full: bool) {
-        let disk = self.shared().disk().unwrap();
-        disk.pretend_full(full);
-        disk.measure();
+    /// For tests: makes the disk count as full, or as it is measured.
+    #[doc(hidden)]
+    pub fn pretend_full(&self, full: bool) {
+        self.shared().pretends_full.store(full, Relaxed);
     }
 
     fn reading(&self, slot: Slot, copy: Copy) -> Result<ReplicaReader, StoreError> {

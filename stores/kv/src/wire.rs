@@ -17,6 +17,8 @@ use crate::{
 pub(crate) const CLUSTER_HEADER: &str = "annulus-cluster-bin";
 /// On a response to replicated writes: the replica's disk is full.
 pub(crate) const FULL_HEADER: &str = "annulus-disk-full";
+/// The value of [`FULL_HEADER`] from a replica that still has room for deletes.
+pub(crate) const TAKES_DELETES: &str = "deletes";
 /// On replicated writes: they have no quorum without this replica, so it stores them even if it is full.
 pub(crate) const NEEDED_HEADER: &str = "annulus-needed";
 

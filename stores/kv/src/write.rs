@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    full_peers::FullPeers,
+    full_peers::{FullPeers, Kind},
     lane::{Lane, NotAssigned},
     lock,
     node::Node,
@@ -91,8 +91,9 @@ impl Write {
 
     /// Whether the write is pending, and has no quorum without a replica whose disk is full.
     pub fn needs_full_peer(&self, full: &FullPeers, view: &NodeView) -> bool {
-        let state = self.state();
-        (state.admission.as_ref()).is_some_and(|one| full.are_needed(view, one, &state.holders))
+        let (state, kind) = (self.state(), Kind::of([&self.record.value].into_iter()));
+        (state.admission.as_ref())
+            .is_some_and(|one| full.are_needed(view, one, kind, &state.holders))
     }
 
     /// Waits until the write is acknowledged, or fails with an unknown outcome.
@@ -158,11 +159,10 @@ impl Node {
                 "the deadline passed before the write started".into(),
             )));
         }
-        let size = |(key, value): &Item| key.len() + value.as_ref().map_or(0, Bytes::len);
-        let payload = items.iter().map(size).sum();
-        let claim = self.store.claim_space(items.len(), payload);
+        let claim = (self.store).claim_space(items.iter().map(|(key, value)| (key, value)));
         let _claim = claim.map_err(|error| refuse(error.into()))?;
-        if (self.full_peers).are_needed(&self.guard.view(), &admission, &[]) {
+        let kind = Kind::of(items.iter().map(|(_, value)| value));
+        if (self.full_peers).are_needed(&self.guard.view(), &admission, kind, &[]) {
             return Err(refuse(Cause::Unavailable(format!(
                 "too few replicas of slot {} have disk space for a write quorum; free up space on them",
                 admission.slot

@@ -3,24 +3,28 @@
 //! This module decides when to flush and compact, and takes snapshots of the tree below the keyspace.
 //! `docs/decisions/0004-fjall-under-kv.md` gives the reasons.
 
-mod brake;
 mod compactor;
+mod inspect;
 mod journal;
+mod purge;
+mod replacement;
+mod room;
 mod salvage;
+mod shape;
 
 #[cfg(test)]
 mod tests;
 
 use std::{
+    fs::File,
+    io,
     ops::Range,
     path::Path,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
 };
 
+use annulus_daemon::descriptors;
 use bytes::Bytes;
 use fjall::{
     AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, SeqNo,
@@ -28,57 +32,78 @@ use fjall::{
     config::{BlockSizePolicy, PartitioningPolicy, PinningPolicy},
 };
 use lsm_tree::{InternalValue, Memtable};
+use rustix::io::Errno;
 
-use self::{brake::Brake, compactor::Compactor};
-use super::{Change, Engine, EngineError, Result, Snapshot, Upkeep, Visitor};
+use self::{
+    compactor::Compactor,
+    room::{Gauge, Room},
+    shape::{MAX_L0_RUNS, Shape},
+};
+use super::{Change, Check, Engine, EngineError, Result, Snapshot, Upkeep, Visitor};
 use crate::lock;
 
 const KEYSPACE: &str = "rows";
+/// The folder of the keyspace's tables.
+const TABLES: &str = "keyspaces/1/tables";
 const BLOCK_BYTES: u32 = 16 << 10;
 /// A scan of a small slot reads a block of every table in level 0.
 const L0_BLOCK_BYTES: u32 = 4 << 10;
-/// Leaves most of the usual limit of 1,024 open files to connections.
-const MAX_OPEN_TABLES: usize = 256;
-/// Flushes wait for compaction at this many runs in level 0. At 30, fjall itself would wait, without end.
-const MAX_L0_RUNS: usize = 28;
-/// Copies wait at this many, which leaves the rest to clients.
+const MAX_OPEN_TABLES: u64 = 256;
+/// Copies wait at this many runs in level 0, which leaves the rest to clients.
 const BACKLOG_L0_RUNS: usize = 16;
 const MIN_MEMTABLE_BYTES: u64 = 2 << 20;
-/// A full journal is flushed after this many seconds. Damage in it would go unnoticed at the next start,
-/// because the commits that follow in the next journal hide the gap.
+/// A full journal is flushed after this many seconds, which returns its space.
 const MAX_JOURNAL_AGE: u32 = 5;
-/// How often a waiting commit looks at the flush and the compaction.
-const STALL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often a waiting commit looks at the flush.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The tree is purged when it exceeds one and a half times the live data by this much.
+const SLACK_BYTES: u64 = 4 << 20;
+/// While flushes are more frequent than this, merges deal with the garbage of this many memtables.
+const BUSY: (Duration, u64) = (Duration::from_secs(3), 48);
+/// A full node is purged again when this much more has become garbage.
+const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 
 pub(super) fn open(dir: &Path, memory_bytes: u64) -> Result<Box<dyn Engine>> {
-    let is_new = dir.read_dir()?.next().is_none();
-    if !is_new && !dir.join("version").exists() {
-        return Err(EngineError::Damaged("its version file is missing".into()));
+    open_checked(dir, memory_bytes, &Check::NOTHING)
+}
+
+pub(super) fn open_checked(
+    dir: &Path,
+    memory_bytes: u64,
+    check: &Check<'_>,
+) -> Result<Box<dyn Engine>> {
+    if dir.read_dir()?.next().is_some() {
+        let (inspection, journals) = inspect::inspect(dir, check.range.clone())?;
+        (check.judge)(&inspection)?;
+        let lock = dir.join("lock");
+        let created = File::options().append(true).create(true).open(&lock);
+        created.map_err(|error| inspect::in_file(&lock, error))?;
+        replacement::install(dir)?;
+        journals.prepare(dir)?;
     }
-    salvage::install(dir)?;
-    let brake = Arc::new(Brake::new(dir));
-    let database = journal::recover(dir, || {
-        let filters: Arc<dyn Factory> = Arc::new(brake.filters());
-        Database::builder(dir)
-            // The rest is for memtables: one fills, one is flushed, and scans and compactions retain more.
-            .cache_size(memory_bytes / 16 * 5)
-            .max_cached_files(Some(MAX_OPEN_TABLES))
-            // It only flushes. A second worker would spin while the first one is busy.
-            .worker_threads(1)
-            .max_journaling_size(u64::MAX)
-            .with_compaction_filter_factories(Arc::new(move |_| Some(filters.clone())))
-            .open()
-    })?;
-    if !is_new && !database.keyspace_exists(KEYSPACE) {
-        return Err(EngineError::Damaged("its keyspace is missing".into()));
-    }
+    let gauge = Arc::new(Gauge::new(dir));
+    let filters: Arc<dyn Factory> = Arc::new(gauge.filters());
+    // Merges, flushes and the agent share the rest of the reserve.
+    let open_tables = (descriptors::reserve() / 4).clamp(1, MAX_OPEN_TABLES);
+    let database = Database::builder(dir)
+        // The rest is for memtables: one fills, one is flushed, and scans and merges retain more.
+        .cache_size(memory_bytes / 16 * 5)
+        .max_cached_files(Some(open_tables as usize))
+        // It only flushes. A second worker would spin while the first one is busy.
+        .worker_threads(1)
+        .max_journaling_size(u64::MAX)
+        .with_compaction_filter_factories(Arc::new(move |_| Some(filters.clone())))
+        .open()
+        .map_err(error)?;
     let rows = database.keyspace(KEYSPACE, options).map_err(error)?;
-    let memtable_bytes = (memory_bytes / 16).max(MIN_MEMTABLE_BYTES);
+    let max_unit = (memory_bytes / 16).max(MIN_MEMTABLE_BYTES);
+    (gauge.largest_table).store(Shape::of(&rows).largest_table, Relaxed);
     Ok(Box::new(Fjall {
-        compactor: Compactor::start(dir, rows.clone(), brake, memtable_bytes)?,
+        compactor: Compactor::start(dir, rows.clone(), gauge.clone(), max_unit)?,
         visible: Mutex::new(database.seqno()),
-        memtable_bytes,
-        journal_age: AtomicU32::new(0),
+        writing: Mutex::default(),
+        max_unit,
+        gauge,
         rows,
         database,
     }))
@@ -106,49 +131,132 @@ struct Fjall {
     /// Rows below this sequence number belong to finished commits. fjall's own counter also rises when a
     /// flush ends during a commit, and would then show a part of that commit.
     visible: Mutex<SeqNo>,
-    memtable_bytes: u64,
-    /// For how many calls of `maintain` a full journal has been waiting for a flush.
-    journal_age: AtomicU32,
+    writing: Mutex<Writing>,
+    /// The size of a memtable on a disk with ample space.
+    max_unit: u64,
+    gauge: Arc<Gauge>,
     rows: Keyspace,
     database: Database,
 }
 
+#[derive(Default)]
+struct Writing {
+    /// The tree's shape, and the ID of the version that it describes.
+    shape: Option<(u64, Shape)>,
+    /// For how many calls of `maintain` a full journal has been waiting for a flush.
+    journal_age: u32,
+    last_flush: Option<Instant>,
+    /// The lowest excess of the files over the live data since the last purge began.
+    purged_at: Option<i64>,
+}
+
+/// The tree and the disk at one moment.
+struct Sample {
+    shape: Shape,
+    /// Counts the unfinished output of merges and purges as free.
+    room: Room,
+    /// The size at which the memtable is flushed.
+    unit: u64,
+    buffered: u64,
+    status: compactor::Status,
+}
+
 impl Fjall {
-    /// Starts a flush of the memtable, unless one is running or level 0 is full. Returns whether it did.
-    fn start_flush(&self) -> Result<bool> {
-        let tree = &self.rows.tree;
-        if tree.l0_run_count() >= MAX_L0_RUNS {
-            self.compactor.interrupt_purge();
-            return Ok(false);
+    fn sample(&self) -> Sample {
+        let (mut writing, id) = (lock(&self.writing), self.rows.tree.current_version().id());
+        writing.shape.take_if(|(known, _)| *known != id);
+        let (_, shape) = (writing.shape).get_or_insert_with(|| (id, Shape::of(&self.rows)));
+        self.gauge.largest_table.store(shape.largest_table, Relaxed);
+        let (mut room, status) = (self.gauge.room(), self.compactor.status());
+        room.available += self.gauge.merged.load(Relaxed) + status.draft_bytes;
+        Sample {
+            shape: shape.clone(),
+            unit: shape.unit(room.available, self.max_unit),
+            buffered: self.rows.tree.active_memtable().size(),
+            room,
+            status,
         }
-        if tree.sealed_memtable_count() > 0 {
-            return Ok(false);
-        }
-        self.rows.rotate_memtable().map_err(error)?;
-        self.compactor.wake();
-        Ok(true)
     }
 
-    /// Flushes a full memtable, and waits if that is overdue. Without room for the flush, the memtable
-    /// grows until the store stops taking writes.
-    fn limit_memtable(&self) -> Result<()> {
-        let bytes = self.rows.tree.active_memtable().size();
-        if bytes < self.memtable_bytes || !self.compactor.has_room(bytes) {
-            return Ok(());
-        }
-        let is_overdue = bytes > self.memtable_bytes + self.memtable_bytes / 4;
-        while !self.start_flush()? && is_overdue && !self.compactor.is_failing() {
-            // Fails if the flush has.
-            self.database.persist(PersistMode::Buffer).map_err(error)?;
-            std::thread::sleep(STALL_POLL_INTERVAL);
+    /// Whether a flush fits on the disk and in level 0.
+    fn may_flush(&self) -> bool {
+        let (tree, room) = (&self.rows.tree, self.gauge.room());
+        tree.l0_run_count() + tree.sealed_memtable_count() < MAX_L0_RUNS
+            && room.available >= room.for_deletes() + tree.active_memtable().size()
+    }
+
+    /// Starts a flush of the memtable, if that is possible and none is running.
+    fn start_flush(&self) -> Result<()> {
+        if self.rows.sealed_memtable_count() == 0 && self.may_flush() {
+            self.rows.rotate_memtable().map_err(error)?;
+            lock(&self.writing).last_flush = Some(Instant::now());
+            self.compactor.wake();
         }
         Ok(())
+    }
+
+    fn await_flush(&self) -> Result<()> {
+        while self.rows.sealed_memtable_count() > 0 {
+            // Fails if the flush has.
+            self.database.persist(PersistMode::Buffer).map_err(error)?;
+            std::thread::sleep(FLUSH_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Flushes everything if possible, so that the next opening has no journal to replay.
+    fn flush_all(&self) -> Result<()> {
+        self.await_flush()?;
+        self.start_flush()?;
+        self.await_flush()
+    }
+
+    /// Flushes a full memtable, and slows the writer down after a commit of `bytes` if merges are behind. It
+    /// never waits for a merge: without room for a flush, the memtable grows until the store refuses writes.
+    fn keep_up(&self, bytes: usize) -> Result<()> {
+        let now = self.sample();
+        if now.buffered > now.unit + now.unit / 4 {
+            self.await_flush()?;
+        }
+        if now.buffered >= now.unit {
+            self.start_flush()?;
+        }
+        let pressure = (now.shape).pressure(now.room, now.unit, now.status.is_working);
+        std::thread::sleep(shape::delay(pressure, bytes));
+        Ok(())
+    }
+
+    /// Starts a purge if enough has become garbage since the last. The less space there is, the less it takes.
+    fn purge_if_due(&self, now: &Sample, live_bytes: u64, is_full: bool) {
+        let mut writing = lock(&self.writing);
+        let used = now.shape.bytes() + now.buffered;
+        let excess = used.cast_signed() - live_bytes.cast_signed();
+        writing.purged_at = writing.purged_at.map(|lowest| lowest.min(excess));
+        let is_busy = writing.last_flush.is_some_and(|at| at.elapsed() < BUSY.0);
+        let slack = SLACK_BYTES + if is_busy { BUSY.1 * now.unit } else { 0 };
+        let (growth, share) = if is_full {
+            (MIN_GARBAGE_BYTES, 256)
+        } else if now.status.is_starved {
+            (used / 32, 16)
+        } else if used > live_bytes + live_bytes / 2 + slack {
+            (used / 8, 4)
+        } else {
+            return;
+        };
+        let is_due = |lowest: i64| excess - lowest >= growth.cast_signed();
+        if writing.purged_at.is_none_or(is_due) && !now.status.is_purging {
+            writing.purged_at = Some(excess);
+            drop(writing);
+            // If fjall has stopped, the next commit reports it.
+            drop(self.start_flush());
+            self.compactor.purge(share);
+        }
     }
 }
 
 impl Engine for Fjall {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let value = self.rows.get(key).map_err(error);
+        let value = self.rows.get(key).map_err(read_error);
         let value = self.compactor.reports().note(key..key, value)?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
@@ -176,8 +284,9 @@ impl Engine for Fjall {
     }
 
     fn commit(&self, changes: &[Change], sync: bool) -> Result<()> {
-        let mut batch = self.database.batch();
+        let (mut batch, mut bytes) = (self.database.batch(), 0);
         for (key, value) in changes {
+            bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
             match value {
                 Some(value) => batch.insert(&self.rows, &key[..], &value[..]),
                 None => batch.remove(&self.rows, &key[..]),
@@ -192,15 +301,11 @@ impl Engine for Fjall {
             false => batch.durability(Some(mode)).commit().map_err(error)?,
         }
         *lock(&self.visible) = self.database.seqno();
-        self.limit_memtable()
+        self.keep_up(bytes)
     }
 
     fn has_backlog(&self) -> bool {
-        let has_backlog = self.rows.tree.l0_run_count() >= BACKLOG_L0_RUNS;
-        if has_backlog {
-            self.compactor.interrupt_purge();
-        }
-        has_backlog
+        self.rows.tree.l0_run_count() >= BACKLOG_L0_RUNS
     }
 
     fn drop_range(&self, range: Range<&[u8]>) -> Result<bool> {
@@ -208,27 +313,49 @@ impl Engine for Fjall {
     }
 
     fn maintain(&self, live_bytes: Option<u64>) -> Result<Upkeep> {
-        let tree = &self.rows.tree;
-        let buffered = tree.active_memtable().size();
-        if self.database.journal_count() == 1 {
-            self.journal_age.store(0, Relaxed);
-        } else if self.journal_age.fetch_add(1, Relaxed) >= MAX_JOURNAL_AGE
-            && self.compactor.has_room(buffered)
-        {
+        let mut writing = lock(&self.writing);
+        writing.journal_age = match self.database.journal_count() {
+            1 => 0,
+            _ => writing.journal_age.saturating_add(1),
+        };
+        let is_journal_old = writing.journal_age > MAX_JOURNAL_AGE;
+        drop(writing);
+        if is_journal_old {
             drop(self.start_flush());
         }
-        if let Some(live_bytes) = live_bytes
-            && self.compactor.should_purge(buffered, live_bytes)
-            // If fjall has stopped, the next commit reports it.
-            && (buffered == 0 || self.start_flush().unwrap_or(false))
-        {
-            self.compactor.purge();
+        let now = self.sample();
+        let (room, status) = (now.room, now.status);
+        // The last runs are for deletes.
+        let is_stuck = status.is_failing && now.shape.l0_runs + 2 >= MAX_L0_RUNS;
+        if let Some(live_bytes) = live_bytes {
+            // The store takes writes again only at twice its floor.
+            let is_full = is_stuck || room.available < room.for_records().max(2 * room.floor);
+            self.purge_if_due(&now, live_bytes, is_full);
         }
-        self.compactor.upkeep(tree.l0_run_count() >= MAX_L0_RUNS)
+        let upkeep = self.compactor.upkeep()?;
+        if upkeep.wants_reopening && now.buffered > now.unit / 4 {
+            // Leaves less to flush while writes wait.
+            drop(self.start_flush());
+        }
+        Ok(Upkeep {
+            needs_space: is_stuck || room.available < room.for_records(),
+            refuses_deletes: room.available < room.for_deletes(),
+            ..upkeep
+        })
     }
 
     fn discard_unreadable(&self) -> Result<()> {
+        // The lost rows may include the newest that the tables have of the store's commit counter.
+        self.flush_all()?;
         self.compactor.accept_salvage()
+    }
+
+    fn prepare_reopening(&self) -> Result<()> {
+        self.flush_all()?;
+        self.database
+            .persist(PersistMode::SyncData)
+            .map_err(error)?;
+        self.compactor.accept_purge()
     }
 }
 
@@ -247,7 +374,7 @@ struct TreeSnapshot {
 impl Snapshot for TreeSnapshot {
     fn range(&self, range: Range<&[u8]>, visit: &mut Visitor<'_>) -> Result<()> {
         for row in (self.scan)(range.clone()) {
-            let row = self.reports.note(range.clone(), row.map_err(error))?;
+            let row = self.reports.note(range.clone(), row.map_err(read_error))?;
             if visit(&row.key.user_key, &row.value).is_break() {
                 break;
             }
@@ -261,6 +388,29 @@ impl Snapshot for TreeSnapshot {
             Some(row) => Ok((!row.is_tombstone()).then(|| Bytes::copy_from_slice(&row.value))),
             None => super::first_value(self, key),
         }
+    }
+}
+
+/// Whether a read that fails so has met a bad sector or a lost file.
+fn is_unreadable(error: &io::Error) -> bool {
+    // The last is `EUCLEAN`, with which Linux file systems report their own damage.
+    let codes = [
+        Errno::IO,
+        Errno::BADMSG,
+        Errno::NOENT,
+        Errno::from_raw_os_error(117),
+    ];
+    Errno::from_io_error(error).is_some_and(|code| codes.contains(&code))
+}
+
+/// As [`error()`], for a read.
+fn read_error(failure: impl Into<fjall::Error>) -> EngineError {
+    use fjall::{Error, LsmError};
+    match failure.into() {
+        Error::Io(failure) | Error::Storage(LsmError::Io(failure)) if is_unreadable(&failure) => {
+            EngineError::Damaged(failure.to_string())
+        }
+        other => error(other),
     }
 }
 

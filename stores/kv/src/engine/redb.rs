@@ -12,10 +12,13 @@ use super::{Change, Engine, EngineError, Result, Snapshot, Visitor};
 const ROWS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("rows");
 
 pub(super) fn open(dir: &Path, memory_bytes: u64) -> Result<Box<dyn Engine>> {
-    let database = Database::builder()
+    let mut database = Database::builder()
         .set_cache_size(usize::try_from(memory_bytes).unwrap_or(usize::MAX))
         .create(dir.join("rows.redb"))
         .map_err(error)?;
+    // Reads check no page, and damage in the tree would hide keys. If this undoes the last commit, the
+    // store's commit counter notices.
+    database.check_integrity().map_err(error)?;
     Ok(Box::new(Redb::new(database)?))
 }
 

@@ -38,20 +38,13 @@ pub(super) fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
         } else if name != super::disk::BALLAST_FILE {
             let (mut source, mut copy) = (File::open(&path)?, File::create(to.join(name))?);
             let length = source.metadata()?.len();
-            let data = data_end(&source).unwrap_or(length);
+            let data = crate::file_system::data_end(&source).unwrap_or(length);
             source.seek(SeekFrom::Start(0))?;
             io::copy(&mut source.take(data), &mut copy)?;
             copy.set_len(length)?;
         }
     }
     Ok(())
-}
-
-/// Where the file's first hole begins, if no data follows it.
-fn data_end(file: &File) -> Option<u64> {
-    use rustix::fs::{SeekFrom, seek};
-    let hole = seek(file, SeekFrom::Hole(0)).ok()?;
-    seek(file, SeekFrom::Data(hole)).is_err().then_some(hole)
 }
 
 struct KvLab(EngineKind);

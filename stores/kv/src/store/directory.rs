@@ -24,12 +24,12 @@ use super::{
     error::catching,
     handle::{Files, Handle},
     released::{self, FORMAT_KEY, META},
-    rows::{SUMMARY_KEY, Summary},
+    rows::{AREAS, SUMMARY_KEY, Summary},
     upgrade,
     writer::Writer,
 };
 use crate::{
-    engine::{BUILT_IN, EngineKind, FJALL},
+    engine::{BUILT_IN, Check, EngineKind, FJALL},
     lock,
 };
 
@@ -99,7 +99,10 @@ impl Directory {
         let kind = self.engine.unwrap_or(FJALL);
         let store = match self.contents()? {
             Contents::Engine(kind) => self.open_engine(kind)?,
-            Contents::Released => upgrade::convert(self, kind)?,
+            Contents::Released => {
+                self.remove_leftovers();
+                upgrade::convert(self, kind)?
+            }
             Contents::Nothing => self.create(kind)?,
         };
         // Also after a crash that followed the commit point.
@@ -110,7 +113,7 @@ impl Directory {
         Ok(store)
     }
 
-    /// Reads `kv.redb`, and deletes what interrupted work has left beside it.
+    /// Reads `kv.redb`.
     pub fn contents(&self) -> Result<Contents, OpenError> {
         let file = self.path.join(FILE);
         // An interrupted first start of a released version may have left an empty file.
@@ -143,10 +146,14 @@ impl Directory {
                 return Err(OpenError::Format { path, found });
             }
         };
+        Ok(contents)
+    }
+
+    /// Deletes what interrupted work has left.
+    pub fn remove_leftovers(&self) {
         drop(fs::remove_file(self.path.join(PARTIAL_FILE)));
         drop(fs::remove_file(self.path.join(COMPACTION_FILE)));
         drop(fs::remove_dir_all(self.path.join(SCRATCH)));
-        Ok(contents)
     }
 
     fn engine_named(&self, name: &str) -> Result<EngineKind, OpenError> {
@@ -174,7 +181,7 @@ impl Directory {
     fn create(&self, wanted: EngineKind) -> Result<Store, OpenError> {
         let kind = match self.engines().next() {
             Some(found) => self.engine_named(found.name)?,
-            None if self.mark()?.read() > 0 => {
+            None if commit_mark::read(&self.path) > 0 => {
                 return Err(OpenError::corrupt(&self.path, "its data files are missing"));
             }
             None => self.create_engine(wanted).map(|()| wanted)?,
@@ -190,6 +197,7 @@ impl Directory {
 
     pub fn create_engine(&self, kind: EngineKind) -> Result<(), OpenError> {
         let scratch = self.path.join(SCRATCH);
+        drop(fs::remove_dir_all(&scratch));
         fs::create_dir(&scratch).map_err(|error| self.io(error))?;
         let first = [(SUMMARY_KEY.into(), Some(Summary::default().row()))];
         (kind.open)(&scratch, self.memory_bytes)
@@ -212,11 +220,8 @@ impl Directory {
             .map_err(|error| self.io(error))
     }
 
-    fn mark(&self) -> Result<CommitMark, OpenError> {
-        let opened = self.disk.write(|| Ok(CommitMark::open(&self.path)?));
-        opened.map_err(|error| OpenError::engine(&self.path, error))
-    }
-
+    /// Creates or changes no file, not even the ballast, until the engine has passed the checks that it
+    /// can make while closed.
     pub fn open_engine(&self, kind: EngineKind) -> Result<Store, OpenError> {
         let (path, memory_bytes) = (self.path.join(kind.name), self.memory_bytes);
         let failed = |error| OpenError::engine(&path, error);
@@ -227,29 +232,38 @@ impl Directory {
         {
             return Err(missing());
         }
-        let (mark, files) = (self.mark()?, path.clone());
-        let (marked, disk) = (mark.read(), self.disk.clone());
-        let open = Box::new(move || (kind.open)(&files, memory_bytes));
+        let (dir, files, disk) = (self.path.clone(), path.clone(), self.disk.clone());
+        let open = Box::new(move || {
+            let Some(open_checked) = kind.open_checked else {
+                return (kind.open)(&files, memory_bytes);
+            };
+            let check = Check {
+                range: SUMMARY_KEY..AREAS.end,
+                judge: &|found| commit_mark::check_history(commit_mark::read(&dir), found),
+            };
+            open_checked(&files, memory_bytes, &check)
+        });
         let store = catching(&path, || {
             let engine = self.disk.write(&open).map_err(failed)?;
             engine
                 .get(SUMMARY_KEY)
                 .map_err(failed)?
                 .ok_or_else(missing)?;
+            let marked = commit_mark::read(&self.path);
+            let mark = self.disk.write(|| Ok(CommitMark::open(&self.path)?));
+            let mark =
+                mark.map_err(|error| OpenError::engine(&self.path.join(commit_mark::FILE), error))?;
             let handle = Handle::new(engine, Some(Files { disk, mark, open }));
             let lock = self.lock.try_clone().map_err(|error| self.io(error))?;
             Store::on(&path, handle, Some(lock), |committer| {
                 // Before the writer can move the mark.
                 let commits = committer.shared.catalog().summary.commits;
-                match marked.checked_sub(commits) {
-                    None | Some(0) => Writer::start(committer).map_err(|error| self.io(error)),
-                    Some(lost) => Err(OpenError::corrupt(
-                        &path,
-                        format!("its last {lost} commits are missing"),
-                    )),
-                }
+                commit_mark::check_count(marked, commits, &path).map_err(failed)?;
+                Writer::start(committer).map_err(|error| self.io(error))
             })
         })?;
+        self.remove_leftovers();
+        self.disk.measure();
         *lock(&store.shared().key_hash) = self.key_hash;
         Ok(store)
     }

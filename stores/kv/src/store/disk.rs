@@ -1,7 +1,7 @@
 //! Keeps a node running on a full disk. Nothing here depends on the storage engine.
 //!
-//! The store rejects new writes below [`Space::floor`], and takes them again at twice that. Another
-//! program can still take the last byte at any moment, so a ballast file holds space back. It pays for
+//! The store rejects new writes below [`Space::floor`], and takes them again at twice that. It still
+//! takes deletes. Another program can still take the last byte at any moment, so a ballast file holds space back. It pays for
 //! the commit in progress, and for the metadata of handovers, failovers and restarts.
 
 use std::{
@@ -21,7 +21,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tracing::{info, warn};
 
 use crate::{
-    engine::{self, EngineError},
+    engine::{self, EngineError, Upkeep},
     file_system::FileSystem,
     lock,
 };
@@ -49,8 +49,10 @@ pub(super) struct Disk {
     waits: AtomicBool,
     /// Whether the engine needs more space than is free, however much that is.
     starved: AtomicBool,
-    #[cfg(test)]
-    pretends_full: AtomicBool,
+    /// Whether the engine needs the rest of the space to free any.
+    refuses_deletes: AtomicBool,
+    /// The bytes that deletes may take, which include released ballast.
+    delete_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -92,12 +94,12 @@ impl Drop for Claim {
 }
 
 impl Disk {
-    /// Measures the disk of `dir`, and creates the ballast if there is room.
+    /// The first [`Self::measure`] creates the ballast.
     pub fn open(dir: &Path) -> Arc<Self> {
         let path = dir.join(BALLAST_FILE);
         // A copy of the directory may have a sparse ballast, which holds nothing back.
         let bytes = fs::metadata(&path).map_or(0, |file| file.len().min(file.blocks() * 512));
-        let disk = Self {
+        Arc::new(Self {
             dir: dir.to_owned(),
             ballast: Mutex::new(Ballast {
                 path,
@@ -109,11 +111,9 @@ impl Disk {
             claimed: Arc::default(),
             waits: AtomicBool::new(false),
             starved: AtomicBool::new(false),
-            #[cfg(test)]
-            pretends_full: AtomicBool::new(false),
-        };
-        disk.measure();
-        Arc::new(disk)
+            refuses_deletes: AtomicBool::new(false),
+            delete_bytes: AtomicU64::new(u64::MAX),
+        })
     }
 
     /// Updates [`Self::is_full`] and the ballast. `None` if the file system does not tell its size.
@@ -150,6 +150,10 @@ impl Disk {
             drop(ballast.resize(wanted / 2));
         }
         self.free_bytes.store(free_bytes, Relaxed);
+        // A disk with less was filled by another program, and the rest is for handovers.
+        let kept = floor / 16 + wanted.saturating_sub(ballast.bytes).min(floor / 16);
+        self.delete_bytes
+            .store(available.saturating_sub(kept), Relaxed);
         self.set_full(full);
         Space::new(free_bytes, Some(total), full)
     }
@@ -157,30 +161,36 @@ impl Disk {
     fn set_full(&self, full: bool) {
         let dir = self.dir.display();
         match (self.full.swap(full, Relaxed), full) {
-            (false, true) => warn!(%dir, "the disk is full, rejecting writes until space is freed"),
+            (false, true) => {
+                warn!(%dir, "the disk is full, rejecting writes other than deletes until space is freed")
+            }
             (true, false) => info!(%dir, "disk space is back, accepting writes"),
             _ => {}
         }
     }
 
     pub fn is_full(&self) -> bool {
-        #[cfg(test)]
-        if self.pretends_full.load(Relaxed) {
-            return true;
-        }
         self.full.load(Relaxed)
     }
 
+    pub fn takes_deletes(&self) -> bool {
+        self.delete_bytes.load(Relaxed) > 0 && !self.refuses_deletes.load(Relaxed)
+    }
+
     /// Admits `records` new records with `payload` bytes, unless the disk is full or the writes in
-    /// progress may fill it. Does not block.
-    pub fn claim(&self, records: usize, payload: usize) -> Result<Claim, StoreError> {
+    /// progress may fill it. Records that all `delete` are admitted on a full disk too. Does not block.
+    pub fn claim(&self, records: usize, payload: usize, delete: bool) -> Result<Claim, StoreError> {
         let bytes = 2 * payload as u64 + RECORD_BYTES * records as u64;
         let earlier = self.claimed.fetch_add(bytes, Relaxed);
         let claimed = self.claimed.clone();
         let claim = Claim { claimed, bytes };
         let free_bytes = self.free_bytes.load(Relaxed);
+        let (is_full, room) = match (self.is_full(), delete) {
+            (true, true) => (!self.takes_deletes(), self.delete_bytes.load(Relaxed)),
+            (is_full, _) => (is_full, free_bytes),
+        };
         // A lone write is admitted whatever its size, or it could fail forever on a disk that is not full.
-        if self.is_full() || (earlier > 0 && earlier + bytes > free_bytes) {
+        if is_full || (earlier > 0 && earlier + bytes > room) {
             return Err(StoreError::NoSpace { free_bytes });
         }
         Ok(claim)
@@ -191,9 +201,10 @@ impl Disk {
         self.waits.store(waits, Relaxed);
     }
 
-    /// Makes the disk count as full from the next measurement on, until this is called with false.
-    pub fn set_starved(&self, starved: bool) {
-        self.starved.store(starved, Relaxed);
+    /// Takes in the engine's needs, from the next measurement on.
+    pub fn set_needs(&self, upkeep: &Upkeep) {
+        self.starved.store(upkeep.needs_space, Relaxed);
+        self.refuses_deletes.store(upkeep.refuses_deletes, Relaxed);
     }
 
     /// Fails unless `bytes` can be written now. Unless `distrusts` is set, enough free space counts as proof,
@@ -214,11 +225,16 @@ impl Disk {
     }
 
     /// Runs an idempotent `write`, and repeats it with some of the ballast if it finds no space. Once
-    /// the ballast is gone it waits, and the node reports a stalled disk.
+    /// the ballast is gone, or without file descriptors, it waits, and the node reports a stalled disk.
     pub fn write<T>(&self, mut write: impl FnMut() -> engine::Result<T>) -> engine::Result<T> {
         loop {
             let error = match write() {
                 Err(error @ EngineError::NoSpace) => error,
+                Err(error @ EngineError::NoDescriptors) if self.waits.load(Relaxed) => {
+                    warn!(%error, "a write to the store waits");
+                    std::thread::sleep(RETRY_DELAY);
+                    continue;
+                }
                 result => return result,
             };
             let mut ballast = lock(&self.ballast);
@@ -233,12 +249,6 @@ impl Disk {
             }
             std::thread::sleep(RETRY_DELAY);
         }
-    }
-
-    /// Makes the disk count as full, whatever is measured.
-    #[cfg(test)]
-    pub fn pretend_full(&self, full: bool) {
-        self.pretends_full.store(full, Relaxed);
     }
 }
 
@@ -263,12 +273,14 @@ mod tests {
     fn a_full_disk_rejects_writes_and_releases_ballast_until_enough_space_returns() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path());
+        disk.measure();
         // On 80 MiB, the floor and the ballast are 2 MiB.
         for (available, full, ballast) in [(0, true, 1), (4, true, 1), (5, false, 2), (2, false, 2)]
         {
             let space = disk.update(&mut lock(&disk.ballast), available * MIB, 80 * MIB);
-            assert_eq!((space.full, disk.claim(1, 1).is_err()), (full, full));
+            assert_eq!((space.full, disk.claim(1, 1, false).is_err()), (full, full));
             assert_eq!(ballast_bytes(dir.path()), ballast * MIB);
+            assert_eq!(disk.claim(1, 1, true).is_ok(), available > 0);
         }
     }
 
@@ -276,6 +288,7 @@ mod tests {
     fn a_write_that_finds_no_space_succeeds_with_some_of_the_ballast() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path());
+        disk.measure();
         let before = ballast_bytes(dir.path());
         let needs = |bytes: u64| match before - ballast_bytes(dir.path()) >= bytes {
             true => Ok(()),
@@ -291,10 +304,11 @@ mod tests {
     fn writes_in_progress_count_against_the_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::open(dir.path());
+        disk.measure();
         disk.update(&mut lock(&disk.ballast), 3 * MIB, 80 * MIB);
-        let first = disk.claim(1, MIB as usize).unwrap();
-        assert!(disk.claim(1, MIB as usize).is_err());
+        let first = disk.claim(1, MIB as usize, false).unwrap();
+        assert!(disk.claim(1, MIB as usize, false).is_err());
         drop(first);
-        assert!(disk.claim(1, MIB as usize).is_ok());
+        assert!(disk.claim(1, MIB as usize, false).is_ok());
     }
 }

@@ -55,6 +55,7 @@ pub fn downgrade(dir: &Path) -> Result<Downgrade, OpenError> {
         Contents::Nothing => return Err(no_store()),
         Contents::Engine(kind) => kind,
         Contents::Released => {
+            directory.remove_leftovers();
             // No conversion has this fingerprint, so what any has left is deleted.
             upgrade::resumable(&directory, FJALL, u64::MAX)?;
             return Ok(Downgrade::default());

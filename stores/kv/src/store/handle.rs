@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    fs::File,
     ops::{ControlFlow, Range},
     sync::{
         Arc, Mutex, RwLock,
@@ -24,6 +25,11 @@ use crate::{
 const SCAN_PIECE_BYTES: usize = 4 << 20;
 /// The assumed bytes on disk per commit, besides twice its rows.
 const COMMIT_BYTES: u64 = 64 << 10;
+const QUOTA_PROBE_BYTES: u64 = 1 << 20;
+/// How long an engine that wants to be reopened waits for the open snapshots, whose reads then fail.
+const SNAPSHOT_GRACE: Duration = Duration::from_secs(5);
+/// How long writes wait for those that were taken at the last moment.
+const LAST_SNAPSHOT_GRACE: Duration = Duration::from_millis(100);
 /// An engine that stops twice within this time, on a disk that is not full, has another problem.
 const MIN_STOP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -38,6 +44,7 @@ pub(super) struct Handle {
     open: RwLock<Option<Open>>,
     files: Option<Files>,
     next_view: AtomicU64,
+    reopenings: AtomicU64,
     writing: Mutex<Writing>,
 }
 
@@ -52,6 +59,8 @@ struct Writing {
     /// The changes since the last sync, which reopening may lose.
     unsynced: BTreeMap<Bytes, Option<Bytes>>,
     last_stop: Option<Instant>,
+    /// Since when the engine wants to be reopened.
+    reopen_since: Option<Instant>,
 }
 
 impl Open {
@@ -71,6 +80,7 @@ impl Handle {
             open: RwLock::new(Some(Open::new(engine))),
             files,
             next_view: AtomicU64::new(0),
+            reopenings: AtomicU64::new(0),
             writing: Mutex::default(),
         })
     }
@@ -90,9 +100,19 @@ impl Handle {
     /// Reads wait meanwhile.
     fn reopen(&self, files: &Files) -> Result<()> {
         let mut open = write_lock(&self.open);
+        self.reopenings.fetch_add(1, Relaxed);
         *open = None;
         *open = Some(Open::new((files.open)()?));
         Ok(())
+    }
+
+    /// Rises whenever the open snapshots are closed.
+    pub fn reopenings(&self) -> u64 {
+        self.reopenings.load(Relaxed)
+    }
+
+    fn has_snapshots(&self) -> bool {
+        (self.with(|open| Ok(!lock(&open.snapshots).is_empty()))).unwrap_or(false)
     }
 
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
@@ -122,19 +142,20 @@ impl Handle {
         let mut has_failed = false;
         files.disk.write(|| {
             files.disk.probe(bytes, has_failed)?;
-            if has_failed {
-                warn!("reopening the storage engine after a failed write");
-                self.reopen(files)?;
-                writing.unsynced.extend(changes.drain(..));
-                changes.extend(std::mem::take(&mut writing.unsynced));
-            }
-            has_failed = true;
-            match self.with(|open| open.engine.commit(&changes, sync)) {
-                Err(EngineError::Stopped) if writing.may_be_full(&files.disk) => {
-                    Err(EngineError::NoSpace)
+            let mut attempt = |reopens: bool| {
+                if reopens {
+                    warn!("reopening the storage engine after a failed write");
+                    self.reopen(files)?;
+                    writing.unsynced.extend(changes.drain(..));
+                    changes.extend(std::mem::take(&mut writing.unsynced));
                 }
-                result => result,
-            }
+                match self.with(|open| open.engine.commit(&changes, sync)) {
+                    Err(EngineError::Stopped) => writing.explain_stop(&files.disk).map(|()| false),
+                    result => result.map(|()| true),
+                }
+            };
+            while !attempt(std::mem::replace(&mut has_failed, true))? {}
+            Ok(())
         })?;
         if sync {
             writing.unsynced.clear();
@@ -156,25 +177,71 @@ impl Handle {
     pub fn maintain(&self, live_bytes: Option<u64>) -> Result<Upkeep> {
         let upkeep = self.with(|open| open.engine.maintain(live_bytes))?;
         if let Some(disk) = self.disk() {
-            disk.set_starved(upkeep.needs_space);
+            disk.set_needs(&upkeep);
         }
         Ok(upkeep)
     }
 
     /// Call it right after a synced commit.
     pub fn discard_unreadable(&self) -> Result<()> {
-        self.with(|open| open.engine.discard_unreadable())?;
+        let discarded = self.with(|open| open.engine.discard_unreadable());
+        self.reopen_after(discarded)
+    }
+
+    /// Reopens an engine that `wants` it, once no snapshot is open or that has taken too long.
+    pub fn reopen_if_quiet(&self, wants: bool) -> Result<()> {
+        let mut writing = lock(&self.writing);
+        let since = writing.reopen_since.take().unwrap_or_else(Instant::now);
+        if !wants {
+            return Ok(());
+        }
+        if self.has_snapshots() && since.elapsed() < SNAPSHOT_GRACE {
+            writing.reopen_since = Some(since);
+            return Ok(());
+        }
+        let (prepared, began) = (
+            self.with(|open| open.engine.prepare_reopening()),
+            Instant::now(),
+        );
+        while self.has_snapshots() && began.elapsed() < LAST_SNAPSHOT_GRACE {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.reopen_after(prepared)
+    }
+
+    /// A new engine repeats the work that a passing shortage has interrupted.
+    fn reopen_after(&self, prepared: Result<()>) -> Result<()> {
+        match prepared {
+            Ok(()) => {}
+            Err(
+                error @ (EngineError::NoSpace | EngineError::NoDescriptors | EngineError::Stopped),
+            ) => {
+                warn!(%error, "cannot replace data files yet");
+            }
+            Err(error) => return Err(error),
+        }
         let files = self.files.as_ref();
         files.map_or(Ok(()), |files| files.disk.write(|| self.reopen(files)))
     }
 }
 
 impl Writing {
-    /// Whether a lack of space may explain why the engine has stopped.
-    fn may_be_full(&mut self, disk: &Disk) -> bool {
-        disk.measure().is_some_and(|space| space.full)
-            || (self.last_stop.replace(Instant::now()))
-                .is_none_or(|last| last.elapsed() > MIN_STOP_INTERVAL)
+    /// Returns the shortage that has stopped the engine, which does not tell. If none is left, the engine
+    /// gets one more try.
+    fn explain_stop(&mut self, disk: &Disk) -> Result<()> {
+        if let Err(error @ EngineError::NoDescriptors) = File::open("/").map_err(EngineError::from)
+        {
+            return Err(error);
+        }
+        if disk.measure().is_some_and(|space| space.full) {
+            return Err(EngineError::NoSpace);
+        }
+        // A quota does not show in the free space.
+        disk.probe(QUOTA_PROBE_BYTES, true)?;
+        match self.last_stop.replace(Instant::now()) {
+            Some(last) if last.elapsed() <= MIN_STOP_INTERVAL => Err(EngineError::Stopped),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use annulus_ring::{Position, Slot};
 use bytes::Bytes;
 
 use super::{
-    Shared,
+    Shared, StoreFault,
     catalog::{Area, AreaId, Catalog, Role, is_collected},
     rows::{self, SUMMARY_KEY, Summary},
     undo::{Delta, Noted},
@@ -147,6 +147,9 @@ impl<'a> Batch<'a> {
         match (error, self.catalog.area(id)) {
             (EngineError::Damaged(_), Some(area)) => {
                 Fault::Refused(self.shared.damaged(id, area.slot))
+            }
+            (error @ EngineError::NoDescriptors, _) => {
+                Fault::Refused(StoreFault::engine("read", &error).into())
             }
             (error, _) => Fault::Engine(error),
         }

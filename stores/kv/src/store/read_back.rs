@@ -27,9 +27,15 @@ impl Store {
         on_damage: &mut dyn FnMut() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.check()?;
-        let reader = ReplicaReader::open_damaged(&self.inner.shared, slot, copy);
-        let found =
-            reader.and_then(|reader| Ok((reader.id, reader.area.running, differences(&reader)?)));
+        let found = loop {
+            let reopenings = self.shared().engine.reopenings();
+            let reader = ReplicaReader::open_damaged(&self.inner.shared, slot, copy);
+            let found = reader
+                .and_then(|reader| Ok((reader.id, reader.area.running, differences(&reader)?)));
+            if found.is_ok() || self.shared().engine.reopenings() == reopenings {
+                break found;
+            }
+        };
         if let Err(StoreError::Damaged { .. }) = found {
             on_damage()?;
         }
@@ -73,6 +79,20 @@ impl Store {
         let (id, row_key) = (reader.id, reader.area.extent.record_key(&key));
         self.execute(move |batch| batch.corrupt(id, row_key)).ok()?;
         Some(key)
+    }
+
+    /// For tests: loses all records of the live replica, as an unreadable table would.
+    #[doc(hidden)]
+    pub fn lose_records(&self, slot: Slot) -> Option<()> {
+        let reader = self.reading(slot, Copy::Live).ok()?;
+        let (range, mut keys) = (reader.area.extent.records(), Vec::new());
+        let scanned = reader.scan(range.clone(), |key, _| {
+            keys.push(Bytes::copy_from_slice(key));
+            ControlFlow::Continue(())
+        });
+        scanned
+            .and_then(|()| self.update(move |batch| batch.lose(&range, keys)))
+            .ok()
     }
 }
 

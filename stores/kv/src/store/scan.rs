@@ -90,7 +90,7 @@ impl ReplicaReader {
 
     fn intact(self) -> Result<Self, StoreError> {
         match self.area.damaged {
-            true => Err(awaits_read_back(self.area.slot)),
+            true => Err(self.shared.awaits_read_back(self.area.slot)),
             false => Ok(self),
         }
     }
@@ -354,11 +354,6 @@ impl ReplicaReader {
     }
 }
 
-fn awaits_read_back(slot: Slot) -> StoreError {
-    let what = "a part of the replica".to_owned();
-    StoreError::Damaged { slot, what }
-}
-
 /// The newest record of a key in a replica. This is the hot path, so it does a single lookup.
 pub(super) fn get(
     shared: &Shared,
@@ -372,7 +367,7 @@ pub(super) fn get(
         let id = catalog.find(slot, copy).ok_or_else(missing)?;
         let area = catalog.area(id).ok_or_else(missing)?;
         match area.damaged {
-            true => Err(awaits_read_back(slot)),
+            true => Err(shared.awaits_read_back(slot)),
             false => Ok((id, area.extent, area.collected)),
         }
     };

@@ -16,6 +16,8 @@ use crate::{
 mod conversion;
 mod damage;
 mod directory;
+mod every_file;
+mod purge;
 mod splits;
 
 const SLOT: Slot = Slot(3);

@@ -26,7 +26,7 @@ use super::{
     in_place::InPlace,
     merge::{Batch, Fault, Merge, Outcome},
 };
-use crate::engine::EngineError;
+use crate::{engine::EngineError, lock};
 
 /// The capacity of the job queue. `MAX_PENDING` limits an owner's writes before they get here.
 const QUEUE_CAPACITY: usize = 32_768;
@@ -301,9 +301,12 @@ impl Committer {
         let live_bytes = catalog.dropped.is_empty().then(|| catalog.footprint());
         let upkeep = shared.engine.maintain(live_bytes).map_err(fail)?;
         shared.compactions.inc_by(upkeep.compactions);
+        // Also notices the engine's needs while no write arrives.
+        shared.space();
         let Some(lost) = upkeep.unreadable else {
-            return Ok(());
+            return (shared.engine.reopen_if_quiet(upkeep.wants_reopening)).map_err(fail);
         };
+        *lock(&shared.damaged_file) = upkeep.unreadable_file;
         let mark = || {
             let lost = lost.clone();
             let work = Work::Other(Box::new(move |batch| {

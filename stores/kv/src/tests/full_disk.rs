@@ -12,13 +12,17 @@ use crate::refused::Cause;
 
 /// Writes `key` once on its owner n0.
 async fn put(cluster: &Cluster, key: &[u8], value: &'static str) -> Result<Position, Cause> {
+    write(cluster, key, Some(Bytes::from(value))).await
+}
+
+async fn write(cluster: &Cluster, key: &[u8], value: Option<Bytes>) -> Result<Position, Cause> {
     let node = &cluster.node(0).node;
     let view = node.guard.view();
     let stamp = Stamp {
         generation: view.generation(),
         epoch: view.epoch(),
     };
-    let items = vec![(Bytes::copy_from_slice(key), Some(Bytes::from(value)))];
+    let items = vec![(Bytes::copy_from_slice(key), value)];
     let deadline = Instant::now() + Duration::from_secs(20);
     let written = node.write(view.place(cluster.slot(key)), stamp, items, deadline);
     let written = written.await.and_then(|mut results| results.remove(0));
@@ -77,4 +81,29 @@ async fn keys_stay_readable_when_full_replicas_leave_no_write_quorum() {
         "{rejected:?}"
     );
     assert_eq!(get(&cluster, &key).await, "last");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_reaches_every_replica_although_all_are_full() {
+    let cluster = Cluster::start(3, 3).await;
+    let key = cluster.key_of(&[0, 1, 2], 0);
+    put(&cluster, &key, "first").await.unwrap();
+    (1..3).for_each(|node| cluster.node(node).node.store.pretend_full(true));
+    put(&cluster, &key, "last").await.unwrap();
+    cluster.node(0).node.store.pretend_full(true);
+    write(&cluster, &key, None).await.unwrap();
+    for node in 0..3 {
+        let stored = || {
+            cluster
+                .node(node)
+                .node
+                .store
+                .get(cluster.slot(&key), &key)
+                .unwrap()
+        };
+        until("the delete to arrive", || {
+            stored().is_some_and(|record| record.value.is_none())
+        })
+        .await;
+    }
 }

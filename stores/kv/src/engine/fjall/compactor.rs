@@ -1,7 +1,8 @@
-//! The thread that rewrites and deletes table files. A failure here leaves the tree as it was.
+//! The thread that rewrites and deletes table files, in steps of a few tables. A failure here leaves the
+//! tree as it was.
 //!
-//! Leveled compaction reaches garbage only as writes arrive. So the thread also drops the tables that lie
-//! within a deleted range, and *purges* the tree by merging all tables when much of it is garbage.
+//! Merges reach garbage only as writes arrive. So the thread also drops the tables that lie within a deleted
+//! range, and [purges](super::purge) the others.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -13,35 +14,34 @@ use std::{
     time::{Duration, Instant},
 };
 
+use annulus_util::sync_directory;
 use bytes::Bytes;
-use fjall::{AbstractTree, Keyspace, SeqNo, compaction::Leveled};
-use lsm_tree::Table;
+use fjall::{AbstractTree, Keyspace, SeqNo};
+use lsm_tree::{Table, TableId};
 use tracing::{error, info, warn};
 
 use super::{
-    brake::Brake,
-    error,
+    error, is_unreadable,
+    purge::{self, Census},
+    replacement::Draft,
+    room::Gauge,
     salvage::{self, Reports, Salvage},
+    shape::Shape,
 };
 use crate::{
     engine::{EngineError, Result, Upkeep},
     lock,
 };
 
-/// Level 0 is merged into level 1 at this many tables.
-const L0_TABLES: u8 = 12;
-/// Tables grow with the data, so that there are about this many at most. Each is opened at startup, and
-/// lsm-tree's time to choose a compaction is cubic in their number.
-const MAX_TABLES: u64 = 4_096;
-const MAX_LEVEL_RATIO: f64 = 10.0;
-/// The tree is purged when it exceeds one and a half times the live data by this much.
-const SLACK_BYTES: u64 = 4 << 20;
-/// How long no purge starts after one failed, or had to give way to writes. It doubles each time.
-const PURGE_RETRY_DELAY: Duration = Duration::from_secs(60);
-const MAX_PURGE_RETRY_DELAY: Duration = Duration::from_secs(24 * 3_600);
-/// How many tables beyond a failed compaction's last key are searched for damage.
+/// A purge of a smaller tree merges all tables, which needs no reopening. Flushes wait meanwhile.
+const MAX_MERGED_TREE_BYTES: u64 = 32 << 20;
+/// A table is not copied to gain less.
+const MIN_GAIN_BYTES: u64 = 8 << 10;
+/// How many tables beyond a failed merge's last key are searched for damage.
 const SEARCHED_TABLES: usize = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// A merge that lacked space is tried again after this time, or once there is a quarter more.
+const STARVED_DELAY: Duration = Duration::from_secs(60);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct Compactor {
@@ -52,42 +52,59 @@ pub(super) struct Compactor {
 struct Shared {
     dir: PathBuf,
     rows: Keyspace,
-    brake: Arc<Brake>,
+    gauge: Arc<Gauge>,
     reports: Reports,
-    min_table_bytes: u64,
+    max_unit: u64,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    closing: bool,
     /// Deleted ranges that contain whole tables. The first one stays here while it is being dropped.
     drops: VecDeque<Range<Bytes>>,
-    purge: Purge,
-    purge_delay: Duration,
+    purge: Option<Purge>,
     salvage: Option<Salvage>,
+    /// The free space and the time at which the last merge ran out of room.
+    starved: Option<(u64, Instant)>,
     /// Why the last step failed.
     failure: Option<EngineError>,
+    is_working: bool,
     compactions: u64,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Purge {
-    #[default]
-    Idle,
-    Requested,
-    Running,
-    NotBefore(Instant),
+struct Purge {
+    /// A table is copied if at least one byte in this many is garbage.
+    share: u64,
+    /// The tables that are left. `None` before the first step.
+    queue: Option<VecDeque<TableId>>,
+    drafts: Vec<Draft>,
+    /// The size of the drafts, including one that is being written.
+    draft_bytes: u64,
+    gained_bytes: u64,
+    /// The drafts await the reopening of the engine.
+    is_ready: bool,
+}
+
+/// What the thread is doing.
+#[derive(Clone, Copy)]
+pub(super) struct Status {
+    pub is_working: bool,
+    pub is_starved: bool,
+    /// Whether waiting for a merge is pointless.
+    pub is_failing: bool,
+    pub is_purging: bool,
+    /// Space that returns when the purge ends.
+    pub draft_bytes: u64,
 }
 
 impl Compactor {
-    pub fn start(dir: &Path, rows: Keyspace, brake: Arc<Brake>, table_bytes: u64) -> Result<Self> {
+    pub fn start(dir: &Path, rows: Keyspace, gauge: Arc<Gauge>, max_unit: u64) -> Result<Self> {
         let shared = Arc::new(Shared {
             dir: dir.to_owned(),
             rows,
-            brake,
+            gauge,
             reports: Reports::default(),
-            min_table_bytes: table_bytes,
+            max_unit,
             state: Mutex::default(),
         });
         let worker = shared.clone();
@@ -106,14 +123,16 @@ impl Compactor {
         &self.shared.reports
     }
 
-    pub fn has_room(&self, bytes: u64) -> bool {
-        self.shared.brake.has_room(bytes)
-    }
-
-    /// Whether waiting for a compaction is pointless.
-    pub fn is_failing(&self) -> bool {
+    pub fn status(&self) -> Status {
         let state = self.shared.state();
-        state.failure.is_some() || state.salvage.is_some()
+        let is_starved = state.starved.is_some();
+        Status {
+            is_working: state.is_working || state.purge.is_some(),
+            is_starved,
+            is_failing: is_starved || state.failure.is_some() || state.salvage.is_some(),
+            is_purging: state.purge.is_some(),
+            draft_bytes: state.purge.as_ref().map_or(0, |purge| purge.draft_bytes),
+        }
     }
 
     /// Has the tables within `range` dropped. Returns true once there are none.
@@ -135,64 +154,71 @@ impl Compactor {
         false
     }
 
-    /// Whether a purge would free enough, and has room for its copy of the live data.
-    pub fn should_purge(&self, buffered_bytes: u64, live_bytes: u64) -> bool {
-        let is_due = match self.shared.state().purge {
-            Purge::Idle => true,
-            Purge::NotBefore(at) => at <= Instant::now(),
-            Purge::Requested | Purge::Running => false,
-        };
-        let used = self.shared.rows.disk_space() + buffered_bytes;
-        is_due
-            && used > live_bytes + live_bytes / 2 + SLACK_BYTES
-            && self.has_room(buffered_bytes + live_bytes)
-    }
-
-    /// Purges the tree after the running flush.
-    pub fn purge(&self) {
-        self.shared.state().purge = Purge::Requested;
+    /// After the running flush, purges the tables in which one byte in `share` is garbage.
+    pub fn purge(&self, share: u64) {
+        self.shared.state().purge.get_or_insert(Purge {
+            share,
+            queue: None,
+            drafts: Vec::new(),
+            draft_bytes: 0,
+            gained_bytes: 0,
+            is_ready: false,
+        });
         self.wake();
     }
 
-    /// Ends a running purge, which keeps level 0 from being compacted.
-    pub fn interrupt_purge(&self) {
-        let state = self.shared.state();
-        if state.purge == Purge::Running {
-            self.shared.brake.applied.store(true, Relaxed);
-        }
-    }
-
-    /// `is_backed_up` is whether flushes are waiting for a compaction.
-    pub fn upkeep(&self, is_backed_up: bool) -> Result<Upkeep> {
-        if !self.reports().is_empty() {
+    pub fn upkeep(&self) -> Result<Upkeep> {
+        let mut state = self.shared.state();
+        if !self.reports().is_empty() || state.starved.is_some() {
             self.wake();
         }
-        let mut state = self.shared.state();
         let is_fatal = |error: &mut _| matches!(error, EngineError::Other(_));
         if let Some(error) = state.failure.take_if(is_fatal) {
             return Err(error);
         }
+        let compactions = std::mem::take(&mut state.compactions);
+        let salvage = state.salvage.as_ref();
         Ok(Upkeep {
-            compactions: std::mem::take(&mut state.compactions),
-            needs_space: is_backed_up && state.failure.is_some(),
-            unreadable: state.salvage.as_ref().map(|salvage| salvage.lost.clone()),
+            compactions,
+            unreadable: salvage.map(|salvage| salvage.lost.clone()),
+            unreadable_file: salvage.map(|salvage| salvage.file.clone()),
+            wants_reopening: state.purge.as_ref().is_some_and(|purge| purge.is_ready),
+            ..Upkeep::default()
         })
     }
 
+    /// Ends the thread's work, and has the salvaged table replaced at the next opening.
     pub fn accept_salvage(&self) -> Result<()> {
-        let mut state = self.shared.state();
-        // The engine is reopened next, and the damaged table must not be salvaged twice.
-        state.closing = true;
-        let salvage = state.salvage.take();
-        salvage.map_or(Ok(()), |salvage| salvage.accept(&self.shared.dir))
+        self.stop();
+        let salvage = self.shared.state().salvage.take();
+        self.accept(salvage.map(|salvage| salvage.draft))
+    }
+
+    /// As [`Self::accept_salvage`], for the purged tables. All commits must be synced.
+    pub fn accept_purge(&self) -> Result<()> {
+        self.stop();
+        let Some(purge) = self.shared.state().purge.take() else {
+            return Ok(());
+        };
+        let (tables, bytes) = (purge.drafts.len(), purge.gained_bytes);
+        info!(tables, bytes, "returning the space of old records");
+        self.accept(purge.drafts)
+    }
+
+    fn accept(&self, drafts: impl IntoIterator<Item = Draft>) -> Result<()> {
+        drafts.into_iter().try_for_each(Draft::accept)?;
+        Ok(sync_directory(&self.shared.dir)?)
+    }
+
+    fn stop(&self) {
+        self.shared.gauge.is_stopped.store(true, Relaxed);
+        self.wake();
     }
 }
 
 impl Drop for Compactor {
     fn drop(&mut self) {
-        self.shared.state().closing = true;
-        self.shared.brake.applied.store(true, Relaxed);
-        self.wake();
+        self.stop();
         drop(self.thread.take().map(JoinHandle::join));
     }
 }
@@ -202,8 +228,12 @@ impl Shared {
         lock(&self.state)
     }
 
+    fn is_stopped(&self) -> bool {
+        self.gauge.is_stopped.load(Relaxed)
+    }
+
     fn run(&self) {
-        while !self.state().closing {
+        while !self.is_stopped() {
             let was_flushing = self.rows.sealed_memtable_count() > 0;
             let stepped = std::panic::catch_unwind(AssertUnwindSafe(|| self.step(was_flushing)));
             let stepped = stepped.unwrap_or_else(|_| {
@@ -212,6 +242,7 @@ impl Shared {
             });
             let mut state = self.state();
             let before = state.failure.take();
+            state.is_working = matches!(stepped, Ok(true));
             match stepped {
                 Ok(is_busy) => {
                     drop(state);
@@ -221,7 +252,7 @@ impl Shared {
                         (false, false) => std::thread::park(),
                     }
                 }
-                Err(_) if state.closing => {}
+                Err(_) if self.is_stopped() => {}
                 Err(error) => {
                     if before.is_none() {
                         warn!(%error, dir = %self.dir.display(), "a compaction failed");
@@ -246,68 +277,166 @@ impl Shared {
     }
 
     fn work(&self, is_flushing: bool) -> Result<bool> {
-        let tree = &self.rows.tree;
-        let mut state = self.state();
+        let state = self.state();
         if state.salvage.is_some() {
             return Ok(false);
         }
         let dropped = state.drops.front().cloned();
-        let purges = state.purge == Purge::Requested && !is_flushing;
+        drop(state);
         if let Some(range) = dropped {
-            drop(state);
-            tree.drop_range(range).map_err(error)?;
+            self.rows.tree.drop_range(range).map_err(error)?;
             self.state().drops.pop_front();
-        } else if let Some(keys) = self.reports.take() {
+            return Ok(true);
+        }
+        if let Some(keys) = self.reports.take() {
+            return self.salvage(&keys, false).map(|_| true);
+        }
+        // Each gets a turn, so that neither starves the other.
+        Ok(self.merge_next()? | self.purge_next(is_flushing)?)
+    }
+
+    /// Runs the merge that the levels need most, if any.
+    fn merge_next(&self) -> Result<bool> {
+        let (tree, available) = (&self.rows.tree, self.gauge.room().available);
+        let is_hopeless = |(before, at): (u64, Instant)| {
+            available <= before + before / 4 && at.elapsed() < STARVED_DELAY
+        };
+        if self.state().starved.is_some_and(is_hopeless) {
+            return Ok(false);
+        }
+        let shape = Shape::of(&self.rows);
+        let unit = shape.unit(available, self.max_unit);
+        for strategy in [shape.strategy(unit)]
+            .into_iter()
+            .chain(shape.l0_strategy(unit))
+        {
+            let before = tree.current_version().id();
+            match self.merge(|| tree.compact(Arc::new(strategy), SeqNo::MAX)) {
+                Err(EngineError::NoSpace) => {
+                    if (self.state().starved.replace((available, Instant::now()))).is_none() {
+                        warn!(available, dir = %self.dir.display(), "a compaction lacks disk space");
+                    }
+                    return Ok(false);
+                }
+                merged => merged?,
+            }
+            self.state().starved = None;
+            if tree.current_version().id() != before {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Looks at the purge's next table, if there is one.
+    fn purge_next(&self, is_flushing: bool) -> Result<bool> {
+        let mut state = self.state();
+        let Some(purge) = state.purge.as_mut().filter(|purge| !purge.is_ready) else {
+            return Ok(false);
+        };
+        let Some(queue) = &mut purge.queue else {
             drop(state);
-            self.salvage(&keys, false)?;
-        } else if purges {
-            state.purge = Purge::Running;
-            drop(state);
-            self.purge()?;
-        } else {
-            drop(state);
-            let (before, strategy) = (tree.current_version().id(), Arc::new(self.strategy()));
-            self.compact(|| tree.compact(strategy, SeqNo::MAX))?;
-            return Ok(tree.current_version().id() != before);
+            return if is_flushing {
+                Ok(false)
+            } else {
+                self.begin_purge()
+            };
+        };
+        let (next, share, draft_bytes) = (queue.pop_front(), purge.share, purge.draft_bytes);
+        drop(state);
+        let census = next.map(|id| Census::take(&self.rows, id, &self.gauge));
+        let copied = match census {
+            None => Ok(false),
+            Some(Ok(None)) => Ok(true),
+            Some(Ok(Some(census))) => self.copy_live_rows(census, share, draft_bytes),
+            Some(Err(error)) => Err(error),
+        };
+        let goes_on = match copied {
+            Err(EngineError::Damaged(_)) => self.salvage_around(next).map(|()| true)?,
+            Err(EngineError::NoSpace) => false,
+            copied => copied?,
+        };
+        if !goes_on {
+            let mut state = self.state();
+            let Some(purge) = &mut state.purge else {
+                return Ok(false);
+            };
+            let tables = HashSet::<TableId>::from_iter(purge::queue(&self.rows));
+            purge.drafts.retain(|draft| tables.contains(&draft.table));
+            purge.is_ready = true;
+            match purge.drafts.is_empty() {
+                true => state.purge = None,
+                false => state.compactions += 1,
+            }
         }
         Ok(true)
     }
 
-    fn purge(&self) -> Result<()> {
-        let (tree, before) = (&self.rows.tree, self.rows.disk_space());
-        let purged = self.compact(|| tree.major_compact(self.table_bytes(), SeqNo::MAX));
-        let mut state = self.state();
-        let was_interrupted = !state.closing && self.brake.applied.swap(false, Relaxed);
-        if let Err(error) = purged {
-            state.purge_delay =
-                (2 * state.purge_delay).clamp(PURGE_RETRY_DELAY, MAX_PURGE_RETRY_DELAY);
-            state.purge = Purge::NotBefore(Instant::now() + state.purge_delay);
-            return if was_interrupted { Ok(()) } else { Err(error) };
+    fn begin_purge(&self) -> Result<bool> {
+        let (shape, room) = (Shape::of(&self.rows), self.gauge.room());
+        if shape.bytes() <= MAX_MERGED_TREE_BYTES
+            && room.available > room.for_merges() + shape.bytes()
+        {
+            let table_bytes = shape.unit(room.available, self.max_unit);
+            let merged = self.merge(|| self.rows.tree.major_compact(table_bytes, SeqNo::MAX));
+            let mut state = self.state();
+            state.purge = None;
+            state.compactions += u64::from(merged.is_ok());
+            return merged.map(|()| true);
         }
-        (state.purge, state.purge_delay) = Default::default();
-        state.compactions += 1;
-        let after = self.rows.disk_space();
-        if before > 64 * SLACK_BYTES {
-            info!(before, after, "compacted the data files");
-        }
-        Ok(())
+        let queue = purge::queue(&self.rows).into();
+        self.change_purge(|purge| purge.queue = Some(queue));
+        Ok(true)
     }
 
-    /// Runs a compaction, and cleans up if it fails.
-    fn compact(&self, run: impl FnOnce() -> lsm_tree::Result<()>) -> Result<()> {
+    /// Copies a table if that gains enough. Returns false if the earlier copies must be installed first.
+    fn copy_live_rows(&self, census: Census, share: u64, draft_bytes: u64) -> Result<bool> {
+        let (live, dead, room) = (census.live_bytes, census.dead_bytes, self.gauge.room());
+        if dead < MIN_GAIN_BYTES.max((live + dead) / share) {
+            return Ok(true);
+        }
+        // The copies take half of the free space at most, and do not make the node count as full.
+        let margin = match room.available + draft_bytes < room.for_merges() + live {
+            true => room.for_purge(),
+            false => room.for_merges(),
+        };
+        if room.available < live + margin.max(draft_bytes) {
+            return Ok(draft_bytes == 0);
+        }
+        self.change_purge(|purge| purge.draft_bytes += live);
+        let draft = census.copy(&self.dir, &self.gauge);
+        self.change_purge(|purge| purge.draft_bytes -= live);
+        let draft = draft?;
+        self.change_purge(|purge| {
+            purge.drafts.push(draft);
+            purge.draft_bytes += live.max(1);
+            purge.gained_bytes += dead;
+        });
+        Ok(true)
+    }
+
+    fn change_purge(&self, change: impl FnOnce(&mut Purge)) {
+        self.state().purge.as_mut().map(change);
+    }
+
+    /// Runs a merge, and cleans up if it fails.
+    fn merge(&self, run: impl FnOnce() -> lsm_tree::Result<()>) -> Result<()> {
         let first_new = self.rows.tree.next_table_id();
-        let result = run().map_err(error);
-        if result.is_err() {
-            self.remove_unfinished(first_new)?;
+        self.state().is_working = true;
+        let Err(failure) = run() else {
+            return Ok(());
+        };
+        self.remove_unfinished(first_new)?;
+        let may_be_a_read = matches!(&failure, lsm_tree::Error::Io(error) if is_unreadable(error));
+        let failure = error(failure);
+        if may_be_a_read || matches!(failure, EngineError::Damaged(_)) {
+            let key = lock(&self.gauge.last_key).take();
+            let key = Bytes::copy_from_slice(key.as_deref().unwrap_or(&[0]));
+            if self.salvage(&(key.clone()..key), true)? {
+                return Err(EngineError::Damaged(failure.to_string()));
+            }
         }
-        if let Err(EngineError::Damaged(_)) = result {
-            let key = lock(&self.brake.last_key)
-                .take()
-                .unwrap_or_else(|| [0].into());
-            let key = Bytes::copy_from_slice(&key);
-            self.salvage(&(key.clone()..key), true)?;
-        }
-        result
+        Err(failure)
     }
 
     /// Deletes the files from number `first` on that are not in the tree. lsm-tree does so only at startup.
@@ -328,9 +457,22 @@ impl Shared {
         Ok(())
     }
 
-    /// Salvages the first damaged table that overlaps `keys`. A compaction that `stopped` there may also have
-    /// failed in a table that begins soon after, or in the first block of any.
-    fn salvage(&self, keys: &Range<Bytes>, stopped: bool) -> Result<()> {
+    /// Salvages a damaged table among those that overlap the table `id`.
+    fn salvage_around(&self, id: Option<TableId>) -> Result<()> {
+        let version = self.rows.tree.current_version();
+        if let Some(table) = version.iter_tables().find(|table| Some(table.id()) == id) {
+            let keys = &table.metadata.key_range;
+            self.salvage(
+                &(keys.min().to_vec().into()..keys.max().to_vec().into()),
+                false,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Salvages the first damaged table that overlaps `keys`, and returns whether there is one. A merge that
+    /// `stopped` there may also have failed in a table that begins soon after, or in the first block of any.
+    fn salvage(&self, keys: &Range<Bytes>, stopped: bool) -> Result<bool> {
         let version = self.rows.tree.current_version();
         let first_key = |table: &Table| table.metadata.key_range.min().clone();
         let (mut near, mut far): (Vec<&Table>, Vec<&Table>) =
@@ -344,36 +486,16 @@ impl Shared {
             far.sort_by_key(|table| first_key(table));
             near.extend(far.into_iter().take(SEARCHED_TABLES));
         }
-        let tables = near.into_iter();
-        for table in tables.take_while(|_| !self.state().closing) {
+        for table in near.into_iter().take_while(|_| !self.is_stopped()) {
             if salvage::is_damaged(table)? {
                 error!(path = %table.path.display(), "a data file is damaged, saving its readable rows; check the disk");
+                // Its copies need the space, and may rely on the rows that are lost.
+                self.state().purge = None;
                 let salvage = Salvage::of(table, &self.dir)?;
                 self.state().salvage = Some(salvage);
-                break;
+                return Ok(true);
             }
         }
-        Ok(())
-    }
-
-    fn table_bytes(&self) -> u64 {
-        (self.rows.disk_space() / MAX_TABLES).max(self.min_table_bytes)
-    }
-
-    /// Sizes the levels so that each is equally many times larger than the one before, up to the last level's
-    /// actual size. With fixed sizes, the next to last could double the disk use.
-    fn strategy(&self) -> Leveled {
-        let version = self.rows.tree.current_version();
-        let last = version.iter_levels().last().map_or(0, |level| level.size());
-        let first = self.table_bytes() * u64::from(L0_TABLES);
-        let growth = (last as f64 / first as f64).max(2.0);
-        let steps = growth.log(MAX_LEVEL_RATIO).ceil();
-        let mut ratios = vec![growth.powf(steps.recip()) as f32; steps as usize];
-        // lsm-tree adds a level when the last one exceeds its size too.
-        ratios.last_mut().into_iter().for_each(|last| *last *= 2.0);
-        Leveled::default()
-            .with_l0_threshold(L0_TABLES)
-            .with_table_target_size(self.table_bytes())
-            .with_level_ratio_policy(ratios)
+        Ok(false)
     }
 }

@@ -1,11 +1,12 @@
-//! Stops a running compaction. lsm-tree has no call for that, but gives up when a compaction filter fails.
+//! Measures the disk for the engine, and stops a merge that would fill it. lsm-tree has no call for that,
+//! but gives up when a compaction filter fails.
 
 use std::{
     io,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -19,22 +20,59 @@ use fjall::{
 
 use crate::{file_system::FileSystem, lock};
 
-/// A compaction measures the disk whenever it has written this many bytes.
-const MEASURE_BYTES: usize = 1 << 20;
+/// A merge measures the disk whenever it has written this many bytes.
+const MEASURE_BYTES: u64 = 1 << 20;
+/// Stands for the free space of a file system that does not tell it.
+const UNLIMITED: u64 = u64::MAX / 4;
 
-pub(super) struct Brake {
+/// The free space, and the margins that each kind of work must leave of it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    pub available: u64,
+    /// See [`Space::floor`].
+    pub floor: u64,
+    pub largest_table: u64,
+}
+
+impl Room {
+    /// New records are refused below this, so that deletes and a purge still fit.
+    pub fn for_records(self) -> u64 {
+        self.floor.max(2 * self.largest_table)
+    }
+
+    /// Leaves space to the writes that arrive during a merge.
+    pub fn for_merges(self) -> u64 {
+        self.for_records() / 2 * 3
+    }
+
+    /// Deletes and flushes leave space for the copy of one table.
+    pub fn for_deletes(self) -> u64 {
+        self.for_purge() + self.largest_table + self.largest_table / 8
+    }
+
+    pub fn for_purge(self) -> u64 {
+        self.floor / 8
+    }
+}
+
+pub(super) struct Gauge {
     dir: PathBuf,
-    /// Ends the running compaction.
-    pub applied: AtomicBool,
-    /// How far the last compaction came.
+    /// Ends the running merge.
+    pub is_stopped: AtomicBool,
+    pub largest_table: AtomicU64,
+    /// The bytes that the running merge has written.
+    pub merged: AtomicU64,
+    /// How far the last merge came.
     pub last_key: Mutex<Option<UserKey>>,
 }
 
-impl Brake {
+impl Gauge {
     pub fn new(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
-            applied: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
+            largest_table: AtomicU64::new(0),
+            merged: AtomicU64::new(0),
             last_key: Mutex::default(),
         }
     }
@@ -43,14 +81,25 @@ impl Brake {
         Filters(self.clone())
     }
 
-    /// Whether the disk can take `bytes` without becoming so full that the store rejects writes.
-    pub fn has_room(&self, bytes: u64) -> bool {
-        FileSystem::of(&self.dir)
-            .is_none_or(|disk| disk.available >= bytes + Space::floor(disk.total))
+    pub fn room(&self) -> Room {
+        let disk = FileSystem::of(&self.dir);
+        Room {
+            available: disk.map_or(UNLIMITED, |disk| disk.available.min(UNLIMITED)),
+            floor: disk.map_or(0, |disk| Space::floor(disk.total)),
+            largest_table: self.largest_table.load(Relaxed),
+        }
+    }
+
+    /// Fails once the engine closes.
+    pub fn check_running(&self) -> io::Result<()> {
+        match self.is_stopped.load(Relaxed) {
+            true => Err(io::ErrorKind::Interrupted.into()),
+            false => Ok(()),
+        }
     }
 }
 
-struct Filters(Arc<Brake>);
+struct Filters(Arc<Gauge>);
 
 impl Factory for Filters {
     fn name(&self) -> &str {
@@ -59,7 +108,7 @@ impl Factory for Filters {
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         Box::new(Filter {
-            brake: self.0.clone(),
+            gauge: self.0.clone(),
             unmeasured: 0,
             last_key: None,
         })
@@ -67,21 +116,20 @@ impl Factory for Filters {
 }
 
 struct Filter {
-    brake: Arc<Brake>,
-    unmeasured: usize,
+    gauge: Arc<Gauge>,
+    unmeasured: u64,
     last_key: Option<UserKey>,
 }
 
 impl CompactionFilter for Filter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        if self.brake.applied.load(Relaxed) {
-            return Err(io::Error::from(io::ErrorKind::Interrupted).into());
-        }
+        self.gauge.check_running()?;
         self.last_key = Some(item.key().clone());
-        self.unmeasured += item.key().len() + item.value()?.len();
+        self.unmeasured += (item.key().len() + item.value()?.len()) as u64;
         if self.unmeasured >= MEASURE_BYTES {
-            self.unmeasured = 0;
-            if !self.brake.has_room(MEASURE_BYTES as u64) {
+            (self.gauge.merged).fetch_add(std::mem::take(&mut self.unmeasured), Relaxed);
+            let room = self.gauge.room();
+            if room.available < room.for_merges() + MEASURE_BYTES {
                 return Err(io::Error::from(io::ErrorKind::StorageFull).into());
             }
         }
@@ -91,6 +139,7 @@ impl CompactionFilter for Filter {
 
 impl Drop for Filter {
     fn drop(&mut self) {
-        *lock(&self.brake.last_key) = self.last_key.take();
+        self.gauge.merged.store(0, Relaxed);
+        *lock(&self.gauge.last_key) = self.last_key.take();
     }
 }

@@ -83,6 +83,12 @@ impl Batch<'_> {
         Ok(())
     }
 
+    /// Deletes the rows `keys` of `range` as if the engine had discarded them.
+    pub fn lose(&mut self, range: &Range<Bytes>, keys: Vec<Bytes>) {
+        self.mark_damaged(range);
+        self.changes.extend(keys.into_iter().map(|key| (key, None)));
+    }
+
     /// Changes a byte of a row without updating anything else.
     pub fn corrupt(&mut self, id: AreaId, row_key: Bytes) -> Result<(), Fault> {
         let row = self.row(id, &row_key)?.ok_or_else(|| self.damaged(id))?;
