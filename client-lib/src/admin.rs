@@ -706,6 +706,7 @@ mod wire {
         maintain_node: MaintainRequest -> MutationResponse,
         ok_to_restart: OkToRestartRequest -> OkToRestartResponse,
         get_slots_at_risk: SlotsAtRiskRequest -> SlotsAtRisk,
+        run_node_task: NodeTaskRequest -> NodeTaskResponse,
         list_changes: ListChangesRequest -> ListChangesResponse,
         wait_change: WaitChangeRequest -> ChangeStatus,
         abort_change: AbortChangeRequest -> MutationResponse,

@@ -1,6 +1,7 @@
 //! Data nodes that die, freeze or lose their data.
 
 mod availability;
+mod damaged_files;
 mod dead_node_removal;
 mod failover;
 pub mod interrupted_copy;

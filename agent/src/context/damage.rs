@@ -9,7 +9,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Mutex,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use annulus_ring::{SessionId, Slot};
@@ -28,9 +31,6 @@ use crate::{
     types::{slot_set::SlotSet, sync::lock},
 };
 
-/// The file that an operator creates in the agent's directory to end the report of past damage.
-pub(crate) const CLEAR_FILE: &str = "clear-damage";
-
 /// How often and when scans have found damage in a replica since its last repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Findings {
@@ -42,6 +42,10 @@ pub(crate) struct Findings {
 pub(crate) struct Damage {
     /// Also serializes the changes of the [`DamageRecord`]. Lock it before the marks.
     findings: Mutex<BTreeMap<(Slot, Copy), Findings>>,
+    /// An operator has asked for a pass of the scrub.
+    pub is_scrub_requested: AtomicBool,
+    /// The scrub has found that the store keeps no running digests.
+    pub lacks_digests: AtomicBool,
     pub scrubbed: Counter,
     found: Counter,
     pub lost: Gauge,
@@ -89,6 +93,11 @@ impl Shared {
         error!(%slot, %copy, "the replica's records differ from their digest; check the disk");
         let view = self.guard.view();
         self.record_damage(&view, slot, copy);
+        let refusal = self.store.inner().running_digest(slot, copy, None);
+        if let Err(StoreError::Damaged { what, .. }) = refusal {
+            let _findings = lock(&self.damage.findings);
+            self.marks.get().damage.cause = Some(what);
+        }
         self.read_backs.forget(slot);
         self.board.touch();
         let failed = |text: String| StoreError::Backend {
@@ -119,6 +128,9 @@ impl Shared {
         self.damage.found.inc_by(u64::from(before == 0));
         let mut record = self.marks.get().damage.clone();
         let (is_live, at) = (copy == Copy::Live, now_seconds());
+        if record.lost.is_empty() && record.unrepaired.slots.is_empty() {
+            record.cause = None;
+        }
         record.latest = Some(LatestDamage { slot, is_live, at });
         if is_live {
             self.renumber_damage(view, &mut record);
@@ -202,16 +214,23 @@ impl Shared {
         self.change_old(|old| old.slots.retain(|slot| !repaired.contains(slot)));
     }
 
-    /// Forgets the damage that was repaired or cannot be.
-    pub(crate) fn clear_damage(&self) {
+    /// Has the scrub begin a pass. Returns false if it does not run on this store.
+    pub(crate) fn request_scrub(&self) -> bool {
+        self.damage.is_scrub_requested.store(true, Relaxed);
+        !self.guard.is_cache() && !self.damage.lacks_digests.load(Relaxed)
+    }
+
+    /// Forgets the damage that was repaired or cannot be. Returns whether there was any.
+    pub(crate) fn clear_damage(&self) -> bool {
         self.review_damage();
         let _findings = lock(&self.damage.findings);
         let (view, trust) = (self.guard.view(), self.guard.trust());
         let mut marks = self.marks.get();
         let record = &mut marks.damage;
         (record.unrepaired.slots).retain(|slot| trust.is_old(&view, *slot));
-        record.lost.clear();
-        record.latest = None;
+        let had_any = !std::mem::take(&mut record.lost).is_empty() | record.latest.take().is_some();
+        record.cause = None;
         info!("an operator cleared the report of damaged records");
+        had_any
     }
 }

@@ -1,13 +1,8 @@
 //! Describes damaged records and an overdue scrub to the operator.
 
-use std::path::Path;
-
 use annulus_ring::{Epoch, Slot};
 
-use crate::{
-    context::damage::CLEAR_FILE,
-    identity::integrity::{DAY_SECONDS, DamageRecord, ScrubProgress},
-};
+use crate::identity::integrity::{DAY_SECONDS, DamageRecord, ScrubProgress};
 
 /// How long repaired damage is reported.
 const REPORT_SECONDS: u64 = DAY_SECONDS;
@@ -25,8 +20,16 @@ fn name(slots: &[Slot]) -> String {
     }
 }
 
-/// The records that may be lost. `converted` is the epoch of the current slot numbering.
-pub(super) fn loss(record: &DamageRecord, converted: Epoch, dir: &Path) -> Option<String> {
+fn advice(record: &DamageRecord) -> String {
+    match &record.cause {
+        Some(cause) => format!("check the disk ({cause} could not be read)"),
+        None => "check the disk".to_owned(),
+    }
+}
+
+/// The records that may be lost. `converted` is the epoch of the current slot numbering, and `target` the
+/// ring's and the node's name.
+pub(super) fn loss(record: &DamageRecord, converted: Epoch, target: &str) -> Option<String> {
     let (first, _) = record.lost.first()?;
     let slots = name(&Vec::from_iter(record.lost.iter().map(|(_, slot)| *slot)));
     let numbering = match *first == converted {
@@ -34,9 +37,9 @@ pub(super) fn loss(record: &DamageRecord, converted: Epoch, dir: &Path) -> Optio
         false => " (as numbered at the time)",
     };
     Some(format!(
-        "damaged records of {slots}{numbering} could not be repaired and may be lost; check the disk, \
-         restore them from a backup, then run `touch {}` on the node",
-        dir.join(CLEAR_FILE).display()
+        "damaged records of {slots}{numbering} could not be repaired and may be lost; {}, \
+         restore them from a backup, then run `annulus node clear-damage {target}`",
+        advice(record)
     ))
 }
 
@@ -44,9 +47,9 @@ pub(super) fn loss(record: &DamageRecord, converted: Epoch, dir: &Path) -> Optio
 pub(super) fn repair(record: &DamageRecord, waiting: &[Slot], now: u64) -> Option<String> {
     if !waiting.is_empty() {
         return Some(format!(
-            "the records of {} differed from their digest, and await repair from another replica; \
-             check the disk",
-            name(waiting)
+            "the records of {} differed from their digest, and await repair from another replica; {}",
+            name(waiting),
+            advice(record)
         ));
     }
     let latest = record.latest.filter(|_| record.lost.is_empty())?;
@@ -55,8 +58,8 @@ pub(super) fn repair(record: &DamageRecord, waiting: &[Slot], now: u64) -> Optio
         false => "that replica was not in service",
     };
     (now.abs_diff(latest.at) < REPORT_SECONDS).then(|| {
-        let slot = latest.slot;
-        format!("the records of slot {slot} differed from their digest; {outcome}; check the disk")
+        let (slot, advice) = (latest.slot, advice(record));
+        format!("the records of slot {slot} differed from their digest; {outcome}; {advice}")
     })
 }
 
@@ -96,8 +99,8 @@ mod tests {
         assert!(repair(&record, &[Slot(3)], DAY_SECONDS).is_some());
         record.lost.insert((Epoch(0), Slot(3)));
         assert_eq!(repair(&record, &[], 1), None);
-        let text = loss(&record, Epoch(0), Path::new("/d")).unwrap();
-        assert!(text.contains("slot 3 could not") && text.contains("`touch /d/clear-damage`"));
+        let text = loss(&record, Epoch(0), "users n1").unwrap();
+        assert!(text.contains("slot 3 could not") && text.contains("clear-damage users n1`"));
     }
 
     #[test]

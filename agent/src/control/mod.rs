@@ -7,6 +7,7 @@ pub(crate) mod inbox;
 mod integrity;
 pub(crate) mod load;
 pub(crate) mod monitor;
+mod orders;
 pub(crate) mod outage;
 mod problem;
 mod servers;

@@ -30,9 +30,11 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
     }
     let waiting = Vec::from_iter(damaged.intersection(&old).copied());
     let now = now_seconds();
+    let target = format!("{} {}", view.ring, view.node);
+    let data_loss = integrity::loss(&damage, view.converted, &target);
     let notes = [
         doubts::problem(shared),
-        integrity::loss(&damage, view.converted, &shared.config.dir),
+        data_loss.clone(),
         integrity::repair(&damage, &waiting, now),
         integrity::scrub(&scrub, now),
     ];
@@ -57,5 +59,6 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
     (!parts.is_empty()).then(|| Problem {
         severity: severity.into(),
         message: parts.join("; "),
+        data_loss,
     })
 }

@@ -30,7 +30,7 @@ use crate::{
     control::{
         adopt::{Order, StepError},
         inbox::Inbox,
-        problem,
+        orders, problem,
         servers::Servers,
         slot_load, tls,
         wire::WireError,
@@ -396,6 +396,7 @@ impl ControlStream {
             lineage: Some(lineage),
             service: service.map(String::from).unwrap_or_default(),
             supports_exclusive: self.shared.store.inner().supports_exclusive(),
+            runs_tasks: true,
             problem: problem::current(&self.shared),
             tls: tls::status(&config.dial, &self.gate),
             ..hello.into()
@@ -608,6 +609,8 @@ impl ControlStream {
         let mut sent_tls = None;
         let mut sent_load = None;
         let mut probes = FuturesUnordered::new();
+        let inbox = self.inbox.clone();
+        let (mut tasks, mut results) = (FuturesUnordered::new(), Vec::new());
         let mut renewals = PendingHeartbeats::default();
         let mut last_message = Instant::now();
         let mut report_at: Option<Instant> = None;
@@ -627,6 +630,7 @@ impl ControlStream {
                         }
                         let asked = ack.probes.iter().take(MAX_PROBES - probes.len());
                         probes.extend(asked.map(|asked| probe::run(&shared, asked.clone())));
+                        tasks.extend(ack.tasks.iter().map(|task| orders::run(&shared, &inbox, *task)));
                     }
                     if let Some(end) = self.handle_message(message)? {
                         return Ok(end);
@@ -641,13 +645,20 @@ impl ControlStream {
                     let load = Some(shared.telemetry.sample.borrow().load.clone())
                         .filter(|now| sent_load.replace(now.clone()).as_ref() != Some(now));
                     let slot_load = slot_load::take_unsent(&shared.telemetry, &shared.guard.view());
-                    let heartbeat = v1::Renew { seq, tls, load, slot_load };
+                    let task_results = std::mem::take(&mut results);
+                    let heartbeat = v1::Renew { seq, tls, load, slot_load, task_results };
                     send(out, from_agent::Message::Renew(heartbeat)).await?;
                     if problem::current(&shared) != self.problem
                         || shared.faults.failing() != self.failing
                     {
                         self.report(out, false).await?;
                     }
+                }
+                Some(result) = tasks.next() => {
+                    // The caller's next look at the status must show the effect.
+                    self.report(out, false).await?;
+                    results.push(result);
+                    renew.reset_immediately();
                 }
                 Some(result) = probes.next() => {
                     if let Some(result) = result {

@@ -33,6 +33,8 @@ pub(crate) struct DamageRecord {
     /// The replicas that stayed in use with their damage, each with the epoch of its numbering.
     pub lost: BTreeSet<(Epoch, Slot)>,
     pub latest: Option<LatestDamage>,
+    /// What the store could not read, such as a file.
+    pub cause: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -21,7 +21,6 @@ use crate::{
     context::{
         NumberingGuard, Shared,
         board::LIVE,
-        damage::CLEAR_FILE,
         read_back::{Scan, Subject},
     },
     guard::NodeView,
@@ -32,6 +31,8 @@ use crate::{
 
 /// The file that an operator creates in the agent's directory to begin a pass now.
 const START_FILE: &str = "scrub-now";
+/// The file that ends the report of past damage.
+const CLEAR_FILE: &str = "clear-damage";
 /// The least time between the beginnings of two passes.
 const PASS_INTERVAL_SECONDS: u64 = DAY_SECONDS;
 /// The delay of a directory's first pass. Nodes that start together add up to 59 minutes to it.
@@ -128,14 +129,14 @@ impl Scrub {
     }
 
     async fn read_everything(&self) {
-        let (mut rest_until, mut has_digests) = (Instant::now(), true);
+        let (mut rest_until, lacks_digests) = (Instant::now(), &self.shared.damage.lacks_digests);
         while let Some(held) = self.tick().await {
             if self.take_file(CLEAR_FILE).await {
                 self.shared.clear_damage();
             }
             self.check_unchecked(&held).await;
-            if has_digests {
-                has_digests = self.go_on(&held, &mut rest_until).await.is_continue();
+            if !lacks_digests.load(Relaxed) && self.go_on(&held, &mut rest_until).await.is_break() {
+                lacks_digests.store(true, Relaxed);
             }
             let (marks, metrics) = (self.shared.marks.get(), &self.shared.damage);
             let completed = marks.scrub.completed.unwrap_or(0);
@@ -194,7 +195,8 @@ impl Scrub {
     /// One tick's share of the pass. Breaks if the store keeps no running digests.
     async fn go_on(&self, held: &NumberingGuard, rest_until: &mut Instant) -> ControlFlow<()> {
         let (marks, view) = (&self.shared.marks, self.shared.guard.view());
-        let is_requested = self.take_file(START_FILE).await;
+        let is_requested = self.take_file(START_FILE).await
+            | self.shared.damage.is_scrub_requested.swap(false, Relaxed);
         let stagger = view.own.map_or(0, |own| own.0);
         schedule(&mut marks.get().scrub, now_seconds(), stagger, is_requested);
         *rest_until = Instant::now().max(*rest_until);

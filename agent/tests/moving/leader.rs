@@ -551,7 +551,7 @@ impl link_server::Link for Service {
                                 });
                                 let confirms = leader.script().confirms;
                                 let confirmed_seq = if confirms { renew.seq } else { 0 };
-                                let ack = v1::RenewAck { seq: renew.seq, confirmed_seq, probes: Vec::new() };
+                                let ack = v1::RenewAck { seq: renew.seq, confirmed_seq, ..v1::RenewAck::default() };
                                 if send.send(out(to_agent::Message::RenewAck(ack))).await.is_err() {
                                     return;
                                 }

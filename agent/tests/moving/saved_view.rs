@@ -319,7 +319,8 @@ async fn a_node_fences_nothing_for_a_dead_peer_that_it_vouched_for_until_an_oper
     ring.leader.direct("b", failover);
     ring.leader.lead(true);
     let holds_back = |one: &crate::leader::Reported| {
-        (one.problem.as_ref()).is_some_and(|problem| problem.message.contains("confirm-stopped"))
+        (one.problem.as_ref())
+            .is_some_and(|problem| problem.message.contains("node confirm-stopped"))
     };
     ring.leader.until("b", "its problem", holds_back).await;
     tokio::time::sleep(TWO_ROUNDS).await;

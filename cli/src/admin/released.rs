@@ -85,6 +85,12 @@ pub fn probe_timed_out(trouble: &str) -> bool {
     trouble.contains("no response within") || trouble.contains("Timeout expired")
 }
 
+/// The problem of a node if it reports lost records, which an old agent or server says only in that text.
+pub fn data_loss(problem: &str) -> Option<String> {
+    let is_loss = problem.contains("could not be repaired and may be lost");
+    is_loss.then(|| problem.to_owned())
+}
+
 /// The new node of a `replace` change, which an old server names only in the change's description.
 pub fn replacement(change: &v1::ChangeStatus) -> Option<String> {
     let node = change.about.strip_prefix("by ")?;

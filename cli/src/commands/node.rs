@@ -6,7 +6,7 @@ use std::{
 };
 
 use annulus_client::AdminClient;
-use annulus_proto::v1;
+use annulus_proto::v1::{self, NodeTask};
 use annulus_ring::{NodeId, RingName, Zone};
 use clap::{Args, Subcommand, value_parser};
 use serde::Serialize;
@@ -33,6 +33,7 @@ mod maintain;
 mod rebuild;
 mod restart;
 mod several;
+mod task;
 
 /// `annulus node ..`.
 #[derive(Debug, Subcommand)]
@@ -73,6 +74,19 @@ pub enum NodeCommand {
         /// Node name
         node: NodeId,
     },
+    /// Let a node's old or damaged replicas serve again; acknowledged writes may be lost
+    ///
+    /// Use this only if `annulus check` advises it, because too few current replicas remain for a repair.
+    #[command(after_help = "Example:\n  annulus node accept-old-data users n1")]
+    AcceptOldData(task::TaskArgs),
+    /// Have a node read back all its replicas now, in the background, to find damage
+    Scrub(task::TaskArgs),
+    /// End a node's report of repaired or lost records
+    ClearDamage(task::TaskArgs),
+    /// Tell a node that the removed peers that it waits for are stopped
+    ///
+    /// Use this only if `annulus check` advises it. If such a peer still runs, writes may be lost.
+    ConfirmStopped(task::TaskArgs),
     /// Change a node's weight and rebalance slots
     #[command(after_help = "Example:\n  annulus node weight users n2 200 --ramp 4")]
     Weight(WeightArgs),
@@ -328,6 +342,16 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
         NodeCommand::AtRisk { ring, node } => at_risk::run(global, &admin, &ring, &node).await,
         NodeCommand::OkToRestart { ring, nodes } => {
             restart::run(global, &admin, &ring, &nodes).await
+        }
+        NodeCommand::AcceptOldData(args) => {
+            task::run(global, &admin, args, NodeTask::AcceptOldData).await
+        }
+        NodeCommand::Scrub(args) => task::run(global, &admin, args, NodeTask::Scrub).await,
+        NodeCommand::ClearDamage(args) => {
+            task::run(global, &admin, args, NodeTask::ClearDamage).await
+        }
+        NodeCommand::ConfirmStopped(args) => {
+            task::run(global, &admin, args, NodeTask::ConfirmStopped).await
         }
         NodeCommand::Abort(args) => abort(global, &admin, args).await,
         NodeCommand::Settle { ring } => settle(global, &admin, ring).await,

@@ -178,6 +178,7 @@ impl From<v1::NodeStatus> for NodeView {
             weight: node.weight,
             endpoint: node.endpoint,
             service: node.service,
+            data_loss: (node.data_loss).or_else(|| released::data_loss(node.problem.as_deref()?)),
             problem: node.problem,
             member: node.member,
             replica_ranges: node.replica_ranges,

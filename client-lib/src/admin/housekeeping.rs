@@ -31,6 +31,18 @@ impl AdminClient {
         self.mutate(request, wire::forget_node).await
     }
 
+    /// Has a connected member run a task, such as a scrub. Takes up to a heartbeat interval.
+    ///
+    /// # Errors
+    /// As [`Self::create_ring`]. The leader and the node must be newer than 0.2.0.
+    pub async fn run_node_task(
+        &self,
+        mut request: v1::NodeTaskRequest,
+    ) -> Result<v1::NodeTaskResponse, AdminError> {
+        self.ensure_request_id(&mut request.request_id);
+        self.mutate(request, wire::run_node_task).await
+    }
+
     /// Changes a ring's soak or grace period.
     ///
     /// # Errors

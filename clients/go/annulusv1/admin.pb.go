@@ -3794,7 +3794,9 @@ type NodeStatus struct {
 	// The problem that its agent reports. Only the leader knows it.
 	Problem *string `protobuf:"bytes,19,opt,name=problem,proto3,oneof" json:"problem,omitempty"`
 	// The node is connected, has caught up since it started and is not stopping. Leader only.
-	Ready         *bool `protobuf:"varint,20,opt,name=ready,proto3,oneof" json:"ready,omitempty"`
+	Ready *bool `protobuf:"varint,20,opt,name=ready,proto3,oneof" json:"ready,omitempty"`
+	// The records that the node may have lost. `problem` says it too. Leader only.
+	DataLoss      *string `protobuf:"bytes,21,opt,name=data_loss,json=dataLoss,proto3,oneof" json:"data_loss,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3967,6 +3969,13 @@ func (x *NodeStatus) GetReady() bool {
 		return *x.Ready
 	}
 	return false
+}
+
+func (x *NodeStatus) GetDataLoss() string {
+	if x != nil && x.DataLoss != nil {
+		return *x.DataLoss
+	}
+	return ""
 }
 
 type WaveStatus struct {
@@ -4664,7 +4673,7 @@ var File_annulus_v1_admin_proto protoreflect.FileDescriptor
 const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16annulus/v1/admin.proto\x12\n" +
-	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x18annulus/v1/upgrade.proto\"\xb0\x01\n" +
+	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x15annulus/v1/task.proto\x1a\x18annulus/v1/upgrade.proto\"\xb0\x01\n" +
 	"\x12InitClusterRequest\x12?\n" +
 	"\aservers\x18\x01 \x03(\v2%.annulus.v1.InitClusterRequest.ServerR\aservers\x12#\n" +
 	"\rfeature_level\x18\x02 \x01(\rR\ffeatureLevel\x1a4\n" +
@@ -5087,7 +5096,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\tPinStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\bR\x05owner\x12*\n" +
-	"\x05slots\x18\x03 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\"\xd7\x06\n" +
+	"\x05slots\x18\x03 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\"\x87\a\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12 \n" +
@@ -5111,7 +5120,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x03tls\x18\x11 \x01(\v2\x15.annulus.v1.TlsStatusR\x03tls\x12\x1d\n" +
 	"\aservice\x18\x12 \x01(\tH\x06R\aservice\x88\x01\x01\x12\x1d\n" +
 	"\aproblem\x18\x13 \x01(\tH\aR\aproblem\x88\x01\x01\x12\x19\n" +
-	"\x05ready\x18\x14 \x01(\bH\bR\x05ready\x88\x01\x01B\t\n" +
+	"\x05ready\x18\x14 \x01(\bH\bR\x05ready\x88\x01\x01\x12 \n" +
+	"\tdata_loss\x18\x15 \x01(\tH\tR\bdataLoss\x88\x01\x01B\t\n" +
 	"\a_linkedB\x0f\n" +
 	"\r_heard_ms_agoB\x10\n" +
 	"\x0e_adopted_epochB\a\n" +
@@ -5122,7 +5132,9 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\b_serviceB\n" +
 	"\n" +
 	"\b_problemB\b\n" +
-	"\x06_ready\"h\n" +
+	"\x06_readyB\f\n" +
+	"\n" +
+	"_data_loss\"h\n" +
 	"\n" +
 	"WaveStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
@@ -5151,7 +5163,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\adown_ms\x18\x04 \x01(\x04H\x01R\x06downMs\x88\x01\x01B\r\n" +
 	"\v_suspect_msB\n" +
 	"\n" +
-	"\b_down_ms2\xc1$\n" +
+	"\b_down_ms2\x8b%\n" +
 	"\x05Admin\x12N\n" +
 	"\vInitCluster\x12\x1e.annulus.v1.InitClusterRequest\x1a\x1f.annulus.v1.InitClusterResponse\x12O\n" +
 	"\x10GetClusterStatus\x12 .annulus.v1.ClusterStatusRequest\x1a\x19.annulus.v1.ClusterStatus\x12O\n" +
@@ -5190,7 +5202,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\vUnpinRanges\x12\x18.annulus.v1.UnpinRequest\x1a\x1c.annulus.v1.MutationResponse\x12I\n" +
 	"\fMaintainNode\x12\x1b.annulus.v1.MaintainRequest\x1a\x1c.annulus.v1.MutationResponse\x12N\n" +
 	"\vOkToRestart\x12\x1e.annulus.v1.OkToRestartRequest\x1a\x1f.annulus.v1.OkToRestartResponse\x12I\n" +
-	"\x0eGetSlotsAtRisk\x12\x1e.annulus.v1.SlotsAtRiskRequest\x1a\x17.annulus.v1.SlotsAtRisk\x12N\n" +
+	"\x0eGetSlotsAtRisk\x12\x1e.annulus.v1.SlotsAtRiskRequest\x1a\x17.annulus.v1.SlotsAtRisk\x12H\n" +
+	"\vRunNodeTask\x12\x1b.annulus.v1.NodeTaskRequest\x1a\x1c.annulus.v1.NodeTaskResponse\x12N\n" +
 	"\vListChanges\x12\x1e.annulus.v1.ListChangesRequest\x1a\x1f.annulus.v1.ListChangesResponse\x12E\n" +
 	"\n" +
 	"WaitChange\x12\x1d.annulus.v1.WaitChangeRequest\x1a\x18.annulus.v1.ChangeStatus\x12K\n" +
@@ -5330,33 +5343,35 @@ var file_annulus_v1_admin_proto_goTypes = []any{
 	(*ListAuditRequest)(nil),                // 84: annulus.v1.ListAuditRequest
 	(*PlanRepartitionRequest)(nil),          // 85: annulus.v1.PlanRepartitionRequest
 	(*AbortRepartitionRequest)(nil),         // 86: annulus.v1.AbortRepartitionRequest
-	(*SetBalanceRequest)(nil),               // 87: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 88: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 89: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 90: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 91: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 92: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 93: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 94: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 95: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 96: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 97: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 98: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 99: annulus.v1.AdoptRingRequest
-	(*UpgradeStatus)(nil),                   // 100: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 101: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 102: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 103: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 104: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 105: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 106: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 107: annulus.v1.RepartitionPlan
-	(*ListPlansResponse)(nil),               // 108: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 109: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 110: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 111: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 112: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 113: annulus.v1.RecoveryStatus
+	(*NodeTaskRequest)(nil),                 // 87: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 88: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 89: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 90: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 91: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 92: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 93: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 94: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 95: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 96: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 97: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 98: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 99: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 100: annulus.v1.AdoptRingRequest
+	(*UpgradeStatus)(nil),                   // 101: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 102: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 103: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 104: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 105: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 106: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 107: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 108: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 109: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 110: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 111: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 112: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 113: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 114: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 115: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
 	51,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
@@ -5452,95 +5467,97 @@ var file_annulus_v1_admin_proto_depIdxs = []int32{
 	18,  // 90: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
 	19,  // 91: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
 	25,  // 92: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	22,  // 93: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	24,  // 94: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	21,  // 95: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	27,  // 96: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	31,  // 97: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	31,  // 98: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	30,  // 99: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	28,  // 100: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	87,  // 101: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	29,  // 102: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	50,  // 103: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	88,  // 104: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	89,  // 105: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	90,  // 106: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	91,  // 107: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	92,  // 108: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	93,  // 109: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	94,  // 110: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	94,  // 111: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	95,  // 112: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	96,  // 113: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	97,  // 114: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	46,  // 115: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	48,  // 116: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	98,  // 117: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	99,  // 118: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	1,   // 119: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	3,   // 120: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	100, // 121: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	101, // 122: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	102, // 123: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	103, // 124: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	103, // 125: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	103, // 126: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	103, // 127: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	103, // 128: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	104, // 129: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	32,  // 130: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	32,  // 131: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	105, // 132: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	106, // 133: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	32,  // 134: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	32,  // 135: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	34,  // 136: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	36,  // 137: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	32,  // 138: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	32,  // 139: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	32,  // 140: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	32,  // 141: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	32,  // 142: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	32,  // 143: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	32,  // 144: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	32,  // 145: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	32,  // 146: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	107, // 147: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	32,  // 148: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	32,  // 149: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	32,  // 150: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	32,  // 151: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	20,  // 152: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	26,  // 153: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	23,  // 154: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	61,  // 155: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	32,  // 156: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	32,  // 157: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	32,  // 158: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	32,  // 159: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	32,  // 160: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	32,  // 161: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	32,  // 162: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	66,  // 163: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	32,  // 164: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	32,  // 165: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	32,  // 166: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	32,  // 167: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	32,  // 168: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	108, // 169: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	109, // 170: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	32,  // 171: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	32,  // 172: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	110, // 173: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	111, // 174: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	112, // 175: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	47,  // 176: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	49,  // 177: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	113, // 178: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	32,  // 179: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	119, // [119:180] is the sub-list for method output_type
-	58,  // [58:119] is the sub-list for method input_type
+	87,  // 93: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	22,  // 94: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	24,  // 95: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	21,  // 96: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	27,  // 97: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	31,  // 98: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	31,  // 99: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	30,  // 100: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	28,  // 101: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	88,  // 102: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	29,  // 103: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	50,  // 104: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	89,  // 105: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	90,  // 106: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	91,  // 107: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	92,  // 108: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	93,  // 109: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	94,  // 110: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	95,  // 111: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	95,  // 112: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	96,  // 113: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	97,  // 114: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	98,  // 115: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	46,  // 116: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	48,  // 117: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	99,  // 118: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	100, // 119: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	1,   // 120: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	3,   // 121: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	101, // 122: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	102, // 123: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	103, // 124: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	104, // 125: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	104, // 126: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	104, // 127: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	104, // 128: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	104, // 129: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	105, // 130: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	32,  // 131: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	32,  // 132: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	106, // 133: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	107, // 134: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	32,  // 135: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	32,  // 136: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	34,  // 137: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	36,  // 138: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	32,  // 139: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	32,  // 140: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	32,  // 141: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	32,  // 142: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	32,  // 143: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	32,  // 144: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	32,  // 145: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	32,  // 146: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	32,  // 147: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	108, // 148: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	32,  // 149: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	32,  // 150: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	32,  // 151: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	32,  // 152: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	20,  // 153: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	26,  // 154: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	109, // 155: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	23,  // 156: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	61,  // 157: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	32,  // 158: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	32,  // 159: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	32,  // 160: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	32,  // 161: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	32,  // 162: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	32,  // 163: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	32,  // 164: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	66,  // 165: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	32,  // 166: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	32,  // 167: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	32,  // 168: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	32,  // 169: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	32,  // 170: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	110, // 171: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	111, // 172: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	32,  // 173: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	32,  // 174: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	112, // 175: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	113, // 176: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	114, // 177: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	47,  // 178: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	49,  // 179: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	115, // 180: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	32,  // 181: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	120, // [120:182] is the sub-list for method output_type
+	58,  // [58:120] is the sub-list for method input_type
 	58,  // [58:58] is the sub-list for extension type_name
 	58,  // [58:58] is the sub-list for extension extendee
 	0,   // [0:58] is the sub-list for field type_name
@@ -5564,6 +5581,7 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_repartition_proto_init()
 	file_annulus_v1_servers_proto_init()
 	file_annulus_v1_status_proto_init()
+	file_annulus_v1_task_proto_init()
 	file_annulus_v1_upgrade_proto_init()
 	file_annulus_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}

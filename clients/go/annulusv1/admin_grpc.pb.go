@@ -54,6 +54,7 @@ const (
 	Admin_MaintainNode_FullMethodName       = "/annulus.v1.Admin/MaintainNode"
 	Admin_OkToRestart_FullMethodName        = "/annulus.v1.Admin/OkToRestart"
 	Admin_GetSlotsAtRisk_FullMethodName     = "/annulus.v1.Admin/GetSlotsAtRisk"
+	Admin_RunNodeTask_FullMethodName        = "/annulus.v1.Admin/RunNodeTask"
 	Admin_ListChanges_FullMethodName        = "/annulus.v1.Admin/ListChanges"
 	Admin_WaitChange_FullMethodName         = "/annulus.v1.Admin/WaitChange"
 	Admin_AbortChange_FullMethodName        = "/annulus.v1.Admin/AbortChange"
@@ -151,6 +152,8 @@ type AdminClient interface {
 	// The slots that may lose data in a forced removal of a member, which RemoveNode must list to confirm the
 	// loss. Changes nothing.
 	GetSlotsAtRisk(ctx context.Context, in *SlotsAtRiskRequest, opts ...grpc.CallOption) (*SlotsAtRisk, error)
+	// Has a connected member run a task, and returns its answer.
+	RunNodeTask(ctx context.Context, in *NodeTaskRequest, opts ...grpc.CallOption) (*NodeTaskResponse, error)
 	// Pending changes and the last 1,000 that ended, oldest first.
 	ListChanges(ctx context.Context, in *ListChangesRequest, opts ...grpc.CallOption) (*ListChangesResponse, error)
 	// Returns when the change has ended. Only CHANGE_STATE_DONE means that it completed.
@@ -567,6 +570,16 @@ func (c *adminClient) GetSlotsAtRisk(ctx context.Context, in *SlotsAtRiskRequest
 	return out, nil
 }
 
+func (c *adminClient) RunNodeTask(ctx context.Context, in *NodeTaskRequest, opts ...grpc.CallOption) (*NodeTaskResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(NodeTaskResponse)
+	err := c.cc.Invoke(ctx, Admin_RunNodeTask_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) ListChanges(ctx context.Context, in *ListChangesRequest, opts ...grpc.CallOption) (*ListChangesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListChangesResponse)
@@ -896,6 +909,8 @@ type AdminServer interface {
 	// The slots that may lose data in a forced removal of a member, which RemoveNode must list to confirm the
 	// loss. Changes nothing.
 	GetSlotsAtRisk(context.Context, *SlotsAtRiskRequest) (*SlotsAtRisk, error)
+	// Has a connected member run a task, and returns its answer.
+	RunNodeTask(context.Context, *NodeTaskRequest) (*NodeTaskResponse, error)
 	// Pending changes and the last 1,000 that ended, oldest first.
 	ListChanges(context.Context, *ListChangesRequest) (*ListChangesResponse, error)
 	// Returns when the change has ended. Only CHANGE_STATE_DONE means that it completed.
@@ -1057,6 +1072,9 @@ func (UnimplementedAdminServer) OkToRestart(context.Context, *OkToRestartRequest
 }
 func (UnimplementedAdminServer) GetSlotsAtRisk(context.Context, *SlotsAtRiskRequest) (*SlotsAtRisk, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetSlotsAtRisk not implemented")
+}
+func (UnimplementedAdminServer) RunNodeTask(context.Context, *NodeTaskRequest) (*NodeTaskResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RunNodeTask not implemented")
 }
 func (UnimplementedAdminServer) ListChanges(context.Context, *ListChangesRequest) (*ListChangesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListChanges not implemented")
@@ -1780,6 +1798,24 @@ func _Admin_GetSlotsAtRisk_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_RunNodeTask_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(NodeTaskRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).RunNodeTask(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_RunNodeTask_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).RunNodeTask(ctx, req.(*NodeTaskRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_ListChanges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListChangesRequest)
 	if err := dec(in); err != nil {
@@ -2390,6 +2426,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetSlotsAtRisk",
 			Handler:    _Admin_GetSlotsAtRisk_Handler,
+		},
+		{
+			MethodName: "RunNodeTask",
+			Handler:    _Admin_RunNodeTask_Handler,
 		},
 		{
 			MethodName: "ListChanges",

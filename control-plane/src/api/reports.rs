@@ -92,6 +92,7 @@ pub(super) fn problem(problem: v1::Problem) -> Problem {
             v1::problem::Severity::Down => Severity::Down,
         },
         message: printable(&problem.message),
+        data_loss: problem.data_loss.as_deref().map(printable),
     }
 }
 

@@ -285,6 +285,7 @@ fn nodes(
     let shares = ring.shares();
     let service = |node: &NodeId| Some(ring.registered(node)?.service.as_ref()?.to_string());
     let problem = |node: &NodeId| Some(reports?.problem(node)?.message.clone());
+    let data_loss = |node: &NodeId| reports?.problem(node)?.data_loss.clone();
     let mut nodes: Vec<v1::NodeStatus> = ring
         .members
         .values()
@@ -298,6 +299,7 @@ fn nodes(
                 endpoint: member.endpoint.to_string(),
                 service: service(&member.node_id),
                 problem: problem(&member.node_id),
+                data_loss: data_loss(&member.node_id),
                 state: v1::MemberState::from(member.state).into(),
                 availability: v1::Availability::from(member.availability).into(),
                 member: true,

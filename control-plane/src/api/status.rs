@@ -173,6 +173,20 @@ pub(crate) enum ApiError {
         .running.join(", ")
     )]
     ReplicasRunning { node: NodeId, running: Vec<String> },
+    /// A task's node has no control stream.
+    #[error(
+        "node {0} is not connected to the leader; start it, wait until `annulus node list RING` shows it as connected, and retry"
+    )]
+    NodeNotConnected(NodeId),
+    /// A task's node predates tasks.
+    #[error(
+        "node {0} runs a version before 0.3.0; upgrade it, or create the command's marker file in \
+         its agent directory (`accept-old-data`, `scrub-now` or `clear-damage`)"
+    )]
+    TasksUnsupported(NodeId),
+    /// A node could not run a task.
+    #[error("node {node} could not do this: {reason}")]
+    TaskFailed { node: NodeId, reason: String },
     /// A change or a repartition would not fit on a node's disk.
     #[error("{0}")]
     NotEnoughSpace(String),
@@ -265,6 +279,9 @@ impl ApiError {
             | Self::LeaderTooOld(_)
             | Self::UpgradeBlocked(_)
             | Self::NodeUnreachable(_)
+            | Self::NodeNotConnected(_)
+            | Self::TasksUnsupported(_)
+            | Self::TaskFailed { .. }
             | Self::NotEnoughSpace(_)
             | Self::ForeignKeys(_)
             | Self::KeysUnknown(_)
@@ -324,6 +341,9 @@ impl ApiError {
             Self::UpgradeBlocked(_) => "UpgradeBlocked",
             Self::AgentTooOld { .. } => "AgentTooOld",
             Self::NodeUnreachable(_) => "NodeUnreachable",
+            Self::NodeNotConnected(_) => "NodeNotConnected",
+            Self::TasksUnsupported(_) => "TasksUnsupported",
+            Self::TaskFailed { .. } => "TaskFailed",
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
             Self::ForeignKeys(_) => "ForeignKeys",
             Self::KeysUnknown(_) => "KeysUnknown",

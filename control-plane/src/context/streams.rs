@@ -9,12 +9,15 @@ use std::{
 };
 
 use annulus_membership::{Boot, Report, Reports, RingState, reports::Problem};
-use annulus_proto::v1::{Build, Load, TlsStatus};
+use annulus_proto::v1::{Build, Load, TaskOrder, TaskResult, TlsStatus};
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::migration::{Activity, Migration};
+use super::{
+    migration::{Activity, Migration},
+    tasks::Tasks,
+};
 
 /// This server's control streams. Empty unless it is the leader.
 #[derive(Debug)]
@@ -62,6 +65,8 @@ struct Entry {
     load: Option<Load>,
     /// The total of copied bytes in the last report on this stream.
     copied_bytes: Option<u64>,
+    /// `None` if the agent runs no tasks.
+    tasks: Option<Tasks>,
     closed: CancellationToken,
 }
 
@@ -184,6 +189,7 @@ impl ControlStreams {
             tls: None,
             load: None,
             copied_bytes: None,
+            tasks: None,
             closed: closed.clone(),
         };
         streams.insert(node.clone(), entry);
@@ -231,6 +237,18 @@ impl ControlStreams {
     pub(crate) fn build(&self, ring: &RingName, node: &NodeId) -> Option<Build> {
         let inner = self.lock();
         inner.rings.get(ring)?.streams.get(node)?.build.clone()
+    }
+
+    /// Runs `work` on the tasks of an agent that has completed its handshake.
+    pub(crate) fn with_tasks<T>(
+        &self,
+        ring: &RingName,
+        node: &NodeId,
+        work: impl FnOnce(Option<&mut Tasks>) -> T,
+    ) -> Option<T> {
+        let mut inner = self.lock();
+        let entry = inner.rings.get_mut(ring)?.streams.get_mut(node)?;
+        entry.build.is_some().then(|| work(entry.tasks.as_mut()))
     }
 
     /// The TLS status that a connected agent last reported.
@@ -337,9 +355,24 @@ impl ControlStream {
         self.with_reports(|reports| reports.set_problem(&self.node, problem, now_ms));
     }
 
-    /// Records the agent's build.
-    pub(crate) fn set_build(&self, build: Build) {
-        self.update(|entry| entry.build = Some(build));
+    /// Records the agent's build, and whether it runs tasks.
+    pub(crate) fn set_build(&self, build: Build, runs_tasks: bool) {
+        self.update(|entry| {
+            entry.build = Some(build);
+            entry.tasks = runs_tasks.then(Tasks::default);
+        });
+    }
+
+    /// Records the results of tasks, and returns the tasks to send.
+    pub(crate) fn exchange_tasks(&self, results: Vec<TaskResult>) -> Vec<TaskOrder> {
+        let mut unsent = Vec::new();
+        self.update(|entry| {
+            if let Some(tasks) = &mut entry.tasks {
+                results.into_iter().for_each(|result| tasks.finish(result));
+                unsent = tasks.take_unsent();
+            }
+        });
+        unsent
     }
 
     /// Records the agent's TLS status.

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use annulus_membership::{
-    Command, HandshakeAction, Hello, Outcome, Rejection, RingCommand, handshake,
+    Command, HandshakeAction, Hello, Outcome, Registration, Rejection, RingCommand,
+    check_rebuild_sources, handshake,
 };
 use annulus_ring::{Endpoint, Incarnation, NodeId, RingName};
 
@@ -70,13 +71,28 @@ pub(crate) async fn admit(
                 });
             }
             HandshakeAction::Refuse(rejection) => return Err(HandshakeError::Refused(rejection)),
-            HandshakeAction::Propose(command) => record(context, ring, command).await?,
+            HandshakeAction::Propose(command) => {
+                if let RingCommand::Register(Registration { node, .. }) = &command {
+                    check_sources(context, ring, node).map_err(HandshakeError::Refused)?;
+                }
+                record(context, ring, command).await?;
+            }
         }
     }
     // The registration changed concurrently in every round. The agent will retry.
     Err(HandshakeError::Unavailable(ProposeError::Unknown {
         reason: "the node's registration kept changing".to_owned(),
     }))
+}
+
+/// A member's new directory replaces its old one for good. Other replicas may have turned out to be old
+/// since the operator asked for that.
+fn check_sources(context: &Context, ring: &RingName, node: &NodeId) -> Result<(), Rejection> {
+    context.read_state(|state| match state.rings.get(ring) {
+        Some(known) => (context.streams)
+            .with_reports(ring, |reports| check_rebuild_sources(known, reports, node)),
+        None => Ok(()),
+    })
 }
 
 /// Commits the node's service address if it changed. Feature level 1 cannot store it, but agents

@@ -73,7 +73,9 @@ pub use outcome::{Applied, Effect, Outcome};
 pub use pins::{PinKind, Pins};
 pub use plan::{Plan, PlanId, plan_command};
 pub use progress::{Moved, change_waits, moved};
-pub use query::risk::{at_risk_from_old_replicas, check_abort, slots_at_risk};
+pub use query::risk::{
+    at_risk_from_old_replicas, check_abort, check_rebuild_sources, slots_at_risk,
+};
 pub use recovery::Recovery;
 pub use rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault};
 pub use repartition::{Cutover, Repartition};

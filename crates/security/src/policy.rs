@@ -124,7 +124,9 @@ fn admin(method: &str) -> Option<Policy> {
         | "PinRanges" | "UnpinRanges" | "MaintainNode" | "AbortChange" | "SettleTransition"
         | "PauseRing" | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness"
         | "DeleteRing" | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan"
-        | "AdoptRing" | "AbortRepartition" | "SetBalance" => change(OPERATORS, Scope::RingInField2),
+        | "AdoptRing" | "AbortRepartition" | "SetBalance" | "RunNodeTask" => {
+            change(OPERATORS, Scope::RingInField2)
+        }
 
         "ListRevoked" => read(&[Admin], Scope::Cluster),
         "InitCluster" | "FinalizeUpgrade" | "VerifyState" | "AddServer" | "RemoveServer"

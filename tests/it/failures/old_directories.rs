@@ -271,11 +271,50 @@ async fn slots_with_two_of_three_replicas_restored_from_backups_stop_until_an_op
     )
     .await;
     for name in ["n1", "n2"] {
-        let file = ring.node(name).data_dir.join("agent/accept-old-data");
-        std::fs::write(file, "").expect("a file of the test");
+        ring.run(&format!("node accept-old-data users {name}"))
+            .await;
     }
     ring.reads("new").await;
+    let audit = ring.cluster.annulus(&["audit"]).await.done().stdout;
+    assert!(audit.contains("accept_old_data"), "{audit}");
     ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_node_is_not_rebuilt_beside_an_old_replica_even_if_that_was_requested_earlier() {
+    let mut ring = Ring::start().await;
+    ring.run("ring liveness users --down-after 4s").await;
+    let old = ring.back_up("n1").await;
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    ring.node("n3").process.kill().await;
+    let (dir, intact) = (
+        ring.node("n3").data_dir.clone(),
+        ring.cluster.dir().join("intact"),
+    );
+    std::fs::rename(&dir, &intact).expect("a directory of the test");
+    ring.owns_slots("n3", false).await;
+    let rebuild = ["node", "rebuild", RING, "n3", "--detach"];
+    let _ = ring.cluster.annulus(&rebuild).await.done();
+
+    ring.restore("n1", &old).await;
+    ring.logs("n1", ALARM).await;
+    // Only the leader knows that n1 is old, so try each server.
+    for server in ring.cluster.endpoints.chunks(1) {
+        until(CHANGE_TIMEOUT, "a refusal", || async {
+            let ran = ring.cluster.annulus_at(server, &rebuild).await;
+            (ran.stderr.contains("cannot rebuild n3"))
+                .then_some(())
+                .ok_or(ran.stdout)
+        })
+        .await;
+    }
+    ring.node("n3").process.start();
+    ring.logs("n3", "cannot rebuild n3").await;
+    ring.restore("n3", &intact).await;
+    ring.reads("new").await;
+    ring.put("newer").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

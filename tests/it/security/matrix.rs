@@ -29,7 +29,9 @@ fn roles(rpc: &Rpc) -> &'static [Role] {
         ("Raft", ..) => &[Server],
         ("Link" | "Peer" | "Replica", ..) => &[Node],
         ("Kv" | "Export", ..) => &[Client, Node],
-        ("Admin", method, Some(_)) if rpc.returns_mutation || method == "ListAudit" => {
+        ("Admin", method, Some(_))
+            if rpc.returns_mutation || ["ListAudit", "RunNodeTask"].contains(&method) =>
+        {
             &[Operator, Admin]
         }
         ("Admin", "GetClusterStatus" | "GetUpgradeStatus" | "ListRings", _)

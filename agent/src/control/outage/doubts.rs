@@ -24,13 +24,23 @@ pub(in crate::control) fn problem(shared: &Shared) -> Option<String> {
     let doubted = lock(&shared.outage.doubted);
     let names = Vec::from_iter(doubted.iter().map(NodeId::as_str)).join(", ");
     (!doubted.is_empty()).then(|| {
-        let path = shared.config.dir.join(CONFIRM_FILE);
+        let (ring, node) = (&shared.config.ring, &shared.config.node_id);
         format!(
             "it follows no instructions, because it let {names} serve without a leader, and the forced \
-             removal may predate that. Stop {names}, or let this node reach {names}. If stopped, create {}",
-            std::path::absolute(&path).unwrap_or(path).display()
+             removal may predate that. Stop {names}, or let this node reach {names}. If stopped, run \
+             `annulus node confirm-stopped {ring} {node}`"
         )
     })
+}
+
+/// Takes an operator's word that the peers are stopped. Returns whether the node was waiting for any.
+pub(in crate::control) fn confirm(shared: &Shared, inbox: &Inbox) -> bool {
+    let doubted = lock(&shared.outage.doubted).clone();
+    for peer in &doubted {
+        info!(%peer, "an operator confirmed that a peer that this node vouched for is stopped");
+        inbox.settle(peer);
+    }
+    !doubted.is_empty()
 }
 
 pub(super) async fn resolve(shared: &Shared, inbox: &Inbox) {
@@ -51,10 +61,13 @@ pub(super) async fn resolve(shared: &Shared, inbox: &Inbox) {
                 "holding back the leader's instructions"
             );
         }
-        let is_confirmed = take_confirmation(shared).await;
+        if take_confirmation(shared).await {
+            confirm(shared, inbox);
+            continue;
+        }
         let settle = async |peer: &NodeId| {
-            if is_confirmed || has_stopped_serving(shared, peer).await {
-                info!(%peer, by_operator = is_confirmed, "a peer that this node vouched for no longer serves");
+            if has_stopped_serving(shared, peer).await {
+                info!(%peer, "a peer that this node vouched for no longer serves");
                 inbox.settle(peer);
             }
         };

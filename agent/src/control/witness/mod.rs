@@ -30,7 +30,7 @@ mod rotation;
 mod verdict;
 
 use rotation::{PeerState, Rotation};
-pub(crate) use verdict::record_as_empty;
+pub(crate) use verdict::{accept_old_data, record_as_empty};
 
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between rounds of calls while peers have yet to confirm that a replica is current.
@@ -78,7 +78,7 @@ async fn advance(shared: &Arc<Shared>, durable: watch::Sender<u64>) {
         (shared.marks.get().peers).retain(|node, _| view.endpoint(node).is_some());
         shared.faults.get().writing_since = Some(Instant::now());
         // This too can hang on a stalled disk.
-        verdict::accept_if_asked(shared, &view).await;
+        verdict::accept_if_asked(shared).await;
         let saved = shared.save_marks().await;
         shared.faults.get().writing_since = None;
         match &saved {

@@ -8,7 +8,7 @@ use tracing::{error, info, warn};
 
 use crate::{
     context::Shared,
-    guard::{NodeView, trust::shared_slots},
+    guard::trust::shared_slots,
     types::{simulated, slot_set::SlotSet},
 };
 
@@ -71,24 +71,45 @@ pub(super) async fn watch_store_signal(shared: &Arc<Shared>) {
     }
 }
 
-/// Lets the replicas of a restored directory take part in failovers again if [`ACCEPT_FILE`] exists.
-/// Owned slots must still fail over, which merges what the replicas hold, unless no failover can happen:
-/// w is 1, or all other replicas are declared dead.
-pub(super) async fn accept_if_asked(shared: &Arc<Shared>, view: &NodeView) {
+/// Whether the peers have yet to say if this directory is old.
+fn awaits_verdict(shared: &Shared) -> bool {
     let trust = shared.guard.trust();
-    let is_old = !trust.old.slots.is_empty();
-    if !is_old && (trust.unasked || !trust.unproven.slots.is_empty()) {
+    trust.old.slots.is_empty() && (trust.unasked || !trust.unproven.slots.is_empty())
+}
+
+/// Calls [`accept_old_data`] if [`ACCEPT_FILE`] exists.
+pub(super) async fn accept_if_asked(shared: &Arc<Shared>) {
+    if awaits_verdict(shared) {
         return;
     }
+    // A file that stayed would be backed up, and would accept a later loss that no operator has seen.
     let path = shared.config.dir.join(ACCEPT_FILE);
     let removed = simulated::blocking(move || std::fs::remove_file(path)).await;
     if !matches!(removed, Ok(Ok(()))) {
         return;
     }
-    if !is_old {
-        // A file that stayed would be backed up, and would accept a later loss that no operator has seen.
-        warn!("deleted {ACCEPT_FILE} without effect, because no replica is old or damaged");
-        return;
+    match accept_old_data(shared).await {
+        Ok(true) => {}
+        Ok(false) => {
+            warn!("deleted {ACCEPT_FILE} without effect, because no replica is old or damaged")
+        }
+        Err(error) => warn!(%error, "cannot accept the old replicas; create {ACCEPT_FILE} again"),
+    }
+}
+
+/// Lets the replicas of a restored directory take part in failovers again, and returns whether any was old.
+/// Owned slots must still fail over, which merges what the replicas hold, unless no failover can happen:
+/// w is 1, or all other replicas are declared dead.
+pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String> {
+    let (view, trust) = (&shared.guard.view(), shared.guard.trust());
+    if shared.guard.is_cache() {
+        return Ok(false);
+    }
+    if view.own.is_none() || awaits_verdict(shared) {
+        return Err("it has not compared its directory with its peers yet; retry".to_owned());
+    }
+    if trust.old.slots.is_empty() {
+        return Ok(false);
     }
     let directive = shared.directive.borrow().clone();
     let owned = shared_slots(view).filter(|slot| trust.is_old(view, *slot) && view.owns(*slot));
@@ -98,13 +119,11 @@ pub(super) async fn accept_if_asked(shared: &Arc<Shared>, view: &NodeView) {
     missing.retain(|slot| view.unheld.contains(slot));
     if !missing.is_empty() {
         let opened = shared.store.call(move |store| store.open_live(&missing));
-        if let Err(error) = opened.await {
-            warn!(%error, "cannot open the missing replicas; create {ACCEPT_FILE} again");
-            return;
-        }
+        (opened.await).map_err(|error| format!("cannot open the missing replicas: {error}"))?;
         // Adopting the view again begins their terms.
         shared.found_old.notify_one();
     }
     shared.change_old(|old| *old = SlotSet::of(view, stays));
     warn!("an operator accepted the old replicas; acknowledged writes may be lost");
+    Ok(true)
 }

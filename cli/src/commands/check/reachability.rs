@@ -7,7 +7,8 @@ use futures::{StreamExt, stream};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    conditions, current_rings, is_declared_dead, is_presumed_up, is_running, report::Check,
+    conditions, current_rings, is_declared_dead, is_presumed_up, is_running,
+    report::{Check, Status},
 };
 use crate::{
     admin::survey::PROBE_LIMIT,
@@ -113,6 +114,14 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         let message = format!("{name} reports: {problem}");
         let remedy = "follow the message, or check its log and the store or service behind it";
         check.warn("node_problem", ring, message, remedy);
+    }
+    if let Some(loss) = &node.data_loss {
+        let remedy = format!(
+            "write the data of those slots again, for example with `annulus kv import`, then run \
+             `annulus node clear-damage RING {name}`"
+        );
+        let message = format!("{name} may have lost acknowledged writes: {loss}");
+        check.add(Status::Critical, "data_loss", ring, message, remedy);
     }
     if is_presumed_up(node) {
         let message = format!(

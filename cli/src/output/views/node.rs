@@ -30,6 +30,8 @@ pub struct NodeView {
     pub service: Option<String>,
     /// The problem that its agent reports. Leader only.
     pub problem: Option<String>,
+    /// The part of `problem` about records that may be lost.
+    pub data_loss: Option<String>,
     /// Its state if it is a member, else "registered".
     pub state: String,
     /// Whether the node is a member, as opposed to only registered.

@@ -97,6 +97,7 @@ export interface RingNode {
   weight: number;
   endpoint: string;
   problem: string | null;
+  data_loss: string | null;
   state: string;
   member: boolean;
   down: boolean;

@@ -20,6 +20,7 @@ mod risk;
 mod servers;
 mod service;
 mod space;
+mod task;
 pub(super) mod upgrade;
 mod verify;
 

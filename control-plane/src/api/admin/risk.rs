@@ -1,7 +1,7 @@
 //! The slots that a forced removal puts at risk, and the running nodes that still hold them.
 
 use annulus_membership::{
-    Change, Command, Rejection, Request, RequestId, RingCommand, Spans, State,
+    Change, Command, Rejection, Request, RequestId, RingCommand, RingState, Spans, State,
     at_risk_from_old_replicas, condition::running_but_down,
 };
 use annulus_proto::{convert, grpc, v1};
@@ -60,8 +60,8 @@ fn assess(admin: &Admin, name: &RingName, node: &NodeId) -> Result<v1::SlotsAtRi
     })
 }
 
-/// Fails if `command` forces a removal without confirming the slots that old replicas put at risk. Only the
-/// leader's reports show those, so the state machine cannot check them.
+/// Fails if `command` gives up a directory without confirming the slots that old replicas put at risk. Only
+/// the leader's reports show those, so the state machine cannot check them.
 pub(super) async fn check(
     admin: &Admin,
     call: &Call,
@@ -70,6 +70,9 @@ pub(super) async fn check(
     command: &RingCommand,
 ) -> Result<(), ApiError> {
     let may_remove = match command {
+        RingCommand::Rebuild { node, .. } => {
+            return check_rebuild(admin, call, request_id, name, command, node).await;
+        }
         RingCommand::Change { change, .. } => change.forced_removal().is_some(),
         RingCommand::StorePlan { changes, .. } => {
             changes.iter().any(|one| one.forced_removal().is_some())
@@ -107,6 +110,37 @@ pub(super) async fn check(
         }
     }
     Ok(())
+}
+
+/// Fails if old replicas leave the directory of `node` as the only one that may hold some writes.
+async fn check_rebuild(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    name: &RingName,
+    command: &RingCommand,
+    node: &NodeId,
+) -> Result<(), ApiError> {
+    let context = &admin.context;
+    call.linearize(context).await?;
+    let is_open = context.read_state(|state| {
+        let has_begun = |ring: &RingState| ring.registered(node).is_some_and(|one| one.rebuilding);
+        needs_only_confirmation(state, request_id, name, command)
+            && !state.rings.get(name).is_some_and(has_begun)
+    });
+    if !is_open {
+        return Ok(());
+    }
+    let slots = match lost_slots(admin, call, name, node).await {
+        // For a node that is not marked down yet, the check of its handshake has to do.
+        Err(ApiError::Rejected(_)) => 0,
+        lost => lost?.slots().count(),
+    };
+    let node = node.clone();
+    match slots {
+        0 => Ok(()),
+        slots => Err(Rejection::CannotRebuild { node, slots }.into()),
+    }
 }
 
 fn changes_of(state: &State, name: &RingName, command: &RingCommand) -> Vec<Change> {

@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Admin, access, audit, backup, balance, change, cluster, explain, node, plan, recovery,
-    repartition, ring, risk, servers, upgrade, verify,
+    repartition, ring, risk, servers, task, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 
@@ -117,6 +117,7 @@ service! {
         adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
         replace_node(ReplaceNodeRequest) -> MutationResponse = node::replace;
+        run_node_task(NodeTaskRequest) -> NodeTaskResponse = task::run;
         make_plan(MakePlanRequest) -> MutationResponse = plan::make;
         commit_plan(PlanRequest) -> MutationResponse = plan::commit;
         revoke_identity(IdentityRequest) -> MutationResponse = access::revoke;

@@ -74,7 +74,7 @@ pub(super) async fn run_stream(
         let end = End::refused(error, true);
         return remember(context, &hello.ring, &hello.node_id, end);
     }
-    let claimed = hello.lineage.take();
+    let (claimed, runs_tasks) = (hello.lineage.take(), hello.runs_tasks);
     let tls = hello.tls.take();
     let load = hello.load.take().map(crate::api::load::sanitized);
     let problem = hello.problem.take().map(reports::problem);
@@ -109,7 +109,7 @@ pub(super) async fn run_stream(
             if context.node.shared().level() != level {
                 return End::Leader;
             }
-            stream.set_build(build);
+            stream.set_build(build, runs_tasks);
             if let Some(load) = load {
                 stream.set_load(load);
             }
@@ -142,6 +142,7 @@ pub(super) async fn run_stream(
                 directive_pending: true,
                 last_directive: None,
                 ack_pending: None,
+                unsent_tasks: Vec::new(),
                 acked: 0,
                 term,
                 level,

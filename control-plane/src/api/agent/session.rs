@@ -49,6 +49,8 @@ pub(super) struct Session {
     /// The last directive sent.
     pub(super) last_directive: Option<v1::Directive>,
     pub(super) ack_pending: Option<u64>,
+    /// Sent with the next ack.
+    pub(super) unsent_tasks: Vec<v1::TaskOrder>,
     /// The sequence number of the last acknowledged heartbeat.
     pub(super) acked: u64,
     /// The Raft term in which this stream was opened.
@@ -163,6 +165,7 @@ impl Session {
                 seq,
                 confirmed_seq,
                 probes: probes.into_iter().map(reports::probe).collect(),
+                tasks: std::mem::take(&mut self.unsent_tasks),
             }));
         }
         if !self.view_pending {
@@ -225,6 +228,7 @@ impl Session {
         let is_current = match message.message {
             Some(from_agent::Message::Renew(renew)) => {
                 self.ack_pending = Some(renew.seq);
+                (self.unsent_tasks).extend(self.stream.exchange_tasks(renew.task_results));
                 // Readiness can change with time alone, which wakes no stream.
                 let restart = self.last_directive.as_ref().and_then(|last| last.restart);
                 self.directive_pending |= restart.is_some_and(|restart| !restart.ready);

@@ -328,8 +328,8 @@ fn outage(
             write!(f, "{REMOVE_THE_LOST}, ")?;
         }
         f.write_str(
-            "then create the file `accept-old-data` in the agent directory of each old replica \
-             (DATA_DIR/agent for kv); writes that no replica holds are lost",
+            "then run `annulus node accept-old-data RING NODE` for each old replica; writes that no \
+             replica holds are lost",
         )?;
     }
     Ok(())

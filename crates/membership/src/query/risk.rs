@@ -38,7 +38,9 @@ pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Mem
         let is_old = |handle: &Handle| {
             (old.iter()).any(|(other, slots)| other == handle && slots.contains(slot))
         };
-        let is_current = |handle: &Handle| ring.is_intact(*handle) && !is_old(handle);
+        // A member in maintenance can be rebuilt without being marked down.
+        let is_current =
+            |handle: &Handle| *handle != dead.handle && ring.is_intact(*handle) && !is_old(handle);
         list.contains(&dead.handle)
             && list.iter().any(is_old)
             // An owner stores every write before it replicates it.
@@ -46,6 +48,27 @@ pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Mem
             && list.iter().filter(|one| is_current(one)).count() < removal::quorum(ring, w, *slot)
     };
     ring.slots.slots().filter(is_at_risk).collect()
+}
+
+/// Checks that the directory of `node` can be given up although other replicas report old data. The leader
+/// checks this before it proposes a rebuild, and again before it registers the empty directory.
+///
+/// # Errors
+/// [`Rejection::CannotRebuild`].
+pub fn check_rebuild_sources(
+    ring: &RingState,
+    reports: &Reports,
+    node: &NodeId,
+) -> Result<(), Rejection> {
+    let member = ring.members.get(node);
+    let at_risk = member.map(|member| at_risk_from_old_replicas(ring, reports, member));
+    match at_risk.map_or(0, |slots| slots.len()) {
+        0 => Ok(()),
+        slots => Err(Rejection::CannotRebuild {
+            node: node.clone(),
+            slots,
+        }),
+    }
 }
 
 /// Checks that aborting `change` gives no replicas back to a node that is down or `unresponsive`.

@@ -24,6 +24,8 @@ pub struct Problem {
     pub severity: Severity,
     /// A description of the problem, for operators.
     pub message: String,
+    /// The part of the description about records that may be lost.
+    pub data_loss: Option<String>,
 }
 
 /// Each node's problem and the time at which it got its severity. Reconnecting resets neither.

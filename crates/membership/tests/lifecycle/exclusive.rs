@@ -600,6 +600,7 @@ fn a_recovering_node_does_not_suspend_the_removal_of_a_dead_one() {
 fn the_slots_of_a_service_without_a_lease_count_as_unavailable() {
     let mut ring = Ring::new();
     let problem = Problem {
+        data_loss: None,
         severity: Severity::Blocked,
         message: "the service has restarted".to_owned(),
     };

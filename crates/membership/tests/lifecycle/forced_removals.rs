@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Change, ForcedRemoval, MIN_AUTO_REMOVE_MS, Report, RingCommand, Spans,
-    at_risk_from_old_replicas,
+    at_risk_from_old_replicas, check_rebuild_sources,
     condition::{Code, conditions},
     slots_at_risk, waiting_for,
 };
@@ -62,6 +62,22 @@ fn slots_are_at_risk_if_a_replica_is_old_and_no_owner_can_repair_it() {
         removal < advice.find("accept-old-data").unwrap(),
         "{advice}"
     );
+}
+
+#[test]
+fn a_node_is_not_rebuilt_from_old_replicas_whether_or_not_it_is_marked_down() {
+    for is_down in [false, true] {
+        let mut world = four();
+        if is_down {
+            world.falls_silent(&id("b"));
+        }
+        let check = |world: &World| {
+            check_rebuild_sources(world.ring_state(), &world.reports, &id("b")).is_ok()
+        };
+        assert!(check(&world));
+        run(&mut world, if is_down { DOWN_MS } else { 1_000 }, a_is_old);
+        assert!(!check(&world));
+    }
 }
 
 #[test]

@@ -23,6 +23,7 @@ fn cache() -> World {
 
 fn report(world: &mut World, node: &str, severity: Option<Severity>) {
     let problem = severity.map(|severity| Problem {
+        data_loss: None,
         severity,
         message: "no RESTORE".to_owned(),
     });

@@ -14,6 +14,11 @@ const MAX_ITEMS: usize = 16;
 pub(crate) trait Describe {
     fn details(&self) -> String;
 
+    /// The action's name, if it is not the RPC's.
+    fn action(&self) -> Option<&'static str> {
+        None
+    }
+
     /// The ring that the request names; empty for a request about the whole cluster.
     fn ring(&self) -> &str {
         ""
@@ -240,6 +245,30 @@ requests! {
 impl Describe for v1::IdentityRequest {
     fn details(&self) -> String {
         fields!(self: identity)
+    }
+
+    fn request_id(&self) -> &[u8] {
+        &self.request_id
+    }
+}
+
+impl Describe for v1::NodeTaskRequest {
+    fn details(&self) -> String {
+        fields!(self: node)
+    }
+
+    fn action(&self) -> Option<&'static str> {
+        match self.task() {
+            v1::NodeTask::Unspecified => None,
+            v1::NodeTask::AcceptOldData => Some("accept_old_data"),
+            v1::NodeTask::Scrub => Some("scrub"),
+            v1::NodeTask::ClearDamage => Some("clear_damage"),
+            v1::NodeTask::ConfirmStopped => Some("confirm_stopped"),
+        }
+    }
+
+    fn ring(&self) -> &str {
+        &self.ring
     }
 
     fn request_id(&self) -> &[u8] {

@@ -51,7 +51,7 @@ fn with_action(mut call: Call, name: &str, request: &dyn Describe) -> Result<Cal
     };
     let name = match name {
         "found_ring" => "bootstrap_ring",
-        other => other,
+        other => request.action().unwrap_or(other),
     };
     call.action = Some(Action {
         actor: call.caller.to_string(),

@@ -723,9 +723,10 @@ pub enum Rejection {
     },
     /// The other replicas that are up may lack writes that only the member's lost directory held.
     #[error(
-        "cannot rebuild {node}: {slots} of its slots have too few other replicas up to hold every \
-         acknowledged write; start those replicas, wait for their rebuild or abort the running change, or see `annulus node at-risk RING {node}` and \
-         replace the node under another name"
+        "cannot rebuild {node}: {slots} of its slots have too few other replicas that are up and \
+         current, so only its directory may hold some acknowledged writes. Start {node} on that \
+         directory if you can. Otherwise start the other replicas, wait for their rebuild or abort the \
+         running change, or see `annulus node at-risk RING {node}` and replace it under another name"
     )]
     CannotRebuild {
         /// The member.

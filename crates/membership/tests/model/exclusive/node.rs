@@ -106,7 +106,11 @@ impl Node {
             stream.to_leader.push_back(Heartbeat {
                 sent_ms: self.clock.at(now_ms),
                 report: self.sidecar.report(),
-                problem: severity.map(|severity| Problem { severity, message }),
+                problem: severity.map(|severity| Problem {
+                    severity,
+                    message,
+                    data_loss: None,
+                }),
             });
         }
     }

@@ -220,7 +220,10 @@ fn follows_status_advice(world: &mut World) {
         let (_, id) = wait.split_once("roll back with `annulus node abort RING ")?;
         id.trim_end_matches('`').parse().ok().map(ChangeId)
     }));
-    if waits.iter().any(|wait| wait.contains("`accept-old-data`")) {
+    if waits
+        .iter()
+        .any(|wait| wait.contains("node accept-old-data"))
+    {
         let ring = ring.clone();
         let nodes = world.nodes.values_mut();
         for slot in nodes.flat_map(|node| node.accept_old_data(&ring)) {

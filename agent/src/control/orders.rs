@@ -1,0 +1,53 @@
+//! Runs the tasks that operators send through the leader. Each also has a marker file, for outages.
+
+use std::sync::Arc;
+
+use annulus_proto::v1::{NodeTask, NodeTaskResponse, TaskOrder, TaskResult};
+
+use super::{inbox::Inbox, outage::doubts, witness};
+use crate::context::Shared;
+
+pub(super) async fn run(shared: &Arc<Shared>, inbox: &Inbox, order: TaskOrder) -> TaskResult {
+    let (done, error) = match perform(shared, inbox, order.task()).await {
+        Ok(done) => (Some(done), String::new()),
+        Err(error) => (None, error),
+    };
+    let id = order.id;
+    TaskResult { id, done, error }
+}
+
+async fn perform(
+    shared: &Arc<Shared>,
+    inbox: &Inbox,
+    task: NodeTask,
+) -> Result<NodeTaskResponse, String> {
+    let (changed, if_changed, otherwise) = match task {
+        NodeTask::AcceptOldData => (
+            witness::accept_old_data(shared).await?,
+            "accepted its old or damaged replicas; acknowledged writes may be lost",
+            "has no old or damaged replica to accept",
+        ),
+        NodeTask::Scrub => (
+            shared.request_scrub(),
+            "begins to read back its replicas",
+            "has no digests to compare its replicas with",
+        ),
+        NodeTask::ClearDamage => (
+            shared.clear_damage(),
+            "no longer reports its repaired or lost records",
+            "reports no repaired or lost records",
+        ),
+        NodeTask::ConfirmStopped => (
+            doubts::confirm(shared, inbox),
+            "no longer waits for its removed peers",
+            "waits for no removed peer",
+        ),
+        NodeTask::Unspecified => return Err("it does not know this task; upgrade it".to_owned()),
+    };
+    if changed {
+        let saved = shared.save_marks().await;
+        saved.map_err(|error| format!("it has acted, but cannot save that yet: {error}"))?;
+    }
+    let message = if changed { if_changed } else { otherwise }.to_owned();
+    Ok(NodeTaskResponse { changed, message })
+}
