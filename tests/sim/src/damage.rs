@@ -14,9 +14,10 @@ use crate::process::NodePlan;
 
 const ON_OWNER: &str = "damaged record on an owner";
 const ON_REPLICA: &str = "damaged record on a non-owner replica";
+const UNREADABLE: &str = "replica that loses all its records";
 const FOUND: &str = "read of a damaged record";
 /// The names of this fault's variations in the coverage statistics.
-pub const KINDS: [&str; 3] = [ON_OWNER, ON_REPLICA, FOUND];
+pub const KINDS: [&str; 4] = [ON_OWNER, ON_REPLICA, UNREADABLE, FOUND];
 
 /// The time from the damage until its key is read.
 const HIDDEN_MS: Range<u64> = 0..4_000;
@@ -71,7 +72,12 @@ impl Damage {
         let (slot, key) = slots
             .into_iter()
             .find_map(|slot| Some((slot, store.damage_record(slot)?)))?;
-        let kind = if on_owner { ON_OWNER } else { ON_REPLICA };
+        let kind = match (self.random.u8(..4) == 0, on_owner) {
+            // As when the engine gives up a table that it cannot read.
+            (true, _) if store.lose_records(slot).is_some() => UNREADABLE,
+            (_, true) => ON_OWNER,
+            (_, false) => ON_REPLICA,
+        };
         let line = format!("FAULT {kind}: {key:?} in slot {slot}");
         self.unread = Some(key);
         self.due = now + Duration::from_millis(self.random.u64(HIDDEN_MS));

@@ -34,6 +34,8 @@ struct DiskState {
     /// On a disk that only pretends to sync, the older contents that remain after a power loss.
     old: Option<Vec<u8>>,
     syncs: u32,
+    /// Whether the store must take the disk as full.
+    is_full: bool,
 }
 
 /// A disk that only pretends to sync still persists its data once in this many syncs.
@@ -104,6 +106,17 @@ impl Disk {
     /// Blocks syncs until this simulated time. Returns the end time of the previous stall.
     pub fn stall_until(&self, time: Duration) -> Duration {
         std::mem::replace(&mut self.state().stalled_until, time)
+    }
+
+    /// Leaves room only for what a store writes on a full disk, or frees the space.
+    pub fn set_full(&self, is_full: bool) {
+        self.state().is_full = is_full;
+    }
+
+    /// See [`Self::set_full`].
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.state().is_full
     }
 
     /// Everything that was synced.

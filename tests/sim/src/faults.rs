@@ -34,6 +34,8 @@ pub enum Fault {
     TornCommit(String, u32),
     /// A server's disk is full, and the server restarts while it is still full.
     FullDisk(String),
+    /// A node's disk has room only for deletes and metadata.
+    FullNodeDisk(String),
     /// A server's wall clock jumps and drifts.
     Clock(String, Skew),
     /// A server is removed from the Raft voters.
@@ -50,7 +52,7 @@ pub enum Fault {
 
 impl Fault {
     /// Every result of [`Self::kind`].
-    pub const KINDS: [&str; 19] = [
+    pub const KINDS: [&str; 20] = [
         "partition",
         "one-way partition",
         "isolated",
@@ -64,6 +66,7 @@ impl Fault {
         "long outage",
         "torn commit",
         "full disk",
+        "full disk of a node",
         "clock skew",
         "removed voter",
         "vanished watcher",
@@ -89,6 +92,7 @@ impl Fault {
             Self::LongOutage(_) => "long outage",
             Self::TornCommit(..) => "torn commit",
             Self::FullDisk(_) => "full disk",
+            Self::FullNodeDisk(_) => "full disk of a node",
             Self::Clock(..) => "clock skew",
             Self::VotedOut(_) => "removed voter",
             Self::Vanished(_) => "vanished watcher",
@@ -117,6 +121,7 @@ impl Fault {
             | Self::SlowDisk(host, _)
             | Self::TornCommit(host, _)
             | Self::FullDisk(host)
+            | Self::FullNodeDisk(host)
             | Self::Clock(host, _)
             | Self::VotedOut(host)
             | Self::NoOutbound(host)
@@ -147,6 +152,7 @@ impl fmt::Display for Fault {
             | Self::Terminated(_)
             | Self::LongOutage(_)
             | Self::FullDisk(_)
+            | Self::FullNodeDisk(_)
             | Self::VotedOut(_)
             | Self::Vanished(_)
             | Self::NoOutbound(_)
@@ -348,7 +354,8 @@ impl Schedule {
             10 => Fault::Lossy(pair.0, pair.1),
             11..=12 => Fault::Killed(host),
             13..=15 => Fault::PowerCut(host),
-            16..=17 => Fault::SlowDisk(host, ms(random.u64(20..300))),
+            16 => Fault::SlowDisk(host, ms(random.u64(20..300))),
+            17 => Fault::FullNodeDisk(node?),
             18..=19 => Fault::Terminated(node?),
             _ => Fault::TornCommit(host, random.u32(1..40)),
         })

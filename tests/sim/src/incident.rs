@@ -32,7 +32,7 @@ pub enum Incident {
     OldDirectory,
     /// An owner cannot call its peers, but they can call it.
     NoOutbound,
-    /// An owner's commits hang.
+    /// An owner's commits hang, or its disk is full.
     StalledDisk,
     /// A slot's replicas are told to stop in turn, each once the previous one is ready again.
     RollingRestart,
@@ -59,6 +59,7 @@ const OLD_REPLICA: &str = "old directory on a non-owner replica";
 const SLOW_PEER: &str = "old directory with a peer that answers late";
 const STILL_CATCHING_UP: &str = "survivors that are still catching up";
 const LAST_REPLICA: &str = "last replica that restarts beside a dead one";
+const FULL_OWNER: &str = "owner with a full disk";
 const PAST_THE_BOUND: &str = "fault that outlasts the allowed outage";
 /// Peers may not detect a restored backup that was taken in the node's last 3 s, so use an older one.
 const MIN_BACKUP_AGE: Duration = Duration::from_secs(4);
@@ -114,6 +115,7 @@ impl Incident {
             SLOW_PEER,
             STILL_CATCHING_UP,
             LAST_REPLICA,
+            FULL_OWNER,
             PAST_THE_BOUND,
         ];
         ROTATION.into_iter().map(Self::kind).chain(variations)
@@ -219,6 +221,10 @@ impl Runner<'_, '_> {
             Incident::RollingRestart => replicas.iter().try_for_each(|node| self.restart(node))?,
             Incident::LostDisk => self.rebuild(&owner)?,
             Incident::NoOutbound => self.begin(Fault::NoOutbound(owner)),
+            Incident::StalledDisk if self.random.bool() => {
+                self.note(FULL_OWNER);
+                self.begin(Fault::FullNodeDisk(owner));
+            }
             Incident::StalledDisk => {
                 self.begin(Fault::StalledDisk(owner, self.monitor.bound() + TWO_ROUNDS));
             }

@@ -175,6 +175,7 @@ impl NodePlan {
             () = async {
                 loop {
                     tokio::time::sleep(STORE_POLL_INTERVAL).await;
+                    server.store().pretend_full(self.disk.is_full());
                     damage::step(&self, &server);
                     replicas::list(&self, &server);
                     reads::step(&self, &server).await;

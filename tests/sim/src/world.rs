@@ -477,6 +477,7 @@ impl World<'_> {
                 }
                 self.bounce(host);
             }
+            Fault::FullNodeDisk(host) => self.set_full(host, true),
             Fault::Clock(host, skew) => self.set_clock(host, *skew),
             Fault::VotedOut(host) => self.vote(Some(host)),
             Fault::NoOutbound(host) => net::block_outbound(self.sim.lookup(host.as_str()), true),
@@ -529,6 +530,7 @@ impl World<'_> {
                 self.start(host, random);
             }
             Fault::FullDisk(host) => self.start(host, random),
+            Fault::FullNodeDisk(host) => self.set_full(host, false),
             Fault::Clock(host, _) => self.set_clock(host, Skew::default()),
             Fault::VotedOut(_) => self.vote(None),
             Fault::SlowDisk(host, _) => self.set_sync(host, SYNC),
@@ -571,6 +573,12 @@ impl World<'_> {
         }
         if let Some(node) = self.node(host) {
             node.disk.set_sync(takes);
+        }
+    }
+
+    fn set_full(&self, host: &str, is_full: bool) {
+        if let Some(node) = self.node(host) {
+            node.disk.set_full(is_full);
         }
     }
 
