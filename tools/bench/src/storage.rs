@@ -9,6 +9,7 @@ mod growth;
 mod join;
 mod lifecycle;
 mod memory;
+mod overwrite;
 mod resume;
 mod rig;
 mod scans;
@@ -38,6 +39,7 @@ enum Part {
     Start,
     Double,
     Writes,
+    Overwrite,
     Memory,
     Join,
     Growth,
@@ -47,10 +49,11 @@ enum Part {
 }
 
 /// Each part's name and default size in MB. Quick mode uses a tenth.
-const PARTS: [(Part, &str, usize); 9] = [
+const PARTS: [(Part, &str, usize); 10] = [
     (Part::Start, "start", 2_000),
     (Part::Double, "double", 1_000),
     (Part::Writes, "writes", 1_000),
+    (Part::Overwrite, "overwrite", 1_000),
     (Part::Memory, "memory", 4_000),
     (Part::Join, "join", 1_000),
     (Part::Growth, "growth", 200),
@@ -159,6 +162,7 @@ pub fn measure(report: &mut Report, quick: bool) {
                 Part::Start => runtime.block_on(start::measure(report, &builds, mb)),
                 Part::Double => runtime.block_on(double::measure(report, &builds, mb)),
                 Part::Writes => runtime.block_on(writes::measure(report, &builds, mb)),
+                Part::Overwrite => runtime.block_on(overwrite::measure(report, &builds[0], mb)),
                 Part::Memory => runtime.block_on(memory::measure(report, &builds, mb)),
                 Part::Join => runtime.block_on(join::measure(report, &builds, mb)),
                 Part::Growth => runtime.block_on(growth::measure(report, &builds, mb)),

@@ -95,12 +95,27 @@ impl Data {
     /// Overwrites `count` random keys, each with its own request.
     pub async fn overwrite(self, client: &KvClient, count: usize) {
         let mut state = 1;
-        stream::iter(1..=count)
-            .for_each_concurrent(CONCURRENT_REQUESTS, |revision| {
-                let number = setup::next(&mut state) as usize % self.keys;
-                self.put(client, number, revision)
-            })
-            .await;
+        let numbers = (0..count).map(|_| setup::next(&mut state) as usize % self.keys);
+        self.write_each(client, numbers).await;
+    }
+
+    /// Overwrites these keys, each with its own request. Returns the longest time that one took.
+    pub async fn write_each(
+        self,
+        client: &KvClient,
+        numbers: impl Iterator<Item = usize>,
+    ) -> Duration {
+        let put = async |(number, revision)| {
+            let began = Instant::now();
+            self.put(client, number, revision).await;
+            began.elapsed()
+        };
+        let writes = stream::iter(numbers.zip(1..))
+            .map(put)
+            .buffer_unordered(CONCURRENT_REQUESTS);
+        writes
+            .fold(Duration::ZERO, |longest, took| ready(longest.max(took)))
+            .await
     }
 
     /// Reads the first `count` keys, and returns how many are missing or have a wrong value.

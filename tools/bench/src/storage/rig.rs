@@ -3,7 +3,7 @@
 use std::{
     io::{Read as _, Write as _},
     net::TcpStream,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -47,6 +47,17 @@ pub struct Rig {
 impl Rig {
     /// Bootstraps a ring with one node for each replica, and loads it.
     pub async fn load(build: &Build, slot_bits: u8, replicas: usize, data: Data) -> Self {
+        Self::load_with(build, slot_bits, replicas, data, &|_, _| {}).await
+    }
+
+    /// As [`Self::load`]. `configure` gets each node's process and data directory before it starts.
+    pub async fn load_with(
+        build: &Build,
+        slot_bits: u8,
+        replicas: usize,
+        data: Data,
+        configure: &dyn Fn(&mut Process, &Path),
+    ) -> Self {
         let binary = build.path.to_str().expect("a UTF-8 path");
         let mut cluster = Cluster::initialize(Cluster::set_up(binary, 1, Setup::default())).await;
         let (bits, rf) = (
@@ -65,7 +76,7 @@ impl Rig {
         let _ = cluster.annulus(&create).await.done();
         let members = &[SOURCE, "n2", "n3"][..replicas];
         for name in members {
-            start_node(&mut cluster, build.is_baseline, name, |_| {}).await;
+            start_node(&mut cluster, build.is_baseline, name, configure).await;
         }
         let bootstrap = [&["ring", "found", RING][..], members].concat();
         let _ = cluster.annulus(&bootstrap).await.done();
@@ -90,7 +101,7 @@ impl Rig {
 
     /// Starts [`JOINER`], which registers but does not join yet.
     pub async fn add_joiner(&mut self, configure: impl FnOnce(&mut Process)) {
-        start_node(&mut self.cluster, self.is_baseline, JOINER, |process| {
+        start_node(&mut self.cluster, self.is_baseline, JOINER, |process, _| {
             process.set_option("--metrics", &self.metrics);
             configure(process);
         })
@@ -235,7 +246,7 @@ async fn start_node(
     cluster: &mut Cluster,
     is_baseline: bool,
     name: &str,
-    configure: impl FnOnce(&mut Process),
+    configure: impl FnOnce(&mut Process, &Path),
 ) {
     let mut node = cluster.plan(&NodePlan {
         ring: RING,
@@ -250,7 +261,7 @@ async fn start_node(
     if !is_baseline {
         process.set_option("--memory", &format!("{BUDGET_MIB}MiB"));
     }
-    configure(process);
+    configure(process, &node.data_dir);
     process.start();
     cluster.nodes.insert(name.to_owned(), node);
     cluster.registered(RING, &[name]).await;
