@@ -60,6 +60,11 @@ impl Journals {
                         .unwrap_or(0)
                         .saturating_add(MAX_SEQNO_GAP);
                     if Some(seqno) <= last || seqno > highest {
+                        if valid == 0 && Some(seqno) <= last {
+                            let before = files[at - 1].display();
+                            let text = format!("its start or the end of {before} is out of order");
+                            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                        }
                         break;
                     }
                     last = Some(seqno);

@@ -120,3 +120,42 @@ impl<'a> Older<'a> {
         Ok(false)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Flushes each group of puts and deletes to a table. Returns which rows of each table are needed.
+    fn needed(tables: &[&[(&str, Option<&str>)]]) -> Vec<Vec<bool>> {
+        let dir = tempfile::tempdir().unwrap();
+        let database = fjall::Database::builder(dir.path()).open().unwrap();
+        let rows = database.keyspace("rows", super::super::options).unwrap();
+        for table in tables {
+            for (key, value) in *table {
+                match value {
+                    Some(value) => rows.insert(*key, *value).unwrap(),
+                    None => rows.remove(*key).unwrap(),
+                }
+            }
+            rows.rotate_memtable_and_wait().unwrap();
+        }
+        let gauge = Gauge::new(dir.path());
+        let census = |id| Census::take(&rows, id, &gauge).unwrap().unwrap().is_live;
+        queue(&rows).into_iter().map(census).collect()
+    }
+
+    #[test]
+    fn a_tombstone_is_needed_only_while_an_older_table_has_its_key() {
+        let found = needed(&[
+            &[("a", Some("1")), ("c", Some("1"))],
+            &[("a", None), ("b", None), ("d", Some("1"))],
+        ]);
+        assert_eq!(found, [vec![false, true], vec![true, false, true]]);
+    }
+
+    #[test]
+    fn the_row_with_the_highest_sequence_number_is_always_needed() {
+        let found = needed(&[&[("a", Some("1")), ("b", None), ("c", None)]]);
+        assert_eq!(found, [[true, false, true]]);
+    }
+}

@@ -44,3 +44,17 @@ fn snapshots_show_whole_commits_and_outlast_flushes_and_compactions() {
     let tables = crate::file_system::used_bytes(&dir.path().join("keyspaces"));
     assert!(tables < 6_000_000, "{tables} bytes");
 }
+
+#[test]
+fn an_io_error_is_damage_when_reading_but_not_when_writing() {
+    let failure = |errno: Errno| io::Error::from(errno);
+    assert!(matches!(
+        read_error(failure(Errno::IO)),
+        EngineError::Damaged(_)
+    ));
+    assert!(matches!(error(failure(Errno::IO)), EngineError::Other(_)));
+    assert!(matches!(
+        read_error(failure(Errno::MFILE)),
+        EngineError::NoDescriptors
+    ));
+}

@@ -277,6 +277,13 @@ fn check(engine: EngineKind, flips: usize) {
     let (mut flipped, mut cases): (Vec<_>, Vec<_>) = sample.cases().into_iter().partition(is_flip);
     fastrand::Rng::with_seed(1).shuffle(&mut flipped);
     cases.extend(flipped.into_iter().take(flips));
+    let counts = try_all(&sample, cases);
+    assert!(counts.contains_key("refused") && counts.contains_key("served"));
+    assert!(engine.name != FJALL.name || counts.contains_key("repaired"));
+}
+
+/// Counts the cases by what became of them, and fails on a wrong one.
+fn try_all(sample: &Sample, cases: Vec<(PathBuf, Damage)>) -> BTreeMap<&'static str, usize> {
     let (cases, outcomes) = (
         Mutex::new(cases),
         Mutex::new(BTreeMap::<_, Vec<String>>::new()),
@@ -295,12 +302,31 @@ fn check(engine: EngineKind, flips: usize) {
     std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
     let outcomes = outcomes.into_inner().unwrap();
     let counts = BTreeMap::from_iter(outcomes.iter().map(|(kind, all)| (*kind, all.len())));
-    println!("{}: {counts:?}", engine.name);
+    println!("{}: {counts:?}", sample.engine.name);
     if let Some(wrong) = outcomes.get("wrong") {
         panic!("{}", wrong[..wrong.len().min(40)].join("\n"));
     }
-    assert!(counts.contains_key("refused") && counts.contains_key("served"));
-    assert!(engine.name != FJALL.name || counts.contains_key("repaired"));
+    counts
+}
+
+#[test]
+fn a_flipped_bit_in_the_sequence_number_of_a_batch_gives_no_wrong_answer() {
+    const TRAILER: &[u8] = b"FJL\x03";
+    /// A tag and a count come first.
+    const SEQNO_OFFSET: usize = 5;
+    let (sample, mut cases) = (Sample::new(FJALL), Vec::new());
+    for name in ["fjall/0.jnl", "fjall/1.jnl"] {
+        let bytes = fs::read(sample.dir.path().join(name)).unwrap();
+        let ends = (0..bytes.len()).filter(|at| bytes[..*at].ends_with(TRAILER));
+        // The last batches are in no table.
+        for start in ends.rev().take(3).chain([0]) {
+            let flip =
+                |byte: usize, bit: u8| Damage::Flip((start + SEQNO_OFFSET + byte) as u64, 1 << bit);
+            let flips = (0..8).map(|bit| flip(0, bit)).chain([flip(7, 7)]);
+            cases.extend(flips.map(|flip| (PathBuf::from(name), flip)));
+        }
+    }
+    assert!(try_all(&sample, cases).contains_key("refused"));
 }
 
 #[test]
