@@ -1325,7 +1325,9 @@ type ConvertRequest struct {
 	// As in JoinNodeRequest. Applies only to a layout change.
 	ExpectedLayoutEpoch *uint64 `protobuf:"varint,7,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	// A new hash seed. Durable rings only. Needs feature level 2.
-	Seed          *uint64 `protobuf:"varint,8,opt,name=seed,proto3,oneof" json:"seed,omitempty"`
+	Seed *uint64 `protobuf:"varint,8,opt,name=seed,proto3,oneof" json:"seed,omitempty"`
+	// Double the slots or change the layout even if a node seems to lack the disk space for the moves.
+	IgnoreSpace   bool `protobuf:"varint,9,opt,name=ignore_space,json=ignoreSpace,proto3" json:"ignore_space,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1414,6 +1416,13 @@ func (x *ConvertRequest) GetSeed() uint64 {
 		return *x.Seed
 	}
 	return 0
+}
+
+func (x *ConvertRequest) GetIgnoreSpace() bool {
+	if x != nil {
+		return x.IgnoreSpace
+	}
+	return false
 }
 
 type PinRequest struct {
@@ -4828,7 +4837,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x01r\x18\x05 \x01(\rR\x01r\x12\x16\n" +
 	"\x06accept\x18\x06 \x01(\bR\x06accept\x127\n" +
 	"\x15expected_layout_epoch\x18\a \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01B\x18\n" +
-	"\x16_expected_layout_epoch\"\xc2\x02\n" +
+	"\x16_expected_layout_epoch\"\xe5\x02\n" +
 	"\x0eConvertRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -4838,7 +4847,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x06double\x18\x05 \x01(\bR\x06double\x12\x1b\n" +
 	"\x06tokens\x18\x06 \x01(\rH\x02R\x06tokens\x88\x01\x01\x127\n" +
 	"\x15expected_layout_epoch\x18\a \x01(\x04H\x03R\x13expectedLayoutEpoch\x88\x01\x01\x12\x17\n" +
-	"\x04seed\x18\b \x01(\x04H\x04R\x04seed\x88\x01\x01B\a\n" +
+	"\x04seed\x18\b \x01(\x04H\x04R\x04seed\x88\x01\x01\x12!\n" +
+	"\fignore_space\x18\t \x01(\bR\vignoreSpaceB\a\n" +
 	"\x05_hashB\t\n" +
 	"\a_layoutB\t\n" +
 	"\a_tokensB\x18\n" +

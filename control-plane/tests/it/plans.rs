@@ -509,3 +509,65 @@ async fn every_server_refuses_a_change_that_does_not_fit_unless_its_plan_ignores
     let again = within("retry", admin.commit_plan(request)).await;
     assert_eq!(again.unwrap().into_inner(), first.unwrap().into_inner());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_doubling_or_a_new_layout_that_does_not_fit_is_refused_unless_it_ignores_space() {
+    let cluster = Cluster::paced(40).await;
+    let mut admin = cluster.admin(cluster.follower().await);
+    let ring = v1::CreateRingRequest {
+        layout: "rendezvous".to_owned(),
+        slot_bits: 6,
+        ..create("r")
+    };
+    within("create", admin.create_ring(ring)).await.unwrap();
+    let mut agents = Vec::new();
+    for (node, zone) in [
+        ("a", "z1"),
+        ("b", "z2"),
+        ("c", "z3"),
+        (NODE_WITHOUT_SPACE, "z1"),
+    ] {
+        let zone = zone.to_owned();
+        let agent = Agent::start(
+            &cluster,
+            v1::Hello {
+                zone,
+                ..hello(node)
+            },
+        )
+        .await;
+        agent.welcomed().await;
+        within("join", admin.join_node(join(node))).await.unwrap();
+        agents.push(agent);
+    }
+    within("found", admin.found_ring(found(&[]))).await.unwrap();
+    until("the report of a disk without room", || async {
+        let request = v1::GetRingRequest {
+            ring: "r".to_owned(),
+            mode: LOCAL,
+        };
+        let mut leader = cluster.admin(cluster.leader().await);
+        let loads = leader.get_ring(request).await.ok()?.into_inner().node_load;
+        (loads.get(NODE_WITHOUT_SPACE)?.room_bytes == Some(0)).then_some(())
+    })
+    .await;
+    let convert = |double: bool, ignore_space: bool| v1::ConvertRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        layout: (!double).then(|| "tokens".to_owned()),
+        double,
+        ignore_space,
+        ..v1::ConvertRequest::default()
+    };
+    for double in [true, false] {
+        let refused = within("convert", admin.convert_ring(convert(double, false))).await;
+        let refused = refused.unwrap_err();
+        assert_eq!(cause(&refused).0, "NotEnoughSpace");
+        assert!(
+            refused.message().ends_with("with --ignore-space"),
+            "{refused}"
+        );
+    }
+    let accepted = within("convert", admin.convert_ring(convert(true, true))).await;
+    accepted.expect("the doubling begins");
+}

@@ -54,10 +54,7 @@ impl Damage {
                 random.choice(&used).map_or(Ok(()), flip)
             }
             Self::Unreadable => make_unreadable(path),
-            Self::Stray => fs::write(
-                stray(path),
-                &bytes[..bytes.len().min(1 << 20)],
-            ),
+            Self::Stray => fs::write(stray(path), &bytes[..bytes.len().min(1 << 20)]),
         };
         applied.expect("damage a file of the test");
     }

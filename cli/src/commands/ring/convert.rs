@@ -48,6 +48,10 @@ pub struct ConvertArgs {
     /// Token rings: tokens of a node of weight 100 [default: unchanged, or 256]
     #[arg(long, group = "what", value_name = "N", value_parser = token_count)]
     pub tokens: Option<u32>,
+    /// Double the slots or change the layout even if a node seems to lack the disk space; its
+    /// copies pause at its reserve
+    #[arg(long, conflicts_with_all = ["keys", "abort"])]
+    pub ignore_space: bool,
     /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -70,6 +74,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs)
         double: args.double,
         tokens: args.tokens,
         expected_layout_epoch: args.change.expect_layout,
+        ignore_space: args.ignore_space,
     };
     let mut accepted = admin.convert_ring(request).await?;
     if accepted.change_id != 0 {

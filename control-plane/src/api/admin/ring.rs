@@ -87,6 +87,9 @@ pub(super) async fn convert(
             return super::repartition::start(admin, call, request_id, name, hash, request).await;
         }
     }
+    if !request.ignore_space {
+        super::space::check(admin, call, request_id, &name, &command).await?;
+    }
     admin.propose(call, request_id, name, command).await
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use annulus_membership::{
-    Command, Request, RequestId, RingCommand,
+    Change, Command, Request, RequestId, RingCommand,
     plan::space::{Disk, Disks, Shortage},
 };
 use annulus_proto::v1;
@@ -37,6 +37,7 @@ pub(super) async fn check(
         RingCommand::Change { .. }
             | RingCommand::ChangeBySteps { .. }
             | RingCommand::CommitPlan { .. }
+            | RingCommand::Convert { double: true, .. }
     ) {
         return Ok(());
     }
@@ -82,6 +83,11 @@ fn refusal(shortages: &[Shortage], command: &RingCommand) -> ApiError {
         RingCommand::CommitPlan { plan } => {
             format!("run `annulus plan commit RING {plan} --ignore-space`")
         }
+        RingCommand::Convert { .. }
+        | RingCommand::Change {
+            change: Change::Layout { .. },
+            ..
+        } => "repeat the command with --ignore-space".to_owned(),
         _ => "save the change as a plan (see `annulus plan make --help`) and commit that with \
               --ignore-space"
             .to_owned(),

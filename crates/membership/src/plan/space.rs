@@ -9,7 +9,8 @@ use annulus_ring::{Handle, Member, MemberState, NodeId, Slot, SlotChange, Step};
 
 use super::{Holder, holders};
 use crate::{
-    Change, ChangeId, ForcedRemoval, Reports, RingCommand, RingState, chain::without, fold,
+    Change, ChangeId, ForcedRemoval, Reports, RingCommand, RingState, SLOT_BITS, chain::without,
+    fold,
 };
 
 /// What is known of one node's disk, in bytes.
@@ -104,6 +105,9 @@ impl Disks {
                 if ring.founded && !is_urgent(&ring, change) =>
             {
                 self.incoming_with(&mut ring, &sizes, change)
+            }
+            RingCommand::Convert { double: true, .. } if ring.founded => {
+                realigned_after_doubling(&mut ring, &sizes)
             }
             _ => None,
         };
@@ -223,6 +227,21 @@ fn is_urgent(ring: &RingState, change: &Change) -> bool {
     change.forced_removal().is_some_and(|(_, removal)| {
         *removal != ForcedRemoval::default() || ring.open_changes().next().is_some()
     })
+}
+
+/// What the nodes receive when the layout's table is recomputed for twice the slots. Doubles `ring`.
+fn realigned_after_doubling(ring: &mut RingState, sizes: &[u64]) -> Option<Incoming> {
+    // The `slots` layout keeps its table, and a cache starts cold.
+    if ring.config.strategy.is_slots() || ring.config.is_cache() {
+        return None;
+    }
+    // The state machine refuses to double a busy ring, or one that has the most slots.
+    if ring.transition.is_some() || !SLOT_BITS.contains(&(ring.config.slot_bits + 1)) {
+        return None;
+    }
+    ring.split();
+    let halves = Vec::from_iter(sizes.iter().flat_map(|size| [size.div_ceil(2); 2]));
+    placed(ring, &halves, &[])
 }
 
 /// Moves `ring` past its running transition. Returns what that has yet to copy, as far as the reported

@@ -79,7 +79,8 @@ impl RingState {
         self.converted = self.epoch;
     }
 
-    fn split(&mut self) {
+    /// Doubles the slots. Each half keeps its parent's replica set.
+    pub(crate) fn split(&mut self) {
         let Some(slots) = self.slots.split() else {
             return;
         };

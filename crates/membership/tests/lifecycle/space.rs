@@ -7,7 +7,7 @@ use annulus_membership::{
     plan::{PlanId, space::Disks},
     plan_command,
 };
-use annulus_ring::{FeatureLevel, NodeId, Replication, Step, Weight};
+use annulus_ring::{FeatureLevel, NodeId, Replication, Slot, Step, Strategy, Weight};
 
 use super::support::World;
 
@@ -17,7 +17,13 @@ fn id(node: &str) -> NodeId {
 
 /// 16 slots of 1,000 bytes. a and d share a zone, and hold 8 slots each.
 fn four() -> World {
-    let mut world = World::at_level(FeatureLevel::NEWEST, World::config(4, 3));
+    four_with(Strategy::Slots)
+}
+
+fn four_with(strategy: Strategy) -> World {
+    let mut config = World::config(4, 3);
+    config.strategy = strategy;
+    let mut world = World::at_level(FeatureLevel::NEWEST, config);
     for (node, zone) in [("a", "z1"), ("b", "z2"), ("c", "z3"), ("d", "z1")] {
         world.agent(node, zone, 100);
     }
@@ -92,6 +98,33 @@ fn a_drain_needs_room_above_the_reserve_unless_the_free_space_is_unknown() {
     assert!(short(&world, drain()).is_empty());
     run(&mut world, 1, free(&["a"], 17_999));
     assert_eq!(short(&world, drain()), ["a"]);
+}
+
+#[test]
+fn a_doubling_needs_room_for_the_halves_that_its_layout_reassigns() {
+    let double = RingCommand::Convert {
+        hash: None,
+        layout: None,
+        double: true,
+    };
+    let mut world = four();
+    run(&mut world, 1, free(&["a"], 10_000));
+    assert!(short_for(&world, &double).is_empty());
+
+    let mut world = four_with(Strategy::Rendezvous);
+    run(&mut world, 1, free(&["a"], 10_000));
+    let before = world.ring_state().clone();
+    let found = Disks::of(&before, &world.reports).shortages(before.clone(), &double);
+    world.ring_command(double).unwrap();
+    run(&mut world, 60, free(&[], 0));
+    let (after, a) = (world.ring_state(), before.members[&id("a")].handle);
+    let is_new = |half: &Slot| {
+        after.slots.list(*half).contains(&a) && !before.slots.list(Slot(half.0 / 2)).contains(&a)
+    };
+    let received = after.slots.slots().filter(is_new).count() as u64 * 500;
+    assert!(received > 0);
+    let found = Vec::from_iter(found.iter().map(|one| (one.node.as_str(), one.incoming)));
+    assert_eq!(found, [("a", received)]);
 }
 
 #[test]

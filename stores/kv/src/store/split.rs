@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use annulus_agent::store::{KeyHash, Record, SlotOf, StoreError};
+use annulus_agent::store::{KeyHash, Record, SlotOf, Space, StoreError};
 use annulus_ring::Slot;
+use tracing::warn;
 
 use super::{
     Store,
@@ -23,7 +24,7 @@ impl Store {
         if catalog.summary.slot_bits == u32::from(bits) {
             return Ok(());
         }
-        let (mut built, mut checked) = (BTreeMap::new(), None);
+        let (mut unordered, mut checked) = (Vec::new(), None);
         for (id, area) in catalog.areas() {
             let order = area.extent.order;
             let is_kept = matches!(area.role, Role::Live | Role::Retained(_));
@@ -32,11 +33,34 @@ impl Store {
             }
             match is_ring_order(order, bits, slot_of) {
                 true => checked = Some(order),
-                false => drop(built.insert(id, self.build_halves(id, area.slot, slot_of)?)),
+                false => unordered.push((id, area)),
             }
+        }
+        // The originals stay until the last copy is complete.
+        self.check_room(unordered.iter().map(|(_, area)| area.size.footprint).sum())?;
+        let mut built = BTreeMap::new();
+        for (id, area) in unordered {
+            built.insert(id, self.build_halves(id, area.slot, slot_of)?);
         }
         let slot_of = slot_of.clone();
         self.execute(move |batch| batch.split(bits, &slot_of, &built))
+    }
+
+    /// Fails if writing `bytes` would fill the disk.
+    fn check_room(&self, bytes: i64) -> Result<(), StoreError> {
+        let Some(space) = self.shared().space().filter(|_| bytes > 0) else {
+            return Ok(());
+        };
+        let free_bytes = space.free_bytes;
+        let needed = bytes.unsigned_abs() + space.total_bytes.map_or(0, Space::floor);
+        if needed > free_bytes {
+            warn!(
+                needed,
+                free_bytes, "doubling the slots needs more disk space"
+            );
+            return Err(StoreError::NoSpace { free_bytes });
+        }
+        Ok(())
     }
 
     /// Copies a replica's records into two hidden ones.

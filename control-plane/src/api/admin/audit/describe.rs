@@ -216,7 +216,7 @@ requests! {
         serve_when_isolated, safety_window_ms, hash_tags, exclusive, accept
     }
     FoundRingRequest in ring { accept, nodes }
-    ConvertRequest in ring { hash, seed, layout, tokens, double }
+    ConvertRequest in ring { hash, seed, layout, tokens, double, ignore_space }
     AbortRepartitionRequest in ring {}
     AdoptRingRequest in ring { absent }
     DeleteRingRequest in ring { force }

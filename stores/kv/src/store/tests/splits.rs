@@ -112,7 +112,7 @@ fn a_half_keeps_its_tail_and_its_gap() {
 }
 
 #[test]
-fn rows_in_another_order_than_the_rings_are_rewritten() {
+fn rows_in_another_order_than_the_rings_are_rewritten_once_they_fit() {
     let (_dir, store) = live();
     let ring = KeyHash {
         seed: 7,
@@ -120,9 +120,15 @@ fn rows_in_another_order_than_the_rings_are_rewritten() {
     };
     let keys = keys(900).filter(|key| Slot::of(ring.hash(key.as_bytes()), 2) == SLOT);
     let records = fill(&store, SLOT, keys, 10);
-    store
-        .split(3, Arc::new(move |key| Slot::of(ring.hash(key), 3)))
-        .unwrap();
+    let split = || store.split(3, Arc::new(move |key| Slot::of(ring.hash(key), 3)));
+    store.pretend_full(true);
+    let refused = split();
+    assert!(matches!(
+        refused,
+        Err(annulus_agent::store::StoreError::NoSpace { .. })
+    ));
+    store.pretend_full(false);
+    split().unwrap();
     for record in records {
         let half = Slot::of(ring.hash(&record.key), 3);
         assert_eq!(store.get(half, &record.key).unwrap(), Some(record));
