@@ -228,7 +228,9 @@ impl Shared {
         let mut marks = self.marks.get();
         let record = &mut marks.damage;
         (record.unrepaired.slots).retain(|slot| trust.is_old(&view, *slot));
-        let had_any = !std::mem::take(&mut record.lost).is_empty() | record.latest.take().is_some();
+        let had_any = !std::mem::take(&mut record.lost).is_empty()
+            | record.latest.take().is_some()
+            | std::mem::take(&mut record.was_used_while_old);
         record.cause = None;
         info!("an operator cleared the report of damaged records");
         had_any

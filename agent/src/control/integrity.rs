@@ -30,7 +30,14 @@ fn advice(record: &DamageRecord) -> String {
 /// The records that may be lost. `converted` is the epoch of the current slot numbering, and `target` the
 /// ring's and the node's name.
 pub(super) fn loss(record: &DamageRecord, converted: Epoch, target: &str) -> Option<String> {
-    let (first, _) = record.lost.first()?;
+    let Some((first, _)) = record.lost.first() else {
+        return record.was_used_while_old.then(|| {
+            format!(
+                "its directory was in use before a peer showed that it is an older copy, so later \
+                 writes may be lost; restore them from a backup, then run `annulus node clear-damage {target}`"
+            )
+        });
+    };
     let slots = name(&Vec::from_iter(record.lost.iter().map(|(_, slot)| *slot)));
     let numbering = match *first == converted {
         true => "",

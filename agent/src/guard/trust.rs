@@ -54,6 +54,11 @@ impl Trust {
         self.old.contains(view, slot) && has_peers(view, slot)
     }
 
+    /// Whether the replica counts as current, so that it may serve and be a source of data.
+    pub(crate) fn is_in_use(&self, view: &NodeView, slot: Slot) -> bool {
+        self.takes_part(view, slot) && !self.is_unproven(view, slot) && !self.is_old(view, slot)
+    }
+
     /// Forgets which replicas are known to be current, so that the peers are asked again.
     pub(crate) fn reset(&mut self) {
         self.round += 1;

@@ -35,6 +35,8 @@ pub(crate) struct DamageRecord {
     pub latest: Option<LatestDamage>,
     /// What the store could not read, such as a file.
     pub cause: Option<String>,
+    /// Whether replicas were in use before a peer showed that the directory is old.
+    pub was_used_while_old: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -85,12 +85,14 @@ pub(crate) async fn admit(
     }))
 }
 
-/// A member's new directory replaces its old one for good. Other replicas may have turned out to be old
-/// since the operator asked for that.
+/// A member's new directory replaces its old one for good. Other replicas may have stopped or turned
+/// out to be old since the operator asked for that.
 fn check_sources(context: &Context, ring: &RingName, node: &NodeId) -> Result<(), Rejection> {
+    let now_ms = context.clock.now_ms();
     context.read_state(|state| match state.rings.get(ring) {
-        Some(known) => (context.streams)
-            .with_reports(ring, |reports| check_rebuild_sources(known, reports, node)),
+        Some(known) => (context.streams).with_reports(ring, |reports| {
+            check_rebuild_sources(known, reports, node, now_ms)
+        }),
         None => Ok(()),
     })
 }

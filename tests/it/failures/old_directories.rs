@@ -242,6 +242,8 @@ async fn a_node_restored_from_before_a_drain_rebuilds_its_missing_replicas() {
     ring.reads("new").await;
     ring.logs("n1", REPAIRED).await;
     ring.holds_everything("n1").await;
+    let report = ring.cluster.annulus(&["check"]).await.stdout;
+    assert!(!report.contains("data_loss"), "{report}");
     ring.cluster.assert_no_panics();
 }
 
@@ -278,6 +280,32 @@ async fn slots_with_two_of_three_replicas_restored_from_backups_stop_until_an_op
     let audit = ring.cluster.annulus(&["audit"]).await.done().stdout;
     assert!(audit.contains("accept_old_data"), "{audit}");
     ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn old_directories_that_served_while_their_only_witness_was_stopped_report_a_loss() {
+    let mut ring = Ring::start().await;
+    // Neither copy then knows a later state of the other.
+    ring.node("n2").process.kill().await;
+    let first = ring.back_up("n1").await;
+    let second = ring.back_up("n2").await;
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    for name in ["n2", "n3"] {
+        ring.node(name).process.kill().await;
+    }
+    ring.restore("n1", &first).await;
+    ring.restore("n2", &second).await;
+    ring.put("newer").await;
+    ring.node("n3").process.start();
+    until(CHANGE_TIMEOUT, "check to report the loss", || async {
+        let report = ring.cluster.annulus(&["check"]).await.stdout;
+        (report.contains("data_loss") && report.contains("older copy"))
+            .then_some(())
+            .ok_or(report)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -25,7 +25,13 @@ pub(super) struct Evidence {
 /// Records that every replica may lack acknowledged writes. Returns whether that is durable.
 pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> bool {
     let view = super::membership(shared).await;
-    let is_news = shared.guard.trust().old.slots.is_empty();
+    let trust = shared.guard.trust();
+    let is_news = trust.old.slots.is_empty();
+    // Without a mark, the evidence comes from a write that its replicas rejected.
+    if is_news && evidence.mark > 0 && shared_slots(&view).any(|slot| trust.is_in_use(&view, slot))
+    {
+        shared.marks.get().damage.was_used_while_old = true;
+    }
     shared.change_old(|old| *old = SlotSet::of(&view, shared_slots(&view)));
     if shared.guard.trust().resumed.is_some() {
         // The saved view is as old as the rest of the directory.

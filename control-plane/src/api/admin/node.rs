@@ -6,7 +6,7 @@ use annulus_membership::{Blocked, Change, ForcedRemoval, Restart, RingCommand, r
 use annulus_proto::{convert, v1};
 use annulus_ring::NodeId;
 
-use super::{Admin, Decoded, change_command, unknown_ring};
+use super::{Admin, Decoded, change_command, request_id_of, unknown_ring};
 use crate::api::{
     changes, count,
     forwarding::{Call, Place, forward},
@@ -42,9 +42,16 @@ pub(super) fn drain(request: &v1::DrainNodeRequest) -> Decoded {
 pub(super) async fn replace(
     admin: &Admin,
     call: &Call,
-    request: v1::ReplaceNodeRequest,
+    mut request: v1::ReplaceNodeRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let command = replace_command(&request)?;
+    // Only the leader knows which replicas are present.
+    if matches!(command, RingCommand::Rebuild { .. })
+        && let Place::Leader(leader) = call.place(&admin.context).await?
+    {
+        request.request_id = convert::id128_bytes(request_id_of(&request.request_id)?.0);
+        return forward!(admin, call, leader.replace_node(request), Write);
+    }
     let (id, ring) = (&request.request_id, &request.ring);
     admin.change(call, id, ring, command, request.accept).await
 }

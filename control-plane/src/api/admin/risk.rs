@@ -1,11 +1,14 @@
 //! The slots that a forced removal puts at risk, and the running nodes that still hold them.
 
+use std::time::Duration;
+
 use annulus_membership::{
     Change, Command, Rejection, Request, RequestId, RingCommand, RingState, Spans, State,
-    at_risk_from_old_replicas, condition::running_but_down,
+    at_risk_from_old_replicas, check_rebuild_sources, condition::running_but_down,
 };
 use annulus_proto::{convert, grpc, v1};
 use annulus_ring::{NodeId, RingName};
+use tokio::time::{Instant, sleep};
 
 use super::{Admin, unknown_ring};
 use crate::api::{
@@ -13,6 +16,9 @@ use crate::api::{
     forwarding::{Access, Call, Place, admin_of, await_leader, forward},
     status::ApiError,
 };
+
+/// How long a rebuild waits for the other replicas to connect, as after a change of leader.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn slots_at_risk(
     admin: &Admin,
@@ -112,7 +118,7 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Fails if old replicas leave the directory of `node` as the only one that may hold some writes.
+/// Fails if the directory of `node` may be the only one that holds some writes. Runs on the leader.
 async fn check_rebuild(
     admin: &Admin,
     call: &Call,
@@ -122,24 +128,23 @@ async fn check_rebuild(
     node: &NodeId,
 ) -> Result<(), ApiError> {
     let context = &admin.context;
-    call.linearize(context).await?;
-    let is_open = context.read_state(|state| {
+    let check = |state: &State| {
         let has_begun = |ring: &RingState| ring.registered(node).is_some_and(|one| one.rebuilding);
-        needs_only_confirmation(state, request_id, name, command)
-            && !state.rings.get(name).is_some_and(has_begun)
-    });
-    if !is_open {
-        return Ok(());
-    }
-    let slots = match lost_slots(admin, call, name, node).await {
-        // For a node that is not marked down yet, the check of its handshake has to do.
-        Err(ApiError::Rejected(_)) => 0,
-        lost => lost?.slots().count(),
+        let is_open = needs_only_confirmation(state, request_id, name, command);
+        let Some(ring) = (state.rings.get(name)).filter(|ring| is_open && !has_begun(ring)) else {
+            return Ok(());
+        };
+        let now_ms = context.clock.now_ms();
+        (context.streams).with_reports(name, |reports| {
+            check_rebuild_sources(ring, reports, node, now_ms)
+        })
     };
-    let node = node.clone();
-    match slots {
-        0 => Ok(()),
-        slots => Err(Rejection::CannotRebuild { node, slots }.into()),
+    let deadline = Instant::now() + RECONNECT_TIMEOUT.min(call.work_timeout() / 2);
+    loop {
+        match context.read_state(check) {
+            Err(_) if Instant::now() < deadline => sleep(RECONNECT_TIMEOUT / 10).await,
+            checked => return Ok(checked?),
+        }
     }
 }
 

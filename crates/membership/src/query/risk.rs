@@ -1,8 +1,13 @@
 //! Risks that an operator must confirm before a command is proposed.
 
+use std::collections::BTreeSet;
+
 use annulus_ring::{Availability, Handle, Member, NodeId, Slot, Step};
 
-use crate::{ChangeId, ChangePhase, Rejection, Reports, RingState, Spans, removal, steps::current};
+use crate::{
+    ChangeId, ChangePhase, LivenessState, Rejection, Reports, RingState, Spans, removal,
+    steps::current,
+};
 
 /// What a forced removal of `node` puts at risk: the slots that may lose acknowledged writes, and
 /// the slots without a live replica. Both are empty for a cache ring. O(slots x rf).
@@ -50,8 +55,10 @@ pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Mem
     ring.slots.slots().filter(is_at_risk).collect()
 }
 
-/// Checks that the directory of `node` can be given up although other replicas report old data. The leader
-/// checks this before it proposes a rebuild, and again before it registers the empty directory.
+/// Checks that the directory of `node` can be given up: enough other replicas of each slot are present,
+/// and do not report old data. Only a present replica can show that another one is old, and the empty
+/// directory would vouch for either. The leader checks this before it proposes a rebuild, and again before
+/// it registers the empty directory. O(slots x rf).
 ///
 /// # Errors
 /// [`Rejection::CannotRebuild`].
@@ -59,10 +66,28 @@ pub fn check_rebuild_sources(
     ring: &RingState,
     reports: &Reports,
     node: &NodeId,
+    now_ms: u64,
 ) -> Result<(), Rejection> {
-    let member = ring.members.get(node);
-    let at_risk = member.map(|member| at_risk_from_old_replicas(ring, reports, member));
-    match at_risk.map_or(0, |slots| slots.len()) {
+    let Some(member) = ring.members.get(node).filter(|_| !ring.config.is_cache()) else {
+        return Ok(());
+    };
+    let is_present = |other: &&Member| {
+        let report = current(ring, reports, &other.node_id);
+        other.handle != member.handle
+            && report.is_some_and(|report| report.linked && report.has_reported())
+            && reports.liveness_of(other, now_ms) == LivenessState::Up
+    };
+    let present = ring.members.values().filter(is_present);
+    let present = BTreeSet::from_iter(present.map(|other| other.handle));
+    let w = ring.replication().w;
+    let lacks_sources = |slot: &Slot| {
+        let list = ring.slots.list(*slot);
+        let sources = list.iter().filter(|one| present.contains(one));
+        list.contains(&member.handle) && sources.count() < removal::quorum(ring, w, *slot)
+    };
+    let mut at_risk = BTreeSet::from_iter(at_risk_from_old_replicas(ring, reports, member));
+    at_risk.extend(ring.slots.slots().filter(lacks_sources));
+    match at_risk.len() {
         0 => Ok(()),
         slots => Err(Rejection::CannotRebuild {
             node: node.clone(),

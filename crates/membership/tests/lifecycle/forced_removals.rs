@@ -68,16 +68,37 @@ fn slots_are_at_risk_if_a_replica_is_old_and_no_owner_can_repair_it() {
 fn a_node_is_not_rebuilt_from_old_replicas_whether_or_not_it_is_marked_down() {
     for is_down in [false, true] {
         let mut world = four();
+        run(&mut world, 1_000, |_, _| {});
         if is_down {
             world.falls_silent(&id("b"));
         }
         let check = |world: &World| {
-            check_rebuild_sources(world.ring_state(), &world.reports, &id("b")).is_ok()
+            check_rebuild_sources(world.ring_state(), &world.reports, &id("b"), world.now_ms)
+                .is_ok()
         };
         assert!(check(&world));
         run(&mut world, if is_down { DOWN_MS } else { 1_000 }, a_is_old);
         assert!(!check(&world));
     }
+}
+
+#[test]
+fn a_node_is_not_rebuilt_while_another_replica_is_absent_although_it_is_marked_up() {
+    let check = |world: &World| {
+        check_rebuild_sources(world.ring_state(), &world.reports, &id("b"), world.now_ms).is_ok()
+    };
+    let mut world = four();
+    assert!(!check(&world), "no replica has reported");
+    run(&mut world, 1_000, |_, _| {});
+    assert!(check(&world));
+    world.reports.unlink(&id("c"));
+    assert!(!check(&world), "c has stopped");
+
+    let mut world = four();
+    run(&mut world, 1_000, |_, _| {});
+    world.silent.insert(id("c"));
+    run(&mut world, 6_000, |_, _| {});
+    assert!(!check(&world), "c hangs");
 }
 
 #[test]
