@@ -2,13 +2,14 @@
 
 use std::process::Stdio;
 
-use annulus_kv::KvClient;
+use annulus_kv::{BatchItem, KvClient, WriteOptions};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, Setup},
     network::Network,
     records::{self, Record},
-    wait::until_true,
+    wait::{until, until_true},
 };
+use bytes::Bytes;
 
 use crate::lone_node::LoneNode;
 
@@ -73,6 +74,38 @@ async fn smoke_a_node_that_its_records_have_filled_takes_deletes_which_free_spac
     let more = 10 * MB / VALUE_BYTES;
     kept.extend(records::fill(&kv, 1 << 20..(1 << 20) + more, VALUE_BYTES).await);
     records::assert_served(&kv, &kept).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_node_that_is_full_of_small_records_takes_a_delete_of_every_one() {
+    const BATCH: usize = 500;
+    let (node, kv) = on_disk(134).await;
+    let write = async |batch: usize, value: Option<Bytes>| {
+        let items = Vec::from_iter(
+            (batch * BATCH..(batch + 1) * BATCH).map(|number| BatchItem {
+                key: format!("k{number:08}").into(),
+                value: value.clone(),
+            }),
+        );
+        let written = kv.batch(&items, WriteOptions::default()).await;
+        written.iter().all(Result::is_ok)
+    };
+    let (value, mut batches) = (Some(Bytes::from(vec![0; 100])), 0);
+    while write(batches, value.clone()).await {
+        batches += 1;
+    }
+    assert!(node.process.log().contains(FULL), "{}", node.process.tail());
+    for batch in 0..batches {
+        assert!(write(batch, None).await, "batch {batch} of {batches}");
+    }
+    until(CHANGE_TIMEOUT, "puts to be taken again", || async {
+        write(0, value.clone())
+            .await
+            .then_some(())
+            .ok_or_else(|| node.process.tail())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -327,19 +327,29 @@ impl Engine for Fjall {
         let (room, status) = (now.room, now.status);
         // The last runs are for deletes.
         let is_stuck = status.is_failing && now.shape.l0_runs + 2 >= MAX_L0_RUNS;
+        // A purge can return the garbage, however full the disk is.
+        let garbage = live_bytes.map_or(u64::MAX, |live| now.shape.bytes().saturating_sub(live));
+        let reserved = room.for_records() + now.shape.room_for_tombstones().saturating_sub(garbage);
+        let needs_space = is_stuck || room.available < reserved;
+        // The store takes writes again only at twice its floor.
+        let is_full = needs_space || room.available < 2 * room.floor;
         if let Some(live_bytes) = live_bytes {
-            // The store takes writes again only at twice its floor.
-            let is_full = is_stuck || room.available < room.for_records().max(2 * room.floor);
             self.purge_if_due(&now, live_bytes, is_full);
         }
-        let upkeep = self.compactor.upkeep()?;
+        let mut upkeep = self.compactor.upkeep()?;
+        // A reopening empties the journal.
+        upkeep.wants_reopening |= is_full
+            && !self.compactor.status().is_purging
+            && self.gauge.journal_bytes() > now.unit
+            && self.may_flush();
         if upkeep.wants_reopening && now.buffered > now.unit / 4 {
             // Leaves less to flush while writes wait.
             drop(self.start_flush());
         }
         Ok(Upkeep {
-            needs_space: is_stuck || room.available < room.for_records(),
-            refuses_deletes: room.available < room.for_deletes(),
+            needs_space,
+            // The deletes so far must fit into a table, or the journal could not be emptied.
+            refuses_deletes: room.available < room.for_deletes() + now.buffered.min(now.unit),
             ..upkeep
         })
     }

@@ -18,7 +18,10 @@ use fjall::{
     },
 };
 
-use crate::{file_system::FileSystem, lock};
+use crate::{
+    file_system::{FileSystem, used_bytes},
+    lock,
+};
 
 /// A merge measures the disk whenever it has written this many bytes.
 const MEASURE_BYTES: u64 = 1 << 20;
@@ -79,6 +82,14 @@ impl Gauge {
 
     pub fn filters(self: &Arc<Self>) -> impl Factory + use<> {
         Filters(self.clone())
+    }
+
+    /// The disk space that the journals take.
+    pub fn journal_bytes(&self) -> u64 {
+        let files = self.dir.read_dir().into_iter().flatten().flatten();
+        let paths = files.map(|file| file.path());
+        let journals = paths.filter(|path| path.extension().is_some_and(|kind| kind == "jnl"));
+        journals.map(|path| used_bytes(&path)).sum()
     }
 
     pub fn room(&self) -> Room {

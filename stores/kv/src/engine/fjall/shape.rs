@@ -70,6 +70,13 @@ impl Shape {
         (spare / UNITS_PER_DISK).clamp(MIN_UNIT_BYTES, most)
     }
 
+    /// The space that records must leave for deleting them. Tombstones take space before a purge returns any,
+    /// and level 0 must be merged meanwhile.
+    pub fn room_for_tombstones(&self) -> u64 {
+        let for_merge = 3 * u64::from(L0_TABLES) * MIN_UNIT_BYTES;
+        (self.bytes() / 32).max(for_merge).min(self.bytes() / 4)
+    }
+
     pub fn table_bytes(&self, unit: u64) -> u64 {
         (self.bytes() / MAX_TABLES).max(unit)
     }
