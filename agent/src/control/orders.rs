@@ -24,7 +24,8 @@ async fn perform(
     let (changed, if_changed, otherwise) = match task {
         NodeTask::AcceptOldData => (
             witness::accept_old_data(shared).await?,
-            "accepted its old or damaged replicas; acknowledged writes may be lost",
+            "accepted its old or damaged replicas; acknowledged writes may be lost. Slots that it owns \
+             resume once they can fail over; `annulus check` names any replica that they wait for",
             "has no old or damaged replica to accept",
         ),
         NodeTask::Scrub => (

@@ -32,8 +32,8 @@ impl Display for Condition {
             }
             Detail::DiskFull { free_bytes } => write!(
                 f,
-                "{node} has a full disk ({} free): it serves reads, but stores no writes until you \
-                 free up space",
+                "{node} has a full disk ({} free): it serves reads, but stores no new data until you \
+                 free up space or delete records",
                 Size(*free_bytes)
             ),
             Detail::DiskLow { free_bytes, reserve_bytes } => write!(

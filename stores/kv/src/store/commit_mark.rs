@@ -25,7 +25,9 @@ pub(super) fn check_count(marked: u64, commits: u64, file: &Path) -> Result<()> 
         0 => Ok(()),
         lost => Err(damaged(
             file,
-            &format!("its last {lost} commits are missing"),
+            &format!(
+                "its last {lost} commits are missing or invalid (deleting the file `{FILE}` gives them up)"
+            ),
         )),
     }
 }

@@ -712,8 +712,8 @@ pub enum Rejection {
     },
     /// A member's ID was used with a new directory: its disk was wiped, or another node has the same ID.
     #[error(
-        "node {node} is already a member at {endpoint}, but this directory is new and lacks its \
-         data; restore the old directory, or if it is lost, run `annulus node rebuild RING {node}`"
+        "node {node} is already a member at {endpoint}, but this directory is new or has lost its \
+         agent's file `identity`; restore the old directory, or if it is lost, run `annulus node rebuild RING {node}`"
     )]
     EmptiedDirectory {
         /// The connecting node.
