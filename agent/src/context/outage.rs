@@ -41,6 +41,8 @@ pub(crate) struct Outage {
     pub unsaved: Notify,
     /// How often this process has vouched for a peer.
     vouch_count: AtomicU64,
+    /// How many of those vouches are durable. The lock is held while they are saved.
+    saved_vouches: tokio::sync::Mutex<u64>,
     /// The vouched-for peers because of which this node holds back a view or directive.
     pub doubted: Mutex<BTreeSet<NodeId>>,
     pub fetched: Counter,
@@ -121,6 +123,19 @@ impl Shared {
         self.outage.vouch_count.fetch_add(1, Ordering::Relaxed);
         marks.resume.vouches.insert(peer, vouch);
         true
+    }
+
+    /// Makes the vouches so far durable. Concurrent callers share a write, and one that gives up while it
+    /// waits leaves none behind.
+    pub(crate) async fn save_vouches(self: &Arc<Self>) -> Result<(), String> {
+        let needed = self.vouch_count();
+        let mut saved = self.outage.saved_vouches.lock().await;
+        if *saved < needed {
+            let covered = self.vouch_count();
+            self.save_marks().await?;
+            *saved = covered;
+        }
+        Ok(())
     }
 
     /// Rises with each vouch, and never while the node has a leader.

@@ -74,7 +74,7 @@ async fn vouch(shared: &Arc<Shared>, offer: &dyn Offer, caller: &SourceStamp, ma
     if !shared.vouch(caller.node.clone(), vouch) {
         return false;
     }
-    let saved = shared.save_marks().await;
+    let saved = shared.save_vouches().await;
     let saved = saved.inspect_err(
         |error| warn!(%error, peer = %caller.node, "cannot vouch for a restarted peer"),
     );

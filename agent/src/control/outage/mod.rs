@@ -26,8 +26,10 @@ use crate::context::{Shared, outage::Offer};
 
 mod call;
 pub(super) mod doubts;
+mod pace;
 mod resume;
 
+use pace::Calls;
 use resume::Resumer;
 
 /// How long after its start a node waits for a leader before it uses its saved view.
@@ -35,7 +37,7 @@ const SAVED_VIEW_DELAY: Duration = Duration::from_secs(1);
 /// How long a node is without a leader before it calls its peers. Most elections take less.
 const LEADERLESS_DELAY: Duration = Duration::from_millis(500);
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval and number of the rounds that follow a new view while statements are missing.
+/// The interval and number of the rounds that follow a new view while a few statements are missing.
 const QUICK_ROUNDS: (Duration, u32) = (Duration::from_millis(200), 15);
 const RANDOM_PEERS_PER_ROUND: usize = 2;
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -65,7 +67,7 @@ struct Gossip<'a> {
     shared: &'a Arc<Shared>,
     inbox: &'a Inbox,
     resumer: Resumer<'a>,
-    calling: BTreeSet<NodeId>,
+    calling: Calls,
     /// The view that each peer last sent and this node could not use.
     declined: BTreeMap<NodeId, EpochRef>,
     has_tried_saved: bool,
@@ -77,7 +79,7 @@ impl<'a> Gossip<'a> {
             shared,
             inbox,
             resumer: Resumer::new(shared, inbox),
-            calling: BTreeSet::new(),
+            calling: Calls::default(),
             declined: BTreeMap::new(),
             has_tried_saved: false,
         }
@@ -95,7 +97,7 @@ impl<'a> Gossip<'a> {
                 () = connected => {}
                 () = self.without_leader() => {}
             }
-            self.calling.clear();
+            self.calling = Calls::default();
             self.shared.outage.waiting.set(0);
         }
     }
@@ -119,7 +121,7 @@ impl<'a> Gossip<'a> {
                     }
                 }
                 Some((peer, answer)) = calls.next() => {
-                    self.calling.remove(&peer);
+                    self.calling.end(&peer);
                     let ahead = self.take_answer(&peer, answer).filter(|_| fetches.is_empty());
                     if let Some((endpoint, stated)) = ahead {
                         fetches.push(async move {
@@ -135,7 +137,7 @@ impl<'a> Gossip<'a> {
                 Ok(()) = changes.changed() => self.resumer.invalidate(),
                 () = sleep_until(next_round) => {
                     if let Some(offer) = shared.offer() {
-                        peers = self.resumer.missing(&*offer);
+                        peers = self.calling.begin_round(self.resumer.missing(&*offer));
                         quick_rounds = if peers.is_empty() { 0 } else { quick_rounds.saturating_sub(1) };
                         peers.extend(self.random_peers(&*offer));
                     }
@@ -148,12 +150,14 @@ impl<'a> Gossip<'a> {
             };
             self.resumer.review(&*offer);
             let resuming = self.resumer.is_waiting();
+            let now = Instant::now();
+            peers.extend(self.calling.next_queued(now));
             for peer in peers {
                 let member = offer.lookup().snapshot().member(&peer);
                 let Some(endpoint) = member.map(|member| member.endpoint.clone()) else {
                     continue;
                 };
-                if self.calling.insert(peer.clone()) {
+                if self.calling.begin(&peer, now) {
                     let id = offer.id();
                     calls.push(async move {
                         let answer = call::ask(shared, id, &peer, &endpoint, resuming).await;
@@ -188,7 +192,7 @@ impl<'a> Gossip<'a> {
         let members = offer.lookup().snapshot().members.iter();
         let peers = members.map(|member| &member.node_id);
         let peers = peers
-            .filter(|peer| **peer != self.shared.config.node_id && !self.calling.contains(*peer));
+            .filter(|peer| **peer != self.shared.config.node_id && !self.calling.is_running(peer));
         fastrand::choose_multiple(peers.cloned(), RANDOM_PEERS_PER_ROUND)
     }
 

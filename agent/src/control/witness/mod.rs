@@ -143,9 +143,10 @@ impl<'a> Round<'a> {
                         (peer, answer)
                     });
                 }
-                let proving = self.prove(&view);
+                // Quick retries to many peers would slow down the very processes that are still starting.
+                let is_quick = self.prove(&view) && !rotation::is_large(self.unresponsive.len());
                 next = Instant::now()
-                    + if proving {
+                    + if is_quick {
                         PROOF_INTERVAL
                     } else {
                         MARK_INTERVAL
