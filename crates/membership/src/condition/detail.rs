@@ -3,7 +3,11 @@
 use annulus_ring::{NodeId, Slot};
 
 use super::Code;
-use crate::{BatchId, ChangeId, OutageCause, plan::space::Shortage, steps::Missing};
+use crate::{
+    health::space::Shortage,
+    model::{BatchId, ChangeId},
+    reconcile::{serving::OutageCause, steps::Missing},
+};
 
 #[derive(Clone, Debug)]
 pub(super) enum Detail {

@@ -15,7 +15,11 @@ use annulus_ring::{Handle, NodeId, Slot, Step};
 
 pub use self::code::Code;
 use self::detail::{Detail, Heartbeat};
-use crate::{LivenessState, Reports, RingState, Spans, State, steps::current};
+use crate::{
+    health::LivenessState,
+    model::{RingState, Spans, State},
+    reports::{Reports, current},
+};
 
 /// One fact about a ring that an operator may need to act on or wait for.
 #[derive(Clone, Debug)]

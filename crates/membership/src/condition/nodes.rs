@@ -3,7 +3,12 @@
 use annulus_ring::NodeId;
 
 use super::{Condition, Detail, Observed, Since};
-use crate::{LivenessState, OutageCause, outages, removal, steps::current};
+use crate::{
+    health::LivenessState,
+    reconcile::serving::{OutageCause, outages},
+    reports::current,
+    rules::removal,
+};
 
 impl Observed<'_> {
     /// A member's forced removal, rebuild and refused handshake. None needs a report from the node.

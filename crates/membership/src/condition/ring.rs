@@ -3,7 +3,11 @@
 use annulus_ring::Slot;
 
 use super::{Condition, Detail, Observed, Since};
-use crate::{State, chain, conversion, removal, repartition, steps::auto_remove, window};
+use crate::{
+    model::State,
+    reconcile::{conversion, repartition, steps::auto_remove, window},
+    rules::{chain, removal},
+};
 
 /// How many running batches a status names.
 const LISTED_BATCHES: usize = 3;

@@ -6,7 +6,10 @@ use annulus_ring::NodeId;
 
 use super::{Condition, Detail, Heartbeat, detail::HandoverDelay};
 use crate::{
-    CONVERSION_BUDGET_MS, ChangeId, OutageCause, evidence::Proof, plan::space::Size, steps::Missing,
+    health::space::Size,
+    model::{CONVERSION_BUDGET_MS, ChangeId},
+    reconcile::{serving::OutageCause, steps::Missing},
+    rules::evidence::Proof,
 };
 
 const REMOVE_THE_LOST: &str =

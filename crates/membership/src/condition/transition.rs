@@ -6,12 +6,19 @@ use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
 
 use super::{Code, Condition, Detail, Observed, detail::HandoverDelay};
 use crate::{
-    LivenessState, NodeReport, State, TransitionState,
-    cache::warm_up_left_ms,
-    decide::{leaving_owners, required_handovers, soak_left_ms},
-    evidence::Proof,
-    joint_blocker, single,
-    steps::{Gap, Missing, current, gather, unverified_joiners},
+    health::LivenessState,
+    model::{State, TransitionState},
+    reconcile::{
+        serving::joint_blocker,
+        single,
+        steps::{Gap, Missing, gather, unverified_joiners},
+    },
+    reports::{NodeReport, current},
+    rules::{
+        cache::warm_up_left_ms,
+        evidence::Proof,
+        transition::{leaving_owners, required_handovers, soak_left_ms},
+    },
 };
 
 impl Observed<'_> {

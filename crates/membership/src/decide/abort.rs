@@ -4,7 +4,10 @@
 use annulus_ring::{Step, TransitionId};
 
 use super::Decision;
-use crate::{Change, ChangeId, ChangePhase, Event, Rejection, RingState, chain};
+use crate::{
+    model::{Change, ChangeId, ChangePhase, Event, Rejection, RingState},
+    rules::chain,
+};
 
 pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejection> {
     let record = ring

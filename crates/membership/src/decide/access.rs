@@ -1,7 +1,7 @@
 //! Revoking and restoring identities.
 
 use super::Decision;
-use crate::{
+use crate::model::{
     Event, Rejection, State,
     access::{MAX_REVOKED, Revocation},
 };

@@ -8,10 +8,14 @@ use annulus_ring::{Epoch, List, MemberState, RingName, SlotChange};
 
 use super::{Decision, start};
 use crate::{
-    Event, PendingSettings, Rejection, RingState, TargetFault,
-    balance::{Mode, Moves, ROUND_MS, Settings},
-    balancing::{self, Unsupported},
-    plan::nothing_pending,
+    model::{
+        Event, PendingSettings, Rejection, RingState, TargetFault,
+        balance::{Mode, Moves, ROUND_MS, Settings},
+    },
+    rules::{
+        balancing::{self, Unsupported},
+        planning::nothing_pending,
+    },
 };
 
 pub(super) fn configure(

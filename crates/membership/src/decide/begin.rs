@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Epoch, Handle, RingName, SlotChange};
 
-use super::{Decision, start, target::SetConstraints};
-use crate::{Event, EvidenceFault, NodeEvidence, Rejection, RingState, removal};
+use super::{Decision, start};
+use crate::{
+    model::{Event, EvidenceFault, NodeEvidence, Rejection, RingState},
+    rules::{removal, target::SetConstraints},
+};
 
 pub(super) fn decide(
     name: &RingName,

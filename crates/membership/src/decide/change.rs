@@ -4,8 +4,11 @@ use annulus_ring::{Epoch, NodeId, Weight};
 
 use super::Decision;
 use crate::{
-    Change, ChangeId, Event, MAX_CHANGE_STEPS, MAX_QUEUE, Rejection, RingState, fold,
-    removal::{check_given_up_slots, check_removal, drained},
+    model::{Change, ChangeId, Event, MAX_CHANGE_STEPS, MAX_QUEUE, Rejection, RingState},
+    rules::{
+        fold,
+        removal::{check_given_up_slots, check_removal, drained},
+    },
 };
 
 pub(crate) fn decide(

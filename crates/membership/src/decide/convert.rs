@@ -4,8 +4,11 @@ use annulus_ring::{Epoch, HashName, RingName, Strategy};
 
 use super::{Decision, suspension};
 use crate::{
-    Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingConfig, RingState,
-    SLOT_BITS, conversion, strategy,
+    model::{
+        CONVERSION_BUDGET_MS, Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection,
+        RingConfig, RingState, SLOT_BITS,
+    },
+    rules::{conversion, strategy},
 };
 
 /// The only layout that a `Convert` command may name.
@@ -74,7 +77,7 @@ pub(super) fn begin(
     let mut notes = vec![format!(
         "every member briefly stops serving; the conversion is canceled if a member has not \
          stopped within {} s",
-        conversion::CONVERSION_BUDGET_MS / 1000
+        CONVERSION_BUDGET_MS / 1000
     )];
     if ring.config.is_cache() {
         notes.push("the cache starts cold".to_owned());

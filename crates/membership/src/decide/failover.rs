@@ -8,8 +8,11 @@ use super::{
     hand_over::{committed, in_order, next_batch},
 };
 use crate::{
-    BatchFault, Event, ForcedRemoval, HandoverBatch, MAX_FAILOVER, NodeEvidence, Rejection,
-    RingState, removal,
+    model::{
+        BatchFault, Event, ForcedRemoval, HandoverBatch, MAX_FAILOVER, NodeEvidence, Rejection,
+        RingState,
+    },
+    rules::removal,
 };
 
 /// How many of a slot's replicas must seal and supply their tails; normally [`removal::quorum`]. If the

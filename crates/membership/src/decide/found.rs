@@ -6,9 +6,10 @@ use annulus_ring::{
     Candidate, MemberState, NodeId, RingName, SlotChange, Strategy, Zone, place::Rules,
 };
 
-use super::{Decision, target};
+use super::Decision;
 use crate::{
-    Change, ChangePhase, ChangeRecord, Event, Founder, Rejection, RingState, fold, strategy,
+    model::{Change, ChangePhase, ChangeRecord, Event, Founder, Rejection, RingState},
+    rules::{fold, strategy, target},
 };
 
 pub(super) fn decide(

@@ -7,8 +7,11 @@ use annulus_ring::{Handle, Incarnation, List, NodeId, Position, RangeSets, Slot,
 
 use super::{Decision, failover};
 use crate::{
-    BatchFault, BatchId, Event, HandOver, HandoverBatch, MAX_BATCHES, MAX_HANDOVER_SLOTS,
-    MAX_SEALED, Rejection, RingState, State, rules::levels::Rules,
+    model::{
+        BatchFault, BatchId, Event, HandOver, HandoverBatch, MAX_BATCHES, MAX_HANDOVER_SLOTS,
+        MAX_SEALED, Rejection, RingState, State,
+    },
+    rules::levels::Rules,
 };
 
 /// Starts or ends a single batch, which may start only while no other is running.

@@ -3,7 +3,7 @@
 use annulus_ring::{NodeId, RingName};
 
 use super::Decision;
-use crate::{Event, Rejection, RingState};
+use crate::model::{Event, Rejection, RingState};
 
 /// The longest soak or grace: 100 years, which keeps deadlines far from overflow.
 const MAX_TIME_MS: u64 = 100 * 365 * 24 * 60 * 60 * 1000;

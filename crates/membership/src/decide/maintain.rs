@@ -3,7 +3,10 @@
 use annulus_ring::NodeId;
 
 use super::Decision;
-use crate::{Event, MAX_MAINTENANCE_MS, MAX_RESTART_MS, Rejection, RingState, restart};
+use crate::{
+    model::{Event, MAX_MAINTENANCE_MS, MAX_RESTART_MS, Rejection, RingState},
+    rules::restart,
+};
 
 pub(super) fn decide(
     ring: &RingState,

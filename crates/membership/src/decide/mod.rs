@@ -10,6 +10,7 @@ mod balance;
 mod begin;
 mod change;
 mod convert;
+mod expiry;
 mod failover;
 mod found;
 mod hand_over;
@@ -18,49 +19,29 @@ mod maintain;
 mod permit;
 mod plan;
 mod rebuild;
+pub(crate) mod recovery;
 mod register;
 mod repartition;
 mod replan;
 mod start;
 mod suspension;
-mod target;
 
-pub(crate) use advance::{leaving_owners, required_handovers, soak_left_ms};
 pub(crate) use change::decide as change;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
-pub(crate) use hand_over::{
-    abort_all as abort_batches, may_succeed_while_moving, passes as hand_over_passes, reordered,
-};
+pub(crate) use hand_over::{may_succeed_while_moving, passes as hand_over_passes, reordered};
 pub(crate) use permit::PossibleSpread;
 pub(crate) use start::check_target;
-pub(crate) use suspension::checked_reason;
-pub(crate) use target::SetConstraints;
 
-use annulus_ring::{Checksum, Epoch, RingName};
+use annulus_ring::{Checksum, FeatureLevel, RingName};
 
 use crate::{
-    Applied, Command, Effect, Entry, Event, MAX_RINGS, MAX_TICK_MS, Outcome, Rejection, Request,
-    RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, exclusive, recovery, window,
+    model::{
+        Command, Decision, Effect, Entry, Event, MAX_RINGS, MAX_TICK_MS, Outcome, Rejection,
+        Request, RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State,
+    },
+    rules::{exclusive, window},
 };
-
-/// The events of an accepted command, and notes for its caller.
-#[derive(Debug, Default)]
-pub(crate) struct Decision {
-    /// The events to apply, in order.
-    pub events: Vec<Event>,
-    /// Sentences for the operator.
-    pub notes: Vec<String>,
-}
-
-impl From<Vec<Event>> for Decision {
-    fn from(events: Vec<Event>) -> Self {
-        Self {
-            events,
-            notes: Vec::new(),
-        }
-    }
-}
 
 impl State {
     /// The empty state of an uninitialized cluster.
@@ -172,6 +153,12 @@ impl State {
         }
     }
 
+    /// A level at or below the current one changes nothing, so the command can be repeated.
+    fn raise_level(&self, level: FeatureLevel) -> Decision {
+        let raised = (level > self.feature_level).then_some(Event::LevelRaised { level });
+        Vec::from_iter(raised).into()
+    }
+
     fn create(
         &self,
         name: &RingName,
@@ -190,8 +177,8 @@ impl State {
             });
         }
         exclusive::check(config)?;
-        crate::cache::check(config)?;
-        crate::strategy::check(config, std::iter::empty())?;
+        crate::rules::cache::check(config)?;
+        crate::rules::strategy::check(config, std::iter::empty())?;
         window::check(config)?;
         config.liveness.checked()?;
         // Weak quorums are acceptable for a cache: the cost is a miss, or a stale entry until it expires.
@@ -324,13 +311,13 @@ fn decide_ring(
         RingCommand::DiscardRetained { node } => permit::discard(ring, node.as_ref()),
         RingCommand::Permit { copies, evidence } => permit::permit(ring, now_ms, copies, evidence),
         RingCommand::Released { copies } => permit::released(ring, copies),
-        RingCommand::WindowRanOut { change } => window::ran_out(ring, *change),
+        RingCommand::WindowRanOut { change } => expiry::ran_out(ring, *change),
         RingCommand::BeginEmpty {
             base_layout_epoch,
             lists,
             evidence,
         } => begin::decide(name, ring, *base_layout_epoch, lists, evidence),
-        RingCommand::Reassign { change, lists } => exclusive::reassign(ring, *change, lists),
+        RingCommand::Reassign { change, lists } => expiry::reassign(ring, *change, lists),
         RingCommand::StorePlan {
             changes,
             base_layout_epoch,
@@ -408,31 +395,4 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::WindowRanOut { .. }
         | RingCommand::DropPlan { .. } => false,
     }
-}
-
-/// Builds the caller's response from the decision's events.
-pub(crate) fn applied(decision: &Decision, epoch: Epoch) -> Applied {
-    let mut applied = Applied {
-        epoch,
-        notes: decision.notes.clone(),
-        ..Applied::default()
-    };
-    for event in &decision.events {
-        match event {
-            Event::ChangeAccepted { id, .. } => applied.change = Some(*id),
-            Event::PlanStored { id, .. } => applied.plan = Some(*id),
-            Event::PlanCommitted { id, changes } => {
-                applied.plan = Some(*id);
-                // The first change represents them all, because they run and end together.
-                applied.change = changes.first().copied();
-                applied.changes.clone_from(changes);
-            }
-            Event::BatchStarted { batch } => applied.batch = Some(batch.id),
-            Event::Registered { registered, .. } => {
-                applied.incarnation = Some(registered.incarnation);
-            }
-            _ => {}
-        }
-    }
-    applied
 }

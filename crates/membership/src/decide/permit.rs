@@ -7,8 +7,8 @@ use annulus_ring::{NodeId, Slot, Zone};
 
 use super::Decision;
 use crate::{
-    CopySet, Event, PermitFault, Rejection, RetainedCopies, RingState, SlotEvidence,
-    removal::drained,
+    model::{CopySet, Event, PermitFault, Rejection, RetainedCopies, RingState, SlotEvidence},
+    rules::removal::drained,
 };
 
 /// The ring's record of these retained replicas.

@@ -4,8 +4,8 @@ use annulus_ring::{Epoch, RingName, SlotChange};
 
 use super::{Decision, start};
 use crate::{
-    Change, ChangeId, Event, Plan, PlanId, Rejection, RingState,
-    plan::{holders, nothing_pending, plannable, whole},
+    model::{Change, ChangeId, Event, Plan, PlanId, Rejection, RingState},
+    rules::planning::{holders, nothing_pending, plannable, whole},
 };
 
 pub(super) fn store(

@@ -3,8 +3,11 @@
 
 use annulus_ring::{Incarnation, NodeId};
 
-use super::{Decision, checked_reason};
-use crate::{Event, Registered, Registration, Rejection, RingState, removal::check_rebuild};
+use super::Decision;
+use crate::{
+    model::{Event, Registered, Registration, Rejection, RingState},
+    rules::{preflight::checked_reason, removal::check_rebuild},
+};
 
 pub(super) fn allow(
     ring: &RingState,

@@ -3,7 +3,7 @@
 use annulus_ring::{Endpoint, Incarnation, NodeId};
 
 use super::Decision;
-use crate::{Event, Registered, Registration, Rejection, RingState};
+use crate::model::{Event, Registered, Registration, Rejection, RingState};
 
 pub(super) fn register(
     ring: &RingState,

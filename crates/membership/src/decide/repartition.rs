@@ -3,7 +3,10 @@
 use annulus_ring::{HashName, NodeId, RingName, SessionId};
 
 use super::{Decision, convert::at_rest, suspension};
-use crate::{Coordinates, Event, Rejection, Repartition, RingCommand, RingState, conversion};
+use crate::{
+    model::{Coordinates, Event, Rejection, Repartition, RingCommand, RingState},
+    rules::conversion,
+};
 
 pub(super) fn begin(
     name: &RingName,
@@ -18,7 +21,7 @@ pub(super) fn begin(
         return Err(Rejection::SameCoordinates);
     }
     if config.is_cache() {
-        let setting = crate::rejection::REPARTITION.to_owned();
+        let setting = crate::model::rejection::REPARTITION.to_owned();
         return Err(Rejection::NotDurable { setting });
     }
     if !ring.founded {

@@ -3,7 +3,10 @@
 use annulus_ring::{NodeId, Step, TransitionId};
 
 use super::Decision;
-use crate::{ChangeId, Event, Rejection, RingState, removal};
+use crate::{
+    model::{ChangeId, Event, Rejection, RingState},
+    rules::removal,
+};
 
 pub(super) fn decide(
     ring: &RingState,

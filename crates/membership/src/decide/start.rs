@@ -2,10 +2,14 @@
 
 use annulus_ring::{Epoch, RingName, SlotChange};
 
-use super::{Decision, target};
+use super::Decision;
 use crate::{
-    ChangeId, Event, Rejection, RingState, chain,
-    fold::{self, Fold},
+    model::{ChangeId, Event, Rejection, RingState},
+    rules::{
+        chain,
+        fold::{self, Fold},
+        target,
+    },
 };
 
 pub(super) fn decide(

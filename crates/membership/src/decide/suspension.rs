@@ -5,7 +5,10 @@ use std::iter;
 use annulus_ring::{Availability, Incarnation, NodeId};
 
 use super::Decision;
-use crate::{Event, MAX_REASON, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Rejection, RingState};
+use crate::{
+    model::{Event, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Rejection, RingState},
+    rules::preflight::checked_reason,
+};
 
 /// Rejects a command that moves data or ownership while the ring is paused.
 pub(super) fn moves(ring: &RingState) -> Result<(), Rejection> {
@@ -61,15 +64,6 @@ pub(super) fn auto_remove(ring: &RingState, after_ms: Option<u64>) -> Result<Dec
 
 fn checked(reason: Option<&String>) -> Result<(), Rejection> {
     reason.map_or(Ok(()), |text| checked_reason(text))
-}
-
-/// Rejects a reason that is blank, too long or not printable.
-pub(crate) fn checked_reason(text: &str) -> Result<(), Rejection> {
-    let garbled = text.chars().any(char::is_control);
-    if text.trim().is_empty() || text.len() > MAX_REASON || garbled {
-        return Err(Rejection::BadReason { limit: MAX_REASON });
-    }
-    Ok(())
 }
 
 pub(super) fn availability(

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::OnceLock};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::queue::Queue;
-use crate::{Outcome, RequestId};
+use crate::model::{Outcome, RequestId};
 
 /// The ring time at which a request was applied, its ID and its outcome.
 pub(crate) type Answer = (u64, RequestId, Outcome);
@@ -116,7 +116,7 @@ mod tests {
     use annulus_ring::Epoch;
 
     use super::*;
-    use crate::{ANSWER_AGE_MS, Applied, MAX_ANSWERS, State};
+    use crate::model::{ANSWER_AGE_MS, Applied, MAX_ANSWERS, State};
 
     fn outcome(id: u64) -> Outcome {
         Outcome::Applied(Applied {

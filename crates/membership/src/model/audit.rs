@@ -6,7 +6,7 @@ use annulus_ring::{Epoch, Generation, RingName};
 use serde::{Deserialize, Serialize};
 
 use super::queue::Queue;
-use crate::{ChangeId, HashCache, PlanId, RequestId, State};
+use crate::model::{ChangeId, HashCache, PlanId, RequestId, State};
 
 /// How many records of ring changes are kept.
 pub const MAX_RING_RECORDS: usize = 5_000;

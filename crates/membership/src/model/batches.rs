@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Deref};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{BatchId, HandoverBatch};
+use crate::model::{BatchId, HandoverBatch};
 
 /// Batches by ID. No slot is in two of them.
 ///

@@ -16,14 +16,13 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     change::{Change, ForcedRemoval},
-    config::RingConfig,
+    config::{RingConfig, WarmUp},
     ids::{BatchId, Birth, Boot, ChangeId, RequestId},
     proof::{CopyEvidence, Evidence, NodeEvidence, Root, SlotEvidence},
 };
-use crate::{
-    PlanId,
+use crate::model::{
+    Part, PlanId,
     audit::{Action, Verdict},
-    recovery::Part,
 };
 
 /// One committed log entry: a request with the leader's timestamp.
@@ -146,7 +145,7 @@ pub enum RingCommand {
         /// Accept fewer nodes or zones than rf.
         accept: bool,
         /// The replica sets that the proposer computed. Handles are assigned from 0 in node ID order.
-        #[serde(with = "crate::packed")]
+        #[serde(with = "crate::model::packed")]
         target: Vec<SlotChange>,
     },
     /// Registers an agent that connected with a new, empty data directory.
@@ -245,7 +244,7 @@ pub enum RingCommand {
         assigner_version: u32,
         /// The changed slots and their new replica sets. Joining nodes have the handles that
         /// [`crate::fold::new_members`] assigns.
-        #[serde(with = "crate::packed")]
+        #[serde(with = "crate::model::packed")]
         target: Vec<SlotChange>,
     },
     /// Starts the next transition of a chain, or ends the chain if `target` is empty.
@@ -254,7 +253,7 @@ pub enum RingCommand {
         base_layout_epoch: Epoch,
         /// The slots whose replicas differ from those that the layout prescribes, with their final
         /// replica sets.
-        #[serde(with = "crate::packed")]
+        #[serde(with = "crate::model::packed")]
         target: Vec<SlotChange>,
     },
     /// Takes the running transition from one step to the next.
@@ -366,7 +365,7 @@ pub enum RingCommand {
     /// Configures the load balancer.
     SetBalance {
         /// The mode.
-        mode: crate::balance::Mode,
+        mode: crate::model::balance::Mode,
         /// The length of a round in ms, within [`crate::balance::ROUND_MS`]. `None` keeps it.
         every_ms: Option<u64>,
     },
@@ -376,7 +375,7 @@ pub enum RingCommand {
         /// The layout epoch for which the moves were planned.
         base_layout_epoch: Epoch,
         /// The moves.
-        moves: crate::balance::Moves,
+        moves: crate::model::balance::Moves,
     },
     /// Ends the grace period of retained replicas. Their deletion permits still need all other evidence.
     DiscardRetained {
@@ -402,7 +401,7 @@ pub enum RingCommand {
         /// The `layout_epoch` that `lists` was computed on.
         base_layout_epoch: Epoch,
         /// All such slots in order, each with a complete replica set of live members.
-        #[serde(with = "crate::packed")]
+        #[serde(with = "crate::model::packed")]
         lists: Vec<SlotChange>,
         /// Each new replica's acknowledgement of its slots' last change, sorted by node. It shows that
         /// the node no longer treats any older data of those slots as a live replica.
@@ -414,7 +413,7 @@ pub enum RingCommand {
         /// The change that declares the member dead.
         change: ChangeId,
         /// All its slots in order, each with its new owner.
-        #[serde(with = "crate::packed")]
+        #[serde(with = "crate::model::packed")]
         lists: Vec<SlotChange>,
     },
     /// Records that a node has deleted retained replicas under a permit.
@@ -431,7 +430,7 @@ pub enum RingCommand {
         /// The version of the placement algorithm that computed `target`.
         assigner_version: u32,
         /// The changed slots and their new replica sets, as in [`RingCommand::Start`].
-        #[serde(with = "crate::packed")]
+        #[serde(with = "crate::model::packed")]
         target: Vec<SlotChange>,
     },
     /// Accepts all changes of a plan and starts a transition to exactly its target, in one epoch.

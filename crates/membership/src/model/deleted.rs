@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use annulus_ring::{Generation, RingName};
 use serde::{Deserialize, Serialize};
 
-use crate::{RingConfig, RingState, State};
+use crate::model::{RingConfig, RingState, State};
 
 const MAX_DELETED: usize = 1_024;
 

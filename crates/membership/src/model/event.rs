@@ -7,7 +7,7 @@ use annulus_ring::{
     SlotChange, Step, TransitionId, Weight,
 };
 
-use crate::{
+use crate::model::{
     BatchId, Change, ChangeId, Coordinates, CopySet, HandoverBatch, Liveness, PendingSettings,
     Plan, PlanId, QuorumChange, Registered, Rejection, Repartition, RingConfig, RingState,
     access::Revocation,

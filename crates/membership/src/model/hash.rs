@@ -9,7 +9,7 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::answers::Answer;
-use crate::{ChangePhase, Outcome, Rejection, RingState, State, audit::Record};
+use crate::model::{ChangePhase, Outcome, Rejection, RingState, State, audit::Record};
 
 /// How [`State::hash`] treats the cached hashes of the parts that have not changed.
 ///
@@ -119,7 +119,7 @@ mod tests {
     use annulus_ring::{Checksum, ClusterId, FeatureLevel, RingName};
 
     use super::*;
-    use crate::{
+    use crate::model::{
         ANSWER_AGE_MS, Applied, Command, Entry, Maintenance, RequestId, RingCommand, RingConfig,
         audit::{Action, Verdict},
     };

@@ -6,16 +6,47 @@ pub mod audit;
 pub mod balance;
 pub(crate) mod batches;
 pub mod command;
+mod decision;
 pub(crate) mod deleted;
 pub mod event;
 pub(crate) mod hash;
+pub(crate) mod limits;
+mod liveness;
 pub(crate) mod members;
+mod operations;
 pub mod outcome;
 pub(crate) mod packed;
 mod part;
 pub mod pins;
+pub(crate) mod plan;
 mod queue;
 pub mod rejection;
 pub(crate) mod rings;
+pub(crate) mod roots;
 pub mod spans;
 pub mod state;
+
+pub(crate) use self::decision::{Decision, applied};
+pub use self::{
+    answers::Answers,
+    batches::RunningBatches,
+    command::*,
+    deleted::DeletedRings,
+    event::Event,
+    hash::HashCache,
+    limits::*,
+    liveness::{DOWN_MS, LIVENESS_MS, Liveness, SUSPECT_MS},
+    members::Members,
+    operations::{Chain, Conversion, Coordinates, Cutover, Part, Recovery, Repartition},
+    outcome::{Applied, Effect, Outcome},
+    pins::{PinKind, Pins},
+    plan::{Plan, PlanId},
+    rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault},
+    rings::Rings,
+    spans::Spans,
+    state::{
+        ChangePhase, ChangeRecord, HandoverBatch, KnownDirectory, Maintenance, PendingSettings,
+        QuorumChange, Registered, RetainedCopies, RingState, RosterEntry, State, Suspension,
+        TransitionState,
+    },
+};

@@ -3,7 +3,7 @@
 use annulus_ring::{Epoch, Incarnation, RingName};
 use serde::{Deserialize, Serialize};
 
-use crate::{BatchId, ChangeId, PlanId, Rejection};
+use crate::model::{BatchId, ChangeId, PlanId, Rejection};
 
 /// The result of one log entry. It is the same on every server, and for every retry of a request ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

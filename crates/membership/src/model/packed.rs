@@ -82,7 +82,7 @@ mod tests {
     use serde::Serialize;
 
     use super::*;
-    use crate::SLOT_BITS;
+    use crate::model::SLOT_BITS;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Carries(#[serde(with = "super")] Vec<SlotChange>);

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::HashCache;
+use crate::model::HashCache;
 
 /// A copy-on-write value with a cached hash. It compares, prints and serializes as the value alone.
 #[derive(Clone)]
@@ -96,7 +96,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Part<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::HashCache::{Refresh, Reuse};
+    use crate::model::HashCache::{Refresh, Reuse};
 
     #[test]
     fn a_refresh_finds_damage_behind_a_cached_hash_and_corrects_every_copy() {

@@ -8,7 +8,7 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Rejection, Spans};
+use crate::model::{Rejection, Spans};
 
 /// The role that a pin requires of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

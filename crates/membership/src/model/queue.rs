@@ -5,7 +5,7 @@ use std::{collections::VecDeque, fmt};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::part::Part;
-use crate::HashCache;
+use crate::model::HashCache;
 
 /// Items per chunk. Copying a queue costs a pointer per chunk, and the next push copies the last chunk.
 const CHUNK: usize = 128;

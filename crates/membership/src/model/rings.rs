@@ -6,7 +6,7 @@ use annulus_ring::RingName;
 use serde::{Deserialize, Serialize};
 
 use super::part::Part;
-use crate::{HashCache, RingState};
+use crate::model::{HashCache, RingState};
 
 /// A map of rings, ordered by name. A copy shares each ring until that ring is borrowed mutably.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

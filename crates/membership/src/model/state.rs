@@ -13,7 +13,7 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::model::{
     Answers, BatchId, Birth, Chain, Change, ChangeId, Conversion, CopySet, Cutover, DeletedRings,
     ForcedRemoval, Members, Pins, Plan, PlanId, Recovery, Registration, Rejection, Repartition,
     RingConfig, Rings, RunningBatches, access::Revocations, audit::Trail, balance::Balance,
@@ -476,7 +476,61 @@ impl RetainedCopies {
     }
 }
 
+impl State {
+    /// Whether the grace period of one of the ring's groups of retained replicas has ended.
+    pub(crate) fn is_grace_over(&self, ring: &RingState, copies: &RetainedCopies) -> bool {
+        copies.grace_left_ms(ring.config.grace_ms, self.ring_time_ms) == 0
+    }
+}
+
 impl RingState {
+    pub(crate) fn new(config: RingConfig) -> Self {
+        let slots = SlotTable::empty(config.slot_bits, config.replication.rf);
+        let count = slots.slot_count();
+        Self {
+            config,
+            generation: Generation(1),
+            epoch: Epoch(0),
+            checksum: Checksum::default(),
+            previous_checksum: Checksum::default(),
+            published_at_ms: 0,
+            layout_epoch: Epoch(1),
+            founded: false,
+            roster: BTreeMap::new(),
+            members: Members::default(),
+            slots,
+            reigns: vec![Epoch(0); count],
+            last_changes: vec![Epoch(0); count],
+            changes: BTreeMap::new(),
+            next_change: ChangeId(1),
+            transition: None,
+            last_transition: TransitionId(0),
+            batches: RunningBatches::default(),
+            last_batch: BatchId(0),
+            retained: Vec::new(),
+            paused: None,
+            auto_remove_ms: None,
+            held: None,
+            pins: Pins::default(),
+            maintenance: BTreeMap::new(),
+            plans: BTreeMap::new(),
+            last_plan: PlanId(0),
+            begun_empty: BTreeMap::new(),
+            conversion: None,
+            converted: Epoch(0),
+            buckets: Vec::new(),
+            chain: None,
+            recovery: None,
+            ancestors: BTreeMap::new(),
+            deleted_generation: Generation(0),
+            incarnation_floor: Incarnation(0),
+            repartition: None,
+            cutover: None,
+            moves_single_replicas: false,
+            balance: Balance::default(),
+        }
+    }
+
     /// A slot's old replica set, new replica set and transition step.
     #[must_use]
     pub fn sets(&self, slot: Slot) -> RangeSets<'_> {
@@ -488,6 +542,12 @@ impl RingState {
             return RangeSets { old, new, step };
         }
         RangeSets::steady(old)
+    }
+
+    /// The slots whose old replica set begins with this member. O(slots).
+    pub(crate) fn owned_by(&self, owner: Handle) -> impl Iterator<Item = Slot> {
+        let owns = move |slot: &Slot| self.slots.list(*slot).first() == Some(&owner);
+        self.slots.slots().filter(owns)
     }
 
     /// The replication settings of the old and the new replica sets.
@@ -635,15 +695,15 @@ impl RingState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Outcome, RequestId};
+    use crate::model::{Outcome, RequestId};
 
     #[test]
     fn cached_request_outcomes_survive_serialization() {
         let mut state = State::default();
         for id in [3_u32, 1, 2] {
-            let applied = crate::Applied {
+            let applied = crate::model::Applied {
                 epoch: Epoch(id.into()),
-                ..crate::Applied::default()
+                ..crate::model::Applied::default()
             };
             state.ring_time_ms += 1;
             state.remember(RequestId(id.into()), Outcome::Applied(applied));

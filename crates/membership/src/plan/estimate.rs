@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{Handle, Incarnation, NodeId};
 
 use super::Base;
-use crate::{Held, NodeReport, Reports};
+use crate::reports::{Held, NodeReport, Reports};
 
 /// The parts of the nodes' reports that plans need, small enough to copy cheaply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, Member, NodeId, Slot, SlotChange, SlotTable, Snapshot};
 
-use crate::{Plan, RingState};
+use crate::model::{Plan, RingState};
 
 /// The layout that a plan was made on: the current ring, or a stored snapshot of the plan's layout epoch
 /// if the ring has changed since.

@@ -2,7 +2,10 @@
 
 use annulus_ring::NodeId;
 
-use crate::{NodeReport, Reports, RingState, steps::current};
+use crate::{
+    model::RingState,
+    reports::{NodeReport, Reports, current},
+};
 
 /// One member's share, in bytes of keys and values. `None` means that a report is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,7 +13,11 @@ use super::{
     lists::{after, each},
     undo, warn,
 };
-use crate::{Held, MAX_HANDOVER_SLOTS, RingState, chain::without};
+use crate::{
+    model::{MAX_HANDOVER_SLOTS, RingState},
+    reports::Held,
+    rules::chain::without,
+};
 
 /// The predicted effects of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use annulus_ring::Step;
 
 use super::Outlook;
-use crate::Held;
+use crate::reports::Held;
 
 /// How a transition is undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,11 @@
 use annulus_ring::NodeId;
 
 use super::{Base, Facts, Outlook, Plan, space::Size};
-use crate::{RingState, chain, steps, strategy};
+use crate::{
+    model::RingState,
+    reconcile::steps,
+    rules::{chain, strategy},
+};
 
 /// The plan's warnings, one sentence each, with a remedy if there is one.
 pub(super) fn warnings(
@@ -34,7 +38,7 @@ pub(super) fn warnings(
         ));
     }
     let is_current = plan.base_layout_epoch == ring.layout_epoch && plan.committed.is_empty();
-    let nodes = crate::view::weighted(&plan.candidates());
+    let nodes = crate::rules::view::weighted(&plan.candidates());
     warnings.extend(strategy::too_few_slots(
         plan.strategy(ring.config.strategy),
         base.slots.bits(),

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use annulus_ring::{Epoch, NodeId, SessionId, Slot, TransitionId};
 
 use crate::{
-    Reports, RingState, State,
     decide::PossibleSpread,
-    steps::{current, differs},
+    model::{RingState, State},
+    reconcile::steps::differs,
+    reports::{Reports, current},
 };
 
 /// One node's retained replicas from one session, and what delays their deletion.

@@ -1,6 +1,5 @@
-//! Read-only views of the state for clients and operators.
+//! Read-only views of the state for operators.
 
 pub mod kept;
 pub mod progress;
-pub(crate) mod risk;
-pub mod view;
+pub mod restart;

@@ -2,7 +2,12 @@
 
 use annulus_ring::{Handle, List, Slot, SlotTable};
 
-use crate::{ChangeId, ChangePhase, Reports, RingState, State, fold, waiting_for};
+use crate::{
+    condition::waiting_for,
+    model::{ChangeId, ChangePhase, RingState, State},
+    reports::Reports,
+    rules::fold,
+};
 
 /// How many slots a target changes for one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot};
 
 use crate::{
-    BatchId, HandoverBatch, Reports, RingState, State,
-    steps::{current, exclusive, failover},
+    model::{BatchId, HandoverBatch, RingState, State},
+    reconcile::steps::{exclusive, failover},
+    reports::{Reports, current},
 };
 
 /// The leader's complete instructions to one node, except those that follow from the snapshot.

@@ -2,7 +2,7 @@
 
 use annulus_ring::{Incarnation, NodeId, Weight, Zone};
 
-use crate::{Birth, Registered, Registration, Rejection, RingCommand, RingState};
+use crate::model::{Birth, Registered, Registration, Rejection, RingCommand, RingState};
 
 /// The decoded first message of an agent's handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]

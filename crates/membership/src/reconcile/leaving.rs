@@ -3,9 +3,11 @@
 use annulus_ring::{Availability, Handle, List, Member, Slot};
 
 use crate::{
-    Reports, RingState, TransitionState,
-    decide::{may_succeed_while_moving, required_handovers},
-    steps::{balance, current},
+    decide::may_succeed_while_moving,
+    model::{RingState, TransitionState},
+    reconcile::steps::balance,
+    reports::{Reports, current},
+    rules::transition::required_handovers,
 };
 
 /// Whether a member is about to be stopped: its process says so, or an operator's maintenance does.
@@ -77,12 +79,6 @@ pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
     } else {
         Exit::AfterRollback
     }
-}
-
-/// The slots whose old replica set begins with this member. O(slots).
-pub(crate) fn owned(ring: &RingState, owner: Handle) -> impl Iterator<Item = Slot> {
-    let owns = move |slot: &Slot| ring.slots.list(*slot).first() == Some(&owner);
-    ring.slots.slots().filter(owns)
 }
 
 /// The handovers that give each slot of an outgoing owner to a replica that stays. A member that is about

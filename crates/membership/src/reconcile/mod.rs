@@ -1,15 +1,14 @@
 //! The leader's side: derives the next command and each agent's directive from state and reports.
 
-pub(crate) mod assignments;
-pub(crate) mod batches;
+pub(crate) mod conversion;
 pub mod directives;
 pub mod handshake;
 pub(crate) mod leaving;
 pub mod loads;
-pub(crate) mod pace;
-mod probes;
-mod problems;
-pub mod reports;
+mod refresh;
+pub mod repartition;
+mod restarts;
 pub(crate) mod serving;
+pub(crate) mod single;
 pub mod steps;
-mod stops;
+pub(crate) mod window;

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use annulus_ring::{Availability, Handle, Member, NodeId, Quorums, RangeSets, Slot, Step};
 
 use crate::{
-    LivenessState, NodeReport, Reports, RingState,
     decide::needed,
-    reports::Severity,
-    steps::{current, failover},
+    health::LivenessState,
+    model::RingState,
+    reconcile::steps::failover,
+    reports::{NodeReport, Reports, Severity, current},
 };
 
 /// Why a slot takes no writes.

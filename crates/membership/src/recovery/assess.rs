@@ -8,8 +8,12 @@ use annulus_ring::{
     TransitionId,
 };
 
-use super::{HeldView, MAX_COUNTER, Mark, Standing, cannot_adopt, clock_generation, commit};
-use crate::{BatchId, Hello, Rejection, RingCommand, RingState, State};
+use super::{HeldView, MAX_COUNTER, Mark, Standing, cannot_adopt, clock_generation};
+use crate::{
+    decide::recovery as commit,
+    model::{BatchId, Rejection, RingCommand, RingState, State},
+    reconcile::handshake::Hello,
+};
 
 /// A recovery advances epochs and IDs by this much, to skip values that clients and operators may have
 /// seen although no node has.

@@ -11,7 +11,7 @@ use annulus_ring::{
 use serde::{Deserialize, Serialize};
 
 use super::{cannot_adopt, roster::Roster};
-use crate::{
+use crate::model::{
     Chain, ChangeId, ChangeRecord, Conversion, Cutover, Pins, PlanId, Rejection, Repartition,
     RetainedCopies, RingConfig, RingState, TransitionState,
     balance::{self, Balance},

@@ -10,52 +10,24 @@
 //! are aborted. An absent node may have seen more; it is then refused when it returns.
 
 mod assess;
-mod commit;
 mod manifest;
 mod roster;
 mod standing;
 
 use annulus_ring::{FeatureLevel, Generation};
-use serde::{Deserialize, Serialize};
 
 pub use assess::{Assessment, NodeState, assess, newest};
-pub use commit::Part;
-pub(crate) use commit::{adopt, begin};
 pub use manifest::HeldView;
 pub use standing::{Mark, Standing};
 
+pub use crate::model::{Part, Recovery};
 use crate::{
-    Rejection, State,
-    audit::{Action, SYSTEM, Verdict},
+    decide::recovery::{MAX_COUNTER, cannot_adopt},
+    model::{
+        State,
+        audit::{Action, SYSTEM, Verdict},
+    },
 };
-
-/// Counters stay at or below this, so that JSON readers with only doubles keep them exact.
-const MAX_COUNTER: u64 = (1 << 53) - 1;
-
-/// The ring's state may be outdated. It must not change, and must not be used for routing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recovery {
-    /// Why the recovery began, for display.
-    pub reason: String,
-    /// Wall clock at the start, for display.
-    pub since_ms: u64,
-    /// Nodes may hold generations up to this one.
-    pub generation: Generation,
-    /// The [`Part`]s of the recovered state that are committed so far.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(crate) staged: String,
-}
-
-impl Recovery {
-    pub(crate) fn new(reason: &str, since_ms: u64, generation: Generation) -> Self {
-        Self {
-            reason: reason.to_owned(),
-            since_ms,
-            generation,
-            staged: String::new(),
-        }
-    }
-}
 
 impl State {
     /// The start of a new history, with every ring in recovery. `now_ms` is the wall clock, which
@@ -86,10 +58,4 @@ impl State {
 
 fn clock_generation(now_ms: u64) -> Generation {
     Generation(now_ms.min(MAX_COUNTER / 2))
-}
-
-fn cannot_adopt(reason: impl ToString) -> Rejection {
-    Rejection::CannotAdopt {
-        reason: reason.to_string(),
-    }
 }

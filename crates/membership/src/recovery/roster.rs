@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_ring::{Incarnation, NodeId, Services, Weight, Zone};
 use serde::{Deserialize, Serialize};
 
-use crate::{Birth, Hello, KnownDirectory, Registered, RingState, RosterEntry};
+use crate::{
+    model::{Birth, KnownDirectory, Registered, RingState, RosterEntry},
+    reconcile::handshake::Hello,
+};
 
 /// The most removed nodes that a manifest lists. Others are still refused, as directories with unknown
 /// data.

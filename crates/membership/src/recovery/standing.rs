@@ -2,7 +2,10 @@
 
 use annulus_ring::{Checksum, Epoch, Generation, RingName};
 
-use crate::{Hello, Rejection, RingState, State};
+use crate::{
+    model::{Rejection, RingState, State},
+    reconcile::handshake::Hello,
+};
 
 /// Identifies a view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use annulus_ring::{
     place::{self, AssignError, Assigned, Rules},
 };
 
-use crate::{HandoverBatch, PinKind, Rejection, RingState, balance::Mode};
+use crate::model::{HandoverBatch, PinKind, Rejection, RingState, balance::Mode};
 
 /// Why a ring cannot be balanced by load.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,23 +5,13 @@
 //! one does. To abort one in between, its inverse is queued.
 
 use annulus_ring::{Availability, Handle, List, MemberState, NodeId, Slot, SlotChange, SlotTable};
-use serde::{Deserialize, Serialize};
 
 use crate::{
-    Change, ChangeId, ChangePhase, Rejection, RingState, TargetFault, TransitionState,
-    decide::SetConstraints, fold::Fold,
+    model::{
+        Chain, Change, ChangeId, ChangePhase, Rejection, RingState, TargetFault, TransitionState,
+    },
+    rules::{fold::Fold, target::SetConstraints},
 };
-
-/// A pending chain of transitions toward the replica sets that the ring's layout prescribes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chain {
-    /// The number of transitions still to run; 0 if they are not planned yet, as after the slot count
-    /// doubles.
-    pub transitions_left: u8,
-    /// The slot table from before the ring left the `slots` layout. An abort returns to it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin: Option<SlotTable>,
-}
 
 pub(crate) fn origin(ring: &RingState) -> Option<&SlotTable> {
     ring.chain.as_ref()?.origin.as_ref()

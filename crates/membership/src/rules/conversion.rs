@@ -11,35 +11,9 @@
 //! keeps its parent's replica set and records. When a cache ring's hash changes, every node starts cold.
 //! A durable ring stops in the same way for the cutover of a [`crate::repartition`].
 
-use annulus_ring::{Availability, Epoch, HashName, NodeId, Slot};
-use serde::{Deserialize, Serialize};
+use annulus_ring::{Availability, NodeId, Slot};
 
-use crate::{
-    NodeEvidence, NodeReport, Reports, RingCommand, RingState, pins::Pins, steps::current,
-};
-
-/// How long members may stay stopped before the leader cancels a conversion, in ms.
-pub const CONVERSION_BUDGET_MS: u64 = 5_000;
-
-/// The settings that map a key to its slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Coordinates {
-    /// The hash function for keys.
-    pub hash: HashName,
-    /// The ring has 2^`slot_bits` slots.
-    pub slot_bits: u8,
-}
-
-/// A running conversion, during which members serve no requests.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Conversion {
-    /// The settings after the conversion.
-    pub to: Coordinates,
-    /// The epoch that began it.
-    pub begun: Epoch,
-    /// When the conversion began, as Unix time in ms, for display.
-    pub since_ms: u64,
-}
+use crate::model::{Conversion, Coordinates, RingState, pins::Pins};
 
 impl RingState {
     /// The current settings that map keys to slots.
@@ -101,46 +75,6 @@ pub(crate) fn children(slot: Slot) -> [Slot; 2] {
     [Slot(2 * slot.0), Slot(2 * slot.0 + 1)]
 }
 
-/// The command that finishes the conversion once all members have stopped, or cancels it on timeout.
-pub(crate) fn next_step(
-    ring: &RingState,
-    conversion: &Conversion,
-    reports: &Reports,
-    now_ms: u64,
-) -> Option<RingCommand> {
-    let begun = conversion.begun;
-    let (evidence, serving) = gather(ring, conversion, reports);
-    if serving.is_empty() {
-        return Some(RingCommand::FinishConversion { begun, evidence });
-    }
-    let over = reports.stops.running_ms(now_ms) > CONVERSION_BUDGET_MS;
-    over.then_some(RingCommand::AbortConversion { begun })
-}
-
-/// The evidence from the connected members that have stopped serving, and the IDs of all other members.
-/// In a repartition, a node must also have sent its last records to their new replicas.
-pub(crate) fn gather(
-    ring: &RingState,
-    conversion: &Conversion,
-    reports: &Reports,
-) -> (Vec<NodeEvidence>, Vec<NodeId>) {
-    let (mut evidence, mut serving) = (Vec::new(), Vec::new());
-    let session = ring.repartition.as_ref().map(|one| one.session);
-    let stopped = |report: &NodeReport| {
-        report.adopted >= conversion.begun
-            && session.is_none_or(|session| report.is_synced(session, conversion.begun))
-    };
-    for node in ring.members.keys() {
-        match current(ring, reports, node) {
-            Some(report) if report.linked && stopped(report) => {
-                evidence.push(report.evidence(node, session.unwrap_or_default()));
-            }
-            _ => serving.push(node.clone()),
-        }
-    }
-    (evidence, serving)
-}
-
 /// The first member that is not up.
 pub(crate) fn absent(ring: &RingState) -> Option<&NodeId> {
     let mut members = ring.members.values();
@@ -154,7 +88,7 @@ impl Pins {
     fn split(self) -> Self {
         let mut pins = Self::default();
         for (slot, node, kind) in self.iter() {
-            let slots = crate::Spans::of(children(slot));
+            let slots = crate::model::Spans::of(children(slot));
             pins.add(node, &slots, kind);
         }
         pins

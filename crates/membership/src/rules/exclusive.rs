@@ -4,14 +4,10 @@
 //! slot table and shrinks the target, so the table always names the only owner. A rollback sets the target
 //! to the switched slots' earlier owners, and runs the same batches.
 
-use annulus_ring::{
-    Availability, Handle, List, MemberState, NodeId, Slot, SlotChange, Step, Strategy,
-};
+use annulus_ring::{Availability, Handle, List, MemberState, NodeId, Slot, Step, Strategy};
 
-use crate::{
-    Change, ChangeId, ChangePhase, Event, Rejection, RingCommand, RingConfig, RingState,
-    TargetFault, TransitionState,
-    decide::{Decision, abort_batches},
+use crate::model::{
+    Change, ChangePhase, Rejection, RingCommand, RingConfig, RingState, TransitionState,
 };
 
 const ONE_REPLICA: &str = "more than one replica, because sidecars do not replicate state";
@@ -185,43 +181,4 @@ pub(crate) fn may_inherit(ring: &RingState, handle: Handle) -> bool {
             && member.weight.get() > 0
             && !ring.is_force_removed(&member.node_id)
     })
-}
-
-/// Decides [`RingCommand::Reassign`]. The same entry removes the member, so that aborting the removal
-/// cannot renew the lease of a service that has not heard of the new owners.
-pub(crate) fn reassign(
-    ring: &RingState,
-    change: ChangeId,
-    lists: &[SlotChange],
-) -> Result<Decision, Rejection> {
-    let record = ring.changes.get(&change).filter(|_| ring.config.exclusive);
-    let expired = record.filter(|record| record.ran_out);
-    let Some((dead, _)) = expired.and_then(|record| record.removal()) else {
-        return Err(Rejection::NoWindow { change });
-    };
-    let owned = crate::leaving::owned(ring, ring.member(dead)?.handle);
-    if !owned.eq(lists.iter().map(|one| one.slot)) {
-        return Err(Rejection::StaleTarget);
-    }
-    for SlotChange { slot, to } in lists {
-        let reason = match to[..] {
-            [heir] if may_inherit(ring, heir) => continue,
-            [heir] => TargetFault::NotEligible(heir.0),
-            _ => TargetFault::Length {
-                found: to.len(),
-                expected: 1,
-            },
-        };
-        let slot = *slot;
-        return Err(Rejection::BadTarget { slot, reason });
-    }
-    let mut events = abort_batches(ring);
-    events.extend([
-        Event::BegunEmpty {
-            lists: lists.to_vec(),
-        },
-        Event::TransitionInterrupted { dead: dead.clone() },
-        Event::MemberRemoved { node: dead.clone() },
-    ]);
-    Ok(events.into())
 }

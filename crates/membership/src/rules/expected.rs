@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{NodeId, Replication, Strategy, Weight, Zone};
 
-use crate::Pins;
+use crate::model::Pins;
 
 /// The projected membership and settings after some changes. Preflight checks run against it.
 #[derive(Clone, Debug, PartialEq, Eq)]

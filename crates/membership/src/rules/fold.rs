@@ -17,7 +17,8 @@ pub use self::{
     projection::{after_queue, current},
 };
 use crate::{
-    Change, ChangeId, ChangePhase, PendingSettings, Rejection, RingState, expected::Expected,
+    model::{Change, ChangeId, ChangePhase, PendingSettings, Rejection, RingState},
+    rules::expected::Expected,
 };
 
 /// The combined effect of the queued changes that can run together, and the changes that can no longer

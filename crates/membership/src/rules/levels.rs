@@ -10,9 +10,7 @@
 
 use annulus_ring::{ASSIGNER_VERSION, FeatureLevel};
 
-use crate::{
-    Change, Command, Entry, Event, HandOver, Rejection, RingCommand, State, decide::Decision,
-};
+use crate::model::{Change, Command, Entry, HandOver, Rejection, RingCommand, State};
 
 /// The behavior of the state machine at one level.
 #[derive(Clone, Copy, Debug)]
@@ -107,12 +105,6 @@ impl State {
             return Err(Rejection::FeatureLevelTooLow { needed, current });
         }
         Ok(())
-    }
-
-    /// A level at or below the current one changes nothing, so the command can be repeated.
-    pub(crate) fn raise_level(&self, level: FeatureLevel) -> Decision {
-        let raised = (level > self.feature_level).then_some(Event::LevelRaised { level });
-        Vec::from_iter(raised).into()
     }
 }
 
@@ -221,7 +213,7 @@ impl Change {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Outcome;
+    use crate::model::Outcome;
 
     fn apply(state: &mut State, command: Command) -> Outcome {
         state

@@ -3,8 +3,11 @@
 use annulus_ring::{NodeId, Replication, Slot, Zone};
 
 use crate::{
-    Change, MAX_PINS, PinKind, Registered, Rejection, RingState, Spans, expected::Expected,
-    spans::MAX_SPANS, window,
+    model::{
+        Change, MAX_PINS, MAX_REASON, PinKind, Registered, Rejection, RingState, Spans,
+        spans::MAX_SPANS,
+    },
+    rules::{expected::Expected, window},
 };
 
 /// Checks that a zone change keeps the zone spread and, unless accepted, does not put every slot on one
@@ -173,6 +176,15 @@ pub(crate) fn pin(
             found: pins.len(),
             limit: MAX_PINS,
         });
+    }
+    Ok(())
+}
+
+/// Rejects a reason that is blank, too long or not printable.
+pub(crate) fn checked_reason(text: &str) -> Result<(), Rejection> {
+    let garbled = text.chars().any(char::is_control);
+    if text.trim().is_empty() || text.len() > MAX_REASON || garbled {
+        return Err(Rejection::BadReason { limit: MAX_REASON });
     }
     Ok(())
 }

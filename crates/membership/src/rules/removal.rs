@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot, Step};
 
 use crate::{
-    Change, ForcedRemoval, Rejection, RingState, Spans, decide::checked_reason, expected::Expected,
-    fold,
+    model::{Change, ForcedRemoval, Rejection, RingState, Spans},
+    rules::{expected::Expected, fold, preflight::checked_reason},
 };
 
 /// Checks that the node is a member that is not already leaving, and that its forced removal is valid.

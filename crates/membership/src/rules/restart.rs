@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Handle, NodeId, Replication, Slot};
 
-use crate::{Rejection, Reports, RingState, steps::current};
+use crate::model::{Rejection, RingState};
 
 /// Whether, and in which groups, a set of members can be stopped safely.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,71 +65,12 @@ fn needs(ring: &RingState, up: &BTreeSet<Handle>) -> Vec<Need> {
     needs
 }
 
-/// Whether a member counts toward quorums while a peer is stopped: it is connected, responsive, caught up,
-/// and neither stopping nor in maintenance.
-pub fn up<'a>(
-    ring: &'a RingState,
-    reports: &'a Reports,
-    now_ms: u64,
-) -> impl Fn(&NodeId) -> bool + use<'a> {
-    move |node| {
-        let stays = current(ring, reports, node).is_some_and(|one| one.stopping_ms.is_none());
-        let member = ring.members.get(node);
-        stays
-            && member.is_some_and(|member| reports.can_stand_in(ring, member, now_ms))
-            && !ring.maintenance.contains_key(node)
-    }
-}
-
-/// [`batches`] by the leader's reports, without the members in maintenance that still own slots.
-///
-/// # Errors
-/// [`Rejection::NotMember`].
-pub fn assess(
-    ring: &RingState,
-    reports: &Reports,
-    requested: &BTreeSet<NodeId>,
-    now_ms: u64,
-) -> Result<Restart, Rejection> {
-    let is_running = |node: &NodeId| current(ring, reports, node).is_some_and(|one| one.linked);
-    let up = up(ring, reports, now_ms);
-    let mut answer = batches(ring, &up, is_running, requested)?;
-    for (node, member) in ring.members.iter().filter(|(node, _)| is_running(node)) {
-        if crate::leaving::is_full(ring, reports, member) {
-            answer.disk_full.push(node.clone());
-        } else if !reports.can_stand_in(ring, member, now_ms) {
-            answer.catching_up.push(node.clone());
-        }
-        if ring.maintenance.contains_key(node)
-            && (requested.is_empty() || requested.contains(node))
-            && let slots @ 1.. = to_hand_over(ring, node)
-        {
-            answer.handing_over.push((node.clone(), slots));
-            for batch in &mut answer.batches {
-                batch.retain(|other| other != node);
-            }
-            answer.together = false;
-        }
-    }
-    answer.batches.retain(|batch| !batch.is_empty());
-    Ok(answer)
-}
-
 fn handles(ring: &RingState, up: impl Fn(&NodeId) -> bool) -> BTreeSet<Handle> {
     let members = ring.members.values();
     members
         .filter(|member| up(&member.node_id))
         .map(|member| member.handle)
         .collect()
-}
-
-/// The slots that a member owns beside other replicas, or is about to own. O(slots).
-fn to_hand_over(ring: &RingState, node: &NodeId) -> usize {
-    let handle = ring.handle(node);
-    let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
-    let owned = lists.filter(|list| list.len() > 1 && Some(list[0]) == handle);
-    let gained = ring.batches.values().filter(|one| one.successor == *node);
-    owned.count() + gained.map(|batch| batch.slots.len()).sum::<usize>()
 }
 
 /// Why `node` cannot be stopped, given which members are `up`. `None` if it can, or if it is already

@@ -4,12 +4,9 @@
 //! moving slots for the joint step, so the incoming replica can catch up to their final position. If that
 //! step stalls, the leader returns to the previous step and retries later.
 
-use annulus_ring::{Availability, Handle, Step};
+use annulus_ring::{Handle, Step};
 
-use crate::{Change, Reports, RingCommand, RingState, TransitionState, steps::current};
-
-/// How long the joint step may keep slots sealed, in ms.
-const SEAL_LIMIT_MS: u64 = 5_000;
+use crate::model::{Change, RingState, TransitionState};
 
 impl RingState {
     /// Whether a transition that ends with `rf` replicas may keep none of a slot's current ones.
@@ -58,38 +55,4 @@ impl RingState {
         let joint = self.transition_at(Step::Joint);
         joint.filter(|_| self.seals_at_switch())
     }
-}
-
-/// The command that unseals the moving slots of a ring with rf 1 if the switch is late, or cannot come
-/// because the ring is paused.
-pub(crate) fn unseal(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
-    let entered = ring.sealed_transition()?.step_epoch;
-    (ring.paused.is_some() || reports.stops.running_ms(now_ms) > SEAL_LIMIT_MS)
-        .then_some(RingCommand::Unseal { entered })
-}
-
-/// Why slots must not be sealed yet, if the next step would seal them.
-pub(crate) fn delay(
-    ring: &RingState,
-    transition: &TransitionState,
-    reports: &Reports,
-    now_ms: u64,
-) -> Option<String> {
-    if transition.step != Step::Verified || !ring.seals_at_switch() {
-        return None;
-    }
-    let mut absent = ring.members.values().filter(|member| {
-        member.availability == Availability::Down
-            || !current(ring, reports, &member.node_id).is_some_and(|report| report.linked)
-    });
-    if let Some(member) = absent.find(|member| ring.moves_with(member.handle)) {
-        return Some(format!("{} to be up for the switch", member.node_id));
-    }
-    let retry_ms = reports.stops.retry_in_ms(now_ms);
-    (retry_ms > 0).then(|| {
-        format!(
-            "the next attempt at the switch, in {} s; the last one timed out",
-            retry_ms.div_ceil(1000)
-        )
-    })
 }

@@ -6,7 +6,8 @@ use annulus_ring::{
 };
 
 use crate::{
-    Change, LayoutFault, Rejection, RingConfig, RingState, chain, expected::Expected, fold::Fold,
+    model::{Change, LayoutFault, Rejection, RingConfig, RingState},
+    rules::{chain, expected::Expected, fold::Fold},
 };
 
 /// With fewer slots per node, rounding to slots adds about 20 % or more to the largest share.
@@ -158,7 +159,7 @@ impl Fold {
                 place::assign_with(origin, &self.candidates, &rules)?.table
             }
             None => {
-                let holders = crate::plan::holders(ring, self);
+                let holders = crate::rules::planning::holders(ring, self);
                 let mut nodes: Vec<Node> = holders.iter().map(Node::from).collect();
                 by_bucket(
                     &mut nodes,
@@ -233,7 +234,7 @@ impl RingState {
                 .and_then(|one| one.afterwards.strategy)
                 .unwrap_or(strategy);
             let tokens = strategy.tokens(self.config.seed, node, member.weight);
-            if !tokens.is_empty() && crate::removal::drained(self, node).is_none() {
+            if !tokens.is_empty() && crate::rules::removal::drained(self, node).is_none() {
                 placement.tokens.insert(node.clone(), tokens);
             }
         }

@@ -18,6 +18,7 @@ mod failover;
 mod failures;
 mod fleet;
 mod forced_removals;
+mod layers;
 mod layouts;
 mod plans;
 mod problems;

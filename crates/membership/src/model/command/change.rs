@@ -3,7 +3,7 @@
 use annulus_ring::{NodeId, Replication, Slot, Strategy, Weight, Zone};
 use serde::{Deserialize, Serialize};
 
-use crate::{PinKind, Spans};
+use crate::model::{PinKind, Spans};
 
 /// A change of membership or placement that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use annulus_ring::{HashName, Replication, RingKind, Strategy};
 use serde::{Deserialize, Serialize};
 
-use crate::{Liveness, WarmUp};
+use crate::model::Liveness;
 
 /// A ring's settings. The kind, mode, cache settings and safety window never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,5 +80,69 @@ impl Default for RingConfig {
             hash_tags: false,
             exclusive: false,
         }
+    }
+}
+
+/// How long a cache ring's incoming replicas are filled before the switch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WarmUp {
+    /// No warm-up: incoming replicas start cold, and their misses reach the backing store.
+    #[default]
+    None,
+    /// Copy entries until all are copied or a time limit expires.
+    Time {
+        /// The time limit, in ms of ring time.
+        time_ms: u64,
+    },
+    /// Copy entries until every incoming replica reaches a hit ratio, or a time limit expires.
+    HitRatio {
+        /// The required hits per 1,000 lookups, from 1 to 1,000.
+        hit_ratio_permille: u16,
+        /// The time limit, in ms of ring time.
+        limit_ms: u64,
+    },
+}
+
+impl WarmUp {
+    /// Whether there is no warm-up.
+    #[must_use]
+    pub fn is_none(&self) -> bool {
+        *self == Self::None
+    }
+
+    /// The time limit, in ms of ring time.
+    #[must_use]
+    pub fn limit_ms(self) -> u64 {
+        match self {
+            Self::None => 0,
+            Self::Time { time_ms } => time_ms,
+            Self::HitRatio { limit_ms, .. } => limit_ms,
+        }
+    }
+
+    /// The hits per 1,000 lookups that end the warm-up early, if configured.
+    #[must_use]
+    pub fn hit_ratio_permille(self) -> Option<u16> {
+        match self {
+            Self::None | Self::Time { .. } => None,
+            Self::HitRatio {
+                hit_ratio_permille, ..
+            } => Some(hit_ratio_permille),
+        }
+    }
+}
+
+impl RingConfig {
+    /// Whether the ring is a cache.
+    #[must_use]
+    pub fn is_cache(&self) -> bool {
+        self.kind == RingKind::Cache
+    }
+
+    /// Whether an owner stops serving a slot before its successor starts.
+    #[must_use]
+    pub fn seals_handovers(&self) -> bool {
+        !self.is_cache() || self.exclusive
     }
 }

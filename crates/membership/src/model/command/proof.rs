@@ -38,7 +38,7 @@ pub struct Evidence {
     pub nodes: Vec<NodeEvidence>,
     /// One item per receiving node, sorted; empty if the step checks no copies. An item per pair of owner
     /// and receiver could exceed the size limit of a log entry.
-    #[serde(alias = "pairs", deserialize_with = "crate::evidence::copies")]
+    #[serde(alias = "pairs", deserialize_with = "crate::model::roots::copies")]
     pub copies: Vec<CopyEvidence>,
 }
 

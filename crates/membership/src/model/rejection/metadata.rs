@@ -3,7 +3,7 @@
 use annulus_ring::{Replication, ReplicationError, slots::MAX_RF};
 
 use super::{LayoutFault, Rejection};
-use crate::Spans;
+use crate::model::Spans;
 
 /// The `setting` in the [`Rejection::NotDurable`] that rejects a repartition of a cache ring.
 pub(crate) const REPARTITION: &str = "a repartition";

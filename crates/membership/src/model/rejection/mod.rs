@@ -13,7 +13,7 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{BatchId, ChangeId, PlanId, SAFETY_WINDOW_MS, Spans};
+use crate::model::{BatchId, ChangeId, PlanId, SAFETY_WINDOW_MS, Spans};
 
 pub use fault::{BatchFault, EvidenceFault, PermitFault, TargetFault};
 pub use layout::LayoutFault;

@@ -7,9 +7,13 @@ use std::collections::BTreeMap;
 use annulus_ring::{Availability, Member, Zone};
 
 use crate::{
-    Change, ChangeRecord, ForcedRemoval, Reports, RingCommand, RingState,
-    at_risk_from_old_replicas, decide,
-    plan::space::{Disks, Shortage},
+    decide,
+    health::{
+        risk::at_risk_from_old_replicas,
+        space::{Disks, Shortage},
+    },
+    model::{Change, ChangeRecord, ForcedRemoval, RingCommand, RingState},
+    reports::Reports,
 };
 
 /// Automatic removal is suspended if any zone has more members down than this.

@@ -7,10 +7,16 @@ use annulus_ring::{Handle, List, MemberState, Slot};
 
 use super::{batch, start_batches};
 use crate::{
-    Reports, RingCommand, RingState, State,
-    balance::{Moves, Transfer},
-    balancing, leaving,
-    loads::{Activity, Wait},
+    model::{
+        RingCommand, RingState, State,
+        balance::{Moves, Transfer},
+    },
+    reconcile::{
+        leaving,
+        loads::{Activity, Wait},
+    },
+    reports::Reports,
+    rules::balancing,
 };
 
 /// An exclusive ring's round ends after this many batches of one owner have failed in a row. Each attempt pauses

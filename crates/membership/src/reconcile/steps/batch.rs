@@ -6,7 +6,9 @@ use annulus_ring::{Availability, Handle, Member, Slot};
 
 use super::current;
 use crate::{
-    HandOver, HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, Reports, RingState, serving::Fleet,
+    model::{HandOver, HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, RingState},
+    reconcile::serving::Fleet,
+    reports::Reports,
 };
 
 /// The most slots that one round of handovers seals. The rest of [`MAX_SEALED`] is room for slow batches

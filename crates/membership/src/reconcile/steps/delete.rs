@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use annulus_ring::{Epoch, NodeId, SessionId, Slot};
 
 use super::{current, proven::equal_live};
-use crate::{CopySet, Reports, RetainedCopies, RingCommand, RingState, SlotEvidence, State};
+use crate::{
+    model::{CopySet, RetainedCopies, RingCommand, RingState, SlotEvidence, State},
+    reports::Reports,
+};
 
 /// A permit is proposed once this many retained replicas are verified, or all of them.
 const PERMIT_BATCH: usize = 256;
@@ -52,7 +55,7 @@ pub(super) fn permit(
         return None;
     }
     for copies in &ring.retained {
-        if copies.kept.is_empty() || !grace_over(state, ring, copies) {
+        if copies.kept.is_empty() || !state.is_grace_over(ring, copies) {
             continue;
         }
         if ring.config.is_cache() {
@@ -96,10 +99,6 @@ fn cutover_is_proven(ring: &RingState, reports: &mut Reports) -> bool {
     let unproven = slots.find(|slot| verified(ring, reports, *slot, since).is_none());
     reports.proven_until = (since, unproven.map_or(u32::MAX, |slot| slot.0));
     unproven.is_none()
-}
-
-pub(crate) fn grace_over(state: &State, ring: &RingState, copies: &RetainedCopies) -> bool {
-    copies.grace_left_ms(ring.config.grace_ms, state.ring_time_ms) == 0
 }
 
 /// Whether a member's replica has not matched the owner's digest since epoch `since`. False for the

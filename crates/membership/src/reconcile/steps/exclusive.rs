@@ -8,9 +8,11 @@ use annulus_ring::{
 
 use super::{batch, current};
 use crate::{
-    HandOver, HandoverBatch, LivenessState, MAX_SEALED, MoveProgress, Reports, RingCommand,
-    RingState, TransitionState, balancing, decide::hand_over_passes, exclusive::may_inherit,
-    leaving, reports::Severity,
+    decide::hand_over_passes,
+    health::LivenessState,
+    model::{HandOver, HandoverBatch, MAX_SEALED, RingCommand, RingState, TransitionState},
+    reports::{MoveProgress, Reports, Severity},
+    rules::{balancing, exclusive::may_inherit},
 };
 
 /// Whether a member and its service can take part in a batch now.
@@ -122,7 +124,7 @@ pub(super) fn reassign(ring: &RingState) -> Option<RingCommand> {
     let candidates = Vec::from_iter(heirs.into_iter().map(Candidate::from));
     let placed = balancing::assign(ring, &ring.slots, &candidates, &place::Rules::default());
     let table = placed.ok()?.table;
-    let lists = leaving::owned(ring, dead).map(|slot| SlotChange {
+    let lists = ring.owned_by(dead).map(|slot| SlotChange {
         slot,
         to: List::from_slice(table.list(slot)),
     });

@@ -2,7 +2,10 @@
 
 use annulus_ring::NodeId;
 
-use crate::{Change, Reports, RingCommand, RingState, State};
+use crate::{
+    model::{Change, RingCommand, RingState, State},
+    reports::Reports,
+};
 
 /// How long a node that never was a member may be disconnected before it is forgotten, in ms of one
 /// leader's clock.

@@ -7,12 +7,17 @@ use annulus_ring::{Availability, Handle, Member, NodeId, RangeSets, SessionId, S
 
 use super::current;
 use crate::{
-    HandOver, HandoverBatch, LivenessState, MAX_FAILOVER, MAX_HANDOVER_SLOTS, NodeEvidence,
-    OutageCause, Reports, RingCommand, RingState, State,
-    batches::parties,
     decide::{needed, successors},
-    joint_blocker, leaving,
-    serving::{Fleet, Replica},
+    health::LivenessState,
+    model::{
+        HandOver, HandoverBatch, MAX_FAILOVER, MAX_HANDOVER_SLOTS, NodeEvidence, RingCommand,
+        RingState, State,
+    },
+    reconcile::{
+        leaving,
+        serving::{Fleet, OutageCause, Replica, joint_blocker},
+    },
+    reports::{Reports, batches::parties},
 };
 
 /// The slots that need a new owner and can get one.

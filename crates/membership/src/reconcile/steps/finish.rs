@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use annulus_ring::Availability;
 
 use super::{FAILOVER_BUDGET_MS, SEAL_BUDGET_MS, batch, current, failover};
-use crate::{HandOver, HandoverBatch, Reports, RingState, decide::hand_over_passes};
+use crate::{
+    decide::hand_over_passes,
+    model::{HandOver, HandoverBatch, RingState},
+    reports::Reports,
+};
 
 /// The minimum and maximum time that a finished handover waits to share an epoch with others, in ms.
 const HANDOVER_LINGER_MS: (u64, u64) = (5, 200);

@@ -19,26 +19,30 @@ use std::{collections::BTreeSet, ops::ControlFlow};
 use annulus_ring::{Availability, NodeId, RingName, Step, Strategy, strategy::Node};
 
 pub(crate) use self::{
-    delete::{differs, grace_over},
+    delete::differs,
     proven::{Gap, Missing, gather},
     tidy::even_owners,
 };
 pub use self::{expire::FORGET_AFTER_MS, start::starting};
+pub use crate::reports::batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS};
 use crate::{
-    Command, Founder, HandOver, MAX_BATCHES, MAX_TICK_MS, NodeReport, Rejection, Reports,
-    RingCommand, RingState, State, TransitionState, chain, conversion,
-    decide::{collected, leaving_owners, soak_left_ms},
-    fold, joint_blocker, leaving, removal, repartition, single, strategy, window,
+    decide::collected,
+    model::{
+        Command, Founder, HandOver, MAX_BATCHES, MAX_TICK_MS, Rejection, RingCommand, RingState,
+        State, TransitionState,
+    },
+    reconcile::{conversion, leaving, repartition, serving::joint_blocker, single, window},
+    reports::{Reports, current},
+    rules::{
+        chain, fold, removal, strategy,
+        transition::{leaving_owners, soak_left_ms},
+    },
 };
 
 /// How long a failover may wait for seals and tails before another successor is tried, in ms.
 pub const FAILOVER_BUDGET_MS: u64 = 5_000;
 /// How long a joining node may be down before its transition restarts without it, in ms.
 pub const REPLAN_AFTER_MS: u64 = 15 * 60 * 1000;
-/// How long a planned handover may keep slots sealed before the leader aborts it, in ms.
-pub const SEAL_BUDGET_MS: u64 = 2_000;
-/// The delay before an owner and successor retry after their batch timed out, in ms.
-pub const BATCH_RETRY_DELAY_MS: u64 = 1_000;
 /// Keeps an entry with many batches below the log's limit of 8 MiB.
 const MAX_BATCHED_BYTES: usize = 6 << 20;
 /// The approximate interval between ticks while any ring-time deadline is pending, in ms.
@@ -400,16 +404,4 @@ pub(crate) fn unverified_joiners<'a>(
         .iter()
         .filter(|_| transition.step < Step::Switched);
     joiners.filter_map(|node| Some((node, reports.unverified(node)?)))
-}
-
-/// A member's report, if it comes from the member's current incarnation.
-pub(crate) fn current<'a>(
-    ring: &RingState,
-    reports: &'a Reports,
-    node: &NodeId,
-) -> Option<&'a NodeReport> {
-    let member = ring.members.get(node)?;
-    reports
-        .node(node)
-        .filter(|report| report.incarnation == member.incarnation)
 }

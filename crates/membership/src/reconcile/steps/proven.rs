@@ -4,9 +4,12 @@ use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, Step};
 
 use super::current;
 use crate::{
-    CopyEvidence, Evidence, NodeEvidence, NodeReport, Reports, RingState, State, TransitionState,
-    cache,
-    evidence::{Barrier, Proof, RootBuilder, ranges_of},
+    model::{CopyEvidence, Evidence, NodeEvidence, RingState, State, TransitionState},
+    reports::{NodeReport, Reports},
+    rules::{
+        cache,
+        evidence::{Barrier, Proof, RootBuilder, ranges_of},
+    },
 };
 
 /// A piece of evidence that one node has not supplied yet.

@@ -7,8 +7,9 @@ use annulus_ring::{Handle, Slot, Step};
 
 use super::{batch, current, start_batches, tidy};
 use crate::{
-    MAX_RESTART_MS, Reports, RingCommand, RingState, State,
-    leaving::{self, Exit},
+    model::{MAX_RESTART_MS, RingCommand, RingState, State},
+    reconcile::leaving::{self, Exit},
+    reports::Reports,
 };
 
 /// Starts the maintenance of a member that is stopping, or ends that of one that is back and has caught
@@ -69,7 +70,7 @@ pub(super) fn hand_over(
         if !is_linked || !(is_leaving || leaving::is_full(ring, reports, member)) {
             continue;
         }
-        for slot in leaving::owned(ring, member.handle) {
+        for slot in ring.owned_by(member.handle) {
             match leaving::exit(ring, reports, slot) {
                 Exit::HandOver(mut successors) => {
                     // A full owner keeps serving reads, so it gives up a slot only to a lasting successor.

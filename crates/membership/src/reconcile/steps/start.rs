@@ -6,8 +6,10 @@ use annulus_ring::{Handle, List, SessionId, SlotChange, place};
 
 use super::current;
 use crate::{
-    Change, ChangeId, NodeEvidence, Reports, RingCommand, RingState, chain, decide::check_target,
-    fold, removal,
+    decide::check_target,
+    model::{Change, ChangeId, NodeEvidence, RingCommand, RingState},
+    reports::Reports,
+    rules::{chain, fold, removal},
 };
 
 /// When changes cannot run together, all subsets of one size are tried only if there are at most this

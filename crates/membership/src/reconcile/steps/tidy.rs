@@ -6,10 +6,11 @@ use annulus_ring::{Handle, Slot, place};
 
 use super::{balance, batch, start_batches};
 use crate::{
-    HandOver, Reports, RingCommand, RingState, State,
     decide::{check_target, reordered},
-    fold, leaving,
-    strategy::PreferredOwners,
+    model::{HandOver, RingCommand, RingState, State},
+    reconcile::leaving,
+    reports::Reports,
+    rules::{fold, strategy::PreferredOwners},
 };
 
 /// Fills incomplete replica sets, and then rebalances owners. Both depend only on the layout and on which

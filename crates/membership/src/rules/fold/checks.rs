@@ -4,8 +4,8 @@ use annulus_ring::{NodeId, Weight, Zone};
 
 use super::{projection::apply, slot_held_only_by};
 use crate::{
-    Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, exclusive,
-    expected::Expected, preflight as rules, removal, strategy,
+    model::{Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState},
+    rules::{exclusive, expected::Expected, preflight as rules, removal, strategy},
 };
 
 /// Warnings about the consequences of a change that passed preflight on `expected`, one sentence each.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use annulus_ring::{Member, MemberState, NodeId, Step, Weight, Zone};
 
 use crate::{
-    Change, ChangeId, ChangePhase, ChangeRecord, PendingSettings, RingState, expected::Expected,
-    strategy,
+    model::{Change, ChangeId, ChangePhase, ChangeRecord, PendingSettings, RingState},
+    rules::{expected::Expected, strategy},
 };
 
 /// The projected ring after the running transition completes or finishes rolling back.

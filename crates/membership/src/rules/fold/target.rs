@@ -7,7 +7,10 @@ use annulus_ring::{
 };
 
 use super::Fold;
-use crate::{QuorumChange, Rejection, RingState, balancing, view};
+use crate::{
+    model::{QuorumChange, Rejection, RingState},
+    rules::{balancing, view},
+};
 
 impl Fold {
     /// Computes the replica sets that carry out the accepted changes. O(slots x rf) plus the cost of

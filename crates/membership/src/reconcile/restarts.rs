@@ -1,31 +1,22 @@
 //! The leader's judgments about restarts: whose absence is expected, when a stopping process may exit, and
 //! when a started one is ready.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use annulus_ring::{Availability, Handle, Member, NodeId};
 
-use super::{LivenessState, Reports};
 use crate::{
-    RingState,
-    leaving::{self, Exit},
-    outages,
-    steps::current,
+    health::LivenessState,
+    model::RingState,
+    reconcile::{
+        leaving::{self, Exit},
+        serving::outages,
+    },
+    reports::{NodeReport, Reports, current},
 };
 
 /// How long a member without a control stream is expected to open one, as after a change of leader, in ms.
 const RECONNECT_MS: u64 = 3_000;
-
-/// What the last refresh found.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Restarts {
-    /// The excused members that are not running.
-    absent: BTreeSet<NodeId>,
-    /// The members that are not connected, but probably running.
-    reconnecting: BTreeSet<Handle>,
-    /// How many of each member's slots have stopped for good. Counted only while some member is not ready.
-    stopped: BTreeMap<Handle, usize>,
-}
 
 impl Reports {
     /// Excuses the missed heartbeats of members in maintenance, once they have handed over their slots.
@@ -91,12 +82,12 @@ impl Reports {
         }
     }
 
-    /// Updates [`ready`](super::NodeReport::ready) and [`may_exit`](super::NodeReport::may_exit).
+    /// Updates [`ready`](NodeReport::ready) and [`may_exit`](NodeReport::may_exit).
     pub(super) fn judge_restarts(&mut self, ring: &RingState, now_ms: u64) {
         self.refresh_restarts(ring, now_ms);
         let undecided = (self.nodes.iter())
             .filter(|(_, report)| report.linked && (!report.ready || report.stopping_ms.is_some()));
-        let judge = |(node, report): (&NodeId, &super::NodeReport)| {
+        let judge = |(node, report): (&NodeId, &NodeReport)| {
             let member = ring.members.get(node);
             let is_back = |member| {
                 let is_restarting = ring.maintenance.get(node).is_some_and(|one| one.by_node);
@@ -133,7 +124,7 @@ impl Reports {
         let can_leave = |slot| !matches!(leaving::exit(ring, self, slot), Exit::None);
         ring.paused.is_some()
             || member.availability == Availability::Down
-            || !leaving::owned(ring, member.handle).any(can_leave)
+            || !ring.owned_by(member.handle).any(can_leave)
     }
 
     /// Whether a member can take a peer's place in every quorum: it is up, has caught up, and its peers'

@@ -4,11 +4,12 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Rejection,
-    reports::{DOWN_MS, SUSPECT_MS},
-};
+use crate::model::Rejection;
 
+/// The default suspect time, in ms.
+pub const SUSPECT_MS: u64 = 5_000;
+/// The default down time, in ms.
+pub const DOWN_MS: u64 = 10_000;
 /// Bounds of both times, in ms. The lower one is two heartbeats.
 pub const LIVENESS_MS: RangeInclusive<u64> = 2_000..=3_600_000;
 

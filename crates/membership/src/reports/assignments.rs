@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Epoch, Handle, NodeId, SessionId, Slot, Step};
 
-use crate::{RingState, State, steps::grace_over};
+use crate::model::{RingState, State};
 
 /// The pending work by member, as of the last refresh. Building it is O(moving slots x rf + retained
 /// replicas).
@@ -45,7 +45,9 @@ impl Assignments {
     /// Rebuilds the cache if the state has changed.
     pub(crate) fn see(&mut self, state: &State, ring: &RingState) {
         let counts = ring.retained.iter().map(|copies| {
-            let to_verify = grace_over(state, ring, copies).then_some(copies.kept.len());
+            let to_verify = state
+                .is_grace_over(ring, copies)
+                .then_some(copies.kept.len());
             (to_verify.unwrap_or(0), copies.permitted.len())
         });
         let cache_key = (ring.epoch, counts.collect());
@@ -81,7 +83,7 @@ impl Assignments {
         let over = ring
             .retained
             .iter()
-            .filter(|copies| grace_over(state, ring, copies));
+            .filter(|copies| state.is_grace_over(ring, copies));
         let all = ring.unproven_since().is_some() && over.clone().next().is_some();
         let mut is_kept = vec![all; ring.slots.slot_count()];
         let kept = over.flat_map(|copies| &copies.kept);

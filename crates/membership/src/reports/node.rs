@@ -7,7 +7,7 @@ use std::{
 
 use annulus_ring::{Epoch, Handle, Incarnation, NodeId, Position, SessionId, Slot};
 
-use crate::{BatchId, NodeEvidence, RingState, repartition::Progress};
+use crate::model::{BatchId, NodeEvidence, RingState};
 
 /// Everything that one node has reported on its latest control stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,6 +98,25 @@ pub struct MoveProgress {
     pub took_ms: u64,
     /// Whether the batch must be aborted.
     pub failed: bool,
+}
+
+/// One node's progress in a repartition. Slots are numbered under the old hash, and every node receives
+/// records from every old slot.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The repartition.
+    pub session: SessionId,
+    /// Slots received completely.
+    pub copied_slots: u32,
+    /// Slots whose stored records match their owner's digest.
+    pub verified_slots: u32,
+    /// Payload bytes received.
+    pub copied_bytes: u64,
+    /// The epoch under which all slots are verified and the node has sent all records of the slots that
+    /// it owns.
+    pub synced: Epoch,
+    /// What keeps the node from sending or verifying; may be empty.
+    pub error: String,
 }
 
 /// The total size of a set of replicas.
@@ -224,6 +243,11 @@ pub struct SlotReport {
 }
 
 impl NodeReport {
+    pub(crate) fn is_synced(&self, session: SessionId, since: Epoch) -> bool {
+        let progress = self.repartition.as_ref();
+        progress.is_some_and(|one| one.session == session && one.synced >= since)
+    }
+
     /// Whether the node's replica of `slot` may fence an owner or take over. Older agents report only how
     /// many slots they lack, so none of their slots is trusted while any is missing.
     pub(crate) fn is_trusted(&self, slot: Slot) -> bool {
@@ -254,7 +278,7 @@ impl NodeReport {
     }
 
     /// The sessions for which the node has reported slots. O(sessions x log slots).
-    pub(super) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
         let from = |at| self.slots.range((at, Unbounded)).next();
         let first = from(Unbounded).map(|((session, _), _)| *session);
         std::iter::successors(first, move |session| {
@@ -308,7 +332,7 @@ impl NodeReport {
     }
 
     /// Drops everything that the node reported about individual slots.
-    pub(super) fn forget_slots(&mut self) {
+    pub(crate) fn forget_slots(&mut self) {
         *self = Self {
             incarnation: self.incarnation,
             empty: self.empty,

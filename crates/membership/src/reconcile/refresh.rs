@@ -1,79 +1,12 @@
-//! The nodes' reports to the leader. They are kept in its memory and never enter the log.
-//!
-//! A node persists every fact before it reports it, and opens every control stream with a full report. A
-//! new leader therefore needs nothing from its predecessor's memory.
+//! Brings the leader's memory up to date before each decision.
 
-mod detector;
-mod intake;
-mod node;
-mod refusals;
-mod restarts;
+use annulus_ring::{Epoch, Member, MemberState, NodeId, SessionId};
 
-use std::collections::BTreeMap;
-
-use annulus_ring::{Availability, Epoch, Member, MemberState, NodeId, SessionId};
-
-use self::detector::DownRecord;
-pub use self::detector::{DOWN_MS, HOLD_DOWN_MAX_MS, HOLD_DOWN_MS, LivenessState, SUSPECT_MS};
-pub use self::node::{Digest, Held, MoveProgress, NodeReport, ReplicaProgress, Report, SlotReport};
-pub use super::probes::{Address, Probe, ProbeFailure, Probes};
-pub use super::problems::{Problem, Severity};
 use crate::{
-    BatchId, ChangeId, Liveness, RingState, State, assignments::Assignments, batches::Batches,
-    steps::current,
+    model::{BatchId, ChangeId, RingState, State},
+    reconcile::serving::Fleet,
+    reports::{NodeReport, Reports, Unavailable, current},
 };
-
-/// What the leader keeps in memory about one ring's nodes. Its size is bounded by the number of
-/// registered nodes and by slots x rf.
-#[derive(Clone, Debug, Default)]
-pub struct Reports {
-    nodes: BTreeMap<NodeId, NodeReport>,
-    pub(crate) batches: Batches,
-    pub(crate) pace: super::pace::Pace,
-    /// The ring's failure-detection times, as of the last refresh.
-    liveness: Liveness,
-    /// The layout epoch and the unavailable members at which replica sets were last found complete and
-    /// owners balanced, and whether they were balanced by load.
-    tidy_at: Option<(Epoch, Vec<Unavailable>, bool)>,
-    pub(crate) loads: super::loads::Loads,
-    /// When this leader last proposed a deletion permit.
-    pub(crate) last_permit_ms: u64,
-    /// When this leader first examined the ring. Every member gets a full timeout from then.
-    leader_since_ms: Option<u64>,
-    pub(crate) stops: super::stops::Stops,
-    /// A cutover's epoch, and the first slot that has not been verified since.
-    pub(crate) proven_until: (Epoch, u32),
-    /// The epoch of the last conversion. Reports from an older epoch use obsolete slot numbers.
-    converted: Epoch,
-    /// The members that are down or were down recently.
-    watched: BTreeMap<NodeId, DownRecord>,
-    /// When this leader first saw each change that declares a member dead. The safety window counts from
-    /// then.
-    declared_dead_since: BTreeMap<ChangeId, u64>,
-    /// When this leader saw each member's forced removal end without removing it.
-    pub(crate) spared: BTreeMap<NodeId, u64>,
-    /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
-    /// from then.
-    excused: BTreeMap<NodeId, u64>,
-    restarts: restarts::Restarts,
-    refusals: BTreeMap<NodeId, refusals::Refusal>,
-    /// When this leader first saw each registered non-member disconnected.
-    pub(crate) departed: BTreeMap<NodeId, u64>,
-    /// The lowest epoch that any member had adopted at the last refresh.
-    pub(crate) everyone_adopted: Epoch,
-    pub(crate) assignments: Assignments,
-    probes: Probes,
-    pub(super) problems: super::problems::Problems,
-    /// Whether the feature level lets single slots of a running owner fail over.
-    pub(crate) by_slot: bool,
-    /// Whether the feature level lets members take their own maintenance and hand over moving slots.
-    pub(crate) plans_restarts: bool,
-    /// Members that rebalancing gives no slots before this time.
-    damped: BTreeMap<NodeId, u64>,
-    /// When each member last reported a stalled disk.
-    last_stall_ms: BTreeMap<NodeId, u64>,
-    pub(crate) preferred_owners: crate::strategy::PreferredOwners,
-}
 
 impl Reports {
     /// Refreshes the leader's in-memory data from the replicated state: drops data about finished work,
@@ -179,30 +112,6 @@ impl Reports {
         self.probes.schedule(is_live, may_witness, now_ms);
     }
 
-    /// The reachability probes of this ring.
-    pub fn probes(&mut self) -> &mut Probes {
-        &mut self.probes
-    }
-
-    /// A message with the address and the error, if probes of a connected node are failing.
-    #[must_use]
-    pub fn unreachable(&self, node: &NodeId) -> Option<String> {
-        self.node(node).filter(|report| report.linked)?;
-        self.probes.unreachable(node)
-    }
-
-    /// A message with the address, if a peer must reach the node before it is given slots.
-    #[must_use]
-    pub fn unverified(&self, node: &NodeId) -> Option<String> {
-        self.probes.unverified(node)
-    }
-
-    /// How long ago this leader first saw that `change` declares a member dead, in ms.
-    pub(crate) fn declared_dead_ms(&self, change: ChangeId, now_ms: u64) -> u64 {
-        let since = self.declared_dead_since.get(&change);
-        since.map_or(0, |since| now_ms.saturating_sub(*since))
-    }
-
     /// Whether the ring was found complete and balanced, and its layout and availability are unchanged
     /// since.
     #[must_use]
@@ -232,23 +141,22 @@ impl Reports {
         }
     }
 
-    /// The latest reports of one node.
-    #[must_use]
-    pub fn node(&self, node: &NodeId) -> Option<&NodeReport> {
-        self.nodes.get(node)
-    }
-
-    /// Every node that has connected to this leader, in node ID order.
-    pub fn nodes(&self) -> impl Iterator<Item = (&NodeId, &NodeReport)> {
-        self.nodes.iter()
+    /// Ends the hold-downs that would delay a failover. Rebalancing still waits them out.
+    fn end_needed_hold_downs(&mut self, ring: &RingState, now_ms: u64) {
+        for node in Fleet::of(ring, self, now_ms).needed_early() {
+            let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);
+            if let Some(watched) = self.watched.get_mut(&node) {
+                (watched.down, watched.back_since_ms) = (false, None);
+                watched.returned_ms = now_ms;
+            }
+            self.damped.insert(node, now_ms + left_ms);
+        }
     }
 }
 
-/// A member that should own no slots. Its availability tells whether that is because it is down.
-type Unavailable = (NodeId, Availability);
-
 fn unavailable_members(ring: &RingState, reports: &Reports) -> Vec<Unavailable> {
-    let is_unavailable = |member: &&Member| !crate::leaving::takes_slots(ring, reports, member);
+    let is_unavailable =
+        |member: &&Member| !crate::reconcile::leaving::takes_slots(ring, reports, member);
     let members = ring.members.values().filter(is_unavailable);
     members
         .map(|member| (member.node_id.clone(), member.availability))

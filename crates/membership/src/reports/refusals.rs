@@ -3,7 +3,7 @@
 use annulus_ring::NodeId;
 
 use super::Reports;
-use crate::RingState;
+use crate::model::RingState;
 
 /// How long a refusal is shown, in ms. A running agent repeats its handshake at least every 10 s.
 const SHOWN_MS: u64 = 30_000;
@@ -11,7 +11,7 @@ const SHOWN_MS: u64 = 30_000;
 const MAX_CHARS: usize = 512;
 
 #[derive(Clone, Debug)]
-pub(super) struct Refusal {
+pub(crate) struct Refusal {
     message: String,
     at_ms: u64,
     /// Whether the member's directory had been declared lost. A change makes the message obsolete.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use annulus_ring::{NodeId, TransitionId};
 
 use crate::{
-    HandoverBatch, MAX_HANDOVER_SLOTS, RingState,
-    steps::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
+    model::{HandoverBatch, MAX_HANDOVER_SLOTS, RingState},
+    reports::batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
 };
 
 /// The slots of an owner's first batch.
@@ -118,7 +118,7 @@ mod tests {
     use annulus_ring::Slot;
 
     use super::*;
-    use crate::BatchId;
+    use crate::model::BatchId;
 
     fn next_batch(pace: &Pace) -> HandoverBatch {
         let owner = NodeId::new("a").unwrap();

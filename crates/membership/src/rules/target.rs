@@ -8,7 +8,7 @@ use annulus_ring::{
     place::{Rules, ZonesOf},
 };
 
-use crate::{Rejection, RingState, TargetFault};
+use crate::model::{Rejection, RingState, TargetFault};
 
 /// What every new replica set must meet: eligible nodes, and the size and zone spread that they allow.
 pub(crate) struct SetConstraints {
@@ -71,7 +71,7 @@ impl SetConstraints {
 ///
 /// With `all_change` the quorums change, so the target must list every slot. With `pins_yield` a pin may
 /// be left unsatisfied if it leaves no room for a current replica.
-pub(super) fn check(
+pub(crate) fn check(
     ring: &RingState,
     candidates: &[Candidate],
     rules: &Rules,

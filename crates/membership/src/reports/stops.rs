@@ -2,7 +2,7 @@
 
 use annulus_ring::{Epoch, TransitionId};
 
-use crate::RingState;
+use crate::model::RingState;
 
 /// The pause after the first attempt that failed, and the longest one, in ms.
 const RETRY_MS: (u64, u64) = (10_000, 600_000);

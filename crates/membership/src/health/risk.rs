@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use annulus_ring::{Availability, Handle, Member, NodeId, Slot, Step};
 
 use crate::{
-    ChangeId, ChangePhase, LivenessState, Rejection, Reports, RingState, Spans, removal,
-    steps::current,
+    health::LivenessState,
+    model::{ChangeId, ChangePhase, Rejection, RingState, Spans},
+    reports::{Reports, current},
+    rules::removal,
 };
 
 /// What a forced removal of `node` puts at risk: the slots that may lose acknowledged writes, and

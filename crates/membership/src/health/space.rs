@@ -7,10 +7,10 @@ use std::{collections::BTreeMap, fmt};
 
 use annulus_ring::{Handle, Member, MemberState, NodeId, Slot, SlotChange, Step};
 
-use super::{Holder, holders};
 use crate::{
-    Change, ChangeId, ForcedRemoval, Reports, RingCommand, RingState, SLOT_BITS, chain::without,
-    fold,
+    model::{Change, ChangeId, ForcedRemoval, RingCommand, RingState, SLOT_BITS, plan::Holder},
+    reports::Reports,
+    rules::{chain::without, fold, planning::holders},
 };
 
 /// What is known of one node's disk, in bytes.

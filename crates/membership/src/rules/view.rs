@@ -9,7 +9,8 @@ use annulus_ring::{
 };
 
 use crate::{
-    QuorumChange, RingState, State, cache::warm_up_left_ms, decide::soak_left_ms, strategy,
+    model::{QuorumChange, RingState, State},
+    rules::{cache::warm_up_left_ms, strategy, transition::soak_left_ms},
 };
 
 impl State {

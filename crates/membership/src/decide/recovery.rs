@@ -1,28 +1,18 @@
 //! The log entries that begin and end a recovery.
 
 use annulus_ring::{Generation, RingName};
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{MAX_COUNTER, cannot_adopt};
-use crate::{
-    Event, MAX_REASON, MAX_RINGS, Rejection, RingCommand, RingState, Root, SLOT_BITS, State,
-    Suspension, balance::Balance, decide::Decision,
+use crate::model::{
+    Decision, Event, MAX_REASON, MAX_RINGS, Part, Rejection, RingCommand, RingState, Root,
+    SLOT_BITS, State, Suspension, balance::Balance,
 };
 
+/// Counters stay at or below this, so that JSON readers with only doubles keep them exact.
+pub(crate) const MAX_COUNTER: u64 = (1 << 53) - 1;
 /// The most bytes of state per log entry. JSON escaping at most doubles them, which stays below the limit
 /// of 8 MiB.
 const PART_BYTES: usize = 3 << 20;
-
-/// A piece of the rebuilt ring's JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
-    offset: usize,
-    text: String,
-    /// In the last part: the hash of the whole, so that the parts of two concurrent recoveries cannot
-    /// mix.
-    digest: Option<Root>,
-}
 
 fn digest(text: &str) -> Root {
     Root(Sha256::digest(text).into())
@@ -36,7 +26,7 @@ fn prefix(text: &str, bytes: usize) -> &str {
         .unwrap_or_default()
 }
 
-pub(super) fn split(ring: &RingState) -> Vec<RingCommand> {
+pub(crate) fn split(ring: &RingState) -> Vec<RingCommand> {
     let whole = serde_json::to_string(ring).expect("the state is serializable");
     let (mut offset, mut parts) = (0, Vec::new());
     while offset < whole.len() {
@@ -136,7 +126,7 @@ pub(crate) fn adopt(
 }
 
 /// Refuses a state that could not be published, or that refers to slots it does not have.
-pub(super) fn check(state: &State, name: &RingName, ring: &RingState) -> Result<(), Rejection> {
+pub(crate) fn check(state: &State, name: &RingName, ring: &RingState) -> Result<(), Rejection> {
     let snapshot = state
         .snapshot_of(name, ring)
         .ok_or(Rejection::NotInitialised)?;
@@ -159,4 +149,10 @@ pub(super) fn check(state: &State, name: &RingName, ring: &RingState) -> Result<
         ));
     }
     Ok(())
+}
+
+pub(crate) fn cannot_adopt(reason: impl ToString) -> Rejection {
+    Rejection::CannotAdopt {
+        reason: reason.to_string(),
+    }
 }

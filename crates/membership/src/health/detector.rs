@@ -2,17 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use annulus_ring::{Availability, Incarnation, Member, NodeId};
+use annulus_ring::{Availability, Member, NodeId};
 
-use super::Reports;
-use crate::{RingState, serving::Fleet};
+use crate::{
+    model::{DOWN_MS, RingState},
+    reports::{Reports, history::DownRecord},
+};
 
 /// A little more than the heartbeat interval, in ms.
 const HEARTBEAT_SPREAD_MS: u64 = 1_200;
-/// The default suspect time, in ms.
-pub const SUSPECT_MS: u64 = 5_000;
-/// The default down time, in ms.
-pub const DOWN_MS: u64 = 10_000;
 /// How long a node that was down must send heartbeats before it is marked up, in ms. This hold-down
 /// doubles each time the node goes down again within [`HOLD_DOWN_MAX_MS`] of its return.
 pub const HOLD_DOWN_MS: u64 = 30_000;
@@ -47,34 +45,10 @@ impl LivenessState {
     }
 }
 
-/// The failure detector's record of a member that is or was down.
-#[derive(Clone, Debug)]
-pub(super) struct DownRecord {
-    down: bool,
-    /// When this leader first considered the member down.
-    down_since_ms: u64,
-    /// Since when the member has sent heartbeats again without a gap.
-    back_since_ms: Option<u64>,
-    /// How long the member must send heartbeats before it is marked up this time.
-    hold_down_ms: u64,
-    /// When the member was last marked up again.
-    returned_ms: u64,
-    /// The member's incarnation at the last refresh.
-    incarnation: Incarnation,
-    /// Whether this absence is a planned restart or a rebuild. Those are no sign of flapping.
-    planned: bool,
-}
-
-impl DownRecord {
-    fn hold_down_ms(&self) -> u64 {
-        if self.planned { 0 } else { self.hold_down_ms }
-    }
-}
-
 impl Reports {
     /// Expires old reports of stalled disks, and finds the peers that each node has failed to call for
     /// the down time.
-    pub(super) fn refresh_faults(&mut self, ring: &RingState, now_ms: u64) {
+    pub(crate) fn refresh_faults(&mut self, ring: &RingState, now_ms: u64) {
         let down_ms = self.liveness.down_ms;
         self.last_stall_ms
             .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < 2 * down_ms);
@@ -131,7 +105,7 @@ impl Reports {
         }
     }
 
-    pub(super) fn watch(&mut self, member: &Member, ring: &RingState, now_ms: u64) {
+    pub(crate) fn watch(&mut self, member: &Member, ring: &RingState, now_ms: u64) {
         let epoch = ring.epoch;
         let heard = self.nodes.contains_key(&member.node_id);
         // However short the down time, agents need time to find a new leader.
@@ -208,7 +182,7 @@ impl Reports {
     }
 
     /// The time since the last message from the member's current incarnation, in ms.
-    pub(super) fn unresponsive_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
+    pub(crate) fn unresponsive_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
         let leader_since_ms = *self.leader_since_ms.get_or_insert(now_ms);
         let heard_ms = self
             .nodes
@@ -279,18 +253,6 @@ impl Reports {
         self.down_ms(node, now_ms)
             .is_some_and(|down| down < HEARTBEAT_SPREAD_MS)
             && members.any(|report| nearly_down.contains(&now_ms.saturating_sub(report.heard_ms)))
-    }
-
-    /// Ends the hold-downs that would delay a failover. Rebalancing still waits them out.
-    pub(super) fn end_needed_hold_downs(&mut self, ring: &RingState, now_ms: u64) {
-        for node in Fleet::of(ring, self, now_ms).needed_early() {
-            let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);
-            if let Some(watched) = self.watched.get_mut(&node) {
-                (watched.down, watched.back_since_ms) = (false, None);
-                watched.returned_ms = now_ms;
-            }
-            self.damped.insert(node, now_ms + left_ms);
-        }
     }
 
     /// Since when a recovering member has sent heartbeats without a gap.

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Member, NodeId, Step};
 
-use crate::{Reports, RingState, TransitionState};
+use crate::{
+    model::{RingState, TransitionState},
+    reports::Reports,
+};
 
 /// What the leader does about a problem, besides showing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +32,7 @@ pub struct Problem {
 }
 
 /// Each node's problem and the time at which it got its severity. Reconnecting resets neither.
-pub(super) type Problems = BTreeMap<NodeId, (Problem, u64)>;
+pub(crate) type Problems = BTreeMap<NodeId, (Problem, u64)>;
 
 impl Reports {
     /// Replaces a node's problem. Call it before taking in the message that carried it.
@@ -50,7 +53,7 @@ impl Reports {
     }
 
     /// How long a node has reported that its store is down, in ms.
-    pub(super) fn store_down_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
+    pub(crate) fn store_down_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
         let (problem, since_ms) = self.problems.get(node)?;
         (problem.severity == Severity::Down).then(|| now_ms.saturating_sub(*since_ms))
     }

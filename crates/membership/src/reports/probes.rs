@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Endpoint, NodeId};
 
-use crate::{Liveness, reports::DOWN_MS};
+use crate::model::{DOWN_MS, Liveness};
 
 /// Time between probes of a healthy node, in ms.
 const HEALTHY_MS: u64 = 2_000;

@@ -1,0 +1,136 @@
+//! The nodes' reports to the leader. They are kept in its memory and never enter the log.
+//!
+//! A node persists every fact before it reports it, and opens every control stream with a full report. A
+//! new leader therefore needs nothing from its predecessor's memory.
+
+pub(crate) mod assignments;
+pub(crate) mod batches;
+pub(crate) mod history;
+mod intake;
+pub(crate) mod loads;
+mod node;
+mod pace;
+mod probes;
+mod problems;
+mod refusals;
+mod stops;
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{Availability, Epoch, NodeId};
+
+use self::{
+    assignments::Assignments,
+    batches::Batches,
+    history::{DownRecord, Restarts},
+};
+pub use self::{
+    node::{Digest, Held, MoveProgress, NodeReport, Progress, ReplicaProgress, Report, SlotReport},
+    probes::{Address, Probe, ProbeFailure, Probes},
+    problems::{Problem, Severity},
+};
+use crate::model::{ChangeId, Liveness, RingState};
+
+/// What the leader keeps in memory about one ring's nodes. Its size is bounded by the number of
+/// registered nodes and by slots x rf.
+#[derive(Clone, Debug, Default)]
+pub struct Reports {
+    pub(crate) nodes: BTreeMap<NodeId, NodeReport>,
+    pub(crate) batches: Batches,
+    pub(crate) pace: pace::Pace,
+    /// The ring's failure-detection times, as of the last refresh.
+    pub(crate) liveness: Liveness,
+    /// The layout epoch and the unavailable members at which replica sets were last found complete and
+    /// owners balanced, and whether they were balanced by load.
+    pub(crate) tidy_at: Option<(Epoch, Vec<Unavailable>, bool)>,
+    pub(crate) loads: loads::Loads,
+    /// When this leader last proposed a deletion permit.
+    pub(crate) last_permit_ms: u64,
+    /// When this leader first examined the ring. Every member gets a full timeout from then.
+    pub(crate) leader_since_ms: Option<u64>,
+    pub(crate) stops: stops::Stops,
+    /// A cutover's epoch, and the first slot that has not been verified since.
+    pub(crate) proven_until: (Epoch, u32),
+    /// The epoch of the last conversion. Reports from an older epoch use obsolete slot numbers.
+    pub(crate) converted: Epoch,
+    /// The members that are down or were down recently.
+    pub(crate) watched: BTreeMap<NodeId, DownRecord>,
+    /// When this leader first saw each change that declares a member dead. The safety window counts from
+    /// then.
+    pub(crate) declared_dead_since: BTreeMap<ChangeId, u64>,
+    /// When this leader saw each member's forced removal end without removing it.
+    pub(crate) spared: BTreeMap<NodeId, u64>,
+    /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
+    /// from then.
+    pub(crate) excused: BTreeMap<NodeId, u64>,
+    pub(crate) restarts: Restarts,
+    pub(crate) refusals: BTreeMap<NodeId, refusals::Refusal>,
+    /// When this leader first saw each registered non-member disconnected.
+    pub(crate) departed: BTreeMap<NodeId, u64>,
+    /// The lowest epoch that any member had adopted at the last refresh.
+    pub(crate) everyone_adopted: Epoch,
+    pub(crate) assignments: Assignments,
+    pub(crate) probes: Probes,
+    pub(crate) problems: problems::Problems,
+    /// Whether the feature level lets single slots of a running owner fail over.
+    pub(crate) by_slot: bool,
+    /// Whether the feature level lets members take their own maintenance and hand over moving slots.
+    pub(crate) plans_restarts: bool,
+    /// Members that rebalancing gives no slots before this time.
+    pub(crate) damped: BTreeMap<NodeId, u64>,
+    /// When each member last reported a stalled disk.
+    pub(crate) last_stall_ms: BTreeMap<NodeId, u64>,
+    pub(crate) preferred_owners: crate::rules::strategy::PreferredOwners,
+}
+
+impl Reports {
+    /// The reachability probes of this ring.
+    pub fn probes(&mut self) -> &mut Probes {
+        &mut self.probes
+    }
+
+    /// A message with the address and the error, if probes of a connected node are failing.
+    #[must_use]
+    pub fn unreachable(&self, node: &NodeId) -> Option<String> {
+        self.node(node).filter(|report| report.linked)?;
+        self.probes.unreachable(node)
+    }
+
+    /// A message with the address, if a peer must reach the node before it is given slots.
+    #[must_use]
+    pub fn unverified(&self, node: &NodeId) -> Option<String> {
+        self.probes.unverified(node)
+    }
+
+    /// How long ago this leader first saw that `change` declares a member dead, in ms.
+    pub(crate) fn declared_dead_ms(&self, change: ChangeId, now_ms: u64) -> u64 {
+        let since = self.declared_dead_since.get(&change);
+        since.map_or(0, |since| now_ms.saturating_sub(*since))
+    }
+
+    /// The latest reports of one node.
+    #[must_use]
+    pub fn node(&self, node: &NodeId) -> Option<&NodeReport> {
+        self.nodes.get(node)
+    }
+
+    /// Every node that has connected to this leader, in node ID order.
+    pub fn nodes(&self) -> impl Iterator<Item = (&NodeId, &NodeReport)> {
+        self.nodes.iter()
+    }
+}
+
+/// A member that should own no slots. Its availability tells whether that is because it is down.
+pub(crate) type Unavailable = (NodeId, Availability);
+
+/// A member's report, if it comes from the member's current incarnation.
+pub(crate) fn current<'a>(
+    ring: &RingState,
+    reports: &'a Reports,
+    node: &NodeId,
+) -> Option<&'a NodeReport> {
+    let member = ring.members.get(node)?;
+    reports
+        .node(node)
+        .filter(|report| report.incarnation == member.incarnation)
+}
