@@ -333,9 +333,7 @@ fn nodes(
             let id = NodeId::new(&node.node_id).ok();
             let report = id.as_ref().and_then(|id| reports.node(id));
             let report = report.filter(|report| report.incarnation.0 == node.incarnation);
-            node.ready = Some(
-                report.is_some_and(|one| one.linked && one.ready && one.stopping_ms.is_none()),
-            );
+            node.ready = Some(report.is_some_and(|one| one.is_ready()));
             node.linked = Some(report.is_some_and(|report| report.linked));
             node.heard_ms_ago = report.map(|report| now_ms.saturating_sub(report.heard_ms));
             node.adopted_epoch = report.map(|report| report.adopted.0);

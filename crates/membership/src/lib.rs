@@ -55,6 +55,7 @@ mod rules;
 pub use condition::waiting_for;
 pub use health::{
     LivenessState,
+    fleet::{OutageCause, joint_blocker},
     risk::{at_risk_from_old_replicas, check_abort, check_rebuild_sources, slots_at_risk},
 };
 pub use model::*;
@@ -67,8 +68,9 @@ pub use query::{
 pub use reconcile::{
     directives::{self, BatchOrder, Directive, directive},
     handshake::{HandshakeAction, Hello, handshake},
-    loads, repartition,
-    serving::{Outage, OutageCause, joint_blocker, outages},
+    loads,
+    outages::{Outage, outages},
+    repartition,
     steps::{self, Next, bootstrap_command, founders, next, next_step, starting, tick_due},
 };
 pub use reports::{

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use annulus_membership::{ChangeId, LivenessState, Rejection, RingCommand, check_abort};
+use annulus_membership::{ChangeId, Rejection, RingCommand, check_abort};
 use annulus_proto::{convert, v1};
-use annulus_ring::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::{Admin, request_id_of, unknown_ring};
@@ -104,17 +103,8 @@ pub(super) async fn abort(
             let (None, Some(ring)) = (state.answer(request_id), state.rings.get(&name)) else {
                 return Ok(());
             };
-            context.streams.with_reports(&name, |reports| {
-                check_abort(ring, change, |node: &NodeId| {
-                    let liveness = ring
-                        .members
-                        .get(node)
-                        .map(|member| reports.liveness_of(member, now_ms));
-                    // A killed node's stream closes seconds before the node becomes suspect.
-                    reports.node(node).is_some_and(|report| !report.linked)
-                        || matches!(liveness, Some(LivenessState::Suspect | LivenessState::Down))
-                })
-            })
+            (context.streams)
+                .with_reports(&name, |reports| check_abort(ring, change, reports, now_ms))
         })?;
     }
     admin

@@ -4,9 +4,9 @@ use annulus_ring::{NodeId, Slot};
 
 use super::Code;
 use crate::{
-    health::space::Shortage,
+    health::{fleet::OutageCause, space::Shortage},
     model::{BatchId, ChangeId},
-    reconcile::{serving::OutageCause, steps::Missing},
+    reconcile::steps::Missing,
 };
 
 #[derive(Clone, Debug)]

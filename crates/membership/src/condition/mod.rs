@@ -16,9 +16,9 @@ use annulus_ring::{Handle, NodeId, Slot, Step};
 pub use self::code::Code;
 use self::detail::{Detail, Heartbeat};
 use crate::{
-    health::LivenessState,
+    health::{Fault, Health, Purpose},
     model::{RingState, Spans, State},
-    reports::{Reports, current},
+    reports::Reports,
 };
 
 /// One fact about a ring that an operator may need to act on or wait for.
@@ -164,7 +164,7 @@ pub fn running_but_down(
         now_ms,
     };
     let mut replicas = observed.replicas(slots);
-    replicas.retain(|node| ring.is_down(node) && observed.is_running(node));
+    replicas.retain(|node| ring.is_down(node) && observed.allows(node, Purpose::Running));
     replicas
 }
 
@@ -176,34 +176,28 @@ struct Observed<'a> {
     now_ms: u64,
 }
 
-impl Observed<'_> {
-    /// Whether a member sends heartbeats, so that restarting or removing it is bad advice.
-    fn is_running(self, node: &NodeId) -> bool {
-        let suspect_ms = self.ring.config.liveness.suspect_ms;
-        current(self.ring, self.reports, node).is_some_and(|report| {
-            report.linked && self.now_ms.saturating_sub(report.heard_ms) < suspect_ms
-        })
+impl<'a> Observed<'a> {
+    fn health(self, node: &NodeId) -> Option<Health<'a>> {
+        let member = self.ring.members.get(node)?;
+        Some(self.reports.health(self.ring, member).at(self.now_ms))
+    }
+
+    fn allows(self, node: &NodeId, purpose: Purpose) -> bool {
+        self.health(node).is_some_and(|one| one.allows(purpose))
     }
 
     fn is_connected(self, node: &NodeId) -> bool {
-        current(self.ring, self.reports, node).is_some_and(|report| report.linked)
+        self.health(node)
+            .is_some_and(|one| !one.has(Fault::Disconnected))
     }
 
-    /// Whether a member is marked down and shows no sign of life.
     fn is_stopped(self, node: &NodeId) -> bool {
-        self.ring.is_down(node)
-            && !self.is_running(node)
-            && self.reports.recovering_ms(node, self.now_ms).is_none()
+        self.health(node).is_some_and(Health::is_lifeless)
     }
 
     /// Whether a member is stopped and could return. A member that was declared dead would be refused.
     fn can_restart(self, node: &NodeId) -> bool {
         self.is_stopped(node) && !self.ring.is_force_removed(node)
-    }
-
-    fn liveness(self, node: &NodeId) -> Option<LivenessState> {
-        let member = self.ring.members.get(node)?;
-        Some(self.reports.liveness_of(member, self.now_ms))
     }
 
     fn heard(self, node: &NodeId) -> Heartbeat {
@@ -219,7 +213,9 @@ impl Observed<'_> {
     /// The last heartbeat of a node that has stopped sending them.
     fn unresponsive_since(self, node: &NodeId) -> Option<Since> {
         match self.heard(node) {
-            Heartbeat::Last { ago_ms, .. } if !self.is_running(node) => Some(Since::AgoMs(ago_ms)),
+            Heartbeat::Last { ago_ms, .. } if !self.allows(node, Purpose::Running) => {
+                Some(Since::AgoMs(ago_ms))
+            }
             Heartbeat::Last { .. } | Heartbeat::Never => None,
         }
     }

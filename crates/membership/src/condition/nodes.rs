@@ -4,8 +4,8 @@ use annulus_ring::NodeId;
 
 use super::{Condition, Detail, Observed, Since};
 use crate::{
-    health::LivenessState,
-    reconcile::serving::{OutageCause, outages},
+    health::{Purpose, fleet::OutageCause},
+    reconcile::outages::outages,
     reports::current,
     rules::removal,
 };
@@ -79,9 +79,7 @@ impl Observed<'_> {
             found.push(Condition::at(node, Detail::NodeRecovering { left_ms }).with_since(since));
         }
         // The network is a likely cause only while both ends are up.
-        let is_up = |node: &NodeId| {
-            self.is_connected(node) && self.liveness(node) == Some(LivenessState::Up)
-        };
+        let is_up = |node: &NodeId| self.allows(node, Purpose::Reaching);
         let peers = Vec::from_iter(report.cut_off.iter().filter(|peer| is_up(peer)).cloned());
         if !peers.is_empty() {
             let failing = Condition::at(node, Detail::ReplicationFailing { peers });
@@ -102,10 +100,8 @@ impl Observed<'_> {
             stopped.retain(|node| self.can_restart(node));
             let mut old = replicas.clone();
             old.retain(|node| {
-                current(self.ring, self.reports, node).is_some_and(|report| {
-                    let mut slots = outage.slots.iter();
-                    report.linked && slots.any(|slot| report.untrusted.contains(slot))
-                })
+                (self.health(node))
+                    .is_some_and(|one| outage.slots.iter().any(|slot| one.awaits_repair(*slot)))
             });
             let mut full = replicas.clone();
             full.retain(|node| self.full_since(node).is_some());

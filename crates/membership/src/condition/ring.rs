@@ -4,6 +4,7 @@ use annulus_ring::Slot;
 
 use super::{Condition, Detail, Observed, Since};
 use crate::{
+    health::Purpose,
     model::State,
     reconcile::{conversion, repartition, steps::auto_remove, window},
     rules::{chain, removal},
@@ -42,7 +43,7 @@ impl Observed<'_> {
             && let Some(node) = chain::blocker(ring)
             && !ring.is_force_removed(node)
         {
-            let stopped = !self.is_running(node);
+            let stopped = !self.allows(node, Purpose::Running);
             let blocked = Condition::at(node, Detail::ChainBlocked { stopped });
             found.push(blocked.with_since(self.unresponsive_since(node)));
         }
@@ -102,7 +103,7 @@ impl Observed<'_> {
         let replicas = self.replicas(slots.iter().copied()).into_iter();
         let (running, stopped) = replicas
             .filter(|node| !ring.is_force_removed(node))
-            .partition(|node| self.is_running(node));
+            .partition(|node| self.allows(node, Purpose::Running));
         let detail = Detail::SlotsAbandoned {
             stopped,
             running,

@@ -6,9 +6,9 @@ use annulus_ring::NodeId;
 
 use super::{Condition, Detail, Heartbeat, detail::HandoverDelay};
 use crate::{
-    health::space::Size,
+    health::{fleet::OutageCause, space::Size},
     model::{CONVERSION_BUDGET_MS, ChangeId},
-    reconcile::{serving::OutageCause, steps::Missing},
+    reconcile::steps::Missing,
     rules::evidence::Proof,
 };
 

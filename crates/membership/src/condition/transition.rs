@@ -6,10 +6,9 @@ use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
 
 use super::{Code, Condition, Detail, Observed, detail::HandoverDelay};
 use crate::{
-    health::LivenessState,
+    health::{LivenessState, fleet::joint_blocker},
     model::{State, TransitionState},
     reconcile::{
-        serving::joint_blocker,
         single,
         steps::{Gap, Missing, gather, unverified_joiners},
     },
@@ -109,8 +108,8 @@ impl Observed<'_> {
         };
         let unresponsive_sources = (gap.from.iter())
             .filter(|source| {
-                self.liveness(source)
-                    .is_some_and(|state| state != LivenessState::Up)
+                self.health(source)
+                    .is_some_and(|one| one.liveness() != LivenessState::Up)
             })
             .map(|source| (source.clone(), self.heard(source)))
             .collect();

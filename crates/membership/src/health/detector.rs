@@ -1,8 +1,9 @@
 //! The leader's failure detector: which members are up, suspect, down or recovering.
 
+use super::fleet::Fleet;
 use std::collections::BTreeSet;
 
-use annulus_ring::{Availability, Member, NodeId};
+use annulus_ring::{Availability, Member, MemberState, NodeId};
 
 use crate::{
     model::{DOWN_MS, RingState},
@@ -178,6 +179,33 @@ impl Reports {
                 watched.back_since_ms = None;
                 watched.returned_ms = now_ms;
             }
+        }
+    }
+
+    pub(crate) fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {
+        let is_live = |node: &NodeId| {
+            let report = self.nodes.get(node).filter(|report| report.linked);
+            report.is_some_and(|report| {
+                now_ms.saturating_sub(report.heard_ms) < self.liveness.suspect_ms
+            })
+        };
+        // Probes by joining nodes do not count, because those nodes might reach only each other.
+        let may_witness = |node: &NodeId| {
+            let member = ring.members.get(node);
+            member.map_or(!ring.founded, |member| member.state != MemberState::Joining)
+        };
+        self.probes.schedule(is_live, may_witness, now_ms);
+    }
+
+    /// Ends the hold-downs that would delay a failover. Rebalancing still waits them out.
+    pub(crate) fn end_needed_hold_downs(&mut self, ring: &RingState, now_ms: u64) {
+        for node in Fleet::of(ring, self, now_ms).needed_early() {
+            let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);
+            if let Some(watched) = self.watched.get_mut(&node) {
+                (watched.down, watched.back_since_ms) = (false, None);
+                watched.returned_ms = now_ms;
+            }
+            self.damped.insert(node, now_ms + left_ms);
         }
     }
 

@@ -1,11 +1,11 @@
 //! Risks that an operator must confirm before a command is proposed.
 
+use super::Purpose;
 use std::collections::BTreeSet;
 
-use annulus_ring::{Availability, Handle, Member, NodeId, Slot, Step};
+use annulus_ring::{Handle, Member, NodeId, Slot, Step};
 
 use crate::{
-    health::LivenessState,
     model::{ChangeId, ChangePhase, Rejection, RingState, Spans},
     reports::{Reports, current},
     rules::removal,
@@ -74,10 +74,8 @@ pub fn check_rebuild_sources(
         return Ok(());
     };
     let is_present = |other: &&Member| {
-        let report = current(ring, reports, &other.node_id);
-        other.handle != member.handle
-            && report.is_some_and(|report| report.linked && report.has_reported())
-            && reports.liveness_of(other, now_ms) == LivenessState::Up
+        let health = reports.health(ring, other).at(now_ms);
+        other.handle != member.handle && health.allows(Purpose::Witnessing)
     };
     let present = ring.members.values().filter(is_present);
     let present = BTreeSet::from_iter(present.map(|other| other.handle));
@@ -98,7 +96,7 @@ pub fn check_rebuild_sources(
     }
 }
 
-/// Checks that aborting `change` gives no replicas back to a node that is down or `unresponsive`.
+/// Checks that aborting `change` gives no replicas back to a node that is down or unresponsive.
 ///
 /// After the switch, every outgoing replica counts. Before it, only a node that was alive when it
 /// began to leave counts, so an abort remains the way out of a join that has lost its source.
@@ -109,7 +107,8 @@ pub fn check_rebuild_sources(
 pub fn check_abort(
     ring: &RingState,
     change: ChangeId,
-    unresponsive: impl Fn(&NodeId) -> bool,
+    reports: &Reports,
+    now_ms: u64,
 ) -> Result<(), Rejection> {
     let (Some(record), Some(transition)) = (ring.changes.get(&change), &ring.transition) else {
         return Ok(());
@@ -119,7 +118,10 @@ pub fn check_abort(
     }
     for member in ring.members.values() {
         let node = &member.node_id;
-        let dead = member.availability == Availability::Down || unresponsive(node);
+        let dead = !reports
+            .health(ring, member)
+            .at(now_ms)
+            .allows(Purpose::Restoring);
         let leaves = transition.draining.contains(node) || record.change.vacates() == Some(node);
         if dead && ring.config.exclusive {
             // The switched slots cannot move back to it, so the rollback would wait.

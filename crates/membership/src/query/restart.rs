@@ -6,6 +6,7 @@ use annulus_ring::NodeId;
 
 pub use crate::rules::restart::{Blocked, Restart, batches, without};
 use crate::{
+    health::{Fault, Purpose},
     model::{Rejection, RingState},
     reports::{Reports, current},
 };
@@ -18,11 +19,13 @@ pub fn up<'a>(
     now_ms: u64,
 ) -> impl Fn(&NodeId) -> bool + use<'a> {
     move |node| {
-        let stays = current(ring, reports, node).is_some_and(|one| one.stopping_ms.is_none());
         let member = ring.members.get(node);
-        stays
-            && member.is_some_and(|member| reports.can_stand_in(ring, member, now_ms))
-            && !ring.maintenance.contains_key(node)
+        member.is_some_and(|one| {
+            reports
+                .health(ring, one)
+                .at(now_ms)
+                .allows(Purpose::Covering)
+        })
     }
 }
 
@@ -40,9 +43,10 @@ pub fn assess(
     let up = up(ring, reports, now_ms);
     let mut answer = batches(ring, &up, is_running, requested)?;
     for (node, member) in ring.members.iter().filter(|(node, _)| is_running(node)) {
-        if crate::reconcile::leaving::is_full(ring, reports, member) {
+        let health = reports.health(ring, member).at(now_ms);
+        if health.has(Fault::DiskFull) {
             answer.disk_full.push(node.clone());
-        } else if !reports.can_stand_in(ring, member, now_ms) {
+        } else if !health.allows(Purpose::StandingIn) {
             answer.catching_up.push(node.clone());
         }
         if ring.maintenance.contains_key(node)

@@ -1,45 +1,18 @@
-//! Which members should own no slots although they run, and which replicas can take their slots.
+//! Which replicas can take the slots of an owner that leaves.
 
-use annulus_ring::{Availability, Handle, List, Member, Slot};
+use annulus_ring::{Handle, List, Slot};
 
 use crate::{
     decide::may_succeed_while_moving,
+    health::{Fault, Purpose},
     model::{RingState, TransitionState},
     reconcile::steps::balance,
-    reports::{Reports, current},
+    reports::Reports,
     rules::transition::required_handovers,
 };
 
-/// Whether a member is about to be stopped: its process says so, or an operator's maintenance does.
-pub(crate) fn is_leaving(ring: &RingState, reports: &Reports, member: &Member) -> bool {
-    let maintenance = ring.maintenance.get(&member.node_id);
-    maintenance.is_some_and(|one| !one.by_node) || is_stopping(ring, reports, member)
-}
-
-/// Whether a member's process has reported that it is about to stop.
-pub(crate) fn is_stopping(ring: &RingState, reports: &Reports, member: &Member) -> bool {
-    current(ring, reports, &member.node_id).is_some_and(|report| report.stopping_ms.is_some())
-}
-
-/// Whether a member has reported that its disk is too full to take writes.
-pub(crate) fn is_full(ring: &RingState, reports: &Reports, member: &Member) -> bool {
-    current(ring, reports, &member.node_id).is_some_and(|report| report.full)
-}
-
-/// Whether rebalancing may give the member slots.
-pub(crate) fn takes_slots(ring: &RingState, reports: &Reports, member: &Member) -> bool {
-    member.availability == Availability::Up
-        && !ring.maintenance.contains_key(&member.node_id)
-        && !is_stopping(ring, reports, member)
-        && !is_full(ring, reports, member)
-}
-
-/// Whether the member is connected, and takes slots now or will once it has caught up after a restart.
 fn is_staying(ring: &RingState, reports: &Reports, handle: Handle) -> bool {
-    ring.by_handle(handle).is_some_and(|member| {
-        let is_linked = current(ring, reports, &member.node_id).is_some_and(|one| one.linked);
-        is_linked && member.availability == Availability::Up && !is_leaving(ring, reports, member)
-    })
+    (ring.by_handle(handle)).is_some_and(|one| reports.health(ring, one).allows(Purpose::Staying))
 }
 
 /// How the owner of a slot can give it up.
@@ -94,7 +67,7 @@ pub(crate) fn from_outgoing_owners(
     }
     let has_room = |one: &Handle| {
         ring.by_handle(*one)
-            .is_some_and(|one| !is_full(ring, reports, one))
+            .is_some_and(|one| !reports.health(ring, one).has(Fault::DiskFull))
     };
     let choices = required.map(|(slot, _)| {
         let sets = ring.sets(slot);

@@ -6,9 +6,9 @@ pub use crate::reports::loads::{
     Activity, EVEN_PERMILLE, LoadReport, Loads, PLAN_HOLD_MS, UNMEASURED_LIMIT_MS, Wait,
 };
 use crate::{
-    health::LivenessState,
+    health::Purpose,
     model::{RingState, balance::Mode},
-    reports::{Reports, Severity, current, loads::WARM_UP_ROUNDS},
+    reports::{Reports, loads::WARM_UP_ROUNDS},
 };
 
 /// The members that should carry load.
@@ -97,7 +97,9 @@ impl Reports {
         if ring.paused.is_some() {
             return Some(Wait::Paused);
         }
-        if let Some(member) = serving(ring).find(|one| self.is_degraded(ring, one, now_ms)) {
+        if let Some(member) =
+            serving(ring).find(|one| !self.health(ring, one).at(now_ms).allows(Purpose::Balancing))
+        {
             return Some(Wait::Degraded(member.node_id.clone()));
         }
         let (id, until_ms) = self.loads.stored_plan;
@@ -109,17 +111,5 @@ impl Reports {
             return Some(Wait::Plan(id));
         }
         (now_ms < self.loads.replan_until_ms).then_some(Wait::Change)
-    }
-
-    fn is_degraded(&self, ring: &RingState, member: &Member, now_ms: u64) -> bool {
-        let node = &member.node_id;
-        let lacks_data = current(ring, self, node).is_some_and(|report| {
-            report.catching_up > 0 || report.unheld > 0 || !report.untrusted.is_empty()
-        });
-        lacks_data
-            || member.availability == Availability::Down
-            || self.liveness_of(member, now_ms) != LivenessState::Up
-            || !ring.is_intact(member.handle)
-            || (self.problem(node)).is_some_and(|one| one.severity != Severity::Warning)
     }
 }

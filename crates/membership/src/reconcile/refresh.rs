@@ -1,10 +1,10 @@
 //! Brings the leader's memory up to date before each decision.
 
-use annulus_ring::{Epoch, Member, MemberState, NodeId, SessionId};
+use annulus_ring::{Epoch, Member, NodeId, SessionId};
 
 use crate::{
+    health::Purpose,
     model::{BatchId, ChangeId, RingState, State},
-    reconcile::serving::Fleet,
     reports::{NodeReport, Reports, Unavailable, current},
 };
 
@@ -13,6 +13,7 @@ impl Reports {
     /// updates liveness, and recomputes each node's pending work. [`next`](crate::next) calls this
     /// itself.
     pub fn see(&mut self, state: &State, ring: &RingState, now_ms: u64) {
+        self.refreshed_ms = now_ms;
         self.liveness = ring.config.liveness;
         self.probes.liveness = self.liveness;
         self.batches.see(ring, now_ms);
@@ -97,21 +98,6 @@ impl Reports {
         }
     }
 
-    fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {
-        let is_live = |node: &NodeId| {
-            let report = self.nodes.get(node).filter(|report| report.linked);
-            report.is_some_and(|report| {
-                now_ms.saturating_sub(report.heard_ms) < self.liveness.suspect_ms
-            })
-        };
-        // Probes by joining nodes do not count, because those nodes might reach only each other.
-        let may_witness = |node: &NodeId| {
-            let member = ring.members.get(node);
-            member.map_or(!ring.founded, |member| member.state != MemberState::Joining)
-        };
-        self.probes.schedule(is_live, may_witness, now_ms);
-    }
-
     /// Whether the ring was found complete and balanced, and its layout and availability are unchanged
     /// since.
     #[must_use]
@@ -140,23 +126,11 @@ impl Reports {
             report.source_digests.retain(|session, _| keep(*session));
         }
     }
-
-    /// Ends the hold-downs that would delay a failover. Rebalancing still waits them out.
-    fn end_needed_hold_downs(&mut self, ring: &RingState, now_ms: u64) {
-        for node in Fleet::of(ring, self, now_ms).needed_early() {
-            let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);
-            if let Some(watched) = self.watched.get_mut(&node) {
-                (watched.down, watched.back_since_ms) = (false, None);
-                watched.returned_ms = now_ms;
-            }
-            self.damped.insert(node, now_ms + left_ms);
-        }
-    }
 }
 
 fn unavailable_members(ring: &RingState, reports: &Reports) -> Vec<Unavailable> {
     let is_unavailable =
-        |member: &&Member| !crate::reconcile::leaving::takes_slots(ring, reports, member);
+        |member: &&Member| !reports.health(ring, member).allows(Purpose::ReceivingSlots);
     let members = ring.members.values().filter(is_unavailable);
     members
         .map(|member| (member.node_id.clone(), member.availability))

@@ -4,6 +4,7 @@ use annulus_ring::Availability;
 
 pub use crate::reports::Progress;
 use crate::{
+    health::Purpose,
     model::{Repartition, RingCommand, RingState},
     reports::{Reports, current},
 };
@@ -13,8 +14,8 @@ pub(crate) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Opt
     let session = ring.repartition.as_ref()?.session;
     let ready = ring.members.values().all(|member| {
         let report = current(ring, reports, &member.node_id);
-        member.availability == Availability::Up
-            && report.is_some_and(|report| report.linked && report.is_synced(session, ring.epoch))
+        reports.health(ring, member).allows(Purpose::Sealing)
+            && report.is_some_and(|report| report.is_synced(session, ring.epoch))
     });
     (ready && ring.batches.is_empty() && reports.stops.retry_in_ms(now_ms) == 0)
         .then_some(RingCommand::BeginCutover { session })

@@ -1,10 +1,11 @@
 //! Times the switch of a durable ring with one replica, during which the moving slots are sealed.
 
-use annulus_ring::{Availability, Step};
+use annulus_ring::Step;
 
 use crate::{
+    health::Purpose,
     model::{RingCommand, RingState, TransitionState},
-    reports::{Reports, current},
+    reports::Reports,
 };
 
 /// How long the joint step may keep slots sealed, in ms.
@@ -28,10 +29,8 @@ pub(crate) fn delay(
     if transition.step != Step::Verified || !ring.seals_at_switch() {
         return None;
     }
-    let mut absent = ring.members.values().filter(|member| {
-        member.availability == Availability::Down
-            || !current(ring, reports, &member.node_id).is_some_and(|report| report.linked)
-    });
+    let mut absent =
+        (ring.members.values()).filter(|one| !reports.health(ring, one).allows(Purpose::Sealing));
     if let Some(member) = absent.find(|member| ring.moves_with(member.handle)) {
         return Some(format!("{} to be up for the switch", member.node_id));
     }

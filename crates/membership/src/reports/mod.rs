@@ -36,6 +36,8 @@ use crate::model::{ChangeId, Liveness, RingState};
 #[derive(Clone, Debug, Default)]
 pub struct Reports {
     pub(crate) nodes: BTreeMap<NodeId, NodeReport>,
+    /// The time of the last refresh.
+    pub(crate) refreshed_ms: u64,
     pub(crate) batches: Batches,
     pub(crate) pace: pace::Pace,
     /// The ring's failure-detection times, as of the last refresh.

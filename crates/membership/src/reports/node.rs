@@ -5,9 +5,9 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use annulus_ring::{Epoch, Handle, Incarnation, NodeId, Position, SessionId, Slot};
+use annulus_ring::{Epoch, Incarnation, NodeId, Position, SessionId, Slot};
 
-use crate::model::{BatchId, NodeEvidence, RingState};
+use crate::model::{BatchId, NodeEvidence};
 
 /// Everything that one node has reported on its latest control stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -248,33 +248,9 @@ impl NodeReport {
         progress.is_some_and(|one| one.session == session && one.synced >= since)
     }
 
-    /// Whether the node's replica of `slot` may fence an owner or take over. Older agents report only how
-    /// many slots they lack, so none of their slots is trusted while any is missing.
-    pub(crate) fn is_trusted(&self, slot: Slot) -> bool {
-        self.unheld as usize <= self.untrusted.len() && !self.untrusted.contains(&slot)
-    }
-
     /// Whether the node has reported on this stream, and under some view.
     pub(crate) fn has_reported(&self) -> bool {
         self.retained.is_some() && !self.adopted.is_zero()
-    }
-
-    /// How many live replicas of the member `own` are old or missing. Staging replicas are left to their
-    /// transition. Older agents report only a count.
-    pub(crate) fn incomplete(&self, ring: &RingState, own: Handle) -> usize {
-        if self.untrusted.is_empty() {
-            return self.unheld as usize;
-        }
-        let known = (self.untrusted.iter()).filter(|slot| slot.index() < ring.slots.slot_count());
-        let sets = known.map(|slot| ring.sets(*slot));
-        sets.filter(|sets| sets.old.contains(&own) || sets.read_set().contains(&own))
-            .count()
-    }
-
-    /// A lower bound on the replicas that lack writes, or data, that their owners hold.
-    pub(crate) fn lagging(&self, ring: &RingState, own: Handle) -> usize {
-        let behind = self.behind.max(self.catching_up) as usize;
-        self.incomplete(ring, own).max(behind)
     }
 
     /// The sessions for which the node has reported slots. O(sessions x log slots).

@@ -7,14 +7,12 @@ use annulus_ring::{Handle, List, MemberState, Slot};
 
 use super::{batch, start_batches};
 use crate::{
+    health::Purpose,
     model::{
         RingCommand, RingState, State,
         balance::{Moves, Transfer},
     },
-    reconcile::{
-        leaving,
-        loads::{Activity, Wait},
-    },
+    reconcile::loads::{Activity, Wait},
     reports::Reports,
     rules::balancing,
 };
@@ -107,7 +105,8 @@ fn pending_handovers(ring: &RingState, reports: &Reports) -> Vec<(Slot, Handle)>
     for transfer in &round.moves.transfers {
         let from = ring.handle(&transfer.from);
         let to = ring.members.get(&transfer.to);
-        let Some(to) = to.filter(|to| leaving::takes_slots(ring, reports, to)) else {
+        let Some(to) = to.filter(|to| reports.health(ring, to).allows(Purpose::ReceivingSlots))
+        else {
             continue;
         };
         let pending = transfer.slots.iter().filter(|slot| {
@@ -126,7 +125,8 @@ pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Opti
     let must_wait = (reports.wait(ring, now_ms)).is_some_and(|wait| wait != Wait::Paused);
     let loses_receiver = || {
         let members = ring.members.values();
-        let mut away = members.filter(|one| !leaving::takes_slots(ring, reports, one));
+        let mut away =
+            members.filter(|one| !reports.health(ring, one).allows(Purpose::ReceivingSlots));
         away.any(|one| transition.lists(one.handle))
     };
     let is_stuck = reports.pace.failures() >= MAX_FAILED_BATCHES;
@@ -144,7 +144,7 @@ pub(super) fn forced_handovers(ring: &RingState, reports: &Reports) -> Vec<(Slot
     let takers = members.filter(|member| {
         member.state != MemberState::Draining
             && member.weight.get() > 0
-            && leaving::takes_slots(ring, reports, member)
+            && reports.health(ring, member).allows(Purpose::ReceivingSlots)
     });
     let takers: BTreeSet<Handle> = takers.map(|member| member.handle).collect();
     let (mut handovers, mut orphans) = (Vec::new(), Vec::new());
@@ -188,8 +188,7 @@ fn with_view<T>(ring: &RingState, reports: &Reports, work: impl FnOnce(&Ring<'_>
             handle: member.handle,
             weight: if stays { member.weight.get() } else { 0 },
             receives: member.state == MemberState::Active
-                && leaving::takes_slots(ring, reports, member)
-                && !reports.is_damped(&member.node_id),
+                && reports.health(ring, member).allows(Purpose::Rebalancing),
         }
     }));
     work(&Ring {

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Availability, Handle, Member, Slot};
+use annulus_ring::{Handle, Slot};
 
 use super::current;
 use crate::{
+    health::{Fault, Purpose, fleet::Fleet},
     model::{HandOver, HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, RingState},
-    reconcile::serving::Fleet,
     reports::Reports,
 };
 
@@ -55,10 +55,7 @@ pub(super) fn round(
     now_ms: u64,
 ) -> Vec<HandOver> {
     let fleet = Fleet::of(ring, reports, now_ms);
-    let is_trusted = |handle, slot| {
-        let report = fleet.get(handle).and_then(|one| one.report);
-        report.is_none_or(|report| report.is_trusted(slot))
-    };
+    let is_trusted = |handle, slot| fleet.get(handle).is_none_or(|one| one.is_trusted(slot));
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
     for (slot, successor) in handovers {
         if let Some(owner) = ring.slots.list(slot).first()
@@ -75,19 +72,17 @@ pub(super) fn round(
         .planned()
         .map(|batch| (&batch.owner, &batch.successor))
         .collect();
-    // An owner that is down does not seal, even if it is connected: its slots fail over.
-    let live = |member: &Member| {
-        let report = current(ring, reports, &member.node_id);
-        report.filter(|report| report.linked && member.availability == Availability::Up)
-    };
     let pairs = by_pair.iter().filter_map(|((owner, successor), slots)| {
-        let (owner, successor) = (ring.by_handle(*owner)?, ring.by_handle(*successor)?);
-        let is_stopping = live(owner)?.stopping_ms.is_some();
-        // Skip a lagging successor, because the slots would stay sealed until it is repaired. But every
-        // round makes the other replicas lag briefly, and a stopping owner has no time to wait for that.
-        live(successor).filter(|report| {
-            (report.behind == 0 || is_stopping) && report.catching_up == 0 && report.unheld == 0
-        })?;
+        // An owner that is down does not seal, even if it is connected: its slots fail over.
+        let owner = fleet
+            .get(*owner)
+            .filter(|one| one.allows(Purpose::Sealing))?;
+        let purpose = match owner.has(Fault::Stopping) {
+            true => Purpose::Relieving,
+            false => Purpose::Succeeding,
+        };
+        let successor = fleet.get(*successor).filter(|one| one.allows(purpose))?;
+        let (owner, successor) = (owner.member, successor.member);
         let pair = (&owner.node_id, &successor.node_id);
         let waits = running.contains(&pair) || reports.batches.is_deferred(pair.0, pair.1);
         (!waits).then(|| {

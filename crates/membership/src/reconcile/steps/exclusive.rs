@@ -2,30 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{
-    Availability, Candidate, Handle, List, MemberState, NodeId, Slot, SlotChange, place,
-};
+use annulus_ring::{Candidate, Handle, List, MemberState, NodeId, Slot, SlotChange, place};
 
 use super::{batch, current};
 use crate::{
     decide::hand_over_passes,
-    health::LivenessState,
+    health::Purpose,
     model::{HandOver, HandoverBatch, MAX_SEALED, RingCommand, RingState, TransitionState},
-    reports::{MoveProgress, Reports, Severity},
+    reports::{MoveProgress, Reports},
     rules::{balancing, exclusive::may_inherit},
 };
-
-/// Whether a member and its service can take part in a batch now.
-fn is_ready(ring: &RingState, reports: &Reports, node: &NodeId, now_ms: u64) -> bool {
-    let is_up = ring.members.get(node).is_some_and(|member| {
-        member.availability == Availability::Up
-            && reports.liveness_of(member, now_ms) == LivenessState::Up
-    });
-    is_up
-        && !ring.is_force_removed(node)
-        && current(ring, reports, node).is_some_and(|report| report.linked)
-        && (reports.problem(node)).is_none_or(|one| one.severity == Severity::Warning)
-}
 
 /// The next batches. A service runs one hook at a time, so a member takes part in one batch at a time,
 /// and no sealed slot waits in a queue.
@@ -54,7 +40,7 @@ pub(super) fn start(
         };
         let pair = [&owner.node_id, &successor.node_id];
         let limits = reports.pace.of(&owner.node_id);
-        let is_free = |node| !busy.contains(node) && is_ready(ring, reports, node, now_ms);
+        let is_free = |node| !busy.contains(node) && reports.allows(ring, node, Purpose::Switching);
         if room == 0 || now_ms < limits.not_before_ms || !pair.into_iter().all(is_free) {
             continue;
         }

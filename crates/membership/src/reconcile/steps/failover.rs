@@ -3,19 +3,18 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use annulus_ring::{Availability, Handle, Member, NodeId, RangeSets, SessionId, Slot, Step};
+use annulus_ring::{Handle, Member, NodeId, RangeSets, SessionId, Slot, Step};
 
 use super::current;
 use crate::{
     decide::{needed, successors},
-    health::LivenessState,
+    health::{
+        Fault, LivenessState, Purpose,
+        fleet::{Fleet, OutageCause, Replica, joint_blocker},
+    },
     model::{
         HandOver, HandoverBatch, MAX_FAILOVER, MAX_HANDOVER_SLOTS, NodeEvidence, RingCommand,
         RingState, State,
-    },
-    reconcile::{
-        leaving,
-        serving::{Fleet, OutageCause, Replica, joint_blocker},
     },
     reports::{Reports, batches::parties},
 };
@@ -71,8 +70,7 @@ pub(super) fn next_step(
         let mut groups: BTreeMap<Vec<Handle>, Vec<Slot>> = BTreeMap::new();
         for slot in slots {
             let is_suspect = |handle: &Handle| {
-                let report = fleet.get(*handle).and_then(|one| one.report);
-                isolates || report.is_some_and(|report| report.untrusted.contains(&slot))
+                isolates || fleet.get(*handle).is_some_and(|one| one.is_old(slot))
             };
             let suspects = ring.slots.list(slot).iter().copied().filter(is_suspect);
             groups.entry(suspects.collect()).or_default().push(slot);
@@ -124,9 +122,6 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
     }
     let w = ring.replication().w;
     let is_cache = ring.config.is_cache();
-    let is_down = |one: &Replica<'_>| {
-        one.member.availability == Availability::Down && one.liveness == LivenessState::Down
-    };
     for slot in ring.slots.slots() {
         let (sets, list) = (ring.sets(slot), ring.slots.list(slot));
         let Some(owner) = list.first().and_then(|owner| fleet.get(*owner)) else {
@@ -134,13 +129,13 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         };
         let cause = fleet.fault(slot).filter(|_| reports.by_slot && !is_cache);
         let cut_off = match cause.map(|(_, cause)| cause) {
-            _ if is_down(owner) => false,
+            _ if owner.has_failed() => false,
             Some(OutageCause::OwnerDataOld) => false,
             Some(OutageCause::OwnerCutOff | OutageCause::OwnerDiskFull) => true,
             _ => continue,
         };
         // The state machine does not count on the seal of an owner that is marked down.
-        let counted = usize::from(owner.member.availability == Availability::Down);
+        let counted = usize::from(owner.has(Fault::MarkedDown));
         let fences = |handle: &Handle| fleet.get(*handle).is_some_and(|one| one.can_fence(slot));
         let fencing = list[counted..].iter().filter(|handle| fences(handle));
         if reports.batches.contains(slot) || fencing.count() < needed(ring, w, slot) {
@@ -149,8 +144,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         let is_deferred = |one: &Replica<'_>| {
             (reports.batches).is_deferred(&owner.member.node_id, &one.member.node_id)
         };
-        let able =
-            |one: &&Replica<'_>| one.can_fence(slot) && one.member.availability == Availability::Up;
+        let able = |one: &&Replica<'_>| one.can_take_over(slot);
         let from = owner.member.handle;
         let choice = successors(ring, slot)
             .filter_map(|handle| fleet.get(handle))
@@ -159,10 +153,10 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                 let to = one.member.handle;
                 (
                     !fleet.reaches_quorum(slot, sets, to),
-                    one.is_full(),
+                    one.has(Fault::DiskFull),
                     is_deferred(one),
-                    one.report.is_some_and(|report| report.behind > 0),
-                    !leaving::takes_slots(ring, reports, one.member),
+                    one.has(Fault::Behind),
+                    !one.allows(Purpose::ReceivingSlots),
                     found.by_pair.get(&(from, to)).map_or(0, Vec::len),
                 )
             })
@@ -172,7 +166,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                     || (one.liveness == LivenessState::Up
                         && fleet.reaches_quorum(slot, sets, one.member.handle))
             });
-        if choice.is_some() && cut_off && fleet.is_newly_full(owner) {
+        if choice.is_some() && cut_off && owner.is_newly_full() {
             found.awaiting_handover.push(slot);
             continue;
         }
@@ -209,7 +203,8 @@ pub(crate) fn fenced(
     let refuses = |member: &Member| {
         let report = current(ring, reports, &member.node_id)?;
         let fenced = report.linked && report.fenced.contains(&batch.id) && report.adopted >= intent;
-        let trusted = || !(batch.slots.iter()).any(|slot| report.untrusted.contains(slot));
+        let health = reports.health(ring, member);
+        let trusted = || !batch.slots.iter().any(|slot| health.is_old(*slot));
         (fenced && trusted()).then(|| report.evidence(&member.node_id, SessionId(0)))
     };
     let members = parties(ring, batch)

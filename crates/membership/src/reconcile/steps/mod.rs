@@ -27,11 +27,12 @@ pub use self::{expire::FORGET_AFTER_MS, start::starting};
 pub use crate::reports::batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS};
 use crate::{
     decide::collected,
+    health::fleet::joint_blocker,
     model::{
         Command, Founder, HandOver, MAX_BATCHES, MAX_TICK_MS, Rejection, RingCommand, RingState,
         State, TransitionState,
     },
-    reconcile::{conversion, leaving, repartition, serving::joint_blocker, single, window},
+    reconcile::{conversion, leaving, repartition, single, window},
     reports::{Reports, current},
     rules::{
         chain, fold, removal, strategy,
@@ -150,7 +151,7 @@ fn priority_work(
         .or_else(|| failover::requeue(ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
         .or_else(|| restart::finish_rebuild(ring, reports))
-        .or_else(|| restart::maintenance(state, ring, reports, now_ms))
+        .or_else(|| restart::maintenance(state, ring, reports))
     {
         return ControlFlow::Break(Some(command));
     }

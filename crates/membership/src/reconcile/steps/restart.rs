@@ -7,6 +7,7 @@ use annulus_ring::{Handle, Slot, Step};
 
 use super::{batch, current, start_batches, tidy};
 use crate::{
+    health::{Fault, Purpose},
     model::{MAX_RESTART_MS, RingCommand, RingState, State},
     reconcile::leaving::{self, Exit},
     reports::Reports,
@@ -18,13 +19,12 @@ pub(super) fn maintenance(
     state: &State,
     ring: &RingState,
     reports: &Reports,
-    now_ms: u64,
 ) -> Option<RingCommand> {
     ring.members.iter().find_map(|(node, member)| {
         let report = current(ring, reports, node).filter(|report| report.linked)?;
         let applies = match (report.stopping_ms, ring.maintenance.get(node)) {
             (Some(_), None) => reports.takes_maintenance(ring, member),
-            (None, Some(known)) => known.by_node && reports.has_returned(ring, member, now_ms),
+            (None, Some(known)) => known.by_node && reports.has_returned(ring, member),
             // A member that stops again before it has caught up needs a new period.
             (Some(for_ms), Some(known)) => {
                 let left_ms = known.until_ms.saturating_sub(state.ring_time_ms);
@@ -42,11 +42,12 @@ pub(super) fn maintenance(
 /// Ends the rebuild of a member that reports all its replicas verified.
 pub(super) fn finish_rebuild(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     ring.members.iter().find_map(|(node, member)| {
-        ring.registered(node).filter(|one| one.rebuilding)?;
-        let report = current(ring, reports, node).filter(|one| one.has_reported())?;
-        (report.incomplete(ring, member.handle) == 0).then(|| RingCommand::FinishRebuild {
-            node: node.clone(),
-            incarnation: report.incarnation,
+        let health = reports.health(ring, member);
+        (health.has(Fault::Rebuilding) && health.is_complete()).then(|| {
+            RingCommand::FinishRebuild {
+                node: node.clone(),
+                incarnation: member.incarnation,
+            }
         })
     })
 }
@@ -65,9 +66,9 @@ pub(super) fn hand_over(
     }
     let (mut choices, mut rolls_back) = (BTreeMap::new(), false);
     for member in ring.members.values() {
-        let is_linked = current(ring, reports, &member.node_id).is_some_and(|one| one.linked);
-        let is_leaving = leaving::is_leaving(ring, reports, member);
-        if !is_linked || !(is_leaving || leaving::is_full(ring, reports, member)) {
+        let health = reports.health(ring, member);
+        let is_leaving = health.is_leaving();
+        if health.has(Fault::Disconnected) || !(is_leaving || health.has(Fault::DiskFull)) {
             continue;
         }
         for slot in ring.owned_by(member.handle) {
@@ -76,13 +77,13 @@ pub(super) fn hand_over(
                     // A full owner keeps serving reads, so it gives up a slot only to a lasting successor.
                     successors.retain(|handle| {
                         let member = ring.by_handle(*handle);
-                        let has_room =
-                            member.is_some_and(|one| !leaving::is_full(ring, reports, one));
+                        let has_room = member
+                            .is_some_and(|one| !reports.health(ring, one).has(Fault::DiskFull));
                         is_leaving || (has_room && ring.sets(slot).new.contains(handle))
                     });
                     choices.extend((!successors.is_empty()).then_some((slot, successors)));
                 }
-                Exit::AfterRollback => rolls_back |= leaving::is_stopping(ring, reports, member),
+                Exit::AfterRollback => rolls_back |= health.has(Fault::Stopping),
                 Exit::Undecided | Exit::None => {}
             }
         }
@@ -111,9 +112,10 @@ fn choose(
         let owner = &ring.by_handle(ring.slots.list(slot)[0])?.node_id;
         let successor = successors.into_iter().min_by_key(|handle| {
             let must_wait = ring.by_handle(*handle).is_none_or(|member| {
-                let report = current(ring, reports, &member.node_id);
-                report.is_none_or(|one| !one.is_trusted(slot) || !one.failing.is_empty())
-                    || !leaving::takes_slots(ring, reports, member)
+                let health = reports.health(ring, member);
+                !health.is_trusted(slot)
+                    || health.has(Fault::FailingCalls)
+                    || !health.allows(Purpose::ReceivingSlots)
                     || reports.batches.is_deferred(owner, &member.node_id)
             });
             let count = given.get(handle).copied();

@@ -7,8 +7,8 @@ use annulus_ring::{Handle, Slot, place};
 use super::{balance, batch, start_batches};
 use crate::{
     decide::{check_target, reordered},
+    health::Purpose,
     model::{HandOver, RingCommand, RingState, State},
-    reconcile::leaving,
     reports::Reports,
     rules::{fold, strategy::PreferredOwners},
 };
@@ -53,14 +53,15 @@ fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
     })
 }
 
-/// [`even_owners`] among the members that [take slots](leaving::takes_slots). While the load balancer is on, only
+/// [`even_owners`] among the members that [receive slots](Purpose::ReceivingSlots). While the load balancer is on, only
 /// the handovers that are needed whatever the load.
 pub(super) fn balanced_owners(ring: &RingState, reports: &mut Reports) -> Vec<(Slot, Handle)> {
     if reports.loads.replaces_counts(ring) {
         return balance::forced_handovers(ring, reports);
     }
     let members = ring.members.values();
-    let takers = members.filter(|member| leaving::takes_slots(ring, reports, member));
+    let takers =
+        members.filter(|member| reports.health(ring, member).allows(Purpose::ReceivingSlots));
     let takers: BTreeSet<Handle> = takers.map(|member| member.handle).collect();
     even_among(ring, &mut reports.preferred_owners, |handle| {
         takers.contains(&handle)

@@ -131,9 +131,9 @@ pub const VERBS: &[Verb] = &[
         },
         act: |world, words| {
             if let Some(change) = words.change(0) {
-                let checked = world
-                    .ring_state()
-                    .map(|ring| annulus_membership::check_abort(ring, change, |_| false));
+                let checked = world.ring_state().map(|ring| {
+                    annulus_membership::check_abort(ring, change, &Default::default(), 0)
+                });
                 // The operator accepts the risk and retries.
                 if let Some(Err(rejection)) = checked {
                     world.refuse(&rejection);

@@ -1,17 +1,11 @@
-//! Which slots can take writes, judged from the nodes' reports. Failover, rebalancing, transitions
-//! and status all use this one judgment.
+//! Which slots can take writes, by the health of their replicas.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Deref};
 
-use annulus_ring::{Availability, Handle, Member, NodeId, Quorums, RangeSets, Slot, Step};
+use annulus_ring::{Handle, NodeId, Quorums, RangeSets, Slot, Step};
 
-use crate::{
-    decide::needed,
-    health::LivenessState,
-    model::RingState,
-    reconcile::steps::failover,
-    reports::{NodeReport, Reports, Severity, current},
-};
+use super::{Fault, Health, LivenessState, Purpose};
+use crate::{decide::needed, model::RingState, reports::Reports};
 
 /// Why a slot takes no writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,52 +24,51 @@ pub enum OutageCause {
     NoWriteQuorum,
 }
 
-/// Slots of one owner that take no writes for one reason.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outage {
-    /// The reason.
-    pub cause: OutageCause,
-    /// The owner.
-    pub node: NodeId,
-    /// The affected slots, in order.
-    pub slots: Vec<Slot>,
-    /// A failover or rollback is under way or will start.
-    pub recoverable: bool,
-}
-
-/// One member's ability to serve.
+/// A member's health, with the verdicts that are asked for once per slot.
 pub(crate) struct Replica<'a> {
-    pub member: &'a Member,
-    pub report: Option<&'a NodeReport>,
+    health: Health<'a>,
     pub liveness: LivenessState,
+    stores: bool,
+    fences: bool,
     stalled: bool,
-    /// Whether it serves nothing although it is not marked down: it is stopped for maintenance, or its
-    /// service on an exclusive ring is failing or waits for a lease.
+    /// Whether it serves nothing, whatever its disk does.
     absent: bool,
 }
 
-impl Replica<'_> {
-    /// Whether the member can store writes.
-    fn works(&self) -> bool {
-        self.liveness != LivenessState::Down && !self.absent && !self.stalled && !self.is_full()
-    }
+impl<'a> Deref for Replica<'a> {
+    type Target = Health<'a>;
 
-    /// Whether its disk is too full to take writes.
-    pub(crate) fn is_full(&self) -> bool {
-        self.report.is_some_and(|report| report.full)
+    fn deref(&self) -> &Health<'a> {
+        &self.health
     }
+}
 
-    /// Whether it rejects writes to `slot` for lack of a replica. Reports list missing and old
-    /// replicas together, so an old one counts as missing while any is.
-    fn lacks(&self, slot: Slot) -> bool {
-        (self.report).is_some_and(|report| report.unheld > 0 && report.untrusted.contains(&slot))
+impl<'a> Replica<'a> {
+    fn of(health: Health<'a>) -> Self {
+        let absences = [Fault::Down, Fault::Stopped, Fault::Unleased];
+        Self {
+            health,
+            liveness: health.liveness(),
+            stores: health.allows(Purpose::Storing),
+            fences: health.allows(Purpose::Fencing),
+            stalled: health.has(Fault::DiskStalled),
+            absent: absences.into_iter().any(|fault| health.has(fault)),
+        }
     }
 
     /// Whether the member is connected, and its replica of `slot` has every write that it acknowledged.
     pub(crate) fn can_fence(&self, slot: Slot) -> bool {
-        let running = self.member.availability == Availability::Up
-            || self.liveness == LivenessState::Recovering;
-        running && (self.report).is_some_and(|report| report.linked && report.is_trusted(slot))
+        self.fences && self.is_trusted(slot)
+    }
+
+    /// Whether it can be the successor in a failover of `slot`.
+    pub(crate) fn can_take_over(&self, slot: Slot) -> bool {
+        self.can_fence(slot) && !self.has(Fault::MarkedDown)
+    }
+
+    /// Whether all its slots fail over.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has(Fault::MarkedDown) && self.liveness == LivenessState::Down
     }
 }
 
@@ -83,30 +76,17 @@ impl Replica<'_> {
 pub(crate) struct Fleet<'a> {
     ring: &'a RingState,
     quorums: Quorums,
-    now_ms: u64,
     replicas: BTreeMap<Handle, Replica<'a>>,
 }
 
 impl<'a> Fleet<'a> {
     /// Assesses every member from its report. O(members).
     pub(crate) fn of(ring: &'a RingState, reports: &'a Reports, now_ms: u64) -> Self {
-        let replica = |member: &'a Member| Replica {
-            member,
-            report: current(ring, reports, &member.node_id),
-            liveness: reports.liveness_of(member, now_ms),
-            absent: reports.is_absent(&member.node_id)
-                || (ring.config.exclusive
-                    && reports
-                        .problem(&member.node_id)
-                        .is_some_and(|one| one.severity != Severity::Warning)),
-            stalled: reports.stalled_ms(&member.node_id, now_ms)
-                >= Some(ring.config.liveness.down_ms),
-        };
+        let replica = |member| Replica::of(reports.health(ring, member).at(now_ms));
         let members = ring.members.values();
         Self {
             ring,
             quorums: ring.quorums(),
-            now_ms,
             replicas: members.map(|one| (one.handle, replica(one))).collect(),
         }
     }
@@ -117,8 +97,8 @@ impl<'a> Fleet<'a> {
 
     /// Whether no member has a fault, so that no slot needs to be examined.
     pub(crate) fn is_healthy(&self) -> bool {
-        let sound = |report: &NodeReport| report.untrusted.is_empty() && report.cut_off.is_empty();
-        (self.replicas.values()).all(|one| one.works() && one.report.is_none_or(sound))
+        (self.replicas.values())
+            .all(|one| one.stores && !one.has(Fault::OldData) && !one.has(Fault::CutOff))
     }
 
     fn has_quorum(
@@ -137,12 +117,12 @@ impl<'a> Fleet<'a> {
     ) -> bool {
         let counts = |handle: &&Handle| {
             self.get(**handle)
-                .is_some_and(|one| one.works() && counts(one))
+                .is_some_and(|one| one.stores && counts(one))
         };
         // Cache clients write to the replicas themselves and skip those that are down. But a store that
         // replicates, such as `kv`, needs its quorums on a cache ring too, and reports failed calls.
-        let owner = sets.owner().and_then(|owner| self.get(owner)?.report);
-        let replicates = owner.is_some_and(|report| !report.failing.is_empty());
+        let owner = sets.owner().and_then(|owner| self.get(owner));
+        let replicates = owner.is_some_and(|owner| owner.has(Fault::FailingCalls));
         (self.ring.config.is_cache() && !replicates)
             || (sets.groups(self.quorums).iter())
                 .all(|group| group.list.iter().filter(counts).count() >= group.need)
@@ -155,40 +135,29 @@ impl<'a> Fleet<'a> {
 
     /// Whether `owner` would reach a write quorum. One failed call is enough to exclude a peer.
     pub(crate) fn reaches_quorum(&self, slot: Slot, sets: RangeSets<'_>, owner: Handle) -> bool {
-        let report = self.get(owner).and_then(|one| one.report);
+        let caller = self.get(owner);
         // An owner that lacks its replica opens an empty one as soon as it is replaced.
         let replaced = sets.owner().filter(|present| *present != owner);
         let stores = |peer: &Replica<'_>| !peer.lacks(slot) || Some(peer.member.handle) == replaced;
         // An owner stores each write before it replicates it.
-        report.is_none_or(|report| !report.full)
+        caller.is_none_or(|one| !one.has(Fault::DiskFull))
             && self.has_working_quorum(sets, |peer| {
-                stores(peer)
-                    && report.is_none_or(|one| !one.failing.contains_key(&peer.member.node_id))
+                stores(peer) && caller.is_none_or(|one| !one.fails_to_call(&peer.member.node_id))
             })
-    }
-
-    /// Whether `owner` became full so recently that planned handovers may still move its slots. They do
-    /// not run on a paused ring, for example, so a failover follows after the suspect time.
-    pub(crate) fn is_newly_full(&self, owner: &Replica<'_>) -> bool {
-        let since_ms = owner.report.and_then(|report| report.full_since_ms);
-        let suspect_ms = self.ring.config.liveness.suspect_ms;
-        since_ms.is_some_and(|since_ms| self.now_ms.saturating_sub(since_ms) < suspect_ms)
     }
 
     /// The owner of `slot` and the reason, if the slot takes no writes.
     pub(crate) fn fault(&self, slot: Slot) -> Option<(&Replica<'a>, OutageCause)> {
         let sets = self.ring.sets(slot);
         let owner = self.get(sets.owner()?)?;
-        let reported = |fault: &dyn Fn(&NodeReport) -> bool| owner.report.is_some_and(fault);
-        let is_reached =
-            |peer: &Replica<'_>| !reported(&|report| report.cut_off.contains(&peer.member.node_id));
+        let is_reached = |peer: &Replica<'_>| !owner.is_cut_off_from(&peer.member.node_id);
         let cause = if owner.stalled {
             OutageCause::OwnerDiskStalled
-        } else if reported(&|report| report.linked && report.untrusted.contains(&slot)) {
+        } else if owner.awaits_repair(slot) {
             OutageCause::OwnerDataOld
-        } else if owner.liveness == LivenessState::Down || owner.absent {
+        } else if owner.absent {
             OutageCause::OwnerDown
-        } else if owner.is_full() {
+        } else if owner.has(Fault::DiskFull) {
             OutageCause::OwnerDiskFull
         } else if self.has_quorum(slot, sets, is_reached) {
             return None;
@@ -221,7 +190,7 @@ impl<'a> Fleet<'a> {
                     && one.can_fence(slot)
                     && Some(one.member.handle) != faulty
             });
-            let degraded = faulty.is_some() || replicas().any(|one| !one.works());
+            let degraded = faulty.is_some() || replicas().any(|one| !one.stores);
             if degraded && up.count() < needed(self.ring, self.quorums.old.w, slot) {
                 let able = recovering.filter(|one| one.can_fence(slot));
                 nodes.extend(able.map(|one| (one.member.handle, &one.member.node_id)));
@@ -229,38 +198,6 @@ impl<'a> Fleet<'a> {
         }
         nodes.into_values().cloned().collect()
     }
-}
-
-/// The slots that take no writes because of a fault, by owner and cause. It leaves out the bounded
-/// pauses of handovers and conversions. O(slots x rf) while any member has a fault.
-#[must_use]
-pub fn outages(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<Outage> {
-    let fleet = Fleet::of(ring, reports, now_ms);
-    if !ring.founded || fleet.is_healthy() {
-        return Vec::new();
-    }
-    let takeovers = failover::takeovers(ring, reports, &fleet);
-    let planned = takeovers.by_pair.values().flatten();
-    let mut recovers = vec![false; ring.slots.slot_count()];
-    let later = (takeovers.after_rollback.iter()).chain(&takeovers.awaiting_handover);
-    for slot in planned.chain(later) {
-        recovers[slot.index()] = true;
-    }
-    let mut groups: BTreeMap<_, Vec<Slot>> = BTreeMap::new();
-    for slot in ring.slots.slots() {
-        if let Some((owner, cause)) = fleet.fault(slot) {
-            let recoverable = recovers[slot.index()] || reports.batches.contains(slot);
-            let key = (&owner.member.node_id, cause, recoverable);
-            groups.entry(key).or_default().push(slot);
-        }
-    }
-    let outage = |((node, cause, recoverable), slots): ((&NodeId, _, _), _)| Outage {
-        cause,
-        node: node.clone(),
-        slots,
-        recoverable,
-    };
-    groups.into_iter().map(outage).collect()
 }
 
 /// A member whose absence keeps the transition from entering the joint step, and the slots that the
@@ -274,12 +211,9 @@ pub fn joint_blocker(
     let transition = (ring.transition.as_ref()).filter(|one| one.step <= Step::Joint)?;
     let fleet = Fleet::of(ring, reports, now_ms);
     // A member that is disconnected or suspect may be dead already.
-    let is_present = |one: &Replica<'_>| {
-        let excused = transition.step == Step::Joint;
-        excused
-            || (one.liveness != LivenessState::Suspect && one.report.is_some_and(|one| one.linked))
-    };
-    let is_absent = |one: &&Replica<'_>| !(one.works() && is_present(one));
+    let is_present =
+        |one: &Replica<'_>| transition.step == Step::Joint || one.allows(Purpose::Committing);
+    let is_absent = |one: &&Replica<'_>| !(one.stores && is_present(one));
     fleet.replicas.values().find(is_absent)?;
     let stops = |slot: &Slot| {
         let sets = ring.sets(*slot);

@@ -1,0 +1,92 @@
+//! Whose absence is expected, and when a started process has done all that it can.
+
+use std::collections::BTreeSet;
+
+use annulus_ring::{Handle, Member};
+
+use super::{Fault, Purpose};
+use crate::{
+    model::RingState,
+    reports::{Reports, current},
+};
+
+/// How long a member without a control stream is expected to open one, as after a change of leader, in ms.
+const RECONNECT_MS: u64 = 3_000;
+
+impl Reports {
+    /// Excuses the missed heartbeats of members in maintenance, once they have handed over their slots.
+    /// Not on a cache ring, whose clients fail their writes until a stopped replica is marked down.
+    pub(crate) fn excuse(&mut self, ring: &RingState, now_ms: u64) {
+        self.restarts.absent.clear();
+        if ring.maintenance.is_empty() || ring.config.is_cache() {
+            return;
+        }
+        let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
+        let mut owners = BTreeSet::from_iter(
+            ring.batches
+                .values()
+                .filter_map(|one| ring.handle(&one.successor)),
+        );
+        owners.extend(lists.filter(|list| list.len() > 1).map(|list| list[0]));
+        let maintained = ring
+            .maintenance
+            .keys()
+            .filter_map(|node| ring.members.get(node));
+        for member in maintained.filter(|member| !owners.contains(&member.handle)) {
+            let node = &member.node_id;
+            self.excused.insert(node.clone(), now_ms);
+            let report = current(ring, self, node);
+            if report.is_some_and(|report| report.stopping_ms.is_some() && !report.linked)
+                || self.unresponsive_ms(member, now_ms) >= self.liveness.down_ms
+            {
+                self.restarts.absent.insert(node.clone());
+            }
+        }
+    }
+
+    /// Whether a member has no control stream, but is expected to open one shortly.
+    pub(crate) fn is_reconnecting(&self, member: Handle) -> bool {
+        self.restarts.reconnecting.contains(&member)
+    }
+
+    /// Whether a stopping member gets a maintenance. With no peer to stand in for it, a maintenance would
+    /// only hide its absence. O(slots x rf).
+    pub(crate) fn takes_maintenance(&self, ring: &RingState, member: &Member) -> bool {
+        self.plans_restarts && shares_slots(ring, member)
+    }
+
+    /// Finds the members that [are reconnecting](Self::is_reconnecting).
+    pub(crate) fn expect_reconnections(&mut self, ring: &RingState, now_ms: u64) {
+        self.restarts.reconnecting.clear();
+        for member in ring.members.values() {
+            let health = self.health(ring, member);
+            if health.has(Fault::Disconnected)
+                && health.allows(Purpose::ReceivingSlots)
+                && self.unresponsive_ms(member, now_ms) < RECONNECT_MS
+            {
+                self.restarts.reconnecting.insert(member.handle);
+            }
+        }
+    }
+
+    /// Whether a member has done all that it can after a start. It need not catch up in slots that have
+    /// stopped for good, since they may be waiting for a node that is started only after this one is ready.
+    pub(crate) fn has_returned(&self, ring: &RingState, member: &Member) -> bool {
+        let health = self.health(ring, member);
+        if health.allows(Purpose::StandingIn) || !shares_slots(ring, member) {
+            return true;
+        }
+        // A full node stands in for no peer, but its reads are wanted once writes have stopped anyway.
+        let full = usize::from(health.has(Fault::DiskFull));
+        let Some(lagging @ 1..) = health.lagging().map(|count| count.max(full)) else {
+            return false;
+        };
+        self.restarts.stopped.get(&member.handle) >= Some(&lagging)
+    }
+}
+
+/// Whether the member is in a replica set beside others. O(slots x rf).
+fn shares_slots(ring: &RingState, member: &Member) -> bool {
+    let mut lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
+    lists.any(|list| list.len() > 1 && list.contains(&member.handle))
+}
