@@ -9,7 +9,9 @@ use std::{fmt::Write, fs, path::Path};
 use annulus_membership::{
     Change, ForcedRemoval, PinKind, Reports, RingCommand, Spans, steps::REPLAN_AFTER_MS,
 };
-use annulus_ring::{Availability, Handle, NodeId, Replication, Slot, Step, Weight, Zone};
+use annulus_ring::{
+    Availability, FeatureLevel, Handle, NodeId, Replication, Slot, Step, Weight, Zone,
+};
 
 use super::support::{
     World,
@@ -28,7 +30,7 @@ fn id(node: &str) -> NodeId {
 
 /// Eight members in four zones; x could take the place of a, and y could join.
 fn founded() -> World {
-    let mut world = World::new(World::config(3, 3));
+    let mut world = World::at_level(FeatureLevel::NEWEST, World::config(3, 3));
     let members = ["a", "b", "c", "d", "e", "f", "g", "h"];
     for (at, node) in members.into_iter().enumerate() {
         world.agent(node, ["z1", "z2", "z3", "z4"][at / 2], 100);

@@ -8,7 +8,9 @@ use annulus_membership::{
     BatchFault, Change, Evidence, EvidenceFault, ForcedRemoval, HandOver, NodeEvidence, Rejection,
     RingCommand, SlotReport, next_step, waiting_for,
 };
-use annulus_ring::{Availability, NodeId, Position, Replication, SessionId, Slot, Step};
+use annulus_ring::{
+    Availability, FeatureLevel, NodeId, Position, Replication, SessionId, Slot, Step,
+};
 
 use super::support::World;
 
@@ -19,7 +21,7 @@ fn id(node: &str) -> NodeId {
 fn founded(w: u8, r: u8) -> World {
     let mut config = World::config(1, 3);
     config.replication = Replication { rf: 3, w, r };
-    let mut world = World::new(config);
+    let mut world = World::at_level(FeatureLevel::NEWEST, config);
     for (node, zone) in [("a", "z1"), ("b", "z2"), ("c", "z3"), ("g", "z3")] {
         world.agent(node, zone, 100);
     }
