@@ -206,6 +206,8 @@ pub(crate) fn admin_of(
 pub(crate) enum Access {
     Read,
     Write,
+    /// A write that may itself replace the leader, as a transfer does.
+    ServerChange,
 }
 
 /// Forwards an admin RPC to the leader and awaits the response. The last argument is an [`Access`].
@@ -228,16 +230,23 @@ pub(crate) async fn await_leader<T>(
 ) -> Result<T, ApiError> {
     let answer = async {
         match access {
-            Access::Read => leader.unless_replaced(call.standings.clone(), answer).await,
-            // The write may itself replace the leader, as a transfer does.
-            Access::Write => Some(answer.await),
+            Access::Read | Access::Write => {
+                leader.unless_replaced(call.standings.clone(), answer).await
+            }
+            Access::ServerChange => Some(answer.await),
         }
     };
     // Time out locally too, in case the leader accepts the call and never responds.
     let status = match tokio::time::timeout(call.time_left(), answer).await {
         Ok(Some(Ok(response))) => return Ok(response.into_inner()),
         Ok(Some(Err(status))) => status,
-        Ok(None) => return Err(ApiError::LeaderMoved),
+        Ok(None) if access == Access::Read => return Err(ApiError::LeaderMoved),
+        Ok(None) => {
+            let leader = &leader.endpoint;
+            return Err(ApiError::Unknown(format!(
+                "the leader at {leader} was replaced before it responded"
+            )));
+        }
         Err(_) => Status::deadline_exceeded(""),
     };
     Err(forwarding_error(leader, access, status))
@@ -260,7 +269,7 @@ fn forwarding_error(leader: &Leader, access: Access, status: Status) -> ApiError
         Code::Unimplemented => return ApiError::LeaderTooOld(leader),
         _ => status.message().to_owned(),
     };
-    if access == Access::Write && !was_not_delivered(&status) {
+    if access != Access::Read && !was_not_delivered(&status) {
         return ApiError::Unknown(format!("the leader at {leader}: {reason}"));
     }
     ApiError::LeaderSilent { leader, reason }
@@ -441,7 +450,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_ends_a_forwarded_read_but_not_a_forwarded_write() {
+    async fn a_new_leader_ends_every_forwarded_call_but_a_server_change() {
         let leader = |id| Leader {
             id,
             endpoint: format!("server-{id}:7700"),
@@ -471,7 +480,10 @@ mod tests {
         };
         let read = forward(1, Access::Read).await;
         assert!(matches!(read, Err(ApiError::LeaderMoved)), "{read:?}");
-        assert!(forward(1, Access::Write).await.is_ok());
+        let write = forward(1, Access::Write).await;
+        assert!(matches!(write, Err(ApiError::Unknown(_))), "{write:?}");
+        assert!(forward(1, Access::ServerChange).await.is_ok());
+        assert!(forward(2, Access::Write).await.is_ok());
         assert!(forward(2, Access::Read).await.is_ok());
     }
 

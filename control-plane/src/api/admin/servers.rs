@@ -19,7 +19,7 @@ macro_rules! on_leader {
     ($admin:ident, $call:ident, $rpc:ident($request:ident), $change:ident) => {
         match $call.place(&$admin.context).await? {
             Place::Here => advance($admin, $call, $change).await,
-            Place::Leader(leader) => forward!($admin, $call, leader.$rpc($request), Write),
+            Place::Leader(leader) => forward!($admin, $call, leader.$rpc($request), ServerChange),
         }
     };
 }
