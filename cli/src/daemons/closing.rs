@@ -14,7 +14,7 @@ pub struct Closing {
 }
 
 impl Closing {
-    /// Installs the signal handlers. Call it before announcing that the process is running.
+    /// Installs the signal handlers. Call it first: until then, process 1 of a container ignores signals.
     pub fn listen() -> Result<Self> {
         let listen = |kind| {
             signal(kind).map_err(|error| {
@@ -25,6 +25,18 @@ impl Closing {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
         })
+    }
+
+    /// Runs a daemon's `start`, or returns `None` at a signal.
+    pub async fn unless_signaled<T>(&mut self, start: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            why = self.wait(false) => {
+                eprintln!("{why}: stopping");
+                None
+            }
+            started = start => Some(started),
+        }
     }
 
     /// Waits for Ctrl-C or SIGTERM; with `until_stdin_closes` also for the end of standard input.

@@ -101,10 +101,10 @@ impl Daemon {
     /// Prints the address, then waits for a signal. Fails if `failure` resolves first.
     pub async fn wait(
         &self,
+        mut closing: Closing,
         address: SocketAddr,
         failure: impl Future<Output = Failure>,
     ) -> Result {
-        let mut closing = Closing::listen()?;
         eprintln!("listening on {address}");
         let why = tokio::select! {
             why = closing.wait(self.until_stdin_closes) => why,

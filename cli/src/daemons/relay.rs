@@ -9,6 +9,7 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::{
+    closing::Closing,
     config,
     flags::{Daemon, DaemonArgs},
     keys,
@@ -59,12 +60,18 @@ fn limits(watch_streams: u32) -> Limits {
 
 /// Runs `annulus relay` until a signal arrives.
 pub async fn run(global: &Global, args: RelayArgs) -> Result {
+    let mut closing = Closing::listen()?;
     let daemon = Daemon::load(global, &args.daemon, keys::RELAY)?;
     let config = settings(&daemon, args)?;
     let limits = limits(config.streams.streams);
-    let started = match daemon.tls.clone() {
-        Some(tls) => Relay::start_secure(config, tls, limits).await,
-        None => Relay::start(config).await,
+    let start = async {
+        match daemon.tls.clone() {
+            Some(tls) => Relay::start_secure(config, tls, limits).await,
+            None => Relay::start(config).await,
+        }
+    };
+    let Some(started) = closing.unless_signaled(start).await else {
+        return Ok(());
     };
     let mut relay = started.map_err(super::cannot_start)?;
     let address = relay.local_addr();
@@ -75,7 +82,7 @@ pub async fn run(global: &Global, args: RelayArgs) -> Result {
             "restart the relay; no data is lost",
         )
     };
-    daemon.wait(address, failure).await?;
+    daemon.wait(closing, address, failure).await?;
     relay.shutdown().await;
     Ok(())
 }

@@ -13,6 +13,7 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::{
+    closing::Closing,
     config::required,
     flags::{Daemon, DaemonArgs},
     keys,
@@ -43,6 +44,7 @@ pub struct ServeArgs {
 
 /// Runs `annulus serve` until a signal arrives.
 pub async fn run(global: &Global, args: &ServeArgs) -> Result {
+    let mut closing = Closing::listen()?;
     let daemon = Daemon::load(global, &args.daemon, keys::SERVE)?;
     let config = settings(&daemon, args)?;
     make_parent(&config.data_dir).map_err(|error| {
@@ -52,7 +54,10 @@ pub async fn run(global: &Global, args: &ServeArgs) -> Result {
             "choose another --data-dir",
         )
     })?;
-    let server = Server::start(config).await.map_err(super::cannot_start)?;
+    let Some(started) = closing.unless_signaled(Server::start(config)).await else {
+        return Ok(());
+    };
+    let server = started.map_err(super::cannot_start)?;
     let failure = async {
         let reason = match server.ended().await {
             Ended::Stopped => "the server stopped".to_owned(),
@@ -63,7 +68,7 @@ pub async fn run(global: &Global, args: &ServeArgs) -> Result {
             "restart the process; it recovers from its data directory",
         )
     };
-    daemon.wait(server.local_addr(), failure).await?;
+    daemon.wait(closing, server.local_addr(), failure).await?;
     server.shutdown().await;
     Ok(())
 }

@@ -157,6 +157,26 @@ async fn survives_its_host(command: &str) -> Daemon {
 }
 
 #[tokio::test]
+async fn a_server_or_relay_stops_cleanly_at_a_sigterm_during_its_start() {
+    for command in [SERVER, "relay --ring r --endpoints 127.0.0.1:1"] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let pipe = dir.path().join("config.toml");
+        let made = Command::new("mkfifo").arg(&pipe).status().await;
+        assert!(made.expect("mkfifo runs").success());
+        let mut daemon = Daemon::new(&format!("{command} --config {}", pipe.display()));
+        daemon.process.start();
+        // The pipe opens when the daemon reads its configuration, which then waits for the end of it.
+        let mut options = tokio::fs::OpenOptions::new();
+        let opening = tokio::time::timeout(STARTUP_TIMEOUT, options.write(true).open(&pipe));
+        let config = opening.await.expect("it is read").expect("it opens");
+        daemon.process.signal("TERM");
+        drop(config);
+        let status = daemon.process.ends(STARTUP_TIMEOUT).await;
+        assert!(status.success(), "{status}: {}", daemon.process.tail());
+    }
+}
+
+#[tokio::test]
 async fn daemons_survive_sighup_and_a_shortage_of_file_descriptors() {
     for mut daemon in futures::future::join_all([SERVER, RELAY, KV].map(survives_its_host)).await {
         assert!(daemon.process.stop().await.success());
