@@ -6,6 +6,7 @@
 mod compare;
 pub mod file;
 mod report;
+mod revert;
 #[cfg(test)]
 mod tests;
 
@@ -156,6 +157,18 @@ async fn reconcile(
             difference.lines.retain(|line| line.action == "bootstrap");
             lines.extend(difference.lines);
         }
+    }
+
+    while ring.view.founded {
+        let mut difference = compare(file, &ring, args.accept)?;
+        check(&difference)?;
+        let Some(join) = revert::abortable_join(&ring, &difference)? else {
+            break;
+        };
+        notes.push(revert::abort(admin, name, join, args.accept).await?);
+        (difference.lines).retain(|line| line.action == "drain" && line.name == join.node);
+        lines.extend(difference.lines);
+        ring = Projection::read(admin, name).await?;
     }
 
     // The plan goes before the times, because only a server can tell whether it is valid.

@@ -1,4 +1,4 @@
-//! `annulus change`: list, show and wait for a ring's changes.
+//! `annulus change`: list, show, wait for and end a ring's changes.
 
 use std::{
     io::{self, Write},
@@ -10,6 +10,7 @@ use annulus_ring::RingName;
 use clap::Subcommand;
 use serde::Serialize;
 
+use super::node::{self, AbortArgs, NodeCommand};
 use crate::{
     admin::read_mode,
     exit::{Failure, Result},
@@ -53,6 +54,13 @@ pub enum ChangeCommand {
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         max_wait: Option<Duration>,
     },
+    /// Abort queued or running changes; the same as `node abort`
+    Abort(AbortArgs),
+    /// End the soak period now; the same as `node settle`
+    Settle {
+        /// Ring name
+        ring: RingName,
+    },
 }
 
 /// Runs `annulus change ..`.
@@ -67,6 +75,8 @@ pub async fn run(global: &Global, command: ChangeCommand) -> Result {
         ChangeCommand::Wait { ring, id, max_wait } => {
             wait(global, &admin, ring, id, max_wait).await
         }
+        ChangeCommand::Abort(args) => node::run(global, NodeCommand::Abort(args)).await,
+        ChangeCommand::Settle { ring } => node::run(global, NodeCommand::Settle { ring }).await,
     }
 }
 

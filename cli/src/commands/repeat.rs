@@ -16,7 +16,9 @@ use serde::Serialize;
 use self::compare::Repeat;
 use super::{
     Cli, Command,
+    change::ChangeCommand,
     follow::Done,
+    node::NodeCommand,
     plan::{self, PlanCommand},
     ring::{self, RingCommand},
 };
@@ -58,6 +60,7 @@ const COMMANDS: &[(&str, &[&str])] = &[
             "forget",
         ],
     ),
+    ("change", &["abort", "settle"]),
     ("zone", &["drain"]),
     ("plan", &["commit", "drop"]),
 ];
@@ -79,16 +82,24 @@ pub(super) fn add_flag(group: clap::Command) -> clap::Command {
     })
 }
 
+/// The command line's command, in its `node` form if it has two.
+fn command_of(matches: &ArgMatches) -> Option<Command> {
+    Some(match Cli::from_arg_matches(matches).ok()?.command {
+        Command::Change(ChangeCommand::Abort(args)) => Command::Node(NodeCommand::Abort(args)),
+        Command::Change(ChangeCommand::Settle { ring }) => {
+            Command::Node(NodeCommand::Settle { ring })
+        }
+        other => other,
+    })
+}
+
 /// Handles a command that was rejected because it had already been run: says so, or succeeds under
 /// `--if-needed`. Returns any other failure unchanged.
 pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) -> Result {
     if failure.conflicts {
         return Err(failure);
     }
-    if let Ok(Cli {
-        command: Command::Node(command),
-        ..
-    }) = Cli::from_arg_matches(matches)
+    if let Some(Command::Node(command)) = command_of(matches)
         && command.names_several()
     {
         return Err(failure);
@@ -98,11 +109,11 @@ pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) ->
         leaf = inner;
     }
     let flag = |name| leaf.try_get_one::<bool>(name).ok().flatten().copied();
-    let (Some(reason), Some(if_needed), Ok(Some(ring)), Ok(Cli { command, .. })) = (
+    let (Some(reason), Some(if_needed), Ok(Some(ring)), Some(command)) = (
         failure.reason.as_deref(),
         flag(FLAG),
         leaf.try_get_one::<RingName>("ring"),
-        Cli::from_arg_matches(matches),
+        command_of(matches),
     ) else {
         return Err(failure);
     };

@@ -190,5 +190,73 @@ async fn the_printed_abort_undoes_a_join_of_several_nodes_during_the_soak() {
     for change in [1, 2] {
         cluster.change_is("r", change, "aborted").await;
     }
-    let _ = run(&cluster, "node abort r 2 1 --if-needed").await.done();
+    for line in [
+        "node abort r 2 1",
+        "change abort r 2 1",
+        "change abort r 1",
+        "change settle r",
+    ] {
+        let _ = run(&cluster, &format!("{line} --if-needed")).await.done();
+    }
+}
+
+async fn until_shown(cluster: &Cluster, what: &str, reached: impl Fn(&Value) -> bool) {
+    until(CHANGE_TIMEOUT, what, || async {
+        let show = cluster.show("r").await;
+        reached(&show).then_some(()).ok_or_else(|| show.to_string())
+    })
+    .await;
+}
+
+async fn kill_node(cluster: &mut Cluster, name: &str) {
+    let node = cluster.nodes.get_mut(name).expect("it was added");
+    node.process.kill().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn the_earlier_file_takes_back_the_join_of_a_dead_node_before_and_after_the_switch() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    let _ = run(&cluster, "ring create r --slot-bits 5 --soak 1h --grace 1h")
+        .await
+        .done();
+    cluster.add_nodes("r", &NODES[..5]).await;
+    let _ = run(&cluster, "ring bootstrap r n1 n2 n3").await.done();
+    cluster.adopted("r").await;
+    let _ = run(&cluster, "kv put r greeting hello").await.done();
+    let earlier = ring_file(3, "1h");
+
+    kill_node(&mut cluster, "n5").await;
+    let join = cluster.change("join", "r", "n5").await;
+    apply(&cluster, &earlier, "")
+        .await
+        .refused(&["--allow-drain n5"]);
+    let reverted = apply(&cluster, &earlier, "--allow-drain n5").await.json();
+    assert_eq!(reverted["state"], "matches");
+    cluster.change_is("r", join, "aborted").await;
+
+    cluster.change("join", "r", "n4").await;
+    until_shown(&cluster, "the soak", |show| {
+        show["transition"]["step"] == SWITCHED
+    })
+    .await;
+    kill_node(&mut cluster, "n4").await;
+    until_shown(&cluster, "n4 to be down", |show| {
+        let mut nodes = show["nodes"].as_array().into_iter().flatten();
+        nodes.any(|node| node["node"] == "n4" && node["down"] == true)
+    })
+    .await;
+    let earlier = ring_file(3, "200ms");
+    let remedy = "node remove r n4 --dead";
+    apply(&cluster, &earlier, "--allow-drain n4")
+        .await
+        .refused(&[remedy]);
+    let _ = run(&cluster, &format!("{remedy} --detach")).await.done();
+    assert_eq!(
+        apply(&cluster, &earlier, "").await.json()["state"],
+        "matches"
+    );
+    assert_eq!(cluster.state_of("r", "n4").await, None);
+    let read = run(&cluster, "kv get r greeting").await.done();
+    assert!(read.stdout.contains("hello"), "{read:?}");
 }

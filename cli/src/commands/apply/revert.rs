@@ -1,0 +1,75 @@
+//! Takes back the open joins of nodes that the file no longer lists.
+
+use annulus_client::AdminClient;
+use annulus_proto::v1::AbortChangeRequest;
+use annulus_ring::{RingName, Step};
+
+use super::compare::Difference;
+use crate::{
+    commands::plan::projection::Projection,
+    exit::{Failure, Result},
+    output::views::ChangeView,
+};
+
+/// The newest open join of a node that `difference` drains, if it can be aborted without a rollback.
+/// A drain would wait for that join, which never ends if the node is dead.
+///
+/// # Errors
+/// Such a node is down and its slots have switched, so only its removal helps.
+pub(super) fn abortable_join<'a>(
+    ring: &'a Projection,
+    difference: &Difference,
+) -> Result<Option<&'a ChangeView>> {
+    let is_drained = |node: &str| {
+        let mut lines = difference.lines.iter();
+        lines.any(|line| line.action == "drain" && line.name == node)
+    };
+    let transition = ring.view.change_transition();
+    let is_late = transition.is_some_and(|one| one.step >= Step::Switched as u32);
+    let mut newest = None;
+    for join in (ring.open_changes()).filter(|one| one.kind == "join" && is_drained(&one.node)) {
+        let member = ring.node(&join.node).filter(|node| node.member);
+        match member.filter(|node| is_late || node.state == "active" || node.owned_ranges > 0) {
+            Some(node) if node.down => return Err(dead_joiner(ring, &node.node)),
+            Some(_) => {}
+            None => newest = Some(join),
+        }
+    }
+    Ok(newest)
+}
+
+fn dead_joiner(ring: &Projection, node: &str) -> Failure {
+    let name = &ring.view.ring;
+    let next = match ring.view.rf == 1 && ring.view.kind == "durable" {
+        // The former owners may still hold its slots, which a removal would abandon.
+        true => format!("start it, or follow the advice of `annulus status {name}`"),
+        false => {
+            format!("start it, or run `annulus node remove {name} {node} --dead`; then apply again")
+        }
+    };
+    Failure::refused(
+        format!("{node} is down, and its join has already switched slots to it"),
+        next,
+    )
+}
+
+/// Aborts `join`, and returns a note that says so.
+pub(super) async fn abort(
+    admin: &AdminClient,
+    name: &RingName,
+    join: &ChangeView,
+    accept: bool,
+) -> Result<String> {
+    let request = AbortChangeRequest {
+        request_id: admin.request_id(),
+        ring: name.to_string(),
+        change_id: join.id.0,
+        accept,
+    };
+    admin.abort_change(request).await?;
+    Ok(format!(
+        "change {}, {}, is aborted",
+        join.id,
+        join.sentence()
+    ))
+}
