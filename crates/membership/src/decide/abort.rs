@@ -63,11 +63,16 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
     }
 }
 
-/// Undoes the running transition without withdrawing any of its changes. The balancer's transition ends where
-/// it stands.
+/// Undoes the running transition without withdrawing any of its changes. That of an exclusive ring ends
+/// where it stands.
 pub(super) fn requeue(ring: &RingState, id: TransitionId) -> Result<Decision, Rejection> {
     let transition = ring.running(id)?;
     match transition.step {
+        _ if ring.has_switched_slots() => {
+            let mut events = super::hand_over::abort_all(ring);
+            events.push(Event::TransitionInterrupted { dead: None });
+            Ok(events.into())
+        }
         Step::FlippingBack => Err(Rejection::FlipsBack),
         // The new owners of single replicas already serve. Only an operator moves those slots back.
         step @ Step::Switched if ring.seals_at_switch() => Err(Rejection::TooLateToReplan { step }),

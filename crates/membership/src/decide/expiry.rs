@@ -55,7 +55,9 @@ pub(super) fn reassign(
         Event::BegunEmpty {
             lists: lists.to_vec(),
         },
-        Event::TransitionInterrupted { dead: dead.clone() },
+        Event::TransitionInterrupted {
+            dead: Some(dead.clone()),
+        },
         Event::MemberRemoved { node: dead.clone() },
     ]);
     Ok(events.into())

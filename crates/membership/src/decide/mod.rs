@@ -204,7 +204,7 @@ fn decide_ring(
     if ring.conversion.is_some() && uses_slot_numbers(command) {
         return Err(Rejection::Converting);
     }
-    exclusive::check_command(ring, command)?;
+    exclusive::check_command(state, ring, command)?;
     match command {
         // `State::decide` handles these, since they need no existing ring.
         RingCommand::Create { .. } | RingCommand::BeginRecovery { .. } => {

@@ -68,7 +68,7 @@ impl RingState {
             Event::ChainEnded => self.end_chain(),
             Event::Settled => self.settle(now_ms),
             Event::TransitionAborted { change } => self.abort(*change),
-            Event::TransitionInterrupted { dead } => self.interrupt(dead),
+            Event::TransitionInterrupted { dead } => self.interrupt(dead.as_ref()),
             Event::BatchStarted { batch } => self.start_batch(batch),
             Event::FailoverBegun { batch } => self.begin_failover(batch),
             Event::BatchCommitted { batch, lists } => self.commit_batch(*batch, lists),

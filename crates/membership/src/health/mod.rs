@@ -12,10 +12,12 @@ mod purpose;
 mod restarts;
 pub(crate) mod risk;
 pub mod space;
+mod standing;
 
 pub use self::{
     detector::{HOLD_DOWN_MAX_MS, HOLD_DOWN_MS, LivenessState},
     fault::Fault,
     member::Health,
     purpose::Purpose,
+    standing::STANDING_MS,
 };

@@ -229,7 +229,8 @@ pub enum RingCommand {
         entered: Epoch,
     },
     /// Undoes the running transition and returns its changes to the queue, because it keeps slots from
-    /// taking writes. After the switch, it starts a rollback.
+    /// taking writes or is in the way of a later change. After the switch, it starts a rollback. On an
+    /// exclusive ring, the slots that have switched stay where they are.
     Requeue {
         /// The transition.
         transition: TransitionId,

@@ -180,10 +180,10 @@ pub enum Event {
         /// The slots and their new replica sets.
         lists: Vec<SlotChange>,
     },
-    /// A member of an exclusive ring died, so the running transition ends without moving any slot back.
+    /// The running transition of an exclusive ring ends without moving any slot back.
     TransitionInterrupted {
-        /// The member, which owns no slot any more.
-        dead: NodeId,
+        /// The member whose death is the cause, which owns no slot any more.
+        dead: Option<NodeId>,
     },
     /// A node deleted retained replicas.
     Released {

@@ -11,13 +11,16 @@ use crate::{
     reports::{Reports, loads::WARM_UP_ROUNDS},
 };
 
-/// The members that should carry load.
-fn serving(ring: &RingState) -> impl Iterator<Item = &Member> {
-    let members = ring.members.values();
-    members.filter(|one| one.state != MemberState::Draining && one.weight.get() > 0)
-}
-
 impl Reports {
+    /// The members that should carry load, without those that have a standing fault.
+    fn serving<'a>(&self, ring: &'a RingState) -> impl Iterator<Item = &'a Member> {
+        ring.members.values().filter(|one| {
+            one.state != MemberState::Draining
+                && one.weight.get() > 0
+                && !self.is_set_aside(&one.node_id)
+        })
+    }
+
     /// Advances the balancer's rounds, and notes what it is doing.
     pub(crate) fn see_loads(&mut self, ring: &RingState, wall_ms: u64, now_ms: u64) {
         self.loads.see_stored_plan(ring, wall_ms, now_ms);
@@ -35,11 +38,11 @@ impl Reports {
     }
 
     fn see_unmeasured(&mut self, ring: &RingState, now_ms: u64) {
-        let loads = &mut self.loads;
-        let is_on = loads.round_began_ms.is_some();
-        let unmeasured =
-            serving(ring).filter(|it| is_on && !loads.is_measured(&it.node_id, now_ms));
+        let is_on = self.loads.round_began_ms.is_some();
+        let serving = self.serving(ring);
+        let unmeasured = serving.filter(|it| is_on && !self.loads.is_measured(&it.node_id, now_ms));
         let unmeasured = Vec::from_iter(unmeasured);
+        let loads = &mut self.loads;
         // A member's samples count from the end of their round. Until then it would look idle.
         loads.is_due &= unmeasured.is_empty();
         let running = (unmeasured.iter()).find(|it| {
@@ -67,7 +70,9 @@ impl Reports {
         if ring.transition.is_some() {
             return Activity::Moving;
         }
-        let unmeasured = serving(ring).find(|one| !loads.is_measured(&one.node_id, now_ms));
+        let unmeasured = self
+            .serving(ring)
+            .find(|one| !loads.is_measured(&one.node_id, now_ms));
         match (unmeasured, &loads.plan) {
             (Some(member), _) if loads.planner.rounds() >= WARM_UP_ROUNDS => {
                 Activity::Waiting(Wait::Unmeasured(member.node_id.clone()))
@@ -97,8 +102,9 @@ impl Reports {
         if ring.paused.is_some() {
             return Some(Wait::Paused);
         }
-        if let Some(member) =
-            serving(ring).find(|one| !self.health(ring, one).at(now_ms).allows(Purpose::Balancing))
+        if let Some(member) = self
+            .serving(ring)
+            .find(|one| !self.health(ring, one).at(now_ms).allows(Purpose::Balancing))
         {
             return Some(Wait::Degraded(member.node_id.clone()));
         }

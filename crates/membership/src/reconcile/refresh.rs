@@ -1,11 +1,11 @@
 //! Brings the leader's memory up to date before each decision.
 
-use annulus_ring::{Epoch, Member, NodeId, SessionId};
+use annulus_ring::{Epoch, NodeId, SessionId};
 
 use crate::{
     health::Purpose,
     model::{BatchId, ChangeId, RingState, State},
-    reports::{NodeReport, Reports, Unavailable, current},
+    reports::{NodeReport, Reports, Tidied, TidyAt, current},
 };
 
 impl Reports {
@@ -76,6 +76,9 @@ impl Reports {
         self.everyone_adopted = everyone_adopted;
         self.end_needed_hold_downs(ring, now_ms);
         self.judge_restarts(ring, now_ms);
+        self.see_standing_faults(ring, now_ms);
+        self.overtaking
+            .retain(|id, _| ring.changes.get(id).is_some_and(|one| !one.phase.ended()));
         self.assignments.see(state, ring);
         self.see_loads(ring, state.wall_ms, now_ms);
     }
@@ -102,17 +105,29 @@ impl Reports {
     /// since.
     #[must_use]
     pub fn is_tidy(&self, ring: &RingState) -> bool {
-        let known = self.tidy_at.as_ref();
-        known.is_some_and(|(epoch, unavailable, by_load)| {
-            *epoch == ring.layout_epoch
-                && *unavailable == unavailable_members(ring, self)
-                && *by_load == self.loads.replaces_counts(ring)
-        })
+        self.has_tidied(ring, Tidied::Fully)
     }
 
-    pub(crate) fn note_tidy(&mut self, ring: &RingState) {
-        let by_load = self.loads.replaces_counts(ring);
-        self.tidy_at = Some((ring.layout_epoch, unavailable_members(ring, self), by_load));
+    pub(crate) fn has_tidied(&self, ring: &RingState, extent: Tidied) -> bool {
+        (self.tidy_at.as_ref()).is_some_and(|known| *known == self.tidy_inputs(ring, extent))
+    }
+
+    pub(crate) fn note_tidied(&mut self, ring: &RingState, extent: Tidied) {
+        self.tidy_at = Some(self.tidy_inputs(ring, extent));
+    }
+
+    fn tidy_inputs(&self, ring: &RingState, extent: Tidied) -> TidyAt {
+        let members = ring.members.values();
+        let unavailable =
+            members.filter(|one| !self.health(ring, one).allows(Purpose::ReceivingSlots));
+        TidyAt {
+            extent,
+            layout_epoch: ring.layout_epoch,
+            unavailable: Vec::from_iter(
+                unavailable.map(|one| (one.node_id.clone(), one.availability)),
+            ),
+            by_load: self.loads.replaces_counts(ring),
+        }
     }
 
     /// Drops what belongs to sessions that have ended, so that memory stays bounded.
@@ -126,13 +141,4 @@ impl Reports {
             report.source_digests.retain(|session, _| keep(*session));
         }
     }
-}
-
-fn unavailable_members(ring: &RingState, reports: &Reports) -> Vec<Unavailable> {
-    let is_unavailable =
-        |member: &&Member| !reports.health(ring, member).allows(Purpose::ReceivingSlots);
-    let members = ring.members.values().filter(is_unavailable);
-    members
-        .map(|member| (member.node_id.clone(), member.availability))
-        .collect()
 }

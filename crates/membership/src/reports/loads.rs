@@ -1,9 +1,9 @@
 //! The load that members report, in the leader's memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_balance::{Balancer, Plan, Sample};
-use annulus_ring::{Epoch, NodeId};
+use annulus_ring::{Epoch, Handle, NodeId};
 
 use crate::{
     model::{PlanId, RingState, balance::Mode},
@@ -105,6 +105,8 @@ pub struct Loads {
     /// The newest stored plan, and until when it holds the balancer.
     pub(crate) stored_plan: (PlanId, u64),
     pub(crate) replan_until_ms: u64,
+    /// The members that get their share by count, because a change holds up the balancer.
+    pub(crate) refilling: BTreeSet<Handle>,
     pub(crate) activity: Activity,
     pub(crate) activity_since_ms: u64,
 }

@@ -17,7 +17,7 @@ mod stops;
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Availability, Epoch, NodeId};
+use annulus_ring::{Availability, Epoch, NodeId, TransitionId};
 
 use self::{
     assignments::Assignments,
@@ -42,9 +42,15 @@ pub struct Reports {
     pub(crate) pace: pace::Pace,
     /// The ring's failure-detection times, as of the last refresh.
     pub(crate) liveness: Liveness,
-    /// The layout epoch and the unavailable members at which replica sets were last found complete and
-    /// owners balanced, and whether they were balanced by load.
-    pub(crate) tidy_at: Option<(Epoch, Vec<Unavailable>, bool)>,
+    /// When rebalancing last found nothing to do.
+    pub(crate) tidy_at: Option<TidyAt>,
+    /// Since when each member that should carry load has been unfit for balancing.
+    pub(crate) unfit_since: BTreeMap<NodeId, u64>,
+    /// The running transition, and when this leader first saw it.
+    pub(crate) transition_since: Option<(TransitionId, u64)>,
+    /// The queued changes for which a restart of the running transition was considered, each with the
+    /// transition that it stops, if any.
+    pub(crate) overtaking: BTreeMap<ChangeId, Option<TransitionId>>,
     pub(crate) loads: loads::Loads,
     /// When this leader last proposed a deletion permit.
     pub(crate) last_permit_ms: u64,
@@ -122,8 +128,24 @@ impl Reports {
     }
 }
 
-/// A member that should own no slots. Its availability tells whether that is because it is down.
-pub(crate) type Unavailable = (NodeId, Availability);
+/// How much of a ring was found balanced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tidied {
+    /// All replica sets are complete, and all owners balanced.
+    Fully,
+    /// The owners are as even as a change that is held up allows.
+    Meanwhile,
+}
+
+/// All that the need for rebalancing depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TidyAt {
+    pub(crate) extent: Tidied,
+    pub(crate) layout_epoch: Epoch,
+    /// The members that should own no slots. The availability tells whether that is because they are down.
+    pub(crate) unavailable: Vec<(NodeId, Availability)>,
+    pub(crate) by_load: bool,
+}
 
 /// A member's report, if it comes from the member's current incarnation.
 pub(crate) fn current<'a>(

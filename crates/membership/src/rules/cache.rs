@@ -67,6 +67,9 @@ pub(crate) fn barrier(
             }
         }
     }
+    if state.rules().skips_dead_cache_members && !ring.config.exclusive {
+        skip_dead_members(ring, transition, &mut barrier);
+    }
     let now_ms = state.ring_time_ms;
     let warm = || {
         let required = ring.config.warm_up.hit_ratio_permille();
@@ -85,4 +88,22 @@ pub(crate) fn barrier(
         barrier.copies.clear();
     }
     barrier
+}
+
+/// Drops the acknowledgements of members that are declared dead, and the warm-up from them. As in a
+/// cache's failover, a client that is cut off with such a member may still read from it.
+fn skip_dead_members(ring: &RingState, transition: &TransitionState, barrier: &mut Barrier) {
+    for (node, _) in ring.forced_removals() {
+        // Before the switch, a transition that gives it slots starts again without it.
+        let is_listed = ring.handle(node).is_some_and(|one| transition.lists(one));
+        if !is_listed || transition.step >= Step::Switched {
+            barrier.nodes.remove(node);
+        }
+        if transition.step == Step::Copying {
+            barrier.copies.retain(|_, sources| {
+                sources.remove(node);
+                !sources.is_empty()
+            });
+        }
+    }
 }

@@ -7,7 +7,7 @@
 use annulus_ring::{Availability, Handle, List, MemberState, NodeId, Slot, Step, Strategy};
 
 use crate::model::{
-    Change, ChangePhase, Rejection, RingCommand, RingConfig, RingState, TransitionState,
+    Change, ChangePhase, Rejection, RingCommand, RingConfig, RingState, State, TransitionState,
 };
 
 const ONE_REPLICA: &str = "more than one replica, because sidecars do not replicate state";
@@ -50,9 +50,14 @@ pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Reje
 }
 
 /// Rejects the commands that would give a slot a new owner, or a new number, without a release.
-pub(crate) fn check_command(ring: &RingState, command: &RingCommand) -> Result<(), Rejection> {
+pub(crate) fn check_command(
+    state: &State,
+    ring: &RingState,
+    command: &RingCommand,
+) -> Result<(), Rejection> {
     match command {
         _ if !ring.config.exclusive => Ok(()),
+        RingCommand::Requeue { .. } if state.rules().yields_to_later_changes => Ok(()),
         RingCommand::Convert { .. } | RingCommand::Repartition { .. } => {
             unsupported("another hash or slot count, because services keep their state by slot")
         }
@@ -97,9 +102,11 @@ impl RingState {
 
     /// Ends the running transition where it stands, and ends or rewrites the changes that concern `dead`.
     /// The other changes return to the queue, and a realignment restores the balance.
-    pub(crate) fn interrupt(&mut self, dead: &NodeId) {
+    pub(crate) fn interrupt(&mut self, dead: Option<&NodeId>) {
         self.chain.get_or_insert_default();
-        self.pins.remove(dead, None);
+        if let Some(dead) = dead {
+            self.pins.remove(dead, None);
+        }
         let mut stay = Vec::new();
         if let Some(transition) = &mut self.transition {
             // An abort removes the joiners, but those that own slots must remain members.
@@ -122,7 +129,9 @@ impl RingState {
         for (id, change) in Vec::from_iter(open.map(|(id, one)| (*id, one.change.clone()))) {
             let has_joined = change.joiner().is_some_and(|node| stay.contains(node));
             let (change, phase) = match change {
-                Change::Join { node, .. } | Change::Replace { by: node, .. } if node == *dead => {
+                Change::Join { node, .. } | Change::Replace { by: node, .. }
+                    if Some(&node) == dead =>
+                {
                     let refused = ChangePhase::Refused(Rejection::JoinerSilent { node });
                     (None, refused)
                 }
@@ -134,7 +143,7 @@ impl RingState {
                 }
                 _ if withdrawn == Some(id) => (None, ChangePhase::Aborted),
                 Change::Join { .. } if has_joined => (None, ChangePhase::Done),
-                Change::Replace { node, .. } if has_joined && node == *dead => {
+                Change::Replace { node, .. } if has_joined && Some(&node) == dead => {
                     (None, ChangePhase::Done)
                 }
                 Change::Replace { node, removal, .. } if has_joined => {
@@ -144,7 +153,7 @@ impl RingState {
                     };
                     (Some(rest), ChangePhase::Queued)
                 }
-                Change::Replace { node, by, .. } if node == *dead => {
+                Change::Replace { node, by, .. } if Some(&node) == dead => {
                     let rest = Change::Join {
                         node: by,
                         zone: None,
@@ -153,7 +162,7 @@ impl RingState {
                     };
                     (Some(rest), ChangePhase::Queued)
                 }
-                Change::Drain { node } | Change::Remove { node, .. } if node == *dead => {
+                Change::Drain { node } | Change::Remove { node, .. } if Some(&node) == dead => {
                     (None, ChangePhase::Done)
                 }
                 _ => continue,
@@ -167,7 +176,7 @@ impl RingState {
             // The abort would end the registration of a joiner whose change has ended.
             transition.changes.retain(|id| {
                 let joiner = self.changes.get(id).and_then(|one| one.change.joiner());
-                joiner.is_none_or(|node| transition.joining.contains(node) && node != dead)
+                joiner.is_none_or(|node| transition.joining.contains(node) && Some(node) != dead)
             });
         }
         self.abort(None);

@@ -40,6 +40,12 @@ pub(crate) struct Rules {
     pub(crate) balances_load: bool,
     /// Whether the state's hash is built from the cached hashes of its parts.
     pub(crate) hashes_by_part: bool,
+    /// Whether a plain cache ring's transition proceeds without a member that is declared dead, even if
+    /// nobody has confirmed that it is stopped.
+    pub(crate) skips_dead_cache_members: bool,
+    /// Whether [`RingCommand::Requeue`] stops an exclusive ring's transition that has switched slots, and
+    /// whether the leader proposes it for the sake of a queued change.
+    pub(crate) yields_to_later_changes: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -55,6 +61,8 @@ const LEVEL_1: Rules = Rules {
     plans_restarts: false,
     balances_load: false,
     hashes_by_part: false,
+    skips_dead_cache_members: false,
+    yields_to_later_changes: false,
 };
 /// Released in 0.1.1. Do not edit.
 const LEVEL_2: Rules = Rules {
@@ -64,7 +72,7 @@ const LEVEL_2: Rules = Rules {
     collects_tombstones: true,
     ..LEVEL_1
 };
-/// Released in 0.2.0. Do not edit: the next change to a rule, command or stored field opens level 4.
+/// Released in 0.2.0. Do not edit.
 const LEVEL_3: Rules = Rules {
     time_may_fall: true,
     fails_over_by_slot: true,
@@ -73,7 +81,13 @@ const LEVEL_3: Rules = Rules {
     hashes_by_part: true,
     ..LEVEL_2
 };
-const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3];
+/// Not released yet, so changes to rules, commands and stored fields go here.
+const LEVEL_4: Rules = Rules {
+    skips_dead_cache_members: true,
+    yields_to_later_changes: true,
+    ..LEVEL_3
+};
+const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4];
 
 const _: () = assert!(
     RULES[RULES.len() - 1].placement_version == ASSIGNER_VERSION,

@@ -277,6 +277,48 @@ fn the_balancer_stands_still_and_says_why() {
 }
 
 #[test]
+fn the_healthy_members_are_balanced_while_one_stays_dead() {
+    for mode in [Mode::On, Mode::Suggest] {
+        let mut loaded = Loaded::new(mode);
+        loaded.world.falls_silent(&id("c"));
+        loaded.run(50);
+        if mode == Mode::Suggest {
+            assert_eq!(loaded.activity(), &Activity::Suggesting);
+            continue;
+        }
+        // Five members carry the load of six.
+        assert!(loaded.skew() <= 1_100 * 6 / 5, "{}", loaded.skew());
+        assert_eq!(loaded.owner_counts()["c"], 0);
+    }
+}
+
+#[test]
+fn a_stuck_join_lets_a_returned_member_be_refilled_and_keeps_the_balancers_work() {
+    let mut loaded = Loaded::new(Mode::On);
+    loaded.run(25);
+    loaded.world.agent("g", "x", 100);
+    loaded.world.join("g").unwrap();
+    loaded.world.falls_silent(&id("g"));
+    loaded.run(5);
+    let before = loaded.ring().slots.clone();
+    loaded.run(25);
+    assert_eq!(loaded.ring().slots, before);
+
+    loaded.world.falls_silent(&id("c"));
+    loaded.run(10);
+    assert_eq!(loaded.owner_counts()["c"], 0);
+    loaded.world.silent.remove(&id("c"));
+    loaded.world.link(&id("c")).unwrap();
+    loaded.run(25);
+    assert_eq!(loaded.activity(), &Activity::Waiting(Wait::Change));
+    assert!(
+        loaded.owner_counts()["c"] >= 30,
+        "{:?}",
+        loaded.owner_counts()
+    );
+}
+
+#[test]
 fn a_stored_plan_stays_valid_for_a_while_and_then_stops_holding_the_balancer() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.world.agent("g", "x", 100);

@@ -63,7 +63,11 @@ impl Ring {
     }
 
     fn new() -> Self {
-        let mut ring = Self::uncreated(FeatureLevel(3));
+        Self::at_level(FeatureLevel::NEWEST)
+    }
+
+    fn at_level(level: FeatureLevel) -> Self {
+        let mut ring = Self::uncreated(level);
         ring.propose(RingCommand::Create {
             config: config(),
             accept: true,
@@ -468,8 +472,38 @@ fn a_batch_starts_only_toward_the_target_and_commits_only_with_a_release() {
 }
 
 #[test]
-fn a_transition_that_has_switched_slots_cannot_restart() {
+fn a_member_with_a_queued_drain_receives_nothing_more() {
     let mut ring = Ring::new();
+    ring.change(join());
+    ring.until_idle();
+    let first = ring.half_done(drain("c"));
+    ring.until(|ring| ring.batches.is_empty());
+    let second = ring.change(drain("d"));
+    let owned = |ring: &RingState| ring.shares().get(&id("d")).map_or(0, |share| share.1);
+    let most = owned(ring.get());
+    ring.until(|ring| {
+        assert!(owned(ring) <= most);
+        owned(ring) < most
+    });
+    assert_eq!(ring.phase(first), ring.phase(second));
+    ring.ends_with(&["a", "b"]);
+}
+
+#[test]
+fn a_new_node_takes_over_when_every_member_with_weight_died_during_a_move() {
+    let mut ring = Ring::new();
+    ring.half_done(drain("c"));
+    ring.silent.extend(["a", "b", "c"].map(id));
+    ring.change(join());
+    for node in ["a", "b", "c"] {
+        ring.declare_dead(node);
+    }
+    ring.ends_with(&["d"]);
+}
+
+#[test]
+fn at_level_3_a_transition_that_has_switched_slots_cannot_restart() {
+    let mut ring = Ring::at_level(FeatureLevel(3));
     ring.half_done(join());
     ring.falls_silent("d");
     let transition = ring.get().last_transition;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_balance::{Node, Plan, Ring};
-use annulus_ring::{Handle, List, MemberState, Slot};
+use annulus_ring::{Handle, List, Member, MemberState, Slot};
 
 use super::{batch, start_batches};
 use crate::{
@@ -50,7 +50,11 @@ pub(super) fn next_step(
 }
 
 fn start_round(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {
-    let plan = with_view(ring, reports, |view| reports.loads.planner.plan(view));
+    // The planner leaves the slots of a member that it does not see where they are.
+    let is_seen = |member: &Member| !reports.is_set_aside(&member.node_id);
+    let plan = with_view(ring, reports, is_seen, |view| {
+        reports.loads.planner.plan(view)
+    });
     let moves = (ring.balances_load() && !plan.moves.is_empty()).then(|| moves_of(ring, &plan));
     let loads = &mut reports.loads;
     // This plan replaces the moves that could not start.
@@ -129,7 +133,16 @@ pub(super) fn give_way(ring: &RingState, reports: &Reports, now_ms: u64) -> Opti
             members.filter(|one| !reports.health(ring, one).allows(Purpose::ReceivingSlots));
         away.any(|one| transition.lists(one.handle))
     };
-    let is_stuck = reports.pace.failures() >= MAX_FAILED_BATCHES;
+    let needs_faulty_member = || {
+        let mut faulty = ring
+            .members
+            .values()
+            .filter(|one| reports.is_set_aside(&one.node_id));
+        let slots = transition.target.keys();
+        let gives = |handle| slots.clone().any(|slot| ring.slots.list(*slot) == [handle]);
+        faulty.any(|one| transition.lists(one.handle) || gives(one.handle))
+    };
+    let is_stuck = reports.pace.failures() >= MAX_FAILED_BATCHES || needs_faulty_member();
     (!ring.balances_load() || must_wait || is_stuck || loses_receiver()).then_some(
         RingCommand::Requeue {
             transition: transition.id,
@@ -175,14 +188,23 @@ pub(crate) fn spread(
     if slots.is_empty() {
         return Vec::new();
     }
-    with_view(ring, reports, |view| {
-        reports.loads.planner.spread(view, slots)
-    })
+    with_view(
+        ring,
+        reports,
+        |_| true,
+        |view| reports.loads.planner.spread(view, slots),
+    )
 }
 
 /// Runs `work` on the ring as the planner sees it.
-fn with_view<T>(ring: &RingState, reports: &Reports, work: impl FnOnce(&Ring<'_>) -> T) -> T {
-    let nodes = Vec::from_iter(ring.members.values().map(|member| {
+fn with_view<T>(
+    ring: &RingState,
+    reports: &Reports,
+    is_seen: impl Fn(&Member) -> bool,
+    work: impl FnOnce(&Ring<'_>) -> T,
+) -> T {
+    let members = ring.members.values().filter(|member| is_seen(member));
+    let nodes = Vec::from_iter(members.map(|member| {
         let stays = member.state != MemberState::Draining;
         Node {
             handle: member.handle,

@@ -9,6 +9,8 @@ pub(crate) mod exclusive;
 mod expire;
 pub(crate) mod failover;
 mod finish;
+mod meanwhile;
+mod overtaken;
 mod proven;
 mod restart;
 mod start;
@@ -80,6 +82,17 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         .get(name)
         .filter(|ring| ring.recovery.is_none())?;
     reports.see(state, ring, now_ms);
+    ordered_work(state, ring, reports, now_ms)
+        .or_else(|| meanwhile::rebalance(state, ring, reports, now_ms).map(Next::Propose))
+}
+
+/// The most urgent work that nothing more urgent holds up.
+fn ordered_work(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Option<Next> {
     if let ControlFlow::Break(command) = priority_work(state, ring, reports, now_ms) {
         return command.map(Next::Propose);
     }
@@ -149,6 +162,7 @@ fn priority_work(
         })
         .or_else(|| replan(ring, reports, now_ms))
         .or_else(|| failover::requeue(ring, reports, now_ms))
+        .or_else(|| overtaken::requeue(state, ring, reports))
         .or_else(|| single::unseal(ring, reports, now_ms))
         .or_else(|| restart::finish_rebuild(ring, reports))
         .or_else(|| restart::maintenance(state, ring, reports))

@@ -9,7 +9,7 @@ use crate::{
     decide::{check_target, reordered},
     health::Purpose,
     model::{HandOver, RingCommand, RingState, State},
-    reports::Reports,
+    reports::{Reports, Tidied},
     rules::{fold, strategy::PreferredOwners},
 };
 
@@ -53,19 +53,30 @@ fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
     })
 }
 
-/// [`even_owners`] among the members that [receive slots](Purpose::ReceivingSlots). While the load balancer is on, only
-/// the handovers that are needed whatever the load.
+/// [`owners_by_count`], or while the load balancer is on, only the handovers that are needed whatever the
+/// load.
 pub(super) fn balanced_owners(ring: &RingState, reports: &mut Reports) -> Vec<(Slot, Handle)> {
     if reports.loads.replaces_counts(ring) {
         return balance::forced_handovers(ring, reports);
     }
+    owners_by_count(ring, reports, &BTreeSet::new())
+}
+
+/// [`even_owners`] among the members that [receive slots](Purpose::ReceivingSlots), around the slots in
+/// `fixed`.
+pub(super) fn owners_by_count(
+    ring: &RingState,
+    reports: &mut Reports,
+    fixed: &BTreeSet<Slot>,
+) -> Vec<(Slot, Handle)> {
     let members = ring.members.values();
     let takers =
         members.filter(|member| reports.health(ring, member).allows(Purpose::ReceivingSlots));
     let takers: BTreeSet<Handle> = takers.map(|member| member.handle).collect();
-    even_among(ring, &mut reports.preferred_owners, |handle| {
-        takers.contains(&handle)
-    })
+    let preferred = &mut reports.preferred_owners;
+    let mut handovers = even_among(ring, preferred, fixed, |handle| takers.contains(&handle));
+    handovers.retain(|(slot, _)| !fixed.contains(slot));
+    handovers
 }
 
 /// The (slot, successor) handovers that balance the owners, or restore those that the layout prefers. A
@@ -78,7 +89,7 @@ pub(crate) fn even_owners(
         let member = ring.by_handle(handle);
         member.is_some_and(|member| ring.maintenance.contains_key(&member.node_id))
     };
-    even_among(ring, preferred, |handle| {
+    even_among(ring, preferred, &BTreeSet::new(), |handle| {
         ring.is_up(handle) && !away(handle)
     })
 }
@@ -86,6 +97,7 @@ pub(crate) fn even_owners(
 fn even_among(
     ring: &RingState,
     preferred: &mut PreferredOwners,
+    fixed: &BTreeSet<Slot>,
     available: impl Fn(Handle) -> bool,
 ) -> Vec<(Slot, Handle)> {
     if let Some(preferred) = preferred.of(ring) {
@@ -100,6 +112,11 @@ fn even_among(
     let mut candidates = ring.candidates();
     candidates.retain(|candidate| available(candidate.handle));
     let mut pinned = ring.rules().owners;
+    pinned.retain(|pin| !fixed.contains(&pin.slot));
+    pinned.extend(fixed.iter().filter_map(|&slot| {
+        let handle = *ring.slots.list(slot).first()?;
+        Some(place::Pin { slot, handle })
+    }));
     pinned.retain(|pin| available(pin.handle));
     // Count running batches as done, or their successors would be given too much.
     let mut table = ring.slots.clone();
@@ -116,10 +133,20 @@ fn even_among(
 
 /// The next batches of primary rebalancing, which changes owners but not replicas.
 fn rebalance_owners(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
-    let mut handovers = balanced_owners(ring, reports);
+    let handovers = balanced_owners(ring, reports);
     if handovers.is_empty() && ring.batches.is_empty() {
-        reports.note_tidy(ring);
+        reports.note_tidied(ring, Tidied::Fully);
     }
+    round(ring, reports, handovers, now_ms)
+}
+
+/// The batches for those of `handovers` whose successor may be given slots for the sake of balance.
+pub(super) fn round(
+    ring: &RingState,
+    reports: &Reports,
+    mut handovers: Vec<(Slot, Handle)>,
+    now_ms: u64,
+) -> Vec<HandOver> {
     handovers.retain(|(_, successor)| {
         (ring.by_handle(*successor)).is_some_and(|one| !reports.is_damped(&one.node_id))
     });

@@ -8,6 +8,7 @@ use annulus_membership::{
     HandOver, PinKind, Reports, RingCommand, RingState, State,
     balance::{Mode, Moves, Transfer},
     balancing::Unsupported,
+    health::Purpose,
     loads::Activity,
 };
 use annulus_ring::{Availability, Member, MemberState, NodeId, Slot};
@@ -128,7 +129,8 @@ fn of_moves(ring: &RingState, moves: &Moves) -> Vec<Rule> {
     rules
 }
 
-/// Checks a command that the current leader proposes. A round needs a healthy, measured ring. While load
+/// Checks a command that the current leader proposes. A round needs every member to be healthy and measured, or to
+/// have a fault and no part in the round. While load
 /// replaces slot counts, each handover outside a transition is forced or belongs to the last round.
 pub fn check_proposal(
     ring: &RingState,
@@ -143,18 +145,23 @@ pub fn check_proposal(
     );
     let is_by_load = is_on(ring) && reports.loads().unsupported(ring).is_none() && !gave_up;
     match command {
-        RingCommand::Balance { .. } => {
+        RingCommand::Balance { moves, .. } => {
             ensure(is_by_load, || "a round on an unsupported ring".to_owned())?;
             for member in ring.members.values().filter(|one| carries_load(one)) {
                 let node = &member.node_id;
+                let mut transfers = moves.transfers.iter();
+                let is_left_out = !reports.health(ring, member).allows(Purpose::Balancing)
+                    && transfers.all(|one| one.from != *node && one.to != *node);
                 ensure(
-                    !is_down(member) && traffic.is_measured(node, now_ms),
+                    is_left_out || (!is_down(member) && traffic.is_measured(node, now_ms)),
                     || format!("a round while {node} is down or not measured"),
                 )?;
             }
             Ok(())
         }
-        RingCommand::HandOvers(steps) if is_by_load && ring.transition.is_none() => {
+        RingCommand::HandOvers(steps)
+            if is_by_load && ring.transition.is_none() && ring.repartition.is_none() =>
+        {
             let mut steps = steps.iter();
             steps.try_for_each(|step| check_handover(ring, reports, step))
         }

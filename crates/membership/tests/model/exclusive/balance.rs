@@ -135,7 +135,12 @@ fn reason_to_stop(ring: &RingState) -> Option<&'static str> {
     let transition = balancing(ring)?;
     let is_maintained_receiver =
         |one: &Member| ring.maintenance.contains_key(&one.node_id) && transition.lists(one.handle);
-    let has_failed = |one: &Member| rules::carries_load(one) && rules::is_down(one);
+    let takes_part = |one: &Member| {
+        let mut slots = transition.target.keys();
+        transition.lists(one.handle) || slots.any(|slot| ring.slots.list(*slot)[0] == one.handle)
+    };
+    let has_failed =
+        |one: &Member| rules::is_down(one) && rules::carries_load(one) && takes_part(one);
     if rules::has_open_change(ring) {
         Some("a change")
     } else if !rules::is_on(ring) {

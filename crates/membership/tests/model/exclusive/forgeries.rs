@@ -12,7 +12,10 @@ pub fn all_are_rejected(world: &mut World) {
         ("forged Reassign", early_reassign(ring)),
         ("forged Begin", unplanned_begin(ring, slot, pick)),
         ("forged Commit", commit_without_release(ring, pick)),
-        ("forged Requeue", requeue_after_switch(ring)),
+        (
+            "forged Requeue",
+            requeue_after_switch(ring).filter(|_| world.state.feature_level.0 < 4),
+        ),
         ("forged Replan", replan_after_switch(ring, pick)),
     ];
     for (row, command) in forged {

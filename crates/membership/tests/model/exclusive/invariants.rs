@@ -130,7 +130,7 @@ fn abort_restores_the_table(
                 from_step: Step::Switched,
                 ..
             }
-    );
+    ) || (matches!(command, RingCommand::Requeue { .. }) && has_switched(before));
     match (&before.transition, &ring.transition) {
         (None, Some(_)) => history.before_transition = Some(before.slots.clone()),
         // The balancer's transition ends where it stands.

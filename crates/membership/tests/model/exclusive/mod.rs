@@ -26,7 +26,7 @@ const COMMON: &str = "Start, Advance, Abort, Pause, Realign, Reassign, WindowRan
     batch abort, increment, finished rollback, reassignment in a transition, late call refused, \
     leader change, sidecar crash, service restart, lost stream, timeout, sidecar freeze, \
     service freeze, partition, forged Reassign, forged Begin, forged Commit, forged Requeue, \
-    forged Replan";
+    forged Replan, stop after a switch";
 /// What a long run must reach too.
 const RARE: &str = "Replan, excused loss, reassignment after a switch, reassignment in a rollback, \
     reassignment of a joiner, reassignment of a drainer, reassignment beside another removal, \

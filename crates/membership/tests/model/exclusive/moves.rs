@@ -19,6 +19,9 @@ pub fn disturb(world: &mut World) {
     if world.one_in(if is_moving { 40 } else { 150 }) {
         abort(world);
     }
+    if is_moving && world.one_in(30) {
+        drain_a_receiver(world);
+    }
     if world.one_in(if world.ring().transition.is_some() {
         60
     } else {
@@ -178,5 +181,15 @@ fn abort(world: &mut World) {
     let open = Vec::from_iter(open.map(|(id, _)| *id));
     if let Some(change) = world.rng.choice(open) {
         let _ = world.propose(RingCommand::Abort { change });
+    }
+}
+
+/// The leader stops the transition for this request.
+fn drain_a_receiver(world: &mut World) {
+    let ring = world.ring();
+    let last = (ring.transition.as_ref()).and_then(|one| one.target.values().next_back());
+    if let Some(receiver) = last.and_then(|list| ring.by_handle(list[0])) {
+        let node = receiver.node_id.clone();
+        request(world, Change::Drain { node });
     }
 }

@@ -87,7 +87,11 @@ impl World {
             .unwrap();
         world
             .apply(Command::RaiseLevel {
-                level: FeatureLevel(3),
+                level: if episode % 4 == 3 {
+                    FeatureLevel(3)
+                } else {
+                    FeatureLevel::NEWEST
+                },
             })
             .unwrap();
         let config = RingConfig {
@@ -228,6 +232,9 @@ impl World {
             })),
             RingCommand::Advance { from_step, .. } => {
                 vec![("finished rollback", *from_step == Step::FlippingBack)]
+            }
+            RingCommand::Requeue { .. } => {
+                vec![("stop after a switch", invariants::has_switched(before))]
             }
             RingCommand::Abort { change } => {
                 let removal = self.ring().changes[change].change.forced_removal();

@@ -171,6 +171,7 @@ fn rests(world: &mut World) {
         }
         let acted = world.leader_acts();
         retries_handshakes(world);
+        settles_vouches(world);
         world.all_nodes_act();
         // Advance the clock faster while the leader is only waiting for a timer.
         world.now_ms += if acted { 100 } else { 500 };
@@ -286,6 +287,21 @@ fn retries_handshakes(world: &mut World) {
     let alone: Vec<NodeId> = world.nodes.iter().filter_map(alone).collect();
     for id in alone {
         world.link(&id);
+    }
+}
+
+/// Nodes ask the peers that they have vouched for. The operator confirms that the silent ones are stopped.
+fn settles_vouches(world: &mut World) {
+    let pairs = world.nodes.iter().flat_map(|(id, node)| {
+        let peers = node.outage.vouches.keys();
+        peers.map(|peer| (id.clone(), peer.clone()))
+    });
+    for (id, peer) in Vec::from_iter(pairs) {
+        if world.nodes.get(&peer).is_some_and(|peer| peer.runs) {
+            world.asks_peer(&id, &peer);
+        } else if let Some(node) = world.nodes.get_mut(&id) {
+            node.outage.vouches.remove(&peer);
+        }
     }
 }
 

@@ -1,0 +1,153 @@
+//! CONTAINED: the healthy members go on while one is faulty, and a stuck change yields to a later one.
+
+use annulus_membership::{
+    Change, ChangeId, ChangePhase, ForcedRemoval, Report, RingCommand, RingConfig, WarmUp,
+    health::STANDING_MS, restart,
+};
+use annulus_ring::{FeatureLevel, Step};
+
+use super::{
+    availability::{id, is_up, run},
+    support::World,
+};
+
+const NINE: [&str; 9] = ["a1", "b1", "c1", "a2", "b2", "c2", "a3", "b3", "c3"];
+
+/// A ring whose nodes are in the zones that their names begin with.
+fn ring_of(level: u32, config: RingConfig, nodes: &[&str]) -> World {
+    let mut world = World::at_level(FeatureLevel(level), config);
+    for node in nodes {
+        world.agent(node, &node[..1], 100);
+    }
+    world.found(nodes, true).unwrap();
+    world.run_to_rest();
+    world
+}
+
+fn idle(world: &mut World, ms: u64) -> Vec<RingCommand> {
+    run(world, ms, |_, _| ())
+}
+
+fn dies(world: &mut World, node: &str) {
+    world.falls_silent(&id(node));
+    world.run_until("the node is marked down", |world| !is_up(world, node));
+}
+
+fn phase(world: &World, change: ChangeId) -> ChangePhase {
+    world.ring_state().changes[&change].phase.clone()
+}
+
+fn requeues(commands: &[RingCommand]) -> usize {
+    let is_requeue = |one: &&RingCommand| matches!(one, RingCommand::Requeue { .. });
+    commands.iter().filter(is_requeue).count()
+}
+
+fn remove_dead(world: &mut World, node: &str, stopped: bool) -> ChangeId {
+    dies(world, node);
+    let removal = ForcedRemoval {
+        stopped: stopped.then(|| "seen".to_owned()),
+        ..ForcedRemoval::default()
+    };
+    let node = id(node);
+    world.change(Change::Remove { node, removal }).unwrap()
+}
+
+/// No node finishes a copy.
+fn without_copies(_: &str, report: &mut Report) {
+    report.slots.iter_mut().for_each(|slot| slot.copied = None);
+}
+
+#[test]
+fn a_dead_member_leaves_a_cache_with_one_replica_at_once_from_level_4() {
+    let config = World::cache(5, 1, WarmUp::Time { time_ms: 600_000 });
+    for (level, stopped) in [(3, false), (3, true), (4, false), (4, true)] {
+        let mut world = ring_of(level, config.clone(), &NINE[..3]);
+        let removal = remove_dead(&mut world, "c1", stopped);
+        run(&mut world, 5_000, without_copies);
+        let is_done = phase(&world, removal) == ChangePhase::Done;
+        assert_eq!(is_done, level == 4, "level {level}, stopped: {stopped}");
+    }
+}
+
+#[test]
+fn a_second_drain_joins_the_first_instead_of_receiving_its_slots() {
+    for (level, expected) in [(3, 0), (4, 1)] {
+        let mut world = ring_of(level, World::config(6, 3), &NINE);
+        let first = world.drain("a1").unwrap();
+        run(&mut world, 5_000, without_copies);
+        assert_eq!(world.step(), Some(Step::Copying));
+        let second = world.drain("a2").unwrap();
+        let commands = run(&mut world, 5_000, without_copies);
+        assert_eq!(requeues(&commands), expected);
+        assert_eq!(phase(&world, first) == phase(&world, second), level == 4);
+        world.run_to_rest();
+        assert_eq!(world.ring_state().members.len(), 7);
+    }
+}
+
+#[test]
+fn a_drain_keeps_its_finished_copies_unless_the_second_leaver_is_full() {
+    for is_full in [false, true] {
+        let mut world = ring_of(4, World::config(6, 3), &NINE);
+        world.drain("a1").unwrap();
+        let fault = |node: &str, report: &mut Report| {
+            if node == "a2" {
+                // All copies but one are done.
+                let incoming = report.slots.iter_mut().filter(|one| one.copied.is_some());
+                incoming.take(1).for_each(|one| one.copied = None);
+                report.full = is_full;
+            }
+        };
+        run(&mut world, 8_000, fault);
+        assert_eq!(world.step(), Some(Step::Copying));
+        world.drain("a2").unwrap();
+        assert_eq!(
+            requeues(&run(&mut world, 5_000, fault)),
+            usize::from(is_full)
+        );
+    }
+}
+
+#[test]
+fn a_drain_of_the_joiner_or_of_a_bystander_restarts_nothing() {
+    for leaver in ["a4", "b1"] {
+        let mut world = ring_of(4, World::config(6, 3), &NINE);
+        world.agent("a4", "a", 100);
+        world.join("a4").unwrap();
+        run(&mut world, 5_000, without_copies);
+        world.drain(leaver).unwrap();
+        assert_eq!(requeues(&run(&mut world, 5_000, without_copies)), 0);
+    }
+}
+
+#[test]
+fn a_member_that_returns_regains_its_slots_while_a_join_waits_for_a_dead_node() {
+    let mut world = ring_of(4, World::config(7, 3), &NINE);
+    world.agent("a4", "a", 100);
+    world.join("a4").unwrap();
+    run(&mut world, 5_000, without_copies);
+    dies(&mut world, "a4");
+    dies(&mut world, "b1");
+    idle(&mut world, STANDING_MS);
+    assert!(!world.owns(&id("b1")));
+    world.silent.remove(&id("b1"));
+    world.link(&id("b1")).unwrap();
+    idle(&mut world, 60_000);
+    assert_eq!(world.step(), Some(Step::Copying));
+    let owned = world.ring_state().shares()[&id("b1")].1;
+    assert!(owned.abs_diff(128 / 9) <= 1, "{owned}");
+    assert_eq!(idle(&mut world, 20_000), []);
+}
+
+#[test]
+fn a_member_whose_disk_hangs_does_not_stand_in_for_a_peer() {
+    let mut world = ring_of(4, World::config(3, 3), &NINE[..3]);
+    // Two slow disks of three are no outliers, so both stay marked up.
+    run(&mut world, 15_000, |node, report| {
+        report.stalled_ms = (node != "c1").then_some(12_000);
+    });
+    assert!(is_up(&world, "a1"));
+    let requested = [id("c1")].into();
+    let answer = restart::assess(world.ring_state(), &world.reports, &requested, world.now_ms);
+    assert!(!answer.unwrap().together);
+}
