@@ -64,6 +64,7 @@ async fn rounds(shared: &Arc<Shared>) {
     let mut left = shared.guard.slots();
     let mut pauses = Backoff::new(RETRY.0, RETRY.1);
     loop {
+        let mut changes = shared.guard.changes();
         let (view, trust) = (shared.guard.view(), shared.guard.trust());
         // A cache has no tails. Old and missing replicas are repaired, and reported, as untrusted.
         let own = view.own.filter(|_| !shared.guard.is_cache());
@@ -77,13 +78,22 @@ async fn rounds(shared: &Arc<Shared>) {
         if left.is_empty() {
             return;
         }
+        // After a restart of the whole ring, calls for slots that are not resumed would only slow the vouches.
+        let (due, waiting): (Vec<Slot>, Vec<Slot>) =
+            (left.iter()).partition(|slot| trust.takes_part(&view, **slot));
+        if due.is_empty() {
+            // Cannot fail, because the guard keeps the sender alive.
+            drop(changes.changed().await);
+            continue;
+        }
         let fetch = |slot: Slot| async move {
             let error = catch_up(shared, slot).await.err()?;
             debug!(%error, %slot, "cannot catch up after the start, retrying");
             Some(slot)
         };
-        let failed = stream::iter(left).map(fetch).buffer_unordered(AT_ONCE);
+        let failed = stream::iter(due).map(fetch).buffer_unordered(AT_ONCE);
         left = failed.filter_map(std::future::ready).collect().await;
+        left.extend(waiting);
         report(shared, left.len());
         if !left.is_empty() {
             tokio::time::sleep(pauses.next_delay()).await;
