@@ -14,7 +14,7 @@ mod watchers;
 use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
-use annulus_membership::{condition::Code, reports::SUSPECT_MS};
+use annulus_membership::{SUSPECT_MS, condition::Code};
 use annulus_ring::{Epoch, RingName};
 use clap::Args;
 use serde::Deserialize;
