@@ -88,15 +88,19 @@ impl Damage {
 
 impl Shared {
     /// Takes a damaged replica out of use. The store may reset the replica's digest, and so hide the
-    /// damage from later scans, only if this succeeds. Blocks.
-    pub(super) fn distrust(&self, slot: Slot, copy: Copy) -> Result<(), StoreError> {
+    /// damage from later scans, only if this succeeds. Blocks, and must not call the store, which may
+    /// hold its locks meanwhile.
+    pub(super) fn distrust(
+        &self,
+        slot: Slot,
+        copy: Copy,
+        cause: Option<String>,
+    ) -> Result<(), StoreError> {
         error!(%slot, %copy, "the replica's records differ from their digest; check the disk");
         let view = self.guard.view();
         self.record_damage(&view, slot, copy);
-        let refusal = self.store.inner().running_digest(slot, copy, None);
-        if let Err(StoreError::Damaged { what, .. }) = refusal {
-            let _findings = lock(&self.damage.findings);
-            self.marks.get().damage.cause = Some(what);
+        if let Some(cause) = cause {
+            self.note_cause(cause);
         }
         self.read_backs.forget(slot);
         self.board.touch();
@@ -116,6 +120,12 @@ impl Shared {
             warn!(%error, %slot, "cannot record that the replica is damaged");
             failed(error.to_string())
         })
+    }
+
+    /// Records what the store says about the latest damage, such as the file.
+    pub(super) fn note_cause(&self, cause: String) {
+        let _findings = lock(&self.damage.findings);
+        self.marks.get().damage.cause = Some(cause);
     }
 
     /// Makes a damaged live replica count as old: it gives up ownership, and is repaired from the next

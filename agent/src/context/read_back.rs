@@ -161,20 +161,29 @@ impl Shared {
             self.read_back_key(subject),
             self.damage.findings(slot, copy),
         );
+        // Ask first, because the scan may reset what the store knows about the damage.
+        let cause = match store.running_digest(slot, copy, None) {
+            Err(StoreError::Damaged { what, .. }) => Some(what),
+            _ => None,
+        };
         let (began, mut is_damaged, mut is_recorded) = (Instant::now(), false, false);
         let scanned = store.read_back(slot, copy, &mut || {
             is_damaged = true;
             if !is_recorded {
-                self.distrust(slot, copy)?;
+                self.distrust(slot, copy, cause.clone())?;
                 is_recorded = true;
             }
             Ok(())
         });
         match scanned {
+            Err(StoreError::Damaged { what, .. }) if is_damaged => {
+                self.note_cause(what);
+                return Ok(Scan::Damaged);
+            }
             _ if is_damaged => return Ok(Scan::Damaged),
-            Err(StoreError::Damaged { .. }) => {
+            Err(StoreError::Damaged { what, .. }) => {
                 // The store has kept the damage, so the next scan repeats a record that fails here.
-                let _repeated = self.distrust(slot, copy);
+                let _repeated = self.distrust(slot, copy, Some(what));
                 return Ok(Scan::Damaged);
             }
             Err(error) => return Err(error),
