@@ -27,14 +27,13 @@ fn advice(record: &DamageRecord) -> String {
     }
 }
 
-/// The records that may be lost. `converted` is the epoch of the current slot numbering, and `target` the
-/// ring's and the node's name.
-pub(super) fn loss(record: &DamageRecord, converted: Epoch, target: &str) -> Option<String> {
+/// The records that may be lost. `converted` is the epoch of the current slot numbering.
+pub(super) fn loss(record: &DamageRecord, converted: Epoch, ring: &str, node: &str) -> Option<String> {
     let Some((first, _)) = record.lost.first() else {
         return record.was_used_while_old.then(|| {
             format!(
                 "its directory was in use before a peer showed that it is an older copy, so later \
-                 writes may be lost; restore them from a backup, then run `annulus node clear-damage {target}`"
+                 writes may be lost; restore them from a backup, then run `annulus node clear-damage {ring} {node}`"
             )
         });
     };
@@ -45,7 +44,7 @@ pub(super) fn loss(record: &DamageRecord, converted: Epoch, target: &str) -> Opt
     };
     Some(format!(
         "damaged records of {slots}{numbering} could not be repaired and may be lost; {}, \
-         restore them from a backup, then run `annulus node clear-damage {target}`",
+         restore them from a backup, then run `annulus node clear-damage {ring} {node}`",
         advice(record)
     ))
 }
@@ -106,7 +105,7 @@ mod tests {
         assert!(repair(&record, &[Slot(3)], DAY_SECONDS).is_some());
         record.lost.insert((Epoch(0), Slot(3)));
         assert_eq!(repair(&record, &[], 1), None);
-        let text = loss(&record, Epoch(0), "users n1").unwrap();
+        let text = loss(&record, Epoch(0), "users", "n1").unwrap();
         assert!(text.contains("slot 3 could not") && text.contains("clear-damage users n1`"));
     }
 

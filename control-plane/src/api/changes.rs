@@ -59,6 +59,7 @@ pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
             node: node(&replace.node)?,
             by: convert::node_id("by", &replace.by)?,
             removal: replace.burial.map(forced_removal),
+            accept: false,
         },
         Message::Remove(remove) => Change::Remove {
             node: node(&remove.node)?,
@@ -120,7 +121,7 @@ pub(super) fn message(change: &Change) -> v1::PlannedChange {
             node: node.to_string(),
             weight: weight.get(),
         }),
-        Change::Replace { node, by, removal } => Message::Replace(v1::PlannedReplace {
+        Change::Replace { node, by, removal, .. } => Message::Replace(v1::PlannedReplace {
             node: node.to_string(),
             by: by.to_string(),
             burial: removal.as_ref().map(forced_removal_message),

@@ -486,6 +486,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::NoWindow { .. }
         | Rejection::AutoRemoveTooSoon { .. }
         | Rejection::JoinerSilent { .. }
+        | Rejection::ForeignKeys { .. }
         | Rejection::TooLateToReplan { .. }
         | Rejection::NothingToReplan { .. }
         | Rejection::SameWeight { .. }

@@ -61,6 +61,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::AbortRepartition => "abort_repartition",
         RingCommand::Unseal { .. } => "unseal",
         RingCommand::Requeue { .. } => "requeue",
+        RingCommand::RefuseJoin { .. } => "refuse_join",
         RingCommand::Start { .. } => "start",
         RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",

@@ -382,6 +382,7 @@ impl ControlStream {
 
     /// Records the node's load.
     pub(crate) fn set_load(&self, load: Load) {
+        self.with_reports(|reports| reports.set_foreign_keys(&self.node, load.foreign_keys));
         self.update(|entry| entry.load = Some(load));
     }
 

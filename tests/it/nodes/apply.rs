@@ -194,9 +194,11 @@ async fn the_printed_abort_undoes_a_join_of_several_nodes_during_the_soak() {
         "node abort r 2 1",
         "change abort r 2 1",
         "change abort r 1",
-        "change settle r",
     ] {
         let _ = run(&cluster, &format!("{line} --if-needed")).await.done();
+    }
+    for line in ["node settle r", "change settle r"] {
+        run(&cluster, line).await.refused(&["NothingToSettle"]);
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::{net::TcpStream, time::timeout};
 use super::{
     conditions, current_rings, is_declared_dead, is_presumed_up, is_running,
     report::{Check, Status},
+    stopped_node,
 };
 use crate::{
     admin::survey::PROBE_LIMIT,
@@ -101,11 +102,8 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
     let stalled = conditions(ring).find(|(code, condition)| {
         *code == Code::DiskStalled && condition.node.as_ref() == Some(&node.node)
     });
-    let is_awaited = ring.condition(Code::RebuildPending, &node.node).is_some();
-    let is_dead = is_declared_dead(ring, node);
-    let can_rebuild = ring.can_rebuild() && node.replica_ranges > 0;
-    let holds_state = ring.exclusive && node.replica_ranges > 0;
-    let (name, ring) = (&node.node, Some(ring.ring.as_str()));
+    let view = ring;
+    let (name, ring) = (&node.node, Some(view.ring.as_str()));
     if let Some((_, condition)) = stalled {
         let remedy = "check the disk and the kernel log; if the disk has failed, stop the node and see \
                       `annulus node replace --help`";
@@ -117,7 +115,7 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
     }
     if let Some(loss) = &node.data_loss {
         let remedy = format!(
-            "write the data of those slots again, for example with `annulus kv import`, then run \
+            "write the data of those slots again, for example with `annulus kv import RING FILE`, then run \
              `annulus node clear-damage RING {name}`"
         );
         let message = format!("{name} may have lost acknowledged writes: {loss}");
@@ -138,7 +136,7 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         .unwrap_or(if node.down { "down" } else { "up" });
     let (code, remedy) = match state {
         "up" => return true,
-        "down" if is_dead => (
+        "down" if is_declared_dead(view, node) => (
             "node_down",
             "it was declared dead, so leave it stopped; `annulus status RING` shows its removal"
                 .to_owned(),
@@ -160,31 +158,7 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
                  `annulus node show RING {name}`"
             ),
         ),
-        _ if is_awaited => (
-            "node_down",
-            "start it with an empty directory, which begins its rebuild".to_owned(),
-        ),
-        _ if holds_state => (
-            "node_down",
-            format!(
-                "check its process and network; to give up its state and restart its slots empty, run \
-                 `annulus node remove RING {name} --dead`"
-            ),
-        ),
-        _ if can_rebuild => (
-            "node_down",
-            format!(
-                "check its process and network; if it has lost its disk, run `annulus node rebuild \
-                 RING {name}`; if it is permanently lost, run `annulus node remove RING {name} --dead`"
-            ),
-        ),
-        _ => (
-            "node_down",
-            format!(
-                "check its process and network; if it is permanently lost, run \
-                 `annulus node remove RING {name} --dead`"
-            ),
-        ),
+        _ => ("node_down", stopped_node::remedy(view, node)),
     };
     let message = format!(
         "{name} at {} is {state}, last heartbeat {}",
@@ -236,25 +210,6 @@ mod tests {
         let check = check(&cluster, true).await;
         assert_eq!(check.codes(), ["node_unreachable"]);
         assert!(!format!("{check:?}").contains("annulus node"), "{check:?}");
-    }
-
-    #[test]
-    fn a_rebuild_is_advised_for_a_down_node_only_if_there_are_other_replicas() {
-        let node = NodeView {
-            node: "n1".to_owned(),
-            down: true,
-            replica_ranges: 8,
-            ..NodeView::default()
-        };
-        for (rf, is_advised) in [(3, true), (1, false)] {
-            let ring = RingView {
-                rf,
-                ..RingView::default()
-            };
-            let mut check = Check::new(NAME, "");
-            assert!(!liveness(&mut check, &ring, &node));
-            assert_eq!(format!("{check:?}").contains("node rebuild"), is_advised);
-        }
     }
 
     #[test]

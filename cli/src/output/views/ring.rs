@@ -172,6 +172,17 @@ impl RingView {
         self.rf > 1 || self.mode() == "cache"
     }
 
+    /// Whether to advise a rebuild of `node`, which is down. While slots are stopped or replicas are old, its
+    /// directory may hold the only copy of some writes.
+    #[must_use]
+    pub fn suggests_rebuild(&self, node: &NodeView) -> bool {
+        let is_needed = self.conditions.iter().any(|one| match one.code() {
+            Some(Code::ReplicaUntrusted | Code::ReplicaLost) => true,
+            code => code.is_some_and(Code::is_outage) && !one.recoverable,
+        });
+        self.can_rebuild() && node.replica_ranges > 0 && (self.mode() == "cache" || !is_needed)
+    }
+
     /// `durable`, `cache` or `exclusive`.
     #[must_use]
     pub fn mode(&self) -> &str {
@@ -347,11 +358,10 @@ impl RingView {
             .into_iter();
             let is_stopped = node.down && node.linked == Some(false);
             is_stopped
-                && node.replica_ranges > 0
+                && self.suggests_rebuild(node)
                 && codes.all(|code| self.condition(code, &node.node).is_none())
         };
-        if self.can_rebuild()
-            && let Some(NodeView { node, .. }) = self.nodes.iter().find(is_unexplained)
+        if let Some(NodeView { node, .. }) = self.nodes.iter().find(is_unexplained)
         {
             let ring = &self.ring;
             writeln!(

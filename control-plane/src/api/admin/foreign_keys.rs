@@ -1,6 +1,7 @@
 //! Refuses to add a node to a cache ring if its store would delete keys that the ring did not write.
 //!
-//! The counts come from heartbeats, so this runs before a command is proposed and never in `decide`.
+//! The counts come from heartbeats, so this runs before a command is proposed and never in `decide`. The
+//! reconciler checks a queued change again before it starts.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -31,9 +32,7 @@ pub(super) async fn check(
     command: &RingCommand,
 ) -> Result<(), ApiError> {
     let adds_nodes = match command {
-        RingCommand::Change { change, .. } => {
-            newcomer(change).is_some() && !matches!(change, Change::Join { accept: true, .. })
-        }
+        RingCommand::Change { change, .. } => change.unconfirmed_joiner().is_some(),
         RingCommand::CommitPlan { .. } => true,
         _ => false,
     };
@@ -110,7 +109,7 @@ pub(super) fn check_bootstrap(
     }
     let is_queued = |node: &NodeId| {
         ring.changes.values().any(|record| {
-            record.phase == ChangePhase::Queued && newcomer(&record.change) == Some(node)
+            record.phase == ChangePhase::Queued && record.change.joiner() == Some(node)
         })
     };
     let loads = admin.context.streams.loads(name, 0);
@@ -135,13 +134,6 @@ pub(super) fn check_bootstrap(
     )])
 }
 
-fn newcomer(change: &Change) -> Option<&NodeId> {
-    match change {
-        Change::Join { node, .. } | Change::Replace { by: node, .. } => Some(node),
-        _ => None,
-    }
-}
-
 /// The registered nodes that `command` adds, each with whether it publishes a service address.
 fn newcomers(ring: &RingState, command: &RingCommand) -> Vec<(NodeId, bool)> {
     let changes: &[Change] = match command {
@@ -152,7 +144,7 @@ fn newcomers(ring: &RingState, command: &RingCommand) -> Vec<(NodeId, bool)> {
         },
         _ => &[],
     };
-    let nodes = changes.iter().filter_map(newcomer);
+    let nodes = changes.iter().filter_map(Change::joiner);
     nodes
         .filter_map(|node| Some((node.clone(), ring.registered(node)?.service.is_some())))
         .collect()

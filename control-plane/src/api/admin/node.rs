@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_membership::{Blocked, Change, ForcedRemoval, Restart, RingCommand, restart};
 use annulus_proto::{convert, v1};
-use annulus_ring::NodeId;
+use annulus_ring::{FeatureLevel, NodeId};
 
 use super::{Admin, Decoded, change_command, request_id_of, unknown_ring};
 use crate::api::{
@@ -44,7 +44,8 @@ pub(super) async fn replace(
     call: &Call,
     mut request: v1::ReplaceNodeRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
-    let command = replace_command(&request)?;
+    let level = admin.context.node.shared().level();
+    let command = replace_command(&request, level)?;
     // Only the leader knows which replicas are present.
     if matches!(command, RingCommand::Rebuild { .. })
         && let Place::Leader(leader) = call.place(&admin.context).await?
@@ -56,7 +57,7 @@ pub(super) async fn replace(
     admin.change(call, id, ring, command, request.accept).await
 }
 
-fn replace_command(request: &v1::ReplaceNodeRequest) -> Decoded {
+fn replace_command(request: &v1::ReplaceNodeRequest, level: FeatureLevel) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
     let by = convert::node_id("by", &request.by)?;
     let removal = request.burial.clone().map(changes::forced_removal);
@@ -67,7 +68,9 @@ fn replace_command(request: &v1::ReplaceNodeRequest) -> Decoded {
         }
         return Ok(RingCommand::Rebuild { node, stopped });
     }
-    let change = Change::Replace { node, by, removal };
+    // Lower levels cannot record the consent, and do not check for keys again.
+    let accept = request.accept && level >= FeatureLevel(4);
+    let change = Change::Replace { node, by, removal, accept };
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 

@@ -178,7 +178,7 @@ impl Display for Condition {
             Detail::AwaitingReconnect { heard } => {
                 write!(f, "waiting for {node} to reconnect, {heard}")
             }
-            Detail::AwaitingEvidence { missing, heard, unresponsive_sources, lag, stopped } => {
+            Detail::AwaitingEvidence { missing, heard, unresponsive_sources, lag, stopped, join } => {
                 write!(f, "waiting for {node} to ")?;
                 match missing {
                     Missing::Link => write!(f, "report, {heard}; check its agent")?,
@@ -197,10 +197,11 @@ impl Display for Condition {
                          the write rate drops"
                     )?;
                 }
-                if *stopped {
-                    write!(f, "; if it is permanently lost, run {remove}")?;
+                match (stopped, join) {
+                    (true, Some(_)) => write!(f, "; if it will not return, run {}", abort(*join)),
+                    (true, None) => write!(f, "; if it is permanently lost, run {remove}"),
+                    (false, _) => Ok(()),
                 }
-                Ok(())
             }
             Detail::AwaitingSpace { change } => write!(
                 f,

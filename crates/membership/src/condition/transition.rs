@@ -7,7 +7,7 @@ use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
 use super::{Code, Condition, Detail, Observed, detail::HandoverDelay};
 use crate::{
     health::{LivenessState, fleet::joint_blocker},
-    model::{State, TransitionState},
+    model::{ChangeId, State, TransitionState},
     reconcile::{
         single,
         steps::{Gap, Missing, gather, unverified_joiners},
@@ -119,8 +119,21 @@ impl Observed<'_> {
             unresponsive_sources,
             lag,
             stopped,
+            join: self.abortable_join(transition, node),
         };
         Some(at(detail).with_count(count))
+    }
+
+    /// The running change that brings `node` in, while no slot has switched to it.
+    fn abortable_join(self, transition: &TransitionState, node: &NodeId) -> Option<ChangeId> {
+        let ring = self.ring;
+        if transition.step >= Step::Switched || ring.owned_by(ring.handle(node)?).next().is_some() {
+            return None;
+        }
+        let joins = |id: &ChangeId| {
+            (ring.changes.get(id)).is_some_and(|one| one.change.joiner() == Some(node))
+        };
+        transition.changes.iter().copied().find(joins)
     }
 
     /// One condition for each pair of an outgoing owner and a successor.

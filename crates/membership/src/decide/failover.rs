@@ -5,14 +5,14 @@ use annulus_ring::{Handle, NodeId, Slot};
 
 use super::{
     Decision,
-    hand_over::{committed, in_order, next_batch},
+    hand_over::{committed, in_order, may_succeed_while_moving, next_batch},
 };
 use crate::{
     model::{
         BatchFault, Event, ForcedRemoval, HandoverBatch, MAX_FAILOVER, NodeEvidence, Rejection,
         RingState,
     },
-    rules::removal,
+    rules::{levels::Rules, removal},
 };
 
 /// How many of a slot's replicas must seal and supply their tails; normally [`removal::quorum`]. If the
@@ -31,7 +31,7 @@ pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
     left.max(quorum.saturating_sub(removal::stopped_count(ring, list)))
 }
 
-/// The replicas that may take over a slot in a failover: the other members of its old replica set. While
+/// The replicas that can take over a slot for good: the other members of its old replica set. While
 /// the slot moves, they must be in the new set too.
 pub(crate) fn successors(ring: &RingState, slot: Slot) -> impl Iterator<Item = Handle> {
     let sets = ring.sets(slot);
@@ -39,15 +39,23 @@ pub(crate) fn successors(ring: &RingState, slot: Slot) -> impl Iterator<Item = H
     sets.old.iter().skip(1).copied().filter(stays)
 }
 
-/// Starts a failover, even while the ring is paused. With `by_slot` the owner may be up, and may then be
-/// one of the sealing replicas: safety comes from the seals, not from the owner being down.
+/// Whether `successor`, an old replica, may take over. `rules` are given for concurrent batches.
+fn may_succeed(ring: &RingState, slot: Slot, successor: Handle, rules: Option<Rules>) -> bool {
+    successors(ring, slot).any(|handle| handle == successor)
+        || (rules.is_some_and(|rules| rules.fails_over_to_outgoing)
+            && may_succeed_while_moving(ring.sets(slot), successor))
+}
+
+/// Starts a failover, even while the ring is paused. If the `rules` fail over single slots, the owner may be up,
+/// and may then be one of the sealing replicas: safety comes from the seals, not from the owner being down.
 pub(super) fn intend(
     ring: &RingState,
     owner: &NodeId,
     successor: &NodeId,
     slots: &[Slot],
-    by_slot: bool,
+    rules: Option<Rules>,
 ) -> Result<Decision, Rejection> {
+    let by_slot = rules.is_some_and(|rules| rules.fails_over_by_slot);
     let (old, new) = (ring.member(owner)?.handle, ring.member(successor)?.handle);
     in_order(ring, slots, MAX_FAILOVER)?;
     let fault = |slot: Slot, reason| Err(Rejection::BadWave { slot, reason });
@@ -67,7 +75,7 @@ pub(super) fn intend(
         if !list[1..].contains(&new) {
             return fault(*slot, BatchFault::NotMember);
         }
-        if !successors(ring, *slot).any(|handle| handle == new) {
+        if !may_succeed(ring, *slot, new, rules) {
             return fault(*slot, BatchFault::NotInTarget);
         }
         let needed = needed(ring, w, *slot);
@@ -85,6 +93,7 @@ pub(super) fn succeed(
     batch: &HandoverBatch,
     fenced: &[NodeEvidence],
     read: &[NodeId],
+    rules: Option<Rules>,
 ) -> Result<Decision, Rejection> {
     let fault = |slot: Slot, reason| Err(Rejection::BadWave { slot, reason });
     let first = batch.slots[0];
@@ -116,7 +125,7 @@ pub(super) fn succeed(
         if list.first() != Some(&old) {
             return fault(*slot, BatchFault::NotOwner);
         }
-        if !successors(ring, *slot).any(|handle| handle == successor) {
+        if !may_succeed(ring, *slot, successor, rules) {
             return fault(*slot, BatchFault::NotInTarget);
         }
         let found = list.iter().filter(|one| counted.contains(one)).count();

@@ -80,7 +80,6 @@ fn step(
     hand_over: &HandOver,
     concurrent: Option<Rules>,
 ) -> Result<Decision, Rejection> {
-    let by_slot = concurrent.is_some_and(|rules| rules.fails_over_by_slot);
     match hand_over {
         HandOver::Begin {
             owner,
@@ -109,18 +108,19 @@ fn step(
             owner,
             successor,
             slots,
-        } => failover::intend(ring, owner, successor, slots, by_slot),
+        } => failover::intend(ring, owner, successor, slots, concurrent),
         HandOver::Succeed {
             batch,
             fenced,
             read,
-        } => failover::succeed(ring, running(ring, *batch)?, fenced, read),
+        } => failover::succeed(ring, running(ring, *batch)?, fenced, read, concurrent),
     }
 }
 
-/// Whether `decide` would accept this step of a batch.
-pub(crate) fn passes(ring: &RingState, hand_over: &HandOver) -> bool {
-    decide(ring, hand_over).is_ok()
+/// Whether `decide` would accept this end of a batch, in the command that the leader uses at this level.
+pub(crate) fn passes(state: &State, ring: &RingState, end: &HandOver) -> bool {
+    let rules = state.rules();
+    step(ring, end, rules.concurrent_batches.then_some(rules)).is_ok()
 }
 
 fn running(ring: &RingState, batch: BatchId) -> Result<&HandoverBatch, Rejection> {

@@ -252,6 +252,7 @@ fn decide_ring(
         RingCommand::BeginCutover { session } => repartition::stop(ring, *session),
         RingCommand::AbortRepartition => repartition::abort(ring),
         RingCommand::Requeue { transition } => abort::requeue(ring, *transition),
+        RingCommand::RefuseJoin { change, keys } => change::refuse_join(ring, *change, *keys),
         RingCommand::Unseal { entered } => advance::unseal(ring, *entered),
         RingCommand::Start {
             changes,
@@ -374,6 +375,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::AbortRepartition
         | RingCommand::Abort { .. }
         | RingCommand::Replan { .. }
+        | RingCommand::RefuseJoin { .. }
         | RingCommand::Settle
         | RingCommand::SetTimes { .. }
         | RingCommand::Forget { .. }

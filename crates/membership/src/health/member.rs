@@ -208,6 +208,26 @@ impl Health<'_> {
 }
 
 impl NodeReport {
+    /// Whether the node has reported on this stream, and under some view.
+    pub(crate) fn has_reported(&self) -> bool {
+        self.retained.is_some() && !self.adopted.is_zero()
+    }
+
+    /// The free bytes that incoming copies may use, if they are known.
+    #[must_use]
+    pub fn room(&self) -> Option<u64> {
+        if self.full {
+            return Some(0);
+        }
+        Some(self.free()?.saturating_sub(self.reserve_bytes.unwrap_or(0)))
+    }
+
+    /// Whether it has paused incoming copies for lack of disk space.
+    #[must_use]
+    pub fn is_low_on_space(&self) -> bool {
+        self.full || Some(self.free_bytes) < self.reserve_bytes
+    }
+
     /// Whether the node's process, member or not, reports itself ready to its supervisor.
     #[must_use]
     pub fn is_ready(&self) -> bool {

@@ -235,6 +235,13 @@ pub enum RingCommand {
         /// The transition.
         transition: TransitionId,
     },
+    /// Rejects a queued join or replacement, because its new node now holds keys that it would delete.
+    RefuseJoin {
+        /// The queued change.
+        change: ChangeId,
+        /// The number of keys.
+        keys: u64,
+    },
     /// Combines queued changes into one transition and starts it.
     Start {
         /// The changes to run, in order of acceptance: all queued ones that pass preflight, or a subset.

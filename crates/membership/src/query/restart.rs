@@ -8,7 +8,7 @@ pub use crate::rules::restart::{Blocked, Restart, batches, without};
 use crate::{
     health::{Fault, Purpose},
     model::{Rejection, RingState},
-    reports::{Reports, current},
+    reports::Reports,
 };
 
 /// Whether a member counts toward quorums while a peer is stopped: it is connected, responsive, caught up,
@@ -39,7 +39,7 @@ pub fn assess(
     requested: &BTreeSet<NodeId>,
     now_ms: u64,
 ) -> Result<Restart, Rejection> {
-    let is_running = |node: &NodeId| current(ring, reports, node).is_some_and(|one| one.linked);
+    let is_running = |node: &NodeId| (ring.members.get(node)).is_some_and(|one| !reports.health(ring, one).has(Fault::Disconnected));
     let up = up(ring, reports, now_ms);
     let mut answer = batches(ring, &up, is_running, requested)?;
     for (node, member) in ring.members.iter().filter(|(node, _)| is_running(node)) {

@@ -20,7 +20,7 @@ pub struct Outage {
     pub node: NodeId,
     /// The affected slots, in order.
     pub slots: Vec<Slot>,
-    /// A failover or rollback is under way or will start.
+    /// A failover or rollback is under way or will start, and has not failed repeatedly.
     pub recoverable: bool,
 }
 
@@ -42,8 +42,11 @@ pub fn outages(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<Outage> 
     let mut groups: BTreeMap<_, Vec<Slot>> = BTreeMap::new();
     for slot in ring.slots.slots() {
         if let Some((owner, cause)) = fleet.fault(slot) {
-            let recoverable = recovers[slot.index()] || reports.batches.contains(slot);
-            let key = (&owner.member.node_id, cause, recoverable);
+            let node = &owner.member.node_id;
+            // Reports do not show every reason why a replica cannot seal, such as an unproven directory.
+            let recoverable = (recovers[slot.index()] || reports.batches.contains(slot))
+                && !reports.batches.is_unsealed(node, slot);
+            let key = (node, cause, recoverable);
             groups.entry(key).or_default().push(slot);
         }
     }

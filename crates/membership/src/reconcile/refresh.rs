@@ -66,6 +66,8 @@ impl Reports {
         self.schedule_probes(ring, now_ms);
         self.by_slot = state.rules().fails_over_by_slot;
         self.plans_restarts = state.rules().plans_restarts;
+        self.fails_over_to_outgoing = state.rules().fails_over_to_outgoing;
+        self.foreign_keys.see(ring);
         self.refresh_faults(ring, now_ms);
         let mut everyone_adopted = ring.epoch;
         for (node, member) in &ring.members {

@@ -28,9 +28,19 @@ pub(crate) struct Batches {
     last_at_commit: BatchId,
     /// By owner, then successor: no new batch for the pair before this time.
     deferred: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
-    /// The owners with a failover that timed out: how often that happened while fetching tails, and
-    /// when the owner last had a batch.
-    timed_out: BTreeMap<NodeId, (u32, u64)>,
+    /// The owners with a failover that timed out.
+    timed_out: BTreeMap<NodeId, Timeouts>,
+}
+
+/// One owner's recent failovers that timed out.
+#[derive(Clone, Debug, Default)]
+struct Timeouts {
+    /// How many of them were fetching tails.
+    doublings: u32,
+    /// When the owner last had a batch.
+    last_ms: u64,
+    /// The slots whose last attempt, in a batch for their own replica set, got too few seals.
+    unsealed: BTreeSet<Slot>,
 }
 
 /// The members that take part in a batch: the owner and successor, and in a failover every replica, since
@@ -73,7 +83,7 @@ impl Batches {
                 self.started_ms.entry(*id).or_insert(now_ms);
             }
         }
-        self.timed_out.retain(|owner, (_, last_ms)| {
+        self.timed_out.retain(|owner, Timeouts { last_ms, .. }| {
             if ring.batches.values().any(|batch| batch.owner == *owner) {
                 *last_ms = now_ms;
             }
@@ -124,7 +134,27 @@ impl Batches {
     /// twice the time: with a fixed budget, tails that are large or on a slow disk would never be stored.
     pub(crate) fn note_timeout(&mut self, owner: &NodeId, fetching: bool, now_ms: u64) {
         let entry = self.timed_out.entry(owner.clone()).or_default();
-        *entry = ((entry.0 + u32::from(fetching)).min(MAX_DOUBLINGS), now_ms);
+        entry.doublings = (entry.doublings + u32::from(fetching)).min(MAX_DOUBLINGS);
+        entry.last_ms = now_ms;
+    }
+
+    /// Records whether a failover that timed out had enough seals. The owner's first timeout proves nothing
+    /// about a single slot, because its batches mix replica sets.
+    pub(crate) fn note_seals(&mut self, batch: &HandoverBatch, has_enough: bool) {
+        let Some(Timeouts { unsealed, .. }) = self.timed_out.get_mut(&batch.owner) else {
+            return;
+        };
+        for slot in &batch.slots {
+            match has_enough {
+                true => unsealed.remove(slot),
+                false => unsealed.insert(*slot),
+            };
+        }
+    }
+
+    /// Whether the slot's replicas keep failing to seal the term of `owner`, although they seem able to.
+    pub(crate) fn is_unsealed(&self, owner: &NodeId, slot: Slot) -> bool {
+        (self.timed_out.get(owner)).is_some_and(|one| one.unsealed.contains(&slot))
     }
 
     pub(crate) fn has_timed_out(&self, owner: &NodeId) -> bool {
@@ -132,7 +162,7 @@ impl Batches {
     }
 
     pub(crate) fn doublings(&self, batch: &HandoverBatch) -> u32 {
-        self.timed_out.get(&batch.owner).map_or(0, |slow| slow.0)
+        self.timed_out.get(&batch.owner).map_or(0, |slow| slow.doublings)
     }
 
     pub(crate) fn is_deferred(&self, owner: &NodeId, successor: &NodeId) -> bool {

@@ -5,6 +5,7 @@
 
 pub(crate) mod assignments;
 pub(crate) mod batches;
+mod foreign_keys;
 pub(crate) mod history;
 mod intake;
 pub(crate) mod loads;
@@ -84,6 +85,9 @@ pub struct Reports {
     pub(crate) by_slot: bool,
     /// Whether the feature level lets members take their own maintenance and hand over moving slots.
     pub(crate) plans_restarts: bool,
+    /// Whether the feature level lets an outgoing replica take over before the joint step.
+    pub(crate) fails_over_to_outgoing: bool,
+    pub(crate) foreign_keys: foreign_keys::ForeignKeys,
     /// Members that rebalancing gives no slots before this time.
     pub(crate) damped: BTreeMap<NodeId, u64>,
     /// When each member last reported a stalled disk.

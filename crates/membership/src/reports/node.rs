@@ -248,11 +248,6 @@ impl NodeReport {
         progress.is_some_and(|one| one.session == session && one.synced >= since)
     }
 
-    /// Whether the node has reported on this stream, and under some view.
-    pub(crate) fn has_reported(&self) -> bool {
-        self.retained.is_some() && !self.adopted.is_zero()
-    }
-
     /// The sessions for which the node has reported slots. O(sessions x log slots).
     pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
         let from = |at| self.slots.range((at, Unbounded)).next();
@@ -267,21 +262,6 @@ impl NodeReport {
     #[must_use]
     pub fn free(&self) -> Option<u64> {
         (self.reserve_bytes.is_some() || self.free_bytes > 0).then_some(self.free_bytes)
-    }
-
-    /// The free bytes that incoming copies may use, if they are known.
-    #[must_use]
-    pub fn room(&self) -> Option<u64> {
-        if self.full {
-            return Some(0);
-        }
-        Some(self.free()?.saturating_sub(self.reserve_bytes.unwrap_or(0)))
-    }
-
-    /// Whether it has paused incoming copies for lack of disk space.
-    #[must_use]
-    pub fn is_low_on_space(&self) -> bool {
-        self.full || Some(self.free_bytes) < self.reserve_bytes
     }
 
     /// The digest of `slot` that this node computed as the owner for the receiving node `gainer`.

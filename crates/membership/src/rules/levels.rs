@@ -46,6 +46,10 @@ pub(crate) struct Rules {
     /// Whether [`RingCommand::Requeue`] stops an exclusive ring's transition that has switched slots, and
     /// whether the leader proposes it for the sake of a queued change.
     pub(crate) yields_to_later_changes: bool,
+    /// Whether [`RingCommand::HandOvers`] may fail a slot over to an outgoing replica before the joint step.
+    pub(crate) fails_over_to_outgoing: bool,
+    /// Whether the leader proposes [`RingCommand::RefuseJoin`].
+    pub(crate) rechecks_foreign_keys: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -63,6 +67,8 @@ const LEVEL_1: Rules = Rules {
     hashes_by_part: false,
     skips_dead_cache_members: false,
     yields_to_later_changes: false,
+    fails_over_to_outgoing: false,
+    rechecks_foreign_keys: false,
 };
 /// Released in 0.1.1. Do not edit.
 const LEVEL_2: Rules = Rules {
@@ -85,6 +91,8 @@ const LEVEL_3: Rules = Rules {
 const LEVEL_4: Rules = Rules {
     skips_dead_cache_members: true,
     yields_to_later_changes: true,
+    fails_over_to_outgoing: true,
+    rechecks_foreign_keys: true,
     ..LEVEL_3
 };
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4];
@@ -168,6 +176,7 @@ impl RingCommand {
             | Self::Rebuild { .. }
             | Self::CancelRebuild { .. }
             | Self::FinishRebuild { .. } => FeatureLevel(3),
+            Self::RefuseJoin { .. } => FeatureLevel(4),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }
@@ -210,6 +219,7 @@ impl Change {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::Layout { .. } => FeatureLevel(2),
+            Self::Replace { accept: true, .. } => FeatureLevel(4),
             Self::Join { .. }
             | Self::Drain { .. }
             | Self::Weight { .. }

@@ -181,9 +181,14 @@ fn a_transition_waits_before_a_joint_step_that_would_stop_writes() {
 }
 
 #[test]
-fn an_outgoing_replica_takes_over_after_a_rollback() {
-    for step in [Step::Copying, Step::Joint, Step::Switched] {
-        let mut world = three();
+fn an_outgoing_replica_takes_over_and_only_from_the_joint_step_on_needs_a_rollback() {
+    for (level, step, rollbacks) in [
+        (3, Step::Copying, 1),
+        (4, Step::Copying, 0),
+        (4, Step::Joint, 1),
+        (4, Step::Switched, 1),
+    ] {
+        let mut world = ring_of(FeatureLevel(level), &["a", "b", "c"]);
         let mut changes = Vec::new();
         for node in ["d", "e"] {
             world.agent(node, node, 100);
@@ -194,7 +199,8 @@ fn an_outgoing_replica_takes_over_after_a_rollback() {
         world.falls_silent(&id("a"));
         let commands = run(&mut world, BOUND_MS, |_, _| ());
         let is_requeue = |command: &&RingCommand| matches!(command, RingCommand::Requeue { .. });
-        assert_eq!(commands.iter().filter(is_requeue).count(), 1, "{step}");
+        let requeues = commands.iter().filter(is_requeue).count();
+        assert_eq!(requeues, rollbacks, "level {level}, {step}");
         assert!(!world.owns(&id("a")), "{step}");
         assert_eq!(stopped(&world), [], "{step}");
         world.silent.clear();
@@ -203,6 +209,25 @@ fn an_outgoing_replica_takes_over_after_a_rollback() {
             (changes.iter()).all(|id| world.ring_state().changes[id].phase == ChangePhase::Done)
         });
     }
+}
+
+#[test]
+fn a_failover_that_a_connected_replica_never_seals_stops_counting_as_recoverable() {
+    let mut world = three();
+    world.falls_silent(&id("a"));
+    // So it is with a restarted replica that no peer has confirmed.
+    let unproven = |node: &str, report: &mut Report| {
+        if node == "c" {
+            report.fenced.clear();
+        }
+    };
+    run(&mut world, BOUND_MS, unproven);
+    for _ in 0..40 {
+        run(&mut world, 250, unproven);
+        assert!(stopped(&world).iter().any(|one| !one.recoverable));
+    }
+    run(&mut world, 10_000, |_, _| ());
+    assert_eq!(stopped(&world), []);
 }
 
 #[test]

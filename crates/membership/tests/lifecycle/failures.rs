@@ -84,6 +84,7 @@ const KINDS: [Kind; 10] = [
             node: id("a"),
             by: id("x"),
             removal: None,
+accept: false,
         },
     },
     Kind {
@@ -93,6 +94,7 @@ const KINDS: [Kind; 10] = [
             node: id("a"),
             by: id("x"),
             removal: Some(ForcedRemoval::default()),
+accept: false,
         },
     },
     Kind {

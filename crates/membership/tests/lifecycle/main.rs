@@ -19,6 +19,7 @@ mod failover;
 mod failures;
 mod fleet;
 mod forced_removals;
+mod foreign_keys;
 mod layers;
 mod layouts;
 mod plans;

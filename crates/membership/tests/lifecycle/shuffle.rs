@@ -64,6 +64,7 @@ impl Shuffle {
                     node,
                     by,
                     removal: None,
+accept: false,
                 });
             }
             9 => {

@@ -40,7 +40,7 @@ fn replacing(step: Step) -> World {
 
 fn replace(world: &mut World) {
     let (node, by, removal) = (id("c"), id("g"), None);
-    world.change(Change::Replace { node, by, removal }).unwrap();
+    world.change(Change::Replace { node, by, removal, accept: false }).unwrap();
 }
 
 fn at(world: &World) -> Option<Step> {
@@ -220,6 +220,22 @@ fn a_moving_slot_fails_over_only_to_a_node_in_both_replica_sets() {
     assert_eq!(gainer, BatchFault::NotMember);
 }
 
+/// From the joint step on, an outgoing owner could acknowledge writes that the switch would leave behind.
+#[test]
+fn concurrent_failovers_may_choose_an_outgoing_replica_only_before_the_joint_step() {
+    for step in [Step::Writing, Step::Verified, Step::Joint, Step::Switched] {
+        let mut world = replacing(step);
+        availability(&mut world, "a", Availability::Down);
+        let intent = HandOver::Intend {
+            owner: id("a"),
+            successor: id("c"),
+            slots: owned_by(&world, "a"),
+        };
+        let answer = world.ring_command(RingCommand::HandOvers(vec![intent]));
+        assert_eq!(answer.is_ok(), step < Step::Joint, "{step}: {answer:?}");
+    }
+}
+
 /// Until the transition ends, every write is on two old replicas. After that, it is on two new ones.
 #[test]
 fn a_failover_counts_seals_only_from_the_replica_set_that_acknowledges_writes() {
@@ -340,7 +356,7 @@ fn a_forced_removal_requires_that_the_dead_node_cannot_serve_reads_alone() {
             ..ForcedRemoval::default()
         });
         let (node, by) = (id("c"), id("g"));
-        let asked = world.change(Change::Replace { node, by, removal });
+        let asked = world.change(Change::Replace { node, by, removal, accept: false });
         (world, asked)
     };
     let ends = |w, r, stopped| {

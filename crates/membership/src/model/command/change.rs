@@ -42,6 +42,9 @@ pub enum Change {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "burial")]
         removal: Option<ForcedRemoval>,
+        /// Accept that the new node deletes keys that its store holds.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        accept: bool,
     },
     /// Force the removal of a dead member, and rebuild its replicas from the others. Once the change is
     /// accepted, the member's agent is refused.
@@ -179,6 +182,16 @@ impl Change {
             | Self::Layout { .. }
             | Self::Replication { .. } => None,
         }
+    }
+
+    /// The [joiner](Self::joiner), unless the operator has accepted that it deletes the keys that it holds.
+    #[must_use]
+    pub fn unconfirmed_joiner(&self) -> Option<&NodeId> {
+        let accepts = matches!(
+            self,
+            Self::Join { accept: true, .. } | Self::Replace { accept: true, .. }
+        );
+        self.joiner().filter(|_| !accepts)
     }
 
     /// The node that this change moves all slots off. `None` for a zone drain, whose nodes depend on the

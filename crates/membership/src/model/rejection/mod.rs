@@ -500,6 +500,14 @@ pub enum Rejection {
         /// The joining node.
         node: NodeId,
     },
+    /// The join was canceled, because the node's store received keys while the change was queued.
+    #[error("node {node} now holds {keys} key(s) that the ring did not write, and joining would delete them")]
+    ForeignKeys {
+        /// The joining node.
+        node: NodeId,
+        /// The number of keys.
+        keys: u64,
+    },
     /// The transition has passed the switch, so it can no longer be restarted with another target.
     #[error(
         "cannot replan at step {step}: after the switch, a transition can only finish or roll back"

@@ -8,7 +8,7 @@ use super::{batch, current};
 use crate::{
     decide::hand_over_passes,
     health::Purpose,
-    model::{HandOver, HandoverBatch, MAX_SEALED, RingCommand, RingState, TransitionState},
+    model::{HandOver, HandoverBatch, MAX_SEALED, RingCommand, RingState, State, TransitionState},
     reports::{MoveProgress, Reports},
     rules::{balancing, exclusive::may_inherit},
 };
@@ -67,7 +67,7 @@ pub(crate) fn progress<'a>(
 }
 
 /// Commits the batches that have caught up, and aborts those that failed or timed out.
-pub(super) fn finish(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+pub(super) fn finish(state: &State, ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
     let mut steps = Vec::new();
     for running in ring.batches.values() {
         let failed = [&running.owner, &running.successor]
@@ -78,7 +78,7 @@ pub(super) fn finish(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Ve
             });
         let budget_ms = reports.pace.of(&running.owner).budget_ms;
         let commit = batch::commit(ring, running, reports);
-        if let Some(commit) = commit.filter(|step| !failed && hand_over_passes(ring, step)) {
+        if let Some(commit) = commit.filter(|step| !failed && hand_over_passes(state, ring, step)) {
             let caught_up = progress(ring, reports, &running.successor, running);
             let took_ms = caught_up.map_or(0, |one| one.took_ms);
             reports.pace.succeeded(running, took_ms);

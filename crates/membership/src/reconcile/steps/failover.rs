@@ -7,7 +7,7 @@ use annulus_ring::{Handle, Member, NodeId, RangeSets, SessionId, Slot, Step};
 
 use super::current;
 use crate::{
-    decide::{needed, successors},
+    decide::{may_succeed_while_moving, needed, successors},
     health::{
         Fault, LivenessState, Purpose,
         fleet::{Fleet, OutageCause, Replica, joint_blocker},
@@ -24,7 +24,7 @@ use crate::{
 pub(crate) struct Takeovers {
     /// The slots that can fail over now, by owner and successor.
     pub by_pair: BTreeMap<(Handle, Handle), Vec<Slot>>,
-    /// Only an outgoing replica can take these over, so the transition must be undone first.
+    /// Only an outgoing replica can take these over, and may not at this step or level, so the transition must be undone first.
     pub after_rollback: Vec<Slot>,
     /// Slots of a full owner that will fail over unless a planned handover moves them first.
     pub awaiting_handover: Vec<Slot>,
@@ -176,15 +176,20 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             continue;
         }
         let mut outgoing = sets.losers().filter_map(|handle| fleet.get(handle));
-        let helps = outgoing.any(|one| {
+        let helper = outgoing.find(|one| {
             let to = one.member.handle;
             to != from
-                && able(&one)
+                && able(one)
                 && !is_deferred(one)
                 && fleet.reaches_quorum(slot, RangeSets::steady(list), to)
         });
-        if helps && reports.by_slot {
-            found.after_rollback.push(slot);
+        match helper.map(|one| one.member.handle) {
+            // It hands the slot back before the joint step, so the copies need not be repeated.
+            Some(to) if reports.fails_over_to_outgoing && may_succeed_while_moving(sets, to) => {
+                found.by_pair.entry((from, to)).or_default().push(slot);
+            }
+            Some(_) if reports.by_slot => found.after_rollback.push(slot),
+            Some(_) | None => {}
         }
     }
     found

@@ -7,7 +7,7 @@ use annulus_ring::Availability;
 use super::{FAILOVER_BUDGET_MS, SEAL_BUDGET_MS, batch, current, failover};
 use crate::{
     decide::hand_over_passes,
-    model::{HandOver, HandoverBatch, RingState},
+    model::{HandOver, HandoverBatch, RingState, State},
     reports::Reports,
 };
 
@@ -69,7 +69,7 @@ fn should_commit(
 }
 
 /// The batch commits and aborts to propose now.
-pub(super) fn next_step(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+pub(super) fn next_step(state: &State, ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
     let is_ready = |batch: &&HandoverBatch| match batch.intent {
         Some(_) => failover::stored(ring, batch, reports).is_some(),
         None => batch::commit(ring, batch, reports).is_some(),
@@ -87,7 +87,7 @@ pub(super) fn next_step(ring: &RingState, reports: &mut Reports, now_ms: u64) ->
             None => batch::commit(ring, batch, reports),
         };
         // One invalid step would get the whole entry rejected.
-        match step.filter(|step| hand_over_passes(ring, step)) {
+        match step.filter(|step| hand_over_passes(state, ring, step)) {
             Some(step) => steps.push(step),
             None => unfinished.push(batch),
         }
@@ -109,6 +109,7 @@ pub(super) fn next_step(ring: &RingState, reports: &mut Reports, now_ms: u64) ->
             reports.batches.defer(batch, now_ms);
             if batch.intent.is_some() {
                 let fetching = failover::tails(ring, reports, batch).is_some();
+                reports.batches.note_seals(batch, fetching);
                 *timed_out.entry(&batch.owner).or_default() |= fetching;
             }
             steps.push(HandOver::Abort { batch: batch.id });

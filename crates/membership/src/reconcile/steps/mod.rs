@@ -9,6 +9,7 @@ pub(crate) mod exclusive;
 mod expire;
 pub(crate) mod failover;
 mod finish;
+mod foreign_keys;
 mod meanwhile;
 mod overtaken;
 mod proven;
@@ -100,6 +101,11 @@ fn ordered_work(
         // A transition starts only between batches, so no new round starts while one waits.
         let idle = ring.batches.is_empty();
         let waiting = start::waiting(ring);
+        if let ControlFlow::Break(refusal) =
+            foreign_keys::check(state, ring, reports, &waiting.accepted, now_ms)
+        {
+            return refusal.map(Next::Propose);
+        }
         if !waiting.accepted.is_empty() || !waiting.refused.is_empty() {
             return idle.then_some(Next::Plan);
         }
@@ -145,8 +151,8 @@ fn priority_work(
     }
     // Batches end even during a pause, so that slots do not stay sealed.
     let ends = match ring.config.exclusive {
-        true => exclusive::finish(ring, reports, now_ms),
-        false => finish::next_step(ring, reports, now_ms),
+        true => exclusive::finish(state, ring, reports, now_ms),
+        false => finish::next_step(state, ring, reports, now_ms),
     };
     let ends = batched(state, ends);
     if ends.is_some() || !(ring.batches.is_empty() || state.rules().concurrent_batches) {

@@ -1,0 +1,95 @@
+//! The remedy for a member that is down and does not run. It names only commands that suit the ring now.
+
+use annulus_membership::condition::Code;
+use annulus_ring::Step;
+
+use crate::output::views::{ChangeView, NodeView, RingView};
+
+const RESTART: &str = "check its process and network";
+
+pub fn remedy(ring: &RingView, node: &NodeView) -> String {
+    let name = &node.node;
+    if ring.condition(Code::RebuildPending, name).is_some() {
+        return "start it with an empty directory, which begins its rebuild".to_owned();
+    }
+    if let Some(ChangeView { id, .. }) = abortable_join(ring, node) {
+        return format!("{RESTART}; if it will not return, run `annulus node abort RING {id}`");
+    }
+    if let Some(rollback) = ring.condition(Code::OnlyReplicaDown, name) {
+        // The former owners still hold its slots, which a removal would abandon.
+        return rollback.message.clone();
+    }
+    let is_needed = node.replica_ranges > 0 && holders(ring).count() <= ring.rf as usize;
+    let leave = match is_needed {
+        true => format!(
+            "start a new node in its zone and run `annulus node replace RING {name} NEW --dead`"
+        ),
+        false => format!("run `annulus node remove RING {name} --dead`"),
+    };
+    if ring.exclusive && node.replica_ranges > 0 {
+        format!("{RESTART}; to give up its state and restart its slots empty, {leave}")
+    } else if ring.suggests_rebuild(node) {
+        format!(
+            "{RESTART}; if it has lost its disk, run `annulus node rebuild RING {name}`; if it is \
+             permanently lost, {leave}"
+        )
+    } else {
+        format!("{RESTART}; if it is permanently lost, {leave}")
+    }
+}
+
+/// The members that can be given slots.
+fn holders(ring: &RingView) -> impl Iterator<Item = &NodeView> {
+    let members = ring.nodes.iter().filter(|one| one.member);
+    members.filter(|one| one.weight > 0 && one.state != "removed")
+}
+
+/// The open change that brings `node` in, while no slot has switched to it.
+fn abortable_join<'a>(ring: &'a RingView, node: &NodeView) -> Option<&'a ChangeView> {
+    let transition = ring.change_transition()?;
+    if transition.step >= Step::Switched as u32 || node.state == "active" || node.owned_ranges > 0 {
+        return None;
+    }
+    ring.changes.iter().find(|one| {
+        let joiner = (one.replacement.as_ref()).or((one.kind == "join").then_some(&one.node));
+        one.is_open() && joiner == Some(&node.node)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ring(rf: u32, members: usize) -> RingView {
+        let node = |at| NodeView {
+            node: format!("n{at}"),
+            member: true,
+            weight: 100,
+            down: at == 0,
+            replica_ranges: 8,
+            ..NodeView::default()
+        };
+        RingView {
+            rf,
+            nodes: (0..members).map(node).collect(),
+            ..RingView::default()
+        }
+    }
+
+    #[test]
+    fn a_rebuild_is_advised_only_if_there_are_other_replicas() {
+        for (rf, is_advised) in [(3, true), (1, false)] {
+            let ring = ring(rf, 4);
+            let remedy = remedy(&ring, &ring.nodes[0]);
+            assert_eq!(remedy.contains("node rebuild"), is_advised, "{remedy}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_the_replication_factor_needs_is_replaced_instead_of_removed() {
+        for (members, command) in [(3, "node replace"), (4, "node remove")] {
+            let ring = ring(3, members);
+            assert!(remedy(&ring, &ring.nodes[0]).contains(command));
+        }
+    }
+}

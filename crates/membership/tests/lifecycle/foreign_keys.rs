@@ -1,0 +1,61 @@
+//! A cache node that receives keys while its join is queued does not delete them unasked.
+
+use annulus_membership::{Change, ChangePhase, Rejection, RingCommand, WarmUp};
+use annulus_ring::FeatureLevel;
+
+use super::{availability::id, support::World};
+
+fn cache() -> World {
+    let config = World::cache(4, 1, WarmUp::Time { time_ms: 1_000 });
+    let mut world = World::at_level(FeatureLevel::NEWEST, config);
+    for node in ["a", "b", "c", "x"] {
+        world.agent(node, "z", 100);
+    }
+    world
+}
+
+fn join(accept: bool) -> Change {
+    let (node, zone, weight) = (id("x"), None, None);
+    Change::Join { node, zone, weight, accept }
+}
+
+fn replace(accept: bool) -> Change {
+    let (node, by, removal) = (id("a"), id("x"), None);
+    Change::Replace { node, by, removal, accept }
+}
+
+#[test]
+fn a_queued_join_or_replacement_is_refused_unless_the_deletion_was_accepted() {
+    for accept in [false, true] {
+        for change in [join(accept), replace(accept)] {
+            let mut world = cache();
+            world.found(&["a", "b"], true).unwrap();
+            let running = world.join("c").unwrap();
+            world.run_until("the first join", |world| world.step().is_some());
+            let queued = world.change(change).unwrap();
+            let behind = world.drain("b").unwrap();
+            world.reports.set_foreign_keys(&id("x"), 900);
+            let refusal = RingCommand::RefuseJoin { change: running, keys: 1 };
+            assert!(world.ring_command(refusal).is_err());
+            world.run_to_rest();
+            let expected = match accept {
+                true => ChangePhase::Done,
+                false => ChangePhase::Refused(Rejection::ForeignKeys { node: id("x"), keys: 900 }),
+            };
+            let changes = &world.ring_state().changes;
+            assert_eq!(changes[&queued].phase, expected);
+            assert_eq!(changes[&behind].phase, ChangePhase::Done);
+        }
+    }
+}
+
+#[test]
+fn a_join_that_the_bootstrap_has_checked_is_not_checked_again() {
+    let mut world = cache();
+    let queued = world.change(join(false)).unwrap();
+    world.reports.set_foreign_keys(&id("x"), 900);
+    world.leader_acts();
+    world.found(&["a", "b"], true).unwrap();
+    world.run_to_rest();
+    assert_eq!(world.ring_state().changes[&queued].phase, ChangePhase::Done);
+}
