@@ -12,11 +12,8 @@ use std::{
 };
 
 use annulus_client::Client;
+use annulus_test_support::rings;
 use prost::Message as _;
-
-#[path = "it/rings.rs"]
-#[expect(dead_code, reason = "shared with the tests against a server")]
-mod rings;
 
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };

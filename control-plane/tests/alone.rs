@@ -3,12 +3,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
-mod servers;
-
 use std::time::{Duration, Instant};
 
 use annulus_control_plane::raft::{ProposeError, ReadError};
-use servers::{Cluster, TIMEOUT, ring_time, tick};
+use annulus_test_doubles::raft_nodes::{Cluster, TIMEOUT, ring_time, tick};
 
 /// A server that starts alone stays nearly idle, fails calls in bounded time, and recovers when a peer
 /// starts.

@@ -4,15 +4,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
-mod servers;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use annulus_control_plane::raft::testing;
 use annulus_membership::Command;
-use servers::{Cluster, eventually, ring_time};
+use annulus_test_doubles::raft_nodes::{Cluster, TIMEOUT, eventually, ring_time};
 
 const WRITERS: usize = 32;
 
@@ -82,7 +80,7 @@ async fn heavy_writes_lose_nothing_while_a_follower_keeps_needing_log_snapshots(
         .await;
         cluster.start(lagging).await;
         let behind = cluster.node(lagging);
-        let caught = tokio::time::timeout(servers::TIMEOUT, async {
+        let caught = tokio::time::timeout(TIMEOUT, async {
             let mut applied = behind.applied();
             // This wait cannot fail, because the node outlives it.
             let _ = applied.wait_for(|applied| applied.index > last).await;

@@ -14,7 +14,6 @@
 //!
 //! Tests wait for conditions ([`wait::until`]) and use durations only as timeouts.
 
-pub mod admin;
 pub mod cluster;
 pub mod command;
 pub mod dial;
@@ -22,8 +21,6 @@ pub mod entries;
 pub mod fake_agent;
 pub mod files;
 pub mod history;
-pub mod judge;
-pub mod layout;
 pub mod ledger;
 pub mod load;
 pub mod loaded_cluster;
@@ -32,11 +29,11 @@ pub mod network;
 pub mod pki;
 pub mod ports;
 pub mod probe;
-pub mod prober;
 pub mod process;
 pub mod proxy;
 pub mod records;
-pub mod slots;
 pub mod stand_in;
 pub mod timeline;
 pub mod wait;
+
+pub use annulus_checker::{admin, judge, layout, prober, slots};

@@ -28,7 +28,12 @@ fn advice(record: &DamageRecord) -> String {
 }
 
 /// The records that may be lost. `converted` is the epoch of the current slot numbering.
-pub(super) fn loss(record: &DamageRecord, converted: Epoch, ring: &str, node: &str) -> Option<String> {
+pub(super) fn loss(
+    record: &DamageRecord,
+    converted: Epoch,
+    ring: &str,
+    node: &str,
+) -> Option<String> {
     let Some((first, _)) = record.lost.first() else {
         return record.was_used_while_old.then(|| {
             format!(

@@ -30,7 +30,12 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
     }
     let waiting = Vec::from_iter(damaged.intersection(&old).copied());
     let now = now_seconds();
-    let data_loss = integrity::loss(&damage, view.converted, view.ring.as_str(), view.node.as_str());
+    let data_loss = integrity::loss(
+        &damage,
+        view.converted,
+        view.ring.as_str(),
+        view.node.as_str(),
+    );
     let notes = [
         doubts::problem(shared),
         data_loss.clone(),

@@ -6,15 +6,13 @@
 use std::collections::BTreeSet;
 
 use annulus_agent::conformance::{self, CHECKS};
+use annulus_test_doubles::memory;
 
 mod broken;
 mod bug;
 mod cache_node;
 mod cutover;
 mod lab;
-#[allow(dead_code, reason = "the tests of movement use the rest")]
-#[path = "../moving/memory.rs"]
-mod memory;
 mod serving;
 
 use bug::Bug;

@@ -7,6 +7,7 @@
 
 use annulus_agent::Place;
 use annulus_ring::{Epoch, Slot};
+use annulus_test_doubles::memory;
 
 mod batching;
 mod begin_empty;
@@ -20,7 +21,6 @@ mod large_slots;
 mod layers;
 mod leader;
 mod load;
-mod memory;
 mod node;
 mod outage;
 mod pause;

@@ -15,16 +15,10 @@ use annulus_client::{
 };
 use annulus_proto::{snapshot::encode, v1};
 use annulus_ring::{Endpoint, Epoch, Handle, Incarnation, Lookup, Snapshot};
+use annulus_test_support::rings;
 use prost::Message as _;
 use tokio::net::TcpListener;
 use tonic::{Code, Request, Response, Status, transport::server::TcpIncoming};
-
-#[path = "../../../client-lib/tests/it/rings.rs"]
-#[expect(
-    dead_code,
-    reason = "shared with the client's tests, which use all of it"
-)]
-mod rings;
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 

@@ -7,6 +7,7 @@ use std::{
 
 use annulus_proto::snapshot::encode;
 use annulus_ring::{Epoch, Handle, Member, Slot, SlotTable};
+use annulus_test_support::rings;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
@@ -15,13 +16,6 @@ use crate::{
     route::Route,
     thread_cache::{Claim, ThreadCache},
 };
-
-#[path = "../../tests/it/rings.rs"]
-#[expect(
-    dead_code,
-    reason = "shared with the tests against a server, which use all of it"
-)]
-mod rings;
 
 const READERS: usize = 16;
 const SWAPS: u64 = 10_000;

@@ -13,7 +13,6 @@ mod metrics;
 mod offline;
 mod panics;
 mod readme;
-mod rings;
 mod router;
 mod servers;
 mod stalls;
@@ -23,3 +22,5 @@ mod tls;
 mod unreachable_owner;
 mod watch;
 mod with_route;
+
+use annulus_test_support::rings;

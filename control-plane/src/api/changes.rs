@@ -121,7 +121,9 @@ pub(super) fn message(change: &Change) -> v1::PlannedChange {
             node: node.to_string(),
             weight: weight.get(),
         }),
-        Change::Replace { node, by, removal, .. } => Message::Replace(v1::PlannedReplace {
+        Change::Replace {
+            node, by, removal, ..
+        } => Message::Replace(v1::PlannedReplace {
             node: node.to_string(),
             by: by.to_string(),
             burial: removal.as_ref().map(forced_removal_message),

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::*;
 use annulus_proto::v1::{
     self, bye::Reason, link_client::LinkClient, watch_client::WatchClient, watch_event::Event,
 };
+use annulus_test_doubles::servers::*;
 use bytes::Bytes;
 use prost::Message as _;
 use tonic::{Code, Status};

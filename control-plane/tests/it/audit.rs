@@ -1,12 +1,10 @@
 //! The audit trail and access changes, through the admin API.
 
 use annulus_proto::{grpc, v1};
+use annulus_test_doubles::servers::{Admin, Cluster, create, found, join, until};
 use tonic::{Request, Status, metadata::MetadataValue};
 
-use crate::{
-    support::{Admin, Cluster, create, found, join, until},
-    tls::Pki,
-};
+use crate::tls::Pki;
 
 fn because<T>(reason: &[u8], message: T) -> Request<T> {
     let mut request = Request::new(message);

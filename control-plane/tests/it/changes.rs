@@ -1,8 +1,8 @@
 //! Operator changes to a running ring, sent through a follower: their effect on the ring status, and the
 //! reasons for which they are rejected.
 
-use crate::support::*;
 use annulus_proto::v1;
+use annulus_test_doubles::servers::*;
 use tonic::{Code, Response, Status};
 
 async fn shown(cluster: &Cluster) -> v1::RingStatus {

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers::{Cluster, TIMEOUT, applied, eventually, ring_time, tick, write_ticks};
-use crate::support::until;
 use annulus_control_plane::raft::{
     Dial, InitError, MemoryStorage, Node, NodeConfig, ProposeError, ReadError, Role, Storage,
     testing,
 };
 use annulus_membership::{Command, Outcome, Request, RequestId, RingCommand, RingConfig};
 use annulus_ring::Epoch;
+use annulus_test_doubles::raft_nodes::{
+    Cluster, TIMEOUT, applied, eventually, ring_time, tick, write_ticks,
+};
+use annulus_test_doubles::servers::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bootstrapped_cluster_accepts_proposals_on_every_server() {

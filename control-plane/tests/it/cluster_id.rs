@@ -1,9 +1,8 @@
 //! Admin calls that name the cluster they are meant for.
 
 use annulus_proto::grpc;
+use annulus_test_doubles::servers::{Cluster, cause, create};
 use tonic::{Code, Request};
-
-use crate::support::{Cluster, cause, create};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_refuses_a_call_that_names_another_cluster() {

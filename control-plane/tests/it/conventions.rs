@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use annulus_proto::{grpc, v1};
+use annulus_test_doubles::servers::*;
 use prost::Message as _;
 use tonic::{Code, Request};
-
-use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mutation_succeeds_within_a_short_deadline_and_without_an_id() {

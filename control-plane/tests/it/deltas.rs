@@ -7,12 +7,11 @@ use annulus_proto::{
     v1::{self, watch_event::Event},
 };
 use annulus_ring::{Checksum, Snapshot};
-use tonic::Streaming;
-
-use crate::support::{
+use annulus_test_doubles::servers::{
     Agent, Cluster, create, found, hello, join, next, within,
     work::{expect, ring},
 };
+use tonic::Streaming;
 
 /// A watcher that keeps its last snapshot, as a client does.
 struct Reader {
@@ -102,7 +101,7 @@ async fn grows(cluster: &Cluster, hello: v1::Hello) -> Agent {
 }
 
 async fn at_rest(cluster: &Cluster, members: usize) -> (v1::SnapshotBytes, u64) {
-    crate::support::until("the join to end", || async {
+    annulus_test_doubles::servers::until("the join to end", || async {
         let (bytes, epoch) = newest(cluster, 1).await;
         let snapshot = decode(&bytes);
         let done = snapshot.transition.is_none() && snapshot.members.len() == members;

@@ -3,17 +3,18 @@
 use annulus_control_plane::raft::{Divergence, Node, testing};
 use annulus_control_plane::{Config, Server};
 use annulus_proto::v1::{self, raft_client::RaftClient, watch_event::Event};
+use annulus_test_doubles::raft_nodes::write_ticks;
+use annulus_test_doubles::servers::{Cluster, cause, channel, next, next_full, until, within};
 use tonic::{Code, Request};
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::servers::write_ticks;
-use crate::support::{Cluster, cause, channel, next, next_full, until, within};
-
 /// Gives one server three epochs that its log does not produce.
 async fn add_phantom_epochs(node: &Node) {
-    node.linearize(crate::support::DEADLINE).await.unwrap();
+    node.linearize(annulus_test_doubles::servers::DEADLINE)
+        .await
+        .unwrap();
     testing::alter_state(node, |state| {
         state.rings.values_mut().for_each(|ring| ring.epoch.0 += 3)
     });

@@ -1,12 +1,10 @@
 //! What a second operator is told about the first one's requests.
 
 use annulus_proto::{grpc, v1};
+use annulus_test_doubles::servers::{Admin, Cluster, cause, create, fresh_id};
 use tonic::{Code, Response, Status};
 
-use crate::{
-    support::{Admin, Cluster, cause, create, fresh_id},
-    tls::Pki,
-};
+use crate::tls::Pki;
 
 fn pause(reason: Option<&str>) -> v1::BrakeRequest {
     v1::BrakeRequest {

@@ -1,8 +1,7 @@
 //! Adding a node to a cache ring when its store already holds keys.
 
 use annulus_proto::v1::{self, planned_change::Change};
-
-use crate::support::*;
+use annulus_test_doubles::servers::*;
 
 fn load(keys: u64, foreign_keys: u64) -> v1::Load {
     v1::Load {

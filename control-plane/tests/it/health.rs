@@ -1,11 +1,10 @@
 //! A server's gRPC health status.
 
+use annulus_test_doubles::servers::{Cluster, channel, within};
 use tonic_health::{
     ServingStatus,
     pb::{HealthCheckRequest, health_client::HealthClient},
 };
-
-use crate::support::{Cluster, channel, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_is_ready_while_it_has_a_leader_and_is_not_shutting_down() {

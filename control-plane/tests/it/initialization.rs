@@ -5,14 +5,13 @@ use std::{collections::BTreeMap, num::NonZeroU32, pin::pin, time::Duration};
 use annulus_control_plane::{Config, raft::testing};
 use annulus_proto::{convert, v1};
 use annulus_ring::ClusterId;
+use annulus_test_doubles::servers::{Cluster, cause, channel, create, within};
 use tokio::time::timeout;
 use tonic::Code;
 use tonic_health::{
     ServingStatus,
     pb::{HealthCheckRequest, health_client::HealthClient},
 };
-
-use crate::support::{Cluster, cause, channel, create, within};
 
 const ID: ClusterId = ClusterId(7);
 /// How long the tests watch for an answer that must not come. A slow machine cannot fail them through it.

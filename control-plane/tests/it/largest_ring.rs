@@ -16,9 +16,8 @@ use annulus_proto::{
     v1::{self, watch_client::WatchClient, watch_event::Event},
 };
 use annulus_ring::{Endpoint, Epoch, NodeId, RingName, Snapshot, Weight, Zone};
+use annulus_test_doubles::servers::{Agent, Cluster, answered, channel, create, hello, join};
 use futures::future::try_join_all;
-
-use crate::support::{Agent, Cluster, answered, channel, create, hello, join};
 
 /// Generous, because operations on this ring are slow on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(300);

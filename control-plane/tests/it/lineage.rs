@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use annulus_proto::v1;
+use annulus_test_doubles::servers::{Agent, Cluster, Heard, cause, fresh_id, hello, join, within};
 use tonic::Code;
-
-use crate::support::{Agent, Cluster, Heard, cause, fresh_id, hello, join, within};
 
 async fn refusal(cluster: &Cluster, lineage: v1::Lineage) -> v1::LinkRefused {
     let hello = v1::Hello {

@@ -25,10 +25,7 @@ mod old_voters;
 mod plans;
 mod reconfigure;
 mod renewals;
-#[path = "../servers/mod.rs"]
-mod servers;
 mod services;
-mod support;
 mod tls;
 mod upgrade;
 mod watching;

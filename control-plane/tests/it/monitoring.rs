@@ -1,8 +1,7 @@
 //! Load, skew and availability in the admin API and in the metrics.
 
 use annulus_proto::v1;
-
-use crate::support::{Agent, Cluster, fresh_id, hello, join, next_full, until};
+use annulus_test_doubles::servers::{Agent, Cluster, fresh_id, hello, join, next_full, until};
 
 fn value(cluster: &Cluster, server: usize, series: &str) -> Option<f64> {
     let (text, prefix) = (

@@ -8,10 +8,11 @@ use std::time::Duration;
 use annulus_control_plane::raft::Node;
 use annulus_control_plane::raft::testing;
 use annulus_membership::{Command, RingCommand, RingConfig};
-
-use crate::servers::cables::Cables;
-use crate::servers::{Cluster, TIMEOUT, applied, decided, eventually, ring_time, write_ticks};
-use crate::support::until;
+use annulus_test_doubles::raft_nodes::cables::Cables;
+use annulus_test_doubles::raft_nodes::{
+    Cluster, TIMEOUT, applied, decided, eventually, ring_time, write_ticks,
+};
+use annulus_test_doubles::servers::until;
 
 /// A server that is a learner from the start and never becomes a voter.
 const LEARNER: u64 = 5;

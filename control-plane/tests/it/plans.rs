@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::*;
 use annulus_proto::{
     snapshot::{Expect, verify_and_decode},
     v1::{self, explain_range_request::What, planned_change::Change},
 };
 use annulus_ring::{RingName, Snapshot};
+use annulus_test_doubles::servers::*;
 use tonic::{Code, Status};
 
 const LINEARIZABLE: i32 = v1::ReadMode::Linearizable as i32;

@@ -11,13 +11,12 @@ use annulus_control_plane::{
     },
 };
 use annulus_proto::v1;
+use annulus_test_doubles::{
+    raft_nodes::{eventually, write_ticks},
+    servers::{Admin, DEADLINE, cause, channel, until},
+};
 use tokio::net::TcpSocket;
 use tonic::{Code, Status, transport::server::TcpIncoming};
-
-use crate::{
-    servers::{eventually, write_ticks},
-    support::{Admin, DEADLINE, cause, channel, until},
-};
 
 #[derive(Clone, Copy, Debug)]
 enum Change {

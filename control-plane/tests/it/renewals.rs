@@ -1,8 +1,7 @@
 //! The leader's confirmation of heartbeats, which renews a node's safety window.
 
 use annulus_proto::v1;
-
-use crate::support::{Agent, Cluster, create, hello, within};
+use annulus_test_doubles::servers::{Agent, Cluster, create, hello, within};
 
 async fn linked(cluster: &Cluster, safety_window_ms: Option<u64>) -> Agent {
     let request = v1::CreateRingRequest {

@@ -1,8 +1,7 @@
 //! Cache rings in front of existing services.
 
 use annulus_proto::{snapshot, v1};
-
-use crate::support::{Agent, Cluster, create, found, hello, join, within};
+use annulus_test_doubles::servers::{Agent, Cluster, create, found, hello, join, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_addresses_are_validated_and_published_and_a_join_without_warm_up_warns() {

@@ -3,10 +3,9 @@
 use annulus_control_plane::{Config, Server, raft::Dial};
 use annulus_proto::v1::{self, admin_client::AdminClient, from_agent, link_client::LinkClient};
 use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Tls, TlsFiles};
+use annulus_test_doubles::servers::{create, hello, until, within};
 use futures::{StreamExt as _, stream};
 use tonic::{Code, transport::Channel};
-
-use crate::support::{create, hello, until, within};
 
 pub struct Pki {
     dir: tempfile::TempDir,

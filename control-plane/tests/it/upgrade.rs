@@ -2,10 +2,9 @@
 
 use annulus_proto::v1::{self, raft_client::RaftClient};
 use annulus_ring::FeatureLevel;
+use annulus_test_doubles::raft_nodes;
+use annulus_test_doubles::servers::{Agent, Cluster, cause, channel, hello, until};
 use tonic::{Code, Request};
-
-use crate::servers;
-use crate::support::{Agent, Cluster, cause, channel, hello, until};
 
 const NEWEST: u32 = FeatureLevel::NEWEST.0;
 
@@ -86,7 +85,7 @@ async fn a_new_cluster_has_the_newest_feature_level_and_refuses_old_servers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_feature_level_learned_from_a_log_snapshot_is_recorded_in_the_data_directory() {
-    let mut cluster = servers::Cluster::new(3).await;
+    let mut cluster = raft_nodes::Cluster::new(3).await;
     (cluster.snapshot_every, cluster.keep_log) = (20, 1);
     for id in 1..=3 {
         cluster.start(id).await;
@@ -96,20 +95,24 @@ async fn a_feature_level_learned_from_a_log_snapshot_is_recorded_in_the_data_dir
         .init_at(
             cluster.servers(),
             Some(FeatureLevel::FIRST),
-            servers::TIMEOUT,
+            raft_nodes::TIMEOUT,
         )
         .await
         .unwrap();
     cluster.stop(3).await;
     let level = FeatureLevel::NEWEST;
-    servers::decided(
+    raft_nodes::decided(
         &cluster.node(1),
         annulus_membership::Command::RaiseLevel { level },
     )
     .await;
-    let raised_at = cluster.node(1).linearize(servers::TIMEOUT).await.unwrap();
+    let raised_at = cluster
+        .node(1)
+        .linearize(raft_nodes::TIMEOUT)
+        .await
+        .unwrap();
     until("the entry to be purged", || async {
-        servers::write_ticks(&cluster.node(1), 20).await;
+        raft_nodes::write_ticks(&cluster.node(1), 20).await;
         (1..=2)
             .all(|id| cluster.node(id).log_range().2 > Some(raised_at))
             .then_some(())

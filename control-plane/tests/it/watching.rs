@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use annulus_proto::v1::{self, watch_client::WatchClient, watch_event::Event};
+use annulus_test_doubles::servers::{Cluster, channel, create, next, until, within};
 use tonic::codec::CompressionEncoding;
-
-use crate::support::{Cluster, channel, create, next, until, within};
 
 fn request(ring: &str, also: &[&str]) -> v1::WatchRequest {
     let watched = |ring: &&str| v1::RingWatched {

@@ -6,7 +6,9 @@
 //!   other errors   the request had no effect
 //! ```
 
+pub mod backup;
 mod batch;
+pub mod load;
 mod scan;
 
 use std::time::Duration;

@@ -18,15 +18,9 @@
 //!     |              |<-- stored ----------------------------------------|
 //! ```
 //!
-//! Suggested reading order:
-//!
-//! 1. `write` (the owner's write path), `lane` (the order of a slot's writes) and `recover`
-//!    (unacknowledged writes after a restart).
-//! 2. `peers` and `replica` (sending and receiving replicated writes).
-//! 3. `read` and `service` (the gRPC API and forwarding).
-//! 4. [`store`] (all replicas of a node) and [`engine`] (the ordered map below it).
-//! 5. [`client`] and [`load`] (a load generator that checks consistency).
-//! 6. `export` (reading whole slots) and [`backup`] (export files).
+//! The source has three parts. `server` is a data node's API and its write and read paths. [`store`] holds all
+//! replicas of a node, in an ordered [`engine`]. [`client`] routes requests, and has a [`load`] generator that
+//! checks consistency and the export files of [`backup`].
 //!
 //! # Limits
 //!
@@ -34,30 +28,13 @@
 //! A node rejects new writes while 16,384 are unacknowledged. The store has no range queries, conditional
 //! writes or expiry.
 
-pub mod backup;
 pub mod client;
-pub mod config;
-pub mod engine;
 pub mod limits;
-pub mod load;
-pub mod metrics;
 pub mod refused;
 pub mod store;
 
-mod backpressure;
-mod export;
-mod file_system;
-mod full_peers;
-mod lane;
-mod node;
-mod peers;
-mod read;
-mod recover;
-mod replica;
-mod serve;
-mod service;
+mod server;
 mod wire;
-mod write;
 
 #[cfg(test)]
 mod tests;
@@ -74,8 +51,15 @@ pub use annulus_agent::AgentStatus;
 pub use annulus_agent::{CopyLimits, HandOver};
 pub use annulus_security::Limits;
 pub use client::{BatchItem, Error, Found, KvClient, KvClientConfig, WriteOptions, Written};
-pub use config::KvConfig;
-pub use serve::{Server, StartError};
+#[doc(inline)]
+pub use client::{backup, load};
+pub use server::{
+    config::{self, KvConfig},
+    metrics,
+    serve::{Server, StartError},
+};
+#[doc(inline)]
+pub use store::engine;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

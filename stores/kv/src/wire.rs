@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status, metadata::MetadataValue};
 use crate::{
     limits::MAX_MESSAGE_BYTES,
     pb::{self, kv_client::KvClient as Stub},
-    write::Item,
+    server::write::Item,
 };
 
 /// Carries the sender's cluster ID. A new message field would change the public structs in [`pb`].

@@ -8,6 +8,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use annulus_test_support::rings;
 use annulus_proto::{
     delta::{self, Held},
     snapshot::{Expect, encode, verify_and_decode},
@@ -17,9 +18,6 @@ use annulus_ring::{Epoch, Handle, Lookup, RingName, Slot, SlotTable, Snapshot, S
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 
-#[allow(dead_code, reason = "shared with the client's tests, which use all of it")]
-#[path = "../../../client-lib/tests/it/rings.rs"]
-mod rings;
 
 struct Base {
     ring: RingName,

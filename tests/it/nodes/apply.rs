@@ -190,11 +190,7 @@ async fn the_printed_abort_undoes_a_join_of_several_nodes_during_the_soak() {
     for change in [1, 2] {
         cluster.change_is("r", change, "aborted").await;
     }
-    for line in [
-        "node abort r 2 1",
-        "change abort r 2 1",
-        "change abort r 1",
-    ] {
+    for line in ["node abort r 2 1", "change abort r 2 1", "change abort r 1"] {
         let _ = run(&cluster, &format!("{line} --if-needed")).await.done();
     }
     for line in ["node settle r", "change settle r"] {

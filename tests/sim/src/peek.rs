@@ -8,7 +8,7 @@ use std::{
 
 use annulus_control_plane::raft::{Node, Shared, Standing};
 use annulus_proto::v1::SnapshotBytes;
-use annulus_ring::{Availability, Epoch, RingName, Slot, Step, place};
+use annulus_ring::{Availability, Epoch, Member, MemberState, RingName, Slot, Step, place};
 use tokio::sync::watch;
 
 use crate::voters::voting;
@@ -67,6 +67,17 @@ pub struct Ownership {
     pub owners: BTreeSet<String>,
     /// The open batches, oldest first.
     pub batches: Vec<Batch>,
+}
+
+/// One member's slots while another member has a fault.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Share {
+    /// The slots that it owns.
+    pub owned: usize,
+    /// Those of them that have no replica on the faulty member.
+    pub owned_apart: usize,
+    /// Its replicas of slots that do not move.
+    pub resting: usize,
 }
 
 /// An open handover or failover batch.
@@ -239,6 +250,37 @@ impl Peek {
                 !ring.config.strategy.is_slots()
                     || place::even_owners(&ring.slots, &candidates).is_empty()
             })
+        })
+    }
+
+    /// The slots of `node`, or `None` unless it is an active member with weight.
+    #[must_use]
+    pub fn share_apart_from(&self, ring: &RingName, node: &str, faulty: &str) -> Option<Share> {
+        let open = self.open().clone()?;
+        open.shared.read(|state, _| {
+            let ring = state.rings.get(ring)?;
+            let named = |name: &str| {
+                ring.members
+                    .values()
+                    .find(|one| one.node_id.as_str() == name)
+            };
+            let stays = |one: &&Member| one.state == MemberState::Active && one.weight.get() > 0;
+            let own = named(node).filter(stays)?.handle;
+            let faulty = named(faulty).map(|one| one.handle);
+            let mut share = Share::default();
+            for slot in ring.slots.slots() {
+                let sets = ring.sets(slot);
+                let is_apart = sets
+                    .old
+                    .iter()
+                    .chain(sets.new)
+                    .all(|one| Some(*one) != faulty);
+                let owns = sets.owner() == Some(own);
+                share.owned += usize::from(owns);
+                share.owned_apart += usize::from(owns && is_apart);
+                share.resting += usize::from(sets.step.is_none() && sets.old.contains(&own));
+            }
+            Some(share)
         })
     }
 

@@ -438,7 +438,7 @@ impl World<'_> {
         places.max().unwrap_or_default()
     }
 
-    fn others(&self, host: &str) -> Vec<String> {
+    pub(crate) fn others(&self, host: &str) -> Vec<String> {
         let mut hosts = self.all_hosts();
         hosts.retain(|other| other != host);
         hosts

@@ -1,3 +1,4 @@
 //! Helpers that the tests of several crates share.
 
 pub mod layers;
+pub mod rings;

@@ -1,11 +1,8 @@
 //! Fake data nodes that speak the control stream protocol but store nothing. The control plane's tests
 //! use the same code.
 
-#[path = "../../../control-plane/tests/it/support/mod.rs"]
-mod support;
-
 use annulus_proto::v1;
-pub use support::{Admin, Agent, channel, create, found, hello};
+pub use annulus_test_doubles::servers::{Admin, Agent, channel, create, found, hello};
 
 /// The name of the ring that the fake nodes register with.
 pub const RING: &str = "r";
@@ -29,7 +26,7 @@ pub fn plan_of_join(node: &str) -> v1::MakePlanRequest {
         ..v1::PlannedJoin::default()
     };
     v1::MakePlanRequest {
-        request_id: support::fresh_id(),
+        request_id: annulus_test_doubles::servers::fresh_id(),
         ring: RING.to_owned(),
         changes: vec![v1::PlannedChange {
             change: Some(v1::planned_change::Change::Join(join)),
@@ -39,7 +36,7 @@ pub fn plan_of_join(node: &str) -> v1::MakePlanRequest {
 
 pub fn abort(change_id: u64) -> v1::AbortChangeRequest {
     v1::AbortChangeRequest {
-        request_id: support::fresh_id(),
+        request_id: annulus_test_doubles::servers::fresh_id(),
         ring: RING.to_owned(),
         change_id,
         accept: true,
@@ -48,7 +45,7 @@ pub fn abort(change_id: u64) -> v1::AbortChangeRequest {
 
 pub fn plan(plan_id: u64) -> v1::PlanRequest {
     v1::PlanRequest {
-        request_id: support::fresh_id(),
+        request_id: annulus_test_doubles::servers::fresh_id(),
         ring: RING.to_owned(),
         plan_id,
         ..Default::default()

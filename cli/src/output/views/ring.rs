@@ -361,8 +361,7 @@ impl RingView {
                 && self.suggests_rebuild(node)
                 && codes.all(|code| self.condition(code, &node.node).is_none())
         };
-        if let Some(NodeView { node, .. }) = self.nodes.iter().find(is_unexplained)
-        {
+        if let Some(NodeView { node, .. }) = self.nodes.iter().find(is_unexplained) {
             let ring = &self.ring;
             writeln!(
                 out,

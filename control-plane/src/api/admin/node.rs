@@ -70,7 +70,12 @@ fn replace_command(request: &v1::ReplaceNodeRequest, level: FeatureLevel) -> Dec
     }
     // Lower levels cannot record the consent, and do not check for keys again.
     let accept = request.accept && level >= FeatureLevel(4);
-    let change = Change::Replace { node, by, removal, accept };
+    let change = Change::Replace {
+        node,
+        by,
+        removal,
+        accept,
+    };
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 

@@ -4,7 +4,9 @@ use annulus_ring::{Epoch, NodeId, Weight};
 
 use super::Decision;
 use crate::{
-    model::{Change, ChangeId, ChangePhase, Event, MAX_CHANGE_STEPS, MAX_QUEUE, Rejection, RingState},
+    model::{
+        Change, ChangeId, ChangePhase, Event, MAX_CHANGE_STEPS, MAX_QUEUE, Rejection, RingState,
+    },
     rules::{
         fold,
         removal::{check_given_up_slots, check_removal, drained},
@@ -58,10 +60,16 @@ pub(crate) fn decide(
 }
 
 /// Decides [`crate::RingCommand::RefuseJoin`].
-pub(super) fn refuse_join(ring: &RingState, id: ChangeId, keys: u64) -> Result<Decision, Rejection> {
+pub(super) fn refuse_join(
+    ring: &RingState,
+    id: ChangeId,
+    keys: u64,
+) -> Result<Decision, Rejection> {
     let queued = (ring.changes.get(&id)).filter(|one| one.phase == ChangePhase::Queued);
     let joiner = queued.and_then(|one| one.change.unconfirmed_joiner());
-    let node = joiner.ok_or(Rejection::UnknownChange { change: id })?.clone();
+    let node = joiner
+        .ok_or(Rejection::UnknownChange { change: id })?
+        .clone();
     let rejection = Rejection::ForeignKeys { node, keys };
     Ok(vec![Event::ChangeRefused { id, rejection }].into())
 }

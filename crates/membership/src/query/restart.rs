@@ -39,7 +39,10 @@ pub fn assess(
     requested: &BTreeSet<NodeId>,
     now_ms: u64,
 ) -> Result<Restart, Rejection> {
-    let is_running = |node: &NodeId| (ring.members.get(node)).is_some_and(|one| !reports.health(ring, one).has(Fault::Disconnected));
+    let is_running = |node: &NodeId| {
+        (ring.members.get(node))
+            .is_some_and(|one| !reports.health(ring, one).has(Fault::Disconnected))
+    };
     let up = up(ring, reports, now_ms);
     let mut answer = batches(ring, &up, is_running, requested)?;
     for (node, member) in ring.members.iter().filter(|(node, _)| is_running(node)) {

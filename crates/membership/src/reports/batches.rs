@@ -162,7 +162,9 @@ impl Batches {
     }
 
     pub(crate) fn doublings(&self, batch: &HandoverBatch) -> u32 {
-        self.timed_out.get(&batch.owner).map_or(0, |slow| slow.doublings)
+        self.timed_out
+            .get(&batch.owner)
+            .map_or(0, |slow| slow.doublings)
     }
 
     pub(crate) fn is_deferred(&self, owner: &NodeId, successor: &NodeId) -> bool {

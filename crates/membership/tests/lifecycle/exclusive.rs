@@ -292,7 +292,7 @@ fn replace() -> Change {
         node: id("c"),
         by: id("d"),
         removal: None,
-accept: false,
+        accept: false,
     }
 }
 

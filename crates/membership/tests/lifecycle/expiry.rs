@@ -84,7 +84,7 @@ fn a_node_that_a_stored_plan_names_does_not_expire() {
         node: id("a"),
         by: id("x"),
         removal: None,
-accept: false,
+        accept: false,
     };
     world.plan(&[replace]).unwrap();
     world.falls_silent(&id("x"));

@@ -84,7 +84,7 @@ const KINDS: [Kind; 10] = [
             node: id("a"),
             by: id("x"),
             removal: None,
-accept: false,
+            accept: false,
         },
     },
     Kind {
@@ -94,7 +94,7 @@ accept: false,
             node: id("a"),
             by: id("x"),
             removal: Some(ForcedRemoval::default()),
-accept: false,
+            accept: false,
         },
     },
     Kind {

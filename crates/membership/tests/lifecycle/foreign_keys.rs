@@ -16,12 +16,22 @@ fn cache() -> World {
 
 fn join(accept: bool) -> Change {
     let (node, zone, weight) = (id("x"), None, None);
-    Change::Join { node, zone, weight, accept }
+    Change::Join {
+        node,
+        zone,
+        weight,
+        accept,
+    }
 }
 
 fn replace(accept: bool) -> Change {
     let (node, by, removal) = (id("a"), id("x"), None);
-    Change::Replace { node, by, removal, accept }
+    Change::Replace {
+        node,
+        by,
+        removal,
+        accept,
+    }
 }
 
 #[test]
@@ -35,12 +45,18 @@ fn a_queued_join_or_replacement_is_refused_unless_the_deletion_was_accepted() {
             let queued = world.change(change).unwrap();
             let behind = world.drain("b").unwrap();
             world.reports.set_foreign_keys(&id("x"), 900);
-            let refusal = RingCommand::RefuseJoin { change: running, keys: 1 };
+            let refusal = RingCommand::RefuseJoin {
+                change: running,
+                keys: 1,
+            };
             assert!(world.ring_command(refusal).is_err());
             world.run_to_rest();
             let expected = match accept {
                 true => ChangePhase::Done,
-                false => ChangePhase::Refused(Rejection::ForeignKeys { node: id("x"), keys: 900 }),
+                false => ChangePhase::Refused(Rejection::ForeignKeys {
+                    node: id("x"),
+                    keys: 900,
+                }),
             };
             let changes = &world.ring_state().changes;
             assert_eq!(changes[&queued].phase, expected);

@@ -136,7 +136,7 @@ fn replace(at: usize, by: usize) -> Change {
         node: node(at),
         by: node(by),
         removal: None,
-accept: false,
+        accept: false,
     }
 }
 
@@ -494,7 +494,7 @@ fn a_dead_node_can_be_removed_or_replaced_in_a_cache_ring_with_one_replica() {
                 node: node(1),
                 by: node(4),
                 removal: Some(stopped()),
-accept: false,
+                accept: false,
             },
         );
     }

@@ -115,7 +115,7 @@ fn every_kind_of_change_can_be_planned() {
             node: id("a"),
             by: id("x"),
             removal: None,
-accept: false,
+            accept: false,
         },
         pin,
         replication(5, 3, 3),

@@ -74,7 +74,7 @@ impl Stage {
                 node: NodeId::new(words[1]).unwrap(),
                 by: NodeId::new(words[2]).unwrap(),
                 removal: words.contains(&"dead").then(ForcedRemoval::default),
-accept: false,
+                accept: false,
             }),
             "remove" => self.change(Change::Remove {
                 node: NodeId::new(words[1]).unwrap(),
@@ -434,7 +434,7 @@ accept: false,
                     node: node(id),
                     by: node(by),
                     removal: None,
-accept: false,
+                    accept: false,
                 },
                 other => panic!("unknown change {other:?}"),
             })

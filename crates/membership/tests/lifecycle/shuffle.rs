@@ -64,7 +64,7 @@ impl Shuffle {
                     node,
                     by,
                     removal: None,
-accept: false,
+                    accept: false,
                 });
             }
             9 => {

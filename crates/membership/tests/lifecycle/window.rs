@@ -55,7 +55,7 @@ fn replace_c(world: &mut World, removal: ForcedRemoval) -> Result<ChangeId, Reje
         node: id("c"),
         by: id("g"),
         removal: Some(removal),
-accept: false,
+        accept: false,
     })
 }
 

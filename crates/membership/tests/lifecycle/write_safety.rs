@@ -40,7 +40,14 @@ fn replacing(step: Step) -> World {
 
 fn replace(world: &mut World) {
     let (node, by, removal) = (id("c"), id("g"), None);
-    world.change(Change::Replace { node, by, removal, accept: false }).unwrap();
+    world
+        .change(Change::Replace {
+            node,
+            by,
+            removal,
+            accept: false,
+        })
+        .unwrap();
 }
 
 fn at(world: &World) -> Option<Step> {
@@ -356,7 +363,12 @@ fn a_forced_removal_requires_that_the_dead_node_cannot_serve_reads_alone() {
             ..ForcedRemoval::default()
         });
         let (node, by) = (id("c"), id("g"));
-        let asked = world.change(Change::Replace { node, by, removal, accept: false });
+        let asked = world.change(Change::Replace {
+            node,
+            by,
+            removal,
+            accept: false,
+        });
         (world, asked)
     };
     let ends = |w, r, stopped| {

@@ -38,7 +38,7 @@ pub(super) fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
         } else if name != super::disk::BALLAST_FILE {
             let (mut source, mut copy) = (File::open(&path)?, File::create(to.join(name))?);
             let length = source.metadata()?.len();
-            let data = crate::file_system::data_end(&source).unwrap_or(length);
+            let data = crate::store::file_system::data_end(&source).unwrap_or(length);
             source.seek(SeekFrom::Start(0))?;
             io::copy(&mut source.take(data), &mut copy)?;
             copy.set_len(length)?;

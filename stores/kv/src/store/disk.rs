@@ -22,8 +22,8 @@ use tracing::{info, warn};
 
 use crate::{
     engine::{self, EngineError, Upkeep},
-    file_system::FileSystem,
     lock,
+    store::file_system::FileSystem,
 };
 
 pub(super) const BALLAST_FILE: &str = "ballast";

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{Store, StoreOptions, rows};
 use crate::{
     engine::{BUILT_IN, EngineKind},
-    file_system::used_bytes,
+    store::file_system::used_bytes,
 };
 
 mod conversion;

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     engine::{EngineKind, successor},
-    file_system::{FileSystem, used_bytes},
+    store::file_system::{FileSystem, used_bytes},
 };
 
 /// The bytes of one commit, after which a conversion resumes.

@@ -10,7 +10,7 @@ use annulus_client::{Dial, DialSettings};
 use tonic::transport::Endpoint;
 
 use super::cluster::{Cluster, until};
-use crate::{KvClient, KvClientConfig, node::Settings};
+use crate::{KvClient, KvClientConfig, server::node::Settings};
 
 /// A fake resolver with stale DNS records, which logs the addresses that were dialed.
 #[derive(Clone, Default)]

@@ -10,7 +10,7 @@ use super::cluster::{Cluster, until};
 use crate::{
     BatchItem, KvClient, WriteOptions,
     backup::{self, BackupError, Options, Summary},
-    node::Settings,
+    server::node::Settings,
 };
 
 type Data = BTreeMap<Vec<u8>, Bytes>;

@@ -20,8 +20,10 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     KvClient, KvClientConfig,
-    node::{Node, Settings},
-    serve,
+    server::{
+        node::{Node, Settings},
+        serve,
+    },
     store::Store,
 };
 

@@ -9,7 +9,7 @@ use super::{
     cluster::{Cluster, until},
     paths::replicated,
 };
-use crate::{KvClient, pb::replica_server::Replica, replica::ReplicaService};
+use crate::{KvClient, pb::replica_server::Replica, server::replica::ReplicaService};
 
 /// Simulates a recovery: the same owners and terms, with a higher generation and epoch.
 fn recover(cluster: &mut Cluster) {

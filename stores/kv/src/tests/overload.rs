@@ -9,11 +9,10 @@ use tonic::Request;
 
 use super::cluster::{Cluster, until};
 use crate::{
-    backpressure::WINDOW,
     limits::MAX_BATCH_ITEMS,
     pb::{self, kv_server::Kv, write_result::Result as Outcome},
     refused::{Cause, Refused},
-    service::KvService,
+    server::{backpressure::WINDOW, service::KvService},
 };
 
 /// Sends n0 one batch that writes `key` `count` times.

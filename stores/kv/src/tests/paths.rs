@@ -18,10 +18,8 @@ use crate::{
     BatchItem, Error, WriteOptions,
     limits::{LimitError, MAX_KEY_BYTES},
     load::{Load, LoadConfig},
-    node::Settings,
     pb::{self, replica_server::Replica},
-    replica::ReplicaService,
-    write::Write,
+    server::{node::Settings, replica::ReplicaService, write::Write},
 };
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tonic::Request;
 
 use super::{cluster::Cluster, paths::replicated};
-use crate::{pb::replica_server::Replica, replica::ReplicaService};
+use crate::{pb::replica_server::Replica, server::replica::ReplicaService};
 
 /// Replicas must check this themselves, because they may have been down when the owner restarted.
 #[tokio::test(flavor = "multi_thread")]

@@ -11,8 +11,8 @@ use super::cluster::Cluster;
 use crate::{
     BatchItem, Error, KvClient, KvClientConfig, KvConfig, Server, WriteOptions,
     backup::{self, BackupError, Options},
-    node::Settings,
     pb,
+    server::node::Settings,
 };
 
 fn dial(dir: &Path, identity: &str) -> Dial {

@@ -99,14 +99,14 @@ impl Driver<'_> {
         self.stop_clients()
     }
 
-    fn set_mode(&mut self, mode: BalanceMode) -> Result<(), String> {
+    pub(super) fn set_mode(&mut self, mode: BalanceMode) -> Result<(), String> {
         self.shared.with(|state| state.balance_mode = Some(mode));
         self.wait(RESPOND_WITHIN, "the balancer's mode", |_, state| {
             state.balance_mode.is_none()
         })
     }
 
-    fn shift_load(&self, random: &mut fastrand::Rng) {
+    pub(super) fn shift_load(&self, random: &mut fastrand::Rng) {
         if let Some(hot) = draw_hot_slots(&self.world, random) {
             self.shared.with(|state| state.hot_slots = hot);
         }

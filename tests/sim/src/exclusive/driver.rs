@@ -22,7 +22,7 @@ const CHANGES: usize = 3;
 /// For a start, an admin request, or a request to every slot.
 pub(super) const RESPOND_WITHIN: Duration = Duration::from_secs(30);
 /// A change may wait for a node's hold-down, which is 120 s after its third failure.
-const SETTLE_WITHIN: Duration = Duration::from_secs(180);
+pub(super) const SETTLE_WITHIN: Duration = Duration::from_secs(180);
 /// How long into a long fault its node is down.
 const DOWN_WITHIN: Duration = Duration::from_secs(7);
 /// How long a long fault lasts after that. It exceeds the wait for the safety window.
@@ -36,7 +36,7 @@ pub(super) struct Driver<'a> {
     pub nodes: Vec<String>,
 }
 
-fn is_at_rest(state: &State) -> bool {
+pub(super) fn is_at_rest(state: &State) -> bool {
     let is_over = |change: &v1::ChangeStatus| {
         matches!(
             change.state(),
@@ -211,7 +211,7 @@ impl Driver<'_> {
         })
     }
 
-    fn begin_change(&mut self) -> Result<Option<u64>, String> {
+    pub(super) fn begin_change(&mut self) -> Result<Option<u64>, String> {
         let members = self.members();
         let (name, request) = if members.len() > 2 && self.random.bool() {
             let node = members[self.random.usize(..members.len())].clone();

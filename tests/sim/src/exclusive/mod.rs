@@ -3,6 +3,7 @@
 mod balance;
 mod checker;
 mod client;
+mod contained;
 mod driver;
 mod operator;
 mod service;
@@ -80,6 +81,8 @@ struct State {
     /// The number of each node's newest instance.
     instances: BTreeMap<String, u32>,
     frozen: Option<String>,
+    /// The node whose service fails every hook on slots.
+    failing: Option<String>,
     /// Client requests that have not ended.
     in_flight: usize,
     /// Whether clients have stopped sending requests.
@@ -182,6 +185,14 @@ pub fn run(seed: u64, record: Record) -> Run {
 pub fn run_drain_during_a_round(seed: u64, record: Record) -> Run {
     run_script(seed, Mode::Calm, record, |driver| {
         driver.play_drain_during_a_round()
+    })
+}
+
+/// Runs a ring on which one member's hooks keep failing, and checks CONTAINED.
+#[must_use]
+pub fn run_with_failing_hooks(seed: u64, balancer: v1::BalanceMode, record: Record) -> Run {
+    run_script(seed, Mode::Faults, record, |driver| {
+        driver.play_failing_hooks(balancer)
     })
 }
 

@@ -210,6 +210,12 @@ impl Process {
     async fn hook(&self, call: Call) -> Result<Vec<u8>, Error> {
         let is_on_slots = !matches!(call, Call::Lease(_) | Call::Routes(_));
         if is_on_slots {
+            if self
+                .shared
+                .with(|state| state.failing.as_ref() == Some(&self.instance.node))
+            {
+                return Err("an injected failure".into());
+            }
             self.note(&call);
             let delay_ms = match call {
                 Call::CatchUp(_) => self.shared.with(|state| state.catch_up_delay_ms),

@@ -20,6 +20,7 @@ use crate::{
     faults::{Fault, Schedule},
     judge::{History, Moment, Observation, judge},
     layouts::Layouts,
+    probe::Probe,
     record::Record,
     run::{describe_panic, judged_history, recover, step, until},
     world::World,
@@ -27,11 +28,9 @@ use crate::{
 
 mod exceptions;
 pub mod hour;
-mod probe;
 mod removal;
 
 use exceptions::Nodes;
-use probe::Probe;
 use removal::{BEGIN_EMPTY, CONFIRMED, UNSEEN};
 
 const NODES: usize = 6;
@@ -137,15 +136,7 @@ pub fn run(seed: u64, record: Record) -> Run {
     world.add_client();
     world.add_client();
     world.add_prober();
-    let probes = [(); 2].map(|()| {
-        let (probe, dir) = (Probe::default(), world.dir().to_owned());
-        let handle = probe.clone();
-        let host = world.add_program(move |plan| {
-            let cache = dir.join(plan.host());
-            handle.clone().run(plan, cache)
-        });
-        (host, probe)
-    });
+    let probes = [(); 2].map(|()| Probe::start(&mut world));
     let mut driver = Driver {
         world,
         random,

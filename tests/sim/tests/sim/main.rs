@@ -2,7 +2,8 @@
 //!
 //! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
 //! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
-//! Every seed also simulates a control-plane outage, and every third an exclusive ring.
+//! Every seed also simulates a control-plane outage, and every third an exclusive ring. The first
+//! third also hold a standing fault.
 //! With `ANNULUS_SIM_BALANCER=1`, only the seeds that
 //! run the load balancer are simulated.
 
@@ -10,6 +11,7 @@
 
 mod balancer;
 mod batches;
+mod contained;
 mod latency;
 mod outages;
 mod procedures;
@@ -47,6 +49,16 @@ fn env_number(name: &str) -> Option<u64> {
 
 fn is_balancer_only() -> bool {
     env_number("ANNULUS_SIM_BALANCER") == Some(1)
+}
+
+/// Calls `work` for each seed, on [`CONCURRENT_RUNS`] threads.
+fn for_each_seed(seeds: impl Iterator<Item = u64> + Send, work: impl Fn(u64) + Sync) {
+    let seeds = Mutex::new(seeds);
+    std::thread::scope(|scope| {
+        for _ in 0..CONCURRENT_RUNS {
+            scope.spawn(|| std::iter::from_fn(|| seeds.lock().unwrap().next()).for_each(&work));
+        }
+    });
 }
 
 /// Runs a seed on a new thread, which resets the production code's thread-local state.
@@ -91,6 +103,9 @@ fn every_promise_holds() {
         let outage = outages::run(seed, Record::printed());
         println!("{outage}");
         assert_eq!(outage.broken, None);
+        let standing = contained::run(seed, Record::printed());
+        println!("{standing}");
+        assert_eq!(standing.broken, None);
         if seed.is_multiple_of(SEED_STRIDE) {
             let run = run_exclusive(seed, Record::printed());
             println!("{run}");
@@ -106,6 +121,7 @@ fn every_promise_holds() {
     sweep_exclusive(first, required);
     if !is_balancer_only() {
         outages::sweep(first, required);
+        contained::sweep(first, required.div_ceil(3));
     }
     let sum = sweep(first, required);
     if sum.counted >= FULL_COVERAGE && !is_balancer_only() {
@@ -125,28 +141,21 @@ fn sweep_exclusive(first: u64, count: u64) {
     let has_ring = |seed: &u64| seed.is_multiple_of(SEED_STRIDE);
     let runs = (first..first + count).filter(has_ring).count();
     let is_wanted = |seed: &u64| !is_balancer_only() || exclusive::balances(*seed);
-    let seeds = Mutex::new((first..).filter(has_ring).filter(is_wanted).take(runs));
+    let seeds = (first..).filter(has_ring).filter(is_wanted).take(runs);
     let (drawn, broken) = (
         Mutex::new(BTreeSet::<&str>::new()),
         Mutex::new(Vec::<u64>::new()),
     );
-    let work = || {
-        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
-            let run = run_exclusive(seed, Record::default());
-            println!("{run}");
-            if let Some(violation) = run.broken {
-                let tail = &run.record[run.record.len().saturating_sub(LOG_TAIL_LINES)..];
-                println!("{}\nseed {seed}: {violation}", tail.join("\n"));
-                println!("reproduce with: cargo x sim {seed}");
-                broken.lock().unwrap().push(seed);
-            }
-            drawn.lock().unwrap().extend(run.drawn);
+    for_each_seed(seeds, |seed| {
+        let run = run_exclusive(seed, Record::default());
+        println!("{run}");
+        if let Some(violation) = run.broken {
+            let tail = &run.record[run.record.len().saturating_sub(LOG_TAIL_LINES)..];
+            println!("{}\nseed {seed}: {violation}", tail.join("\n"));
+            println!("reproduce with: cargo x sim {seed}");
+            broken.lock().unwrap().push(seed);
         }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..CONCURRENT_RUNS {
-            scope.spawn(work);
-        }
+        drawn.lock().unwrap().extend(run.drawn);
     });
     let broken = broken.into_inner().unwrap();
     assert!(

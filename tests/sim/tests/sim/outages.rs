@@ -10,7 +10,7 @@ use annulus_sim::{
     record::Record,
 };
 
-use crate::{CONCURRENT_RUNS, LOG_TAIL_LINES, env_number};
+use crate::{LOG_TAIL_LINES, env_number, for_each_seed};
 
 /// From this many seeds on, the servers must have died in every operation and step.
 const FULL_COVERAGE: u64 = 200;
@@ -21,24 +21,17 @@ pub fn run(seed: u64, record: Record) -> Run {
 }
 
 pub fn sweep(first: u64, count: u64) {
-    let (seeds, runs) = (Mutex::new(first..first + count), Mutex::new(Vec::new()));
-    let work = || {
-        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
-            let mut run = run(seed, Record::default());
-            let record = std::mem::take(&mut run.record);
-            println!("{run}");
-            if let Some(violation) = &run.broken {
-                let tail = &record[record.len().saturating_sub(LOG_TAIL_LINES)..];
-                println!("{}\nseed {seed}: {violation}", tail.join("\n"));
-                println!("reproduce with: cargo x sim {seed}");
-            }
-            runs.lock().unwrap().push(run);
+    let runs = Mutex::new(Vec::new());
+    for_each_seed(first..first + count, |seed| {
+        let mut run = run(seed, Record::default());
+        let record = std::mem::take(&mut run.record);
+        println!("{run}");
+        if let Some(violation) = &run.broken {
+            let tail = &record[record.len().saturating_sub(LOG_TAIL_LINES)..];
+            println!("{}\nseed {seed}: {violation}", tail.join("\n"));
+            println!("reproduce with: cargo x sim {seed}");
         }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..CONCURRENT_RUNS {
-            scope.spawn(work);
-        }
+        runs.lock().unwrap().push(run);
     });
     let runs = runs.into_inner().unwrap();
     let (mut drawn, mut excused) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, usize>::new());

@@ -501,7 +501,9 @@ pub enum Rejection {
         node: NodeId,
     },
     /// The join was canceled, because the node's store received keys while the change was queued.
-    #[error("node {node} now holds {keys} key(s) that the ring did not write, and joining would delete them")]
+    #[error(
+        "node {node} now holds {keys} key(s) that the ring did not write, and joining would delete them"
+    )]
     ForeignKeys {
         /// The joining node.
         node: NodeId,

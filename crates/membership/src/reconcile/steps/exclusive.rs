@@ -67,7 +67,12 @@ pub(crate) fn progress<'a>(
 }
 
 /// Commits the batches that have caught up, and aborts those that failed or timed out.
-pub(super) fn finish(state: &State, ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+pub(super) fn finish(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Vec<HandOver> {
     let mut steps = Vec::new();
     for running in ring.batches.values() {
         let failed = [&running.owner, &running.successor]

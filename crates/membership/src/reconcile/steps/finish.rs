@@ -69,7 +69,12 @@ fn should_commit(
 }
 
 /// The batch commits and aborts to propose now.
-pub(super) fn next_step(state: &State, ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+pub(super) fn next_step(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Vec<HandOver> {
     let is_ready = |batch: &&HandoverBatch| match batch.intent {
         Some(_) => failover::stored(ring, batch, reports).is_some(),
         None => batch::commit(ring, batch, reports).is_some(),

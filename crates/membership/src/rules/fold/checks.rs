@@ -125,7 +125,9 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
                 check_vacate(expected, node)
             }
         },
-        Change::Replace { node, by, removal, .. } => {
+        Change::Replace {
+            node, by, removal, ..
+        } => {
             match removal {
                 Some(removal) => removal::check_staying_member(ring, expected, node, removal)?,
                 None => check_active(ring, expected, node)?,

@@ -130,7 +130,7 @@ pub fn change(world: &mut World) {
             node,
             by,
             removal: None,
-accept: false,
+            accept: false,
         },
         6 | 7 => {
             let weight = Weight::new([0, 50, 100, 200][world.rng.usize(..4)]).unwrap();
@@ -167,7 +167,7 @@ fn declare_dead(world: &mut World) {
             node,
             by: any_node(world),
             removal: Some(removal),
-accept: false,
+            accept: false,
         },
         false => Change::Remove { node, removal },
     };

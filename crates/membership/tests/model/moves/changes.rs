@@ -59,7 +59,15 @@ pub const VERBS: &[Verb] = &[
         act: |world, words| {
             if let (Some(node), Some(by)) = (words.node(0), words.node(1)) {
                 let removal = Some(removal(words));
-                asks(world, Change::Replace { node, by, removal, accept: false });
+                asks(
+                    world,
+                    Change::Replace {
+                        node,
+                        by,
+                        removal,
+                        accept: false,
+                    },
+                );
             }
         },
     },

@@ -92,7 +92,7 @@ pub const VERBS: &[Verb] = &[
                         node,
                         by,
                         removal: None,
-accept: false,
+                        accept: false,
                     },
                 );
             }

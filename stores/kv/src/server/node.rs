@@ -20,8 +20,11 @@ use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    backpressure, full_peers::FullPeers, lane::Lanes, metrics::Metrics, peers::PeerQueues,
-    read_lock, store::Store, write_lock,
+    metrics::Metrics,
+    read_lock,
+    server::{backpressure, full_peers::FullPeers, lane::Lanes, peers::PeerQueues},
+    store::Store,
+    write_lock,
 };
 
 /// Settings of the data path.

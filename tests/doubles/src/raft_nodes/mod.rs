@@ -1,8 +1,5 @@
 //! Raft nodes in this process, with real loopback TCP and real directories.
 
-// Each test binary uses only part of this module.
-#![allow(dead_code)]
-
 pub mod cables;
 
 use std::collections::BTreeMap;

@@ -11,9 +11,11 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use crate::{
-    lane::{Lane, RecordStatus},
-    node::Node,
     refused::{Cause, Refused},
+    server::{
+        lane::{Lane, RecordStatus},
+        node::Node,
+    },
 };
 
 /// The delay before a read retries a failed ownership confirmation.

@@ -14,10 +14,8 @@ use annulus_agent::guard::{Admission, Intent, NodeView, Stamp};
 use annulus_ring::Slot;
 
 use crate::{
-    lane::Lane,
-    node::Node,
     refused::{Cause, Refused},
-    write::Write,
+    server::{lane::Lane, node::Node, write::Write},
 };
 
 impl Node {

@@ -1,5 +1,7 @@
 //! Small test rings, and corrupt variants of their snapshots.
 
+#![allow(missing_docs, clippy::unwrap_used, reason = "helpers of tests")]
+
 use annulus_proto::{snapshot::encode, v1};
 use annulus_ring::{
     Availability, Checksum, ClusterId, Endpoint, Epoch, Generation, Handle, HashName, Incarnation,

@@ -15,10 +15,12 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     limits::MAX_EXPORT_SLOTS,
-    node::Node,
     pb::{self, export_server::Export, page_result},
     refused::{Cause, RENUMBERED, Refused},
-    service::{RequestMeta, result_label},
+    server::{
+        node::Node,
+        service::{RequestMeta, result_label},
+    },
     wire,
 };
 

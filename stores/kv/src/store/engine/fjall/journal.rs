@@ -16,7 +16,7 @@ use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::inspect::{damaged, in_file};
-use crate::{engine::Result, file_system::data_end};
+use crate::{engine::Result, store::file_system::data_end};
 
 const START: u8 = 1;
 /// The tag, the number of items and the sequence number.

@@ -8,9 +8,9 @@ use tokio::{sync::SemaphorePermit, time::Instant};
 
 use crate::{
     limits::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    node::Node,
     pb,
     refused::{Cause, Refused},
+    server::node::Node,
 };
 
 /// The limit on batched writes in progress: enough to keep the disk and the replicas busy at once.

@@ -13,9 +13,9 @@ use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 use crate::{
     limits,
-    node::Node,
     pb::{self, replica_server::Replica},
     refused::{Cause, Refused, WRONG_CLUSTER, WRONG_NODE, WRONG_RING},
+    server::node::Node,
     wire::{FULL_HEADER, NEEDED_HEADER, TAKES_DELETES},
 };
 

@@ -1,8 +1,6 @@
 //! Three servers in one process on loopback, and stub agents that speak the control stream protocol but
 //! store no data.
 
-#![allow(dead_code, reason = "each test binary uses its own part")]
-
 pub mod work;
 
 use std::{

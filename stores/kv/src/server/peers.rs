@@ -27,14 +27,11 @@ use tokio::{
 use tonic::metadata::MetadataValue;
 
 use crate::{
-    full_peers::Kind,
     lock,
-    node::Node,
     pb::{self, replica_client::ReplicaClient},
     refused::{Cause, Refused},
-    replica::POSITION_TAKEN,
+    server::{full_peers::Kind, node::Node, replica::POSITION_TAKEN, write::Write},
     wire::{FULL_HEADER, NEEDED_HEADER, TAKES_DELETES},
-    write::Write,
 };
 
 /// The limits on writes and payload bytes in one message. A message holds as many writes as a local

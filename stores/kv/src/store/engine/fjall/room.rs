@@ -19,8 +19,8 @@ use fjall::{
 };
 
 use crate::{
-    file_system::{FileSystem, used_bytes},
     lock,
+    store::file_system::{FileSystem, used_bytes},
 };
 
 /// A merge measures the disk whenever it has written this many bytes.

@@ -17,12 +17,14 @@ use tonic::{service::RoutesBuilder, transport::server::Connected};
 
 use crate::{
     config::KvConfig,
-    export::ExportService,
     limits::MAX_MESSAGE_BYTES,
-    node::{Node, Settings},
     pb::{self, export_server::ExportServer, kv_server::KvServer, replica_server::ReplicaServer},
-    replica::ReplicaService,
-    service::KvService,
+    server::{
+        export::ExportService,
+        node::{Node, Settings},
+        replica::ReplicaService,
+        service::KvService,
+    },
     store::{OpenError, Store, StoreFault, StoreOptions},
 };
 

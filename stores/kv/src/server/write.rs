@@ -22,11 +22,13 @@ use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    full_peers::{FullPeers, Kind},
-    lane::{Lane, NotAssigned},
     lock,
-    node::Node,
     refused::{Cause, Refused},
+    server::{
+        full_peers::{FullPeers, Kind},
+        lane::{Lane, NotAssigned},
+        node::Node,
+    },
 };
 
 /// The limit on unacknowledged writes per node. It bounds the memory of a node that has lost its quorum.

@@ -11,12 +11,10 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     limits,
-    node::Node,
     pb::{self, kv_client::KvClient, kv_server::Kv},
-    read::Answer,
     refused::{Cause, Refused, WRONG_RING, reconnect_if_misdirected, refused_at_gate},
+    server::{node::Node, read::Answer, write::Item},
     wire,
-    write::Item,
 };
 
 /// The timeout of a request that sets none, and the upper limit for one that does.

@@ -1,4 +1,4 @@
-//! The clients that measure availability during an outage. Each keeps its snapshot on disk, so that it
+//! The clients that measure availability when the driver asks. Each keeps its snapshot on disk, so that it
 //! can restart without the servers.
 
 use std::{
@@ -15,6 +15,7 @@ use crate::{
     judge::{Act, Value},
     load::ClientPlan,
     net,
+    world::World,
 };
 
 /// Enough for most slots of a simulated ring.
@@ -24,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One write and one linearizable read of several new keys.
 #[derive(Debug)]
-pub(super) struct Round {
+pub(crate) struct Round {
     /// The client's snapshot, if it has one.
     pub ring: Option<Arc<Lookup>>,
     /// Each key, and whether both requests succeeded.
@@ -40,27 +41,38 @@ struct State {
 
 /// The driver's handle to one client.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Probe(Arc<Mutex<State>>);
+pub(crate) struct Probe(Arc<Mutex<State>>);
 
 impl Probe {
+    /// Starts a client, and returns it with its host.
+    pub(crate) fn start(world: &mut World<'_>) -> (String, Self) {
+        let (probe, dir) = (Self::default(), world.dir().to_owned());
+        let handle = probe.clone();
+        let host = world.add_program(move |plan| {
+            let cache = dir.join(plan.host());
+            handle.clone().run(plan, cache)
+        });
+        (host, probe)
+    }
+
     fn with<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
         look(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(super) fn ask(&self) {
+    pub(crate) fn ask(&self) {
         self.with(|state| state.asked += 1);
     }
 
-    pub(super) fn has_answered(&self) -> bool {
+    pub(crate) fn has_answered(&self) -> bool {
         self.with(|state| state.answer.as_ref().map_or(0, |(number, _)| *number) == state.asked)
     }
 
     /// Looks at the last round.
-    pub(super) fn round<T>(&self, look: impl FnOnce(&Round) -> T) -> Option<T> {
+    pub(crate) fn round<T>(&self, look: impl FnOnce(&Round) -> T) -> Option<T> {
         self.with(|state| state.answer.as_ref().map(|(_, round)| look(round)))
     }
 
-    pub(super) async fn run(self, plan: ClientPlan, cache: PathBuf) -> turmoil::Result {
+    async fn run(self, plan: ClientPlan, cache: PathBuf) -> turmoil::Result {
         let config = KvClientConfig {
             deadline: TIMEOUT,
             dial: net::client_dial(),

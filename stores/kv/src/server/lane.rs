@@ -8,7 +8,7 @@ use std::{
 use annulus_agent::store::StoreError;
 use annulus_ring::{Epoch, Position, Slot};
 
-use crate::{lock, read_lock, write::Write, write_lock};
+use crate::{lock, read_lock, server::write::Write, write_lock};
 
 /// Assigns positions to one slot's writes on its owner, and tracks them until they are acknowledged.
 pub(crate) struct Lane {

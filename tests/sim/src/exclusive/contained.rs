@@ -1,0 +1,61 @@
+//! One member's hooks keep failing while the operator changes the ring.
+
+use annulus_proto::v1::BalanceMode;
+
+use super::driver::{Driver, RESPOND_WITHIN, SETTLE_WITHIN, is_at_rest};
+use crate::admin::AdminRequest;
+
+impl Driver<'_> {
+    pub(super) fn play_failing_hooks(&mut self, mode: BalanceMode) -> Result<(), String> {
+        self.start();
+        self.settle()?;
+        let mut random = self.random.fork();
+        let faulty = self.nodes[random.usize(..self.nodes.len())].clone();
+        self.world
+            .say(&format!("FAULT: the hooks of {faulty} fail"));
+        self.shared
+            .with(|state| state.failing = Some(faulty.clone()));
+        if mode != BalanceMode::Off {
+            self.shift_load(&mut random);
+            self.set_mode(mode)?;
+        }
+
+        let change = self.begin_change()?;
+        let change = change.ok_or("CONTAINED: a change was rejected")?;
+        self.wait(
+            SETTLE_WITHIN,
+            "the change to end or name its blocker",
+            |_, state| {
+                let transition = state.status.iter().flat_map(|status| &status.transition);
+                let mut blockers = transition.flat_map(|one| &one.waiting_for);
+                is_at_rest(state) || blockers.any(|text| text.contains(&faulty))
+            },
+        )?;
+        self.serves_apart_from(&faulty)?;
+        if random.bool() {
+            self.ask(AdminRequest::Abort(change))?;
+            self.wait(SETTLE_WITHIN, "the abort", |_, state| is_at_rest(state))?;
+        }
+
+        self.world.say("the fault ends");
+        self.shared.with(|state| state.failing = None);
+        self.settle()?;
+        self.stop_clients()
+    }
+
+    /// Waits until every slot of the healthy members has acknowledged a request.
+    fn serves_apart_from(&mut self, faulty: &str) -> Result<(), String> {
+        self.shared.with(|state| state.checker.served.clear());
+        self.wait(
+            RESPOND_WITHIN,
+            "the healthy members to serve",
+            |_, state| {
+                state.status.as_ref().is_some_and(|status| {
+                    let healthy = status.nodes.iter().filter(|node| node.node_id != faulty);
+                    let owned: u32 = healthy.map(|node| node.owned_ranges).sum();
+                    state.checker.served.len() >= owned as usize
+                })
+            },
+        )
+    }
+}

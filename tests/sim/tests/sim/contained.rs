@@ -1,0 +1,62 @@
+//! The sweep of standing faults. `every_promise_holds` runs it for a third of its seeds.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use annulus_sim::{
+    contained::{self, Run},
+    record::Record,
+};
+
+use crate::{LOG_TAIL_LINES, env_number, for_each_seed};
+
+/// From this many seeds on, every fault and outcome must have occurred.
+const FULL_COVERAGE: u64 = 200;
+
+pub fn run(seed: u64, record: Record) -> Run {
+    let thread = std::thread::spawn(move || contained::run(seed, record));
+    thread.join().unwrap()
+}
+
+pub fn sweep(first: u64, count: u64) {
+    let results = Mutex::new((BTreeMap::<&str, u64>::new(), Vec::new()));
+    for_each_seed(first..first + count, |seed| {
+        let run = run(seed, Record::default());
+        let (drawn, broken) = &mut *results.lock().unwrap();
+        println!("{run}");
+        if let Some(violation) = &run.broken {
+            let tail = &run.record[run.record.len().saturating_sub(LOG_TAIL_LINES)..];
+            println!("{}\nseed {seed}: {violation}", tail.join("\n"));
+            println!("reproduce with: cargo x sim {seed}");
+            broken.push(seed);
+        }
+        for name in run.drawn {
+            *drawn.entry(name).or_default() += 1;
+        }
+    });
+    let (drawn, broken) = results.into_inner().unwrap();
+    println!("-- standing faults\nseeds in which each occurred: {drawn:?}");
+    assert!(
+        broken.is_empty(),
+        "seeds {broken:?} violated an invariant under a standing fault"
+    );
+    let missing = Vec::from_iter(contained::everything().filter(|name| !drawn.contains_key(name)));
+    assert!(
+        count < FULL_COVERAGE || missing.is_empty(),
+        "never occurred under a standing fault: {missing:?}"
+    );
+}
+
+#[test]
+#[ignore = "nightly: `every_promise_holds` runs the first seeds"]
+fn nightly_the_healthy_members_go_on_while_one_has_a_standing_fault() {
+    if let Some(seed) = env_number("ANNULUS_SIM_SEED") {
+        annulus_sim::logs::print();
+        assert_eq!(run(seed, Record::printed()).broken, None);
+        return;
+    }
+    let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(101);
+    sweep(
+        first,
+        env_number("ANNULUS_SIM_SEEDS").unwrap_or(FULL_COVERAGE),
+    );
+}
