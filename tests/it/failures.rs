@@ -8,6 +8,7 @@ pub mod interrupted_copy;
 mod killed_at_each_step;
 mod lost_slots;
 mod old_directories;
+mod remedies;
 mod restarts;
 mod safety_window;
 mod stopping;
