@@ -143,7 +143,7 @@ async fn nightly_two_dead_replicas_are_removed_and_the_loss_is_named() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn nightly_a_dead_joiner_with_the_only_replica_is_rolled_back_and_not_removed() {
+async fn nightly_a_dead_joiner_with_the_only_replica_is_rolled_back_before_it_is_removed() {
     let mut ring = Ring::start(Kind::Single, 2).await;
     ring.must("ring set r --soak 1h").await;
     ring.add("n3");
@@ -159,8 +159,10 @@ async fn nightly_a_dead_joiner_with_the_only_replica_is_rolled_back_and_not_remo
     ring.cluster.adopted("r").await;
     ring.kill("n3").await;
     let advice = ring.finding("node_down", &["n3"]).await;
-    assert!(!advice.contains("--dead"), "{advice}");
+    assert!(advice.contains("first roll back"), "{advice}");
     ring.follow(&advice, "node abort").await;
+    let confirmed = ring.follow(&advice, "node remove").await;
+    assert!(!confirmed.contains("--begin-empty"), "{confirmed}");
     ring.becomes_healthy().await;
 }
 

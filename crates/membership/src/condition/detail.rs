@@ -184,6 +184,12 @@ pub(super) enum HandoverDelay {
     Restoring(u32),
     /// The successor is behind in this many slots.
     CatchingUp(u32),
+    /// One of the two reports a problem, such as a hook that fails.
+    Problem {
+        node: NodeId,
+        message: String,
+        change: Option<ChangeId>,
+    },
 }
 
 impl Detail {

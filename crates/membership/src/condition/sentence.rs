@@ -239,6 +239,9 @@ impl Display for Condition {
                     Some(HandoverDelay::InMaintenance) => {
                         write!(f, "; {successor} takes no slots until its maintenance ends")
                     }
+                    Some(HandoverDelay::Problem { node, message, change }) => {
+                        write!(f, "; {node} reports: {message}; resolve that, or run {}", abort(*change))
+                    }
                     Some(HandoverDelay::DiskFull) => write!(f, "; {successor} has a full disk"),
                     Some(HandoverDelay::Restoring(count)) => {
                         write!(f, "; {successor} is still restoring {count} lost slot(s)")
@@ -262,8 +265,8 @@ impl Display for Condition {
             Detail::SwitchDelayed { reason } => write!(f, "waiting for {reason}"),
             Detail::OnlyReplicaDown { change } => write!(
                 f,
-                "{node} is down, and would be the only replica of the slots that moved; restart it, \
-                 or roll back with {}",
+                "{node} is down, and would be the only replica of the slots that moved; restart it. If it is \
+                 permanently lost, first roll back with {}, and then run {remove}",
                 abort(*change)
             ),
             Detail::RemovalUnfenced => write!(

@@ -161,7 +161,15 @@ impl Observed<'_> {
                 .find(|node| !self.is_connected(node));
             let condition = match absent {
                 None => {
-                    let delay = self.handover_delay(owner, successor);
+                    let delay = self.handover_delay(owner, successor).or_else(|| {
+                        let problem = |node| Some((node, self.reports.problem(node)?));
+                        let (node, problem) = problem(owner).or_else(|| problem(successor))?;
+                        Some(HandoverDelay::Problem {
+                            node: node.clone(),
+                            message: problem.message.clone(),
+                            change: transition.changes.first().copied(),
+                        })
+                    });
                     let successor = successor.clone();
                     Condition::at(owner, Detail::AwaitingHandover { successor, delay })
                 }

@@ -135,7 +135,7 @@ fn step_name(step: Option<Step>) -> &'static str {
     step.map_or("none", Step::as_str)
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Coverage {
     pub moves: u64,
     /// Moves that led to at least one accepted entry.

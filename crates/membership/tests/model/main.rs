@@ -25,6 +25,7 @@ mod moves;
 mod node;
 mod outage;
 mod run;
+mod scripted;
 mod self_test;
 mod shrink;
 mod variants;

@@ -69,6 +69,7 @@ pub enum Mutant {
     NoSeal,
 }
 
+#[derive(Clone)]
 pub struct World {
     pub ring: RingName,
     pub state: State,
@@ -387,14 +388,17 @@ impl World {
 
     /// Commits the command that the leader would propose now.
     pub fn leader_acts(&mut self) -> bool {
+        self.leader_proposes().is_some()
+    }
+
+    /// Like [`Self::leader_acts`], and returns the command.
+    pub fn leader_proposes(&mut self) -> Option<RingCommand> {
         if let Some(Command::Tick { elapsed_ms }) =
             tick_due(&self.state, self.now_ms.saturating_sub(self.ticked_ms))
         {
             self.tick(elapsed_ms);
         }
-        let Some(command) = self.next_step() else {
-            return false;
-        };
+        let command = self.next_step()?;
         let (ring, now_ms) = (&self.state.rings[&self.ring], self.now_ms);
         let checked = rules::check_proposal(ring, &self.reports, &self.traffic, &command, now_ms);
         if let Err(what) = checked {
@@ -404,7 +408,7 @@ impl World {
         if let Outcome::Rejected(why) = outcome {
             self.fail("DUE-IS-LEGAL", format!("{command:?} was refused: {why}"));
         }
-        true
+        Some(command)
     }
 
     /// Starts a new leader without reports. If `is_linked`, every running node connects to it at once.

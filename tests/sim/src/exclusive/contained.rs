@@ -28,7 +28,9 @@ impl Driver<'_> {
             |_, state| {
                 let transition = state.status.iter().flat_map(|status| &status.transition);
                 let mut blockers = transition.flat_map(|one| &one.waiting_for);
-                is_at_rest(state) || blockers.any(|text| text.contains(&faulty))
+                is_at_rest(state)
+                    || blockers
+                        .any(|text| text.contains(&faulty) && text.contains("an injected failure"))
             },
         )?;
         self.serves_apart_from(&faulty)?;

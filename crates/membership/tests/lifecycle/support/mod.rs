@@ -1,7 +1,6 @@
 //! A simulated cluster without I/O: the state machine, the leader's reports, and correct data nodes that
 //! track only which slots they hold. Both the scripted and the randomized tests use it.
 
-pub mod cell;
 pub mod invariants;
 pub mod node;
 pub mod plans;

@@ -33,7 +33,7 @@ pub const FAULTS: [(&str, Fault); 5] = [
     ("hostile", Fault::Hostile),
 ];
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Traffic {
     /// The busy slots. Nodes send no samples until this is set.
     hot: Option<BTreeSet<Slot>>,

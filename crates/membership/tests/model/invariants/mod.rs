@@ -87,7 +87,7 @@ impl<'a> Seen<'a> {
 }
 
 /// The history that the checkers need for later entries.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Memory {
     /// The replica sets at the start of the running transition.
     pub lists: Vec<List>,

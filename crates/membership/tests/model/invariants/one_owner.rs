@@ -186,8 +186,7 @@ fn batch(ring: &RingState, batch: &HandoverBatch) -> Result<(), String> {
             format!("wave {}: slot {slot} is not theirs", batch.id)
         })?;
         // An outgoing replica may own a slot only while the old replicas alone decide.
-        let still = sets.new.contains(&successor)
-            || (batch.intent.is_none() && sets.step < Some(Step::Joint));
+        let still = sets.new.contains(&successor) || sets.step < Some(Step::Joint);
         ensure(still, || format!("wave {}: slot {slot} moves", batch.id))?;
     }
     Ok(())

@@ -8,37 +8,29 @@ use annulus_membership::{
     BatchFault, Change, Evidence, EvidenceFault, ForcedRemoval, HandOver, NodeEvidence, Rejection,
     RingCommand, SlotReport, next_step, waiting_for,
 };
-use annulus_ring::{
-    Availability, FeatureLevel, NodeId, Position, Replication, SessionId, Slot, Step,
-};
+use annulus_ring::{Availability, NodeId, Position, Replication, SessionId, Slot, Step};
 
-use super::support::World;
+use super::{Script, id};
 
-fn id(node: &str) -> NodeId {
-    NodeId::new(node).unwrap()
-}
-
-fn founded(w: u8, r: u8) -> World {
-    let mut config = World::config(1, 3);
-    config.replication = Replication { rf: 3, w, r };
-    let mut world = World::at_level(FeatureLevel::NEWEST, config);
+fn founded(w: u8, r: u8) -> Script {
+    let mut world = Script::new(1, Replication { rf: 3, w, r });
     for (node, zone) in [("a", "z1"), ("b", "z2"), ("c", "z3"), ("g", "z3")] {
-        world.agent(node, zone, 100);
+        world.agent(node, zone);
     }
-    world.found(&["a", "b", "c"], false).unwrap();
+    world.found(&["a", "b", "c"]);
     acts(&mut world, &["a", "b", "c", "g"]);
     world
 }
 
 /// A world in which the replacement has just entered `step`, before any node has acted on it.
-fn replacing(step: Step) -> World {
+fn replacing(step: Step) -> Script {
     let mut world = founded(2, 2);
     replace(&mut world);
-    world.run_until(step.as_str(), |world| at(world) == Some(step));
+    world.run_until(step.as_str(), |world| world.step() == Some(step));
     world
 }
 
-fn replace(world: &mut World) {
+fn replace(world: &mut Script) {
     let (node, by, removal) = (id("c"), id("g"), None);
     world
         .change(Change::Replace {
@@ -50,25 +42,19 @@ fn replace(world: &mut World) {
         .unwrap();
 }
 
-fn at(world: &World) -> Option<Step> {
-    let transition = world.ring_state().transition.as_ref();
-    transition.map(|transition| transition.step)
-}
-
-fn acts(world: &mut World, nodes: &[&str]) {
+fn acts(world: &mut Script, nodes: &[&str]) {
     nodes.iter().for_each(|node| world.node_acts(&id(node)));
 }
 
 /// The node acts and reports, with `change` applied to each slot's report.
-fn reports_altered(world: &mut World, node: &str, change: impl Fn(&mut SlotReport)) {
-    world.node_adopts(&id(node));
-    let mut report = world.node_report(&id(node));
-    report.slots.iter_mut().for_each(change);
-    world.reports.take(&id(node), report, world.now_ms);
+fn reports_altered(world: &mut Script, node: &str, change: impl Fn(&mut SlotReport)) {
+    let mut letter = world.world.node_acts(&id(node)).unwrap();
+    letter.report.slots.iter_mut().for_each(change);
+    world.deliver(letter);
 }
 
 /// Runs the world for `seconds`, during which the nodes in `silent` send no heartbeats.
-fn pass(world: &mut World, seconds: u64, silent: &[&str]) {
+fn pass(world: &mut Script, seconds: u64, silent: &[&str]) {
     for _ in 0..seconds {
         world.now_ms += 1_000;
         let all: Vec<NodeId> = world.nodes.keys().cloned().collect();
@@ -79,12 +65,12 @@ fn pass(world: &mut World, seconds: u64, silent: &[&str]) {
 }
 
 /// The command that the leader would propose now.
-fn proposal(world: &World) -> Option<RingCommand> {
+fn proposal(world: &Script) -> Option<RingCommand> {
     let mut reports = world.reports.clone();
     next_step(&world.state, &world.ring, &mut reports, world.now_ms)
 }
 
-fn availability(world: &mut World, node: &str, availability: Availability) {
+fn availability(world: &mut Script, node: &str, availability: Availability) {
     let incarnation = world.ring_state().members[&id(node)].incarnation;
     let node = id(node);
     let command = RingCommand::Availability {
@@ -96,7 +82,7 @@ fn availability(world: &mut World, node: &str, availability: Availability) {
     world.ring_command(command).unwrap();
 }
 
-fn owned_by(world: &World, node: &str) -> Vec<Slot> {
+fn owned_by(world: &Script, node: &str) -> Vec<Slot> {
     let ring = world.ring_state();
     let owner = ring.members[&id(node)].handle;
     let owns = |slot: &Slot| ring.sets(*slot).owner() == Some(owner);
@@ -104,7 +90,7 @@ fn owned_by(world: &World, node: &str) -> Vec<Slot> {
 }
 
 fn intend(
-    world: &mut World,
+    world: &mut Script,
     owner: &str,
     successor: &str,
     slots: &[Slot],
@@ -117,7 +103,7 @@ fn intend(
 }
 
 /// Evidence that a member has sealed the owner's term, as of the current epoch.
-fn seal(world: &World, node: &str) -> NodeEvidence {
+fn seal(world: &Script, node: &str) -> NodeEvidence {
     let ring = world.ring_state();
     NodeEvidence {
         node: id(node),
@@ -129,7 +115,12 @@ fn seal(world: &World, node: &str) -> NodeEvidence {
     }
 }
 
-fn succeed(world: &mut World, fenced: Vec<NodeEvidence>, read: &[&str]) -> Result<(), Rejection> {
+/// Proposes the end of the last failover with this evidence, once its nodes have really sealed.
+fn succeed(world: &mut Script, fenced: Vec<NodeEvidence>, read: &[&str]) -> Result<(), Rejection> {
+    for one in &fenced {
+        // Their reports are dropped, so that only the test ends the batch.
+        world.world.node_acts(&one.node);
+    }
     let batch = world.ring_state().last_batch;
     let read = read.iter().map(|node| id(node)).collect();
     world.ring_command(RingCommand::HandOver(HandOver::Succeed {
@@ -140,7 +131,7 @@ fn succeed(world: &mut World, fenced: Vec<NodeEvidence>, read: &[&str]) -> Resul
 }
 
 /// Runs a complete failover: marks the owner down, starts the failover, and installs the successor.
-fn fail_over(world: &mut World, owner: &str, successor: &str, other: &str, slots: &[Slot]) {
+fn fail_over(world: &mut Script, owner: &str, successor: &str, other: &str, slots: &[Slot]) {
     availability(world, owner, Availability::Down);
     intend(world, owner, successor, slots).unwrap();
     let fenced = vec![seal(world, successor), seal(world, other)];
@@ -182,7 +173,7 @@ fn a_failover_invalidates_transition_evidence_from_the_previous_term() {
     assert!(matches!(reason, EvidenceFault::Epoch { .. }), "{reason:?}");
     acts(&mut world, &["a", "b", "c", "g"]);
     world.leader_acts();
-    assert_eq!(at(&world), Some(Step::Switched));
+    assert_eq!(world.step(), Some(Step::Switched));
 }
 
 /// Nodes b and c sealed the term of a. That does not stop writes in the term of b.
@@ -256,7 +247,7 @@ fn a_failover_counts_seals_only_from_the_replica_set_that_acknowledges_writes() 
     succeed(&mut world, of_o, &["c"]).unwrap();
 
     let mut world = replacing(Step::Switched);
-    world.run_until("the end", |world| at(world).is_none());
+    world.run_until("the end", |world| world.step().is_none());
     let slots = owned_by(&world, "a");
     availability(&mut world, "a", Availability::Down);
     intend(&mut world, "a", "b", &slots).unwrap();
@@ -272,7 +263,7 @@ fn a_failover_counts_seals_only_from_the_replica_set_that_acknowledges_writes() 
 fn a_transition_waits_for_an_unresponsive_outgoing_replica_before_it_ends() {
     let mut world = replacing(Step::Switched);
     pass(&mut world, 60, &["c"]);
-    assert_eq!(at(&world), Some(Step::Switched));
+    assert_eq!(world.step(), Some(Step::Switched));
     let ring = world.ring_state();
     assert_eq!(ring.members[&id("c")].availability, Availability::Down);
     let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
@@ -298,7 +289,7 @@ fn a_transition_waits_for_an_unresponsive_outgoing_replica_before_it_ends() {
     let refused = world.ring_command(advance);
     assert_eq!(refused, Err(Rejection::Evidence { reason }));
     pass(&mut world, 2, &[]);
-    assert_eq!(at(&world), None);
+    assert_eq!(world.step(), None);
 }
 
 /// Node c has just returned when node a fails. The failover needs c, so the leader marks c as up without
@@ -317,9 +308,11 @@ fn a_node_that_just_returned_takes_part_in_a_failover() {
 /// Node g copies from a, which is unresponsive. Naming only g would mislead the operator.
 #[test]
 fn the_status_names_an_unresponsive_source_that_blocks_an_incoming_replica() {
-    let mut world = replacing(Step::CatchingUp);
+    let mut world = replacing(Step::Copying);
+    // Its stream stays open, as that of a frozen process does.
+    world.nodes.get_mut(&id("a")).unwrap().runs = false;
     pass(&mut world, 7, &["a"]);
-    assert_eq!(at(&world), Some(Step::CatchingUp));
+    assert_eq!(world.step(), Some(Step::Copying));
     let ring = world.ring_state();
     let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
     let named = |one: &String| one.contains("source a, last heartbeat");
@@ -330,6 +323,10 @@ fn the_status_names_an_unresponsive_source_that_blocks_an_incoming_replica() {
 #[test]
 fn the_status_shows_the_lag_of_an_incoming_replica_until_it_catches_up() {
     let mut world = replacing(Step::CatchingUp);
+    // A new stream makes the leader forget the digests that g has already sent.
+    let (g, now_ms) = (&world.nodes[&id("g")], world.now_ms);
+    let (incarnation, adopted) = (g.incarnation, g.adopted);
+    (world.reports).hello(id("g"), incarnation, false, adopted, now_ms);
     for _ in 0..3 {
         acts(&mut world, &["a", "b", "c"]);
         reports_altered(&mut world, "g", |slot| {
@@ -348,7 +345,7 @@ fn the_status_shows_the_lag_of_an_incoming_replica_until_it_catches_up() {
     let ring = world.ring_state();
     let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
     assert_eq!(waits, Vec::<String>::new());
-    world.run_until("the end", |world| at(world).is_none());
+    world.run_until("the end", |world| world.step().is_none());
 }
 
 /// With r = 1, a client reads from one replica, which may be the one presumed dead. No other replica's
@@ -375,7 +372,7 @@ fn a_forced_removal_requires_that_the_dead_node_cannot_serve_reads_alone() {
         let (mut world, asked) = asked(w, r, stopped);
         asked.unwrap();
         pass(&mut world, 60, &["c"]);
-        at(&world).is_none()
+        world.step().is_none()
     };
     assert!(ends(2, 2, None), "a and b refuse: no two are left to read");
     let (_, refused) = asked(3, 1, None);
@@ -391,7 +388,7 @@ fn copying_starts_only_after_every_owner_sends_writes_to_the_incoming_replicas()
     assert_eq!(world.leader_acts(), None, "b owns too");
     acts(&mut world, &["b"]);
     world.leader_acts();
-    assert_eq!(at(&world), Some(Step::Copying));
+    assert_eq!(world.step(), Some(Step::Copying));
 }
 
 #[test]
@@ -406,7 +403,7 @@ fn a_replica_with_a_different_digest_is_not_verified() {
     assert_eq!(world.leader_acts(), None);
     acts(&mut world, &["g"]);
     world.leader_acts();
-    assert_eq!(at(&world), Some(Step::Verified));
+    assert_eq!(world.step(), Some(Step::Verified));
 }
 
 /// Digests at different cuts cover different writes, so they could match despite a lost record.
@@ -424,7 +421,7 @@ fn digests_at_different_cuts_do_not_verify_a_replica() {
     assert_eq!(world.leader_acts(), None);
     acts(&mut world, &["g"]);
     world.leader_acts();
-    assert_eq!(at(&world), Some(Step::Verified));
+    assert_eq!(world.step(), Some(Step::Verified));
 }
 
 /// At an old cut, a replica that lost a later record still looks complete.
@@ -440,7 +437,7 @@ fn a_digest_older_than_the_copy_does_not_verify_it() {
     assert_eq!(world.leader_acts(), None);
     acts(&mut world, &["g"]);
     world.leader_acts();
-    assert_eq!(at(&world), Some(Step::Verified));
+    assert_eq!(world.step(), Some(Step::Verified));
 }
 
 #[test]
@@ -459,5 +456,5 @@ fn the_switch_waits_until_incoming_replicas_have_every_write_before_the_joint_st
         slot.watermark = slot.watermark.map(|at| Position::new(at.reign, seq));
     });
     world.leader_acts();
-    assert_eq!(at(&world), Some(Step::Switched));
+    assert_eq!(world.step(), Some(Step::Switched));
 }

@@ -2,11 +2,10 @@
 
 use annulus_membership::{
     Change, ChangeId, ChangePhase, ForcedRemoval, HandOver, Rejection, RingCommand, Spans,
-    waiting_for,
 };
 use annulus_ring::{NodeId, Step};
 
-use super::World;
+use super::Script;
 
 /// The operation under test.
 #[derive(Clone)]
@@ -19,7 +18,7 @@ pub enum What {
 /// A world in which a change has reached some step, just before a failure.
 #[derive(Clone)]
 pub struct Cell {
-    pub world: World,
+    pub world: Script,
     what: What,
     pub notes: Vec<String>,
     /// The change was already rolling back before the failure.
@@ -29,7 +28,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    pub fn at(world: &World, what: What) -> Self {
+    pub fn at(world: &Script, what: What) -> Self {
         Self {
             world: world.clone(),
             what,
@@ -97,7 +96,11 @@ impl Cell {
         if had_ended {
             return true;
         }
-        for step in super::batch_steps(&command) {
+        let steps = match &command {
+            RingCommand::HandOvers(steps) => steps.as_slice(),
+            _ => &[],
+        };
+        for step in steps {
             if let HandOver::Succeed { batch, .. } = step {
                 self.tell(format!("{} takes over", batches[batch].successor));
             }
@@ -127,14 +130,9 @@ impl Cell {
         false
     }
 
-    fn waits(&self) -> Vec<String> {
-        let (world, ring) = (&self.world, self.world.ring_state());
-        waiting_for(&world.state, ring, &world.reports, world.now_ms)
-    }
-
     /// The status line that names `node` as a reason why the change is waiting.
     pub fn waits_for(&self, node: &NodeId) -> String {
-        let waits = self.waits();
+        let waits = self.world.waits();
         let line = waits.iter().find(|line| names(line, node));
         let line = line.unwrap_or_else(|| panic!("{node} is waited for without a word: {waits:?}"));
         let ends = [";", ", last", ", not connected", " ("];
@@ -155,19 +153,20 @@ impl Cell {
     fn rests(&mut self) -> String {
         for _ in 0..8 {
             if self.until(|cell| cell.world.is_at_rest()) {
-                self.world.replicas_are_equal();
+                self.world.restart_twin();
+                self.world.assert_holds();
                 let changes = &self.world.ring_state().changes;
                 assert!(changes.values().all(|record| record.phase.ended()));
                 return self.ended();
             }
             self.operator_acts();
         }
-        panic!("no rest; waiting for {:?}", self.waits());
+        panic!("no rest; waiting for {:?}", self.world.waits());
     }
 
     fn operator_acts(&mut self) {
-        let (waits, had_ended, notes) = (self.waits(), self.has_ended(), self.notes.clone());
-        for node in self.world.silent.clone() {
+        let (waits, had_ended, notes) = (self.world.waits(), self.has_ended(), self.notes.clone());
+        for node in self.world.silent() {
             let ring = self.world.ring_state();
             if !ring.members.contains_key(&node) {
                 continue;

@@ -7,15 +7,14 @@
 use std::{fmt::Write, fs, path::Path};
 
 use annulus_membership::{
-    Change, ForcedRemoval, PinKind, Reports, RingCommand, Spans, steps::REPLAN_AFTER_MS,
+    Change, ForcedRemoval, PinKind, RingCommand, Spans, steps::REPLAN_AFTER_MS,
 };
-use annulus_ring::{
-    Availability, FeatureLevel, Handle, NodeId, Replication, Slot, Step, Weight, Zone,
-};
+use annulus_ring::{Availability, Handle, NodeId, Replication, Slot, Step, Weight, Zone};
 
-use super::support::{
-    World,
+use super::{
+    Script,
     cell::{Cell, What},
+    id,
 };
 
 const HEAD: &str = "\
@@ -24,32 +23,28 @@ const HEAD: &str = "\
 # never does, and an operator takes it for dead as soon as it is down, saying what refusals ask for (--lost, --stopped).
 ";
 
-fn id(node: &str) -> NodeId {
-    NodeId::new(node).unwrap()
-}
-
 /// Eight members in four zones; x could take the place of a, and y could join.
-fn founded() -> World {
-    let mut world = World::at_level(FeatureLevel::NEWEST, World::config(3, 3));
+fn founded() -> Script {
+    let mut world = Script::new(3, Replication { rf: 3, w: 2, r: 2 });
     let members = ["a", "b", "c", "d", "e", "f", "g", "h"];
     for (at, node) in members.into_iter().enumerate() {
-        world.agent(node, ["z1", "z2", "z3", "z4"][at / 2], 100);
+        world.agent(node, ["z1", "z2", "z3", "z4"][at / 2]);
     }
-    world.found(&members, false).unwrap();
+    world.found(&members);
     world.run_to_rest();
-    world.agent("x", "z1", 100);
-    world.agent("y", "z2", 100);
+    world.agent("x", "z1");
+    world.agent("y", "z2");
     world
 }
 
 /// A kind of change: its label in the table, its setup, and the change itself.
 struct Kind {
     label: &'static str,
-    before: fn(&mut World),
+    before: fn(&mut Script),
     change: fn() -> Change,
 }
 
-fn nothing(_: &mut World) {}
+fn nothing(_: &mut Script) {}
 
 fn replicas(rf: u8, w: u8, r: u8) -> Change {
     let to = Replication { rf, w, r };
@@ -150,14 +145,14 @@ const KINDS: [Kind; 10] = [
     },
 ];
 
-fn a_dies(world: &mut World) {
+fn a_dies(world: &mut Script) {
     world.falls_silent(&id("a"));
     world.run_until("a is down", |world| is_down(world, &id("a")));
     world.run_until("successors of a", |world| !world.owns(&id("a")));
 }
 
 /// Whether the node is down or no longer a member.
-fn is_down(world: &World, node: &NodeId) -> bool {
+fn is_down(world: &Script, node: &NodeId) -> bool {
     let member = world.ring_state().members.get(node);
     member.is_none_or(|member| member.availability == Availability::Down)
 }
@@ -171,7 +166,7 @@ struct Roles {
 }
 
 impl Roles {
-    fn of(world: &World) -> Self {
+    fn of(world: &Script) -> Self {
         let ring = world.ring_state();
         let target = &ring.transition.as_ref().unwrap().target;
         let name = |handle: &Handle| ring.by_handle(*handle).unwrap().node_id.clone();
@@ -182,7 +177,7 @@ impl Roles {
             losers.extend(old.iter().filter(|one| !new.contains(one)));
             owners.extend(old.iter().take(1).filter(|one| new.contains(one)));
         }
-        losers.retain(|one| !world.silent.contains(&name(one)));
+        losers.retain(|one| !world.silent().contains(&name(one)));
         let (gainer, loser) = (gainers.first().copied(), losers.first().copied());
         let others = |one: &&&Handle| Some(**one) != gainer && Some(**one) != loser;
         let owner = owners.iter().find(others).or(owners.first()).copied();
@@ -219,8 +214,7 @@ impl Failure {
                         response.insert_str(0, "after 15 min ");
                     }
                 }
-                cell.world.silent.remove(node);
-                cell.world.link(node).unwrap();
+                cell.world.returns(node);
             }
             Self::Dead(node) => {
                 cell.world.falls_silent(node);
@@ -230,17 +224,14 @@ impl Failure {
                 }
             }
             Self::Leader => {
-                let all = cell.world.nodes.keys().cloned().collect();
-                let silent = std::mem::replace(&mut cell.world.silent, all);
                 let before = read_sets(&cell.world);
-                cell.world.reports = Reports::default();
+                cell.world.new_leader(false);
                 for _ in 0..60 {
                     cell.world.now_ms += 1_000;
                     cell.world.leader_acts();
                 }
                 assert_eq!(read_sets(&cell.world), before, "on nobody's word");
-                cell.world.silent = silent;
-                cell.world.new_leader();
+                cell.world.new_leader(true);
             }
             Self::Asked(command) => {
                 let waits = matches!(command, RingCommand::Change { .. });
@@ -255,7 +246,7 @@ impl Failure {
     }
 }
 
-fn read_sets(world: &World) -> Vec<Vec<Handle>> {
+fn read_sets(world: &Script) -> Vec<Vec<Handle>> {
     let ring = world.ring_state();
     let read_set = |slot| ring.sets(slot).read_set().to_vec();
     ring.slots.slots().map(read_set).collect()
@@ -412,7 +403,7 @@ fn every_change_handles_every_failure_at_every_step_as_the_golden_table_says() {
         }
     });
     text.push_str(&maintenance());
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lifecycle/failures.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/model/scripted/failures.txt");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         fs::write(&path, text).unwrap();
         return;
