@@ -159,6 +159,10 @@ async fn reconcile(
         }
     }
 
+    while let Some(change) = revert::abortable_replacement(&ring, file, &args.allow_drain) {
+        notes.push(revert::abort(admin, name, change, args.accept).await?);
+        ring = Projection::read(admin, name).await?;
+    }
     while ring.view.founded {
         let mut difference = compare(file, &ring, args.accept)?;
         check(&difference)?;

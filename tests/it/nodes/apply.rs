@@ -233,6 +233,15 @@ async fn the_earlier_file_takes_back_the_join_of_a_dead_node_before_and_after_th
     assert_eq!(reverted["state"], "matches");
     cluster.change_is("r", join, "aborted").await;
 
+    cluster.add_nodes("r", &NODES[5..6]).await;
+    kill_node(&mut cluster, "n6").await;
+    let _ = run(&cluster, "node replace r n3 n6 --detach").await.done();
+    apply(&cluster, &earlier, "")
+        .await
+        .refused(&["node abort r"]);
+    let reverted = apply(&cluster, &earlier, "--allow-drain n6").await.json();
+    assert_eq!(reverted["state"], "matches");
+
     cluster.change("join", "r", "n4").await;
     until_shown(&cluster, "the soak", |show| {
         show["transition"]["step"] == SWITCHED

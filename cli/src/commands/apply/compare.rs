@@ -498,11 +498,22 @@ fn newcomer(member: &Member, members: &[Member], ring: &Projection) -> Result<Pr
         ));
     };
     if known.member {
+        let mut leaving = ring.open_changes().filter(|one| one.node == node);
+        let keep = leaving.find(|one| matches!(one.kind.as_str(), "drain" | "replace"));
+        let keep = keep.map(|one| {
+            format!(
+                "to keep it, run `annulus node abort RING {}`. Otherwise ",
+                one.id
+            )
+        });
         return Err(Failure::rejected(
             "AlreadyDraining",
             &format!("the file lists {node}, which is leaving the ring"),
-            "remove it from the file; it can join again with an empty directory once \
-             `annulus node list RING` no longer lists it",
+            &format!(
+                "{}remove it from the file; it can join again with an empty directory once \
+                 `annulus node list RING` no longer lists it",
+                keep.unwrap_or_default()
+            ),
         ));
     }
     if let Some(zone) = &member.zone

@@ -1,10 +1,10 @@
-//! Takes back the open joins of nodes that the file no longer lists.
+//! Takes back the open joins and replacements of nodes that the file no longer lists.
 
 use annulus_client::AdminClient;
 use annulus_proto::v1::AbortChangeRequest;
-use annulus_ring::{RingName, Step};
+use annulus_ring::{NodeId, RingName, Step};
 
-use super::compare::Difference;
+use super::{RingFile, compare::Difference};
 use crate::{
     commands::plan::projection::Projection,
     exit::{Failure, Result},
@@ -36,6 +36,30 @@ pub(super) fn abortable_join<'a>(
         }
     }
     Ok(newest)
+}
+
+/// The open replacement of a live node that `file` lists by one that it omits and that is `allowed` to be drained,
+/// if no slot has switched.
+pub(super) fn abortable_replacement<'a>(
+    ring: &'a Projection,
+    file: &RingFile,
+    allowed: &[NodeId],
+) -> Option<&'a ChangeView> {
+    let is_listed = |node: &str| file.listed().iter().any(|one| one.node.as_str() == node);
+    let transition = ring.view.change_transition();
+    let is_late = transition.is_some_and(|one| one.step >= Step::Switched as u32);
+    ring.open_changes().find(|change| {
+        change.replacement.as_deref().is_some_and(|new| {
+            let has_switched = ring
+                .node(new)
+                .is_some_and(|one| one.member && (is_late || one.owned_ranges > 0));
+            is_listed(&change.node)
+                && ring.node(&change.node).is_some_and(|old| !old.down)
+                && !is_listed(new)
+                && allowed.iter().any(|one| one.as_str() == new)
+                && !has_switched
+        })
+    })
 }
 
 fn dead_joiner(ring: &Projection, node: &str) -> Failure {

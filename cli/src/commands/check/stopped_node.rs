@@ -19,12 +19,18 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
         // The former owners still hold its slots, which a removal would abandon.
         return rollback.message.clone();
     }
-    let is_needed = node.replica_ranges > 0 && holders(ring).count() <= ring.rf as usize;
+    let is_needed = node.replica_ranges > 0 && live_holders(ring).count() < ring.rf as usize;
     let leave = match is_needed {
         true => format!(
             "start a new node in its zone and run `annulus node replace RING {name} NEW --dead`"
         ),
         false => format!("run `annulus node remove RING {name} --dead`"),
+    };
+    let leave = match ring.mode() {
+        "durable" if node.replica_ranges > 0 => {
+            format!("{leave}, which names any risk that you must confirm")
+        }
+        _ => leave,
     };
     if ring.exclusive && node.replica_ranges > 0 {
         format!("{RESTART}; to give up its state and restart its slots empty, {leave}")
@@ -39,8 +45,8 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
 }
 
 /// The members that can be given slots.
-fn holders(ring: &RingView) -> impl Iterator<Item = &NodeView> {
-    let members = ring.nodes.iter().filter(|one| one.member);
+fn live_holders(ring: &RingView) -> impl Iterator<Item = &NodeView> {
+    let members = ring.nodes.iter().filter(|one| one.member && !one.down);
     members.filter(|one| one.weight > 0 && one.state != "removed")
 }
 

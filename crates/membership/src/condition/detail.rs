@@ -124,7 +124,7 @@ pub(super) enum Detail {
         /// The slot that is furthest behind new writes, and by how many records.
         lag: Option<(Slot, u64)>,
         stopped: bool,
-        /// The change that brings the node in, if an abort would still move nothing back.
+        /// The change that brings in a faulty node, if an abort would still move nothing back.
         join: Option<ChangeId>,
     },
     AwaitingSpace {

@@ -198,9 +198,9 @@ impl Display for Condition {
                     )?;
                 }
                 match (stopped, join) {
-                    (true, Some(_)) => write!(f, "; if it will not return, run {}", abort(*join)),
+                    (_, Some(_)) => write!(f, "; if it will not recover, run {}", abort(*join)),
                     (true, None) => write!(f, "; if it is permanently lost, run {remove}"),
-                    (false, _) => Ok(()),
+                    (false, None) => Ok(()),
                 }
             }
             Detail::AwaitingSpace { change } => write!(

@@ -6,7 +6,7 @@ use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
 
 use super::{Code, Condition, Detail, Observed, detail::HandoverDelay};
 use crate::{
-    health::{LivenessState, fleet::joint_blocker},
+    health::{Health, LivenessState, fleet::joint_blocker},
     model::{ChangeId, State, TransitionState},
     reconcile::{
         single,
@@ -119,7 +119,8 @@ impl Observed<'_> {
             unresponsive_sources,
             lag,
             stopped,
-            join: self.abortable_join(transition, node),
+            join: (self.abortable_join(transition, node))
+                .filter(|_| self.health(node).is_some_and(Health::holds_up_its_join)),
         };
         Some(at(detail).with_count(count))
     }

@@ -95,6 +95,17 @@ impl<'a> Fleet<'a> {
         self.replicas.get(&handle)
     }
 
+    /// The owner that the switch gives a slot of a plain cache ring, if that is not its old owner.
+    pub(crate) fn next_cache_owner(&self, sets: RangeSets<'_>) -> Option<&Replica<'a>> {
+        let config = &self.ring.config;
+        let next = sets
+            .new
+            .first()
+            .filter(|next| sets.old.first() != Some(next))?;
+        self.get(*next)
+            .filter(|_| config.is_cache() && !config.exclusive)
+    }
+
     /// Whether no member has a fault, so that no slot needs to be examined.
     pub(crate) fn is_healthy(&self) -> bool {
         (self.replicas.values())
@@ -201,7 +212,8 @@ impl<'a> Fleet<'a> {
 }
 
 /// A member whose absence keeps the transition from entering the joint step, and the slots that the
-/// step would stop: their old replica sets have a write quorum, and their new ones do not.
+/// step would stop: their old replica sets have a write quorum, and their new ones do not. On a
+/// cache ring, also the slots that would pass from a working owner to an absent one.
 #[must_use]
 pub fn joint_blocker(
     ring: &RingState,
@@ -221,8 +233,16 @@ pub fn joint_blocker(
             step: Some(Step::Joint),
             ..sets
         };
-        fleet.has_quorum(*slot, RangeSets::steady(sets.old), is_present)
-            && !fleet.has_quorum(*slot, joint, is_present)
+        let owner = sets.old.first().and_then(|owner| fleet.get(*owner));
+        // In the joint step the old owner still serves, so a restart would only discard the warm-up.
+        let loses_owner = transition.step < Step::Joint
+            && owner.is_some_and(|one| !is_absent(&one))
+            && fleet
+                .next_cache_owner(sets)
+                .is_some_and(|one| is_absent(&one));
+        loses_owner
+            || (fleet.has_quorum(*slot, RangeSets::steady(sets.old), is_present)
+                && !fleet.has_quorum(*slot, joint, is_present))
     };
     let slots: Vec<Slot> = transition.target.keys().copied().filter(stops).collect();
     let new = slots.iter().flat_map(|slot| ring.sets(*slot).new);

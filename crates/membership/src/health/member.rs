@@ -159,6 +159,11 @@ impl Health<'_> {
         self.has(Fault::Maintained) || self.has(Fault::Stopping)
     }
 
+    /// Whether it cannot store slots, or reports any problem. A failing warm-up hook is only a warning.
+    pub(crate) fn holds_up_its_join(self) -> bool {
+        !self.allows(Purpose::Storing) || self.reports.problem(&self.member.node_id).is_some()
+    }
+
     /// Whether it is marked down and shows no sign of life.
     pub(crate) fn is_lifeless(self) -> bool {
         self.has(Fault::Gone) && !self.allows(Purpose::Running)

@@ -2,12 +2,14 @@
 
 use annulus_membership::{
     Change, ChangeId, ChangePhase, ForcedRemoval, Report, RingCommand, RingConfig, WarmUp,
-    health::STANDING_MS, restart,
+    health::STANDING_MS,
+    reports::{Problem, Severity},
+    restart,
 };
 use annulus_ring::{FeatureLevel, Step};
 
 use super::{
-    availability::{id, is_up, run},
+    availability::{id, is_up, run, stopped},
     support::World,
 };
 
@@ -42,10 +44,10 @@ fn requeues(commands: &[RingCommand]) -> usize {
     commands.iter().filter(is_requeue).count()
 }
 
-fn remove_dead(world: &mut World, node: &str, stopped: bool) -> ChangeId {
+fn remove_dead(world: &mut World, node: &str, is_stopped: bool) -> ChangeId {
     dies(world, node);
     let removal = ForcedRemoval {
-        stopped: stopped.then(|| "seen".to_owned()),
+        stopped: is_stopped.then(|| "seen".to_owned()),
         ..ForcedRemoval::default()
     };
     let node = id(node);
@@ -150,4 +152,56 @@ fn a_member_whose_disk_hangs_does_not_stand_in_for_a_peer() {
     let requested = [id("c1")].into();
     let answer = restart::assess(world.ring_state(), &world.reports, &requested, world.now_ms);
     assert!(!answer.unwrap().together);
+}
+
+fn reports_problem(world: &mut World, node: &str, severity: Severity) {
+    let (message, data_loss) = ("it fails".to_owned(), None);
+    let problem = Problem {
+        severity,
+        message,
+        data_loss,
+    };
+    world
+        .reports
+        .set_problem(&id(node), Some(problem), world.now_ms);
+}
+
+#[test]
+fn a_cache_slot_leaves_an_owner_that_fails_around_the_switch() {
+    let config = RingConfig {
+        soak_ms: 600_000,
+        ..World::cache(5, 2, WarmUp::Time { time_ms: 1_000 })
+    };
+    for victim in ["a1", "a2", "a3", "a4"] {
+        // An agent whose store is down still acknowledges epochs.
+        for agent_runs in [false, true] {
+            let mut world = ring_of(4, config.clone(), &["a1", "a2", "a3"]);
+            world.agent("a4", "a", 100);
+            world.join("a4").unwrap();
+            world.run_until("the soak", |world| world.step() == Some(Step::Switched));
+            match agent_runs {
+                true => reports_problem(&mut world, victim, Severity::Down),
+                false => world.falls_silent(&id(victim)),
+            }
+            let commands = idle(&mut world, 60_000);
+            assert!(requeues(&commands) <= 1, "{victim}, {agent_runs}");
+            assert_eq!(stopped(&world), [], "{victim}, {agent_runs}");
+        }
+    }
+}
+
+#[test]
+fn a_drain_of_a_faulty_joiner_aborts_its_join() {
+    let config = World::cache(5, 2, WarmUp::Time { time_ms: 600_000 });
+    for (level, expected) in [(3, false), (4, true)] {
+        let mut world = ring_of(level, config.clone(), &NINE[..3]);
+        world.agent("a2", "a", 100);
+        let join = world.join("a2").unwrap();
+        run(&mut world, 5_000, without_copies);
+        reports_problem(&mut world, "a2", Severity::Warning);
+        let drain = world.drain("a2").unwrap();
+        run(&mut world, 5_000, without_copies);
+        assert_eq!(phase(&world, join) == ChangePhase::Aborted, expected);
+        assert_eq!(phase(&world, drain).ended(), expected);
+    }
 }

@@ -502,7 +502,7 @@ pub enum Rejection {
     },
     /// The join was canceled, because the node's store received keys while the change was queued.
     #[error(
-        "node {node} now holds {keys} key(s) that the ring did not write, and joining would delete them"
+        "node {node} now holds {keys} key(s) that the ring did not write, and joining would delete them; empty its store, or request the change again and accept that"
     )]
     ForeignKeys {
         /// The joining node.

@@ -127,6 +127,17 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         let Some(owner) = list.first().and_then(|owner| fleet.get(*owner)) else {
             continue;
         };
+        // A batch takes a slot from its old owner, so only a rollback can replace the new one.
+        if sets.step == Some(Step::Switched)
+            && fleet
+                .next_cache_owner(sets)
+                .is_some_and(Replica::has_failed)
+            && owner.can_take_over(slot)
+            && reports.by_slot
+        {
+            found.after_rollback.push(slot);
+            continue;
+        }
         let cause = fleet.fault(slot).filter(|_| reports.by_slot && !is_cache);
         let cut_off = match cause.map(|(_, cause)| cause) {
             _ if owner.has_failed() => false,

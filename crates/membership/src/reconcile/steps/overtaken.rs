@@ -12,7 +12,7 @@ use crate::{
     rules::{exclusive::may_inherit, fold},
 };
 
-/// The command that returns the running changes to the queue for the sake of a later one.
+/// The command that returns the running changes to the queue, or aborts one, for the sake of a later one.
 pub(super) fn requeue(
     state: &State,
     ring: &RingState,
@@ -30,6 +30,9 @@ pub(super) fn requeue(
     }
     if transition.step >= Step::Joint {
         return None;
+    }
+    if let Some(change) = pointless_join(ring, transition, reports) {
+        return Some(RingCommand::Abort { change });
     }
     for (id, change) in queued(ring) {
         // Each change restarts one transition at most, in case the next one leaves it in the queue again.
@@ -51,6 +54,33 @@ pub(super) fn requeue(
 fn queued(ring: &RingState) -> impl Iterator<Item = (ChangeId, &Change)> {
     let queued = (ring.changes.iter()).filter(|(_, one)| one.phase == ChangePhase::Queued);
     queued.map(|(id, one)| (*id, &one.change))
+}
+
+/// The running join of a faulty node that a queued change would empty again.
+fn pointless_join(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+) -> Option<ChangeId> {
+    let mut emptied = queued(ring)
+        .filter(|(_, change)| matches!(change, Change::Drain { .. } | Change::Weight { .. }));
+    emptied.find_map(|(_, change)| {
+        let node = change
+            .vacates()
+            .filter(|node| transition.joining.contains(*node))?;
+        if ring.has_switched_slots()
+            || !reports
+                .health(ring, ring.members.get(node)?)
+                .holds_up_its_join()
+        {
+            return None;
+        }
+        let is_join = |id: &ChangeId| {
+            let change = ring.changes.get(id).map(|one| &one.change);
+            matches!(change, Some(Change::Join { node: joiner, .. }) if joiner == node)
+        };
+        transition.changes.iter().copied().find(is_join)
+    })
 }
 
 /// Whether no member of an exclusive ring can take a dead member's slots, but a queued joiner could.
