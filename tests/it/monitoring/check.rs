@@ -83,7 +83,7 @@ async fn the_check_command_tracks_a_cluster_from_healthy_to_unreachable_with_onl
         &cluster,
         &check,
         0,
-        &["slots_degraded", "`annulus node remove r n1 --dead`"],
+        &["slots_degraded", "`annulus node replace r n1 NEW --dead`"],
     )
     .await;
     kill(&mut cluster, "n2").await;
