@@ -1,4 +1,4 @@
-//! A node's durable store, which keeps all of its slot replicas in one [engine](crate::engine).
+//! A node's durable store, which keeps all of its slot replicas in one [engine].
 //!
 //! ```text
 //!   write path, replica, agent --jobs--> one writer thread --one synced commit--> engine

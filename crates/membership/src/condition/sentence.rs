@@ -266,7 +266,8 @@ impl Display for Condition {
             Detail::OnlyReplicaDown { change } => write!(
                 f,
                 "{node} is down, and would be the only replica of the slots that moved; restart it. If it is \
-                 permanently lost, first roll back with {}, and then run {remove}",
+                 permanently lost, first roll back with {}, make sure that its process is \
+                 stopped, and run `annulus node remove RING {node} --dead --stopped REASON`",
                 abort(*change)
             ),
             Detail::RemovalUnfenced => write!(
