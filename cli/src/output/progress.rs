@@ -135,6 +135,16 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
                 format!("`annulus change list {ring}` lists recent changes"),
             ));
         };
+        // A dead joiner leaves with its join, so the removal that ended that join is left with nothing to do.
+        let has_left = || {
+            status
+                .nodes
+                .iter()
+                .all(|one| one.node != view.node || !one.member)
+        };
+        if view.kind == "remove" && view.state == "refused" && has_left() {
+            return Ok(());
+        }
         if let Some(end) = ended(view, ring) {
             return end;
         }
