@@ -54,7 +54,7 @@ async fn a_lost_disk_is_rebuilt(kind: Kind) {
     ring.kill("n3").await;
     std::fs::remove_dir_all(&ring.cluster.nodes["n3"].data_dir).expect("a directory");
     let advice = ring.finding("node_down", &["n3"]).await;
-    ring.add("n3");
+    ring.add("n3").await;
     ring.follow(&advice, "node rebuild").await;
     ring.becomes_healthy().await;
 }
@@ -62,7 +62,7 @@ async fn a_lost_disk_is_rebuilt(kind: Kind) {
 /// Leaves the join of n5 before its switch, with n5 dead.
 async fn join_a_dead_node(kind: Kind) -> Ring {
     let mut ring = Ring::start(kind, 3).await;
-    ring.add("n5");
+    ring.add("n5").await;
     ring.cluster.registered("r", &["n5"]).await;
     ring.must("ring pause r --reason test").await;
     until(CHANGE_TIMEOUT, "the join to be accepted", || async {
@@ -93,7 +93,7 @@ async fn the_last_possible_replica_is_replaced(kind: Kind) {
     let mut ring = Ring::start(kind, if kind == Kind::Durable { 3 } else { 1 }).await;
     ring.kill("n1").await;
     let advice = ring.finding("node_down", &["n1"]).await;
-    ring.add("n4");
+    ring.add("n4").await;
     ring.cluster.registered("r", &["n4"]).await;
     ring.follow(&advice.replace("NEW", "n4"), "node replace")
         .await;
@@ -146,7 +146,7 @@ async fn nightly_two_dead_replicas_are_removed_and_the_loss_is_named() {
 async fn nightly_a_dead_joiner_with_the_only_replica_is_rolled_back_before_it_is_removed() {
     let mut ring = Ring::start(Kind::Single, 2).await;
     ring.must("ring set r --soak 1h").await;
-    ring.add("n3");
+    ring.add("n3").await;
     ring.cluster.registered("r", &["n3"]).await;
     ring.must("node join r n3 --detach").await;
     until(CHANGE_TIMEOUT, "the soak", || async {

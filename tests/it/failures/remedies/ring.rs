@@ -1,6 +1,6 @@
 //! A ring of each kind, and an operator who does only what `annulus check` and its commands print.
 
-use std::{collections::BTreeMap, path::Path, process::Stdio};
+use std::{collections::BTreeMap, net::TcpStream, path::Path, process::Stdio};
 
 use annulus_kv::KvClient;
 use annulus_tests::{
@@ -9,7 +9,7 @@ use annulus_tests::{
     ports,
     process::Process,
     records::{self, Record},
-    wait::until,
+    wait::{until, until_true},
 };
 use serde_json::Value;
 use tokio::process::{Child, Command};
@@ -64,7 +64,9 @@ impl Ring {
         ))
         .await;
         let names = Vec::from_iter((1..=members).map(|at| format!("n{at}")));
-        names.iter().for_each(|name| ring.add(name));
+        for name in &names {
+            ring.add(name).await;
+        }
         ring.cluster
             .registered("r", &Vec::from_iter(names.iter().map(String::as_str)))
             .await;
@@ -83,7 +85,7 @@ impl Ring {
     }
 
     /// Starts a node with an empty directory. n1 and n4 share a zone, as do n2 and n5.
-    pub fn add(&mut self, name: &str) {
+    pub async fn add(&mut self, name: &str) {
         let zone = format!("z{}", name[1..].parse::<u8>().expect("a numbered name") % 3);
         let plan = NodePlan {
             ring: "r",
@@ -122,6 +124,9 @@ impl Ring {
                 .spawn();
             self.services
                 .insert(name.to_owned(), service.expect("the service starts"));
+            // A Redis agent exits if its server does not listen yet.
+            let listens = || TcpStream::connect(format!("127.0.0.1:{port}")).is_ok();
+            until_true(CHANGE_TIMEOUT, "the service to listen", listens).await;
             let line = format!(
                 "{agent} --ring r --node {name} --zone {zone} --listen {}",
                 node.endpoint
