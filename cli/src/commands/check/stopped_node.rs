@@ -19,7 +19,7 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
         // The former owners still hold its slots, which a removal would abandon.
         return rollback.message.clone();
     }
-    let is_needed = node.replica_ranges > 0 && live_holders(ring).count() < ring.rf as usize;
+    let is_needed = node.replica_ranges > 0 && live_holders(ring, name).count() < ring.rf as usize;
     let leave = match is_needed {
         true => format!(
             "start a new node in its zone and run `annulus node replace RING {name} NEW --dead`"
@@ -44,10 +44,10 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
     }
 }
 
-/// The members that can be given slots.
-fn live_holders(ring: &RingView) -> impl Iterator<Item = &NodeView> {
+/// The other members that can be given slots. The node itself may not be marked down yet.
+fn live_holders<'a>(ring: &'a RingView, but: &'a str) -> impl Iterator<Item = &'a NodeView> {
     let members = ring.nodes.iter().filter(|one| one.member && !one.down);
-    members.filter(|one| one.weight > 0 && one.state != "removed")
+    members.filter(move |one| one.node != but && one.weight > 0 && one.state != "removed")
 }
 
 /// The open change that brings `node` in, while no slot has switched to it.
