@@ -19,7 +19,7 @@ use tracing::{debug, error, info, warn};
 use crate::{
     context::{Shared, board::ReplicaProgress, read_back::Subject, space::Margin},
     peer::fetch::{FetchError, Progress},
-    store::{Copy, Holding, StoreError},
+    store::{Copy, DigestAt, Holding, StoreError},
     transfer::repair::RepairOutcome,
     types::sync::wait_until,
 };
@@ -435,38 +435,49 @@ impl IncomingReplica {
         }
     }
 
-    /// Compares this replica's digest with the owner's, at this replica's watermark.
-    async fn verify(&mut self) -> Result<Next, FetchError> {
-        let (slot, copy) = (self.slot, self.copy());
+    /// This replica's digest at its watermark, and the owner's there.
+    async fn digests(&self) -> Result<(DigestAt, DigestAt), FetchError> {
+        let (slot, session, attempt) = (self.slot, self.session, self.attempt);
         let subject = Subject {
             slot,
-            copy,
-            session: self.session,
-            attempt: self.attempt,
+            copy: self.copy(),
+            session,
+            attempt,
         };
         let scan = self.shared.scan_permit(subject).await;
-        if self.verified && self.shared.guard.view().step() > Some(Step::CatchingUp) {
-            // The step ended while this repeated comparison was queued.
-            return Ok(Next::Now);
-        }
-        let here = self.shared.digest(subject, None).await;
+        let here = self.shared.digest(subject, None).await?;
         drop(scan);
-        let here = match here {
-            Ok(here) => here,
-            // The replica has a gap. The next round repairs it, unless a write in flight fills it.
-            Err(error @ StoreError::Pending { .. }) => return Ok(self.outrun(&error)),
-            Err(error @ StoreError::Damaged { .. }) => {
-                self.start_next_attempt().await?;
-                return Err(error.into());
-            }
-            Err(error) => return Err(error.into()),
-        };
         let there = self
             .shared
-            .digest_of_owner(slot, self.session, self.attempt, here.cut)
-            .await;
-        let there = match there {
-            Ok(there) => there,
+            .digest_of_owner(slot, session, attempt, here.cut);
+        Ok((here, there.await?))
+    }
+
+    /// Compares this replica's digest with the owner's.
+    async fn verify(&mut self) -> Result<Next, FetchError> {
+        let slot = self.slot;
+        // A repeat may be queued behind a scan of every moving slot, on either node. It ends with the
+        // catch-up step, because the joint step waits for this task, with a single replica's slot sealed.
+        let mut views = self.shared.guard.changes();
+        let needless = async {
+            let is_over = views.wait_for(|view| view.step() != Some(Step::CatchingUp));
+            drop(is_over.await);
+        };
+        let digests = tokio::select! {
+            biased;
+            () = needless, if self.verified => return Ok(Next::Now),
+            digests = self.digests() => digests,
+        };
+        let (here, there) = match digests {
+            Ok(digests) => digests,
+            // The replica has a gap. The next round repairs it, unless a write in flight fills it.
+            Err(error @ FetchError::Store(StoreError::Pending { .. })) => {
+                return Ok(self.outrun(&error));
+            }
+            Err(error @ FetchError::Store(StoreError::Damaged { .. })) => {
+                self.start_next_attempt().await?;
+                return Err(error);
+            }
             Err(error) if error.asks_for_another_cut() => return Ok(self.outrun(&error)),
             Err(error) => return Err(error),
         };

@@ -152,6 +152,29 @@ async fn each_side_scans_once_although_the_owner_forgets_every_cut_during_a_scan
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_joint_step_does_not_wait_for_a_repeated_comparison() {
+    let ring = about_to_copy().await;
+    ring.enter(1, "g", Step::Copying).await;
+    let owner = ring.node("a").store.clone();
+    // Without running digests, every comparison scans.
+    owner.large.lock().unwrap().enabled = false;
+    ring.enter(1, "g", Step::CatchingUp).await;
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (began, mut scans) = tokio::sync::mpsc::unbounded_channel();
+    owner.while_digesting(move || {
+        began.send(()).unwrap();
+        released.recv().unwrap_err();
+    });
+    scans.recv().await.unwrap();
+
+    let last = ring.nodes.write("a", SLOT, "k", Some("v")).await.unwrap();
+    ring.enter(1, "g", Step::Verified).await;
+    ring.join(1, "g").await;
+    assert!(crate::leader::position(ring.leader.reported("g").slots[&(1, 0)].watermark) >= last);
+    drop(release);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_whose_records_differ_from_its_digest_stops_serving_and_vouches_for_nothing() {
     let ring = about_to_copy().await;
     ring.enter(1, "g", Step::Copying).await;
