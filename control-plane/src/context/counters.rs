@@ -66,7 +66,9 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",
         RingCommand::SetLiveness { .. } => "liveness",
-        RingCommand::HandOver(_) | RingCommand::HandOvers(_) => "hand_over",
+        RingCommand::HandOver(_)
+        | RingCommand::HandOvers(_)
+        | RingCommand::PromoteIncoming { .. } => "hand_over",
         RingCommand::Abort { .. } => "abort",
         RingCommand::Availability { .. } => "availability",
         RingCommand::Maintain { .. } => "maintain",

@@ -499,6 +499,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::AbortRepartition
         | RingCommand::Unseal { .. }
         | RingCommand::Requeue { .. }
+        | RingCommand::PromoteIncoming { .. }
         | RingCommand::RefuseJoin { .. }
         | RingCommand::Abort { .. }
         | RingCommand::Settle

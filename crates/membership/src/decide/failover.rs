@@ -1,7 +1,7 @@
 //! Failover: a handover without the owner's help. Replicas first seal the owner's term and only then
 //! supply their tails. The successor stores those before it becomes the owner.
 
-use annulus_ring::{Handle, NodeId, Slot};
+use annulus_ring::{Handle, NodeId, Slot, Step};
 
 use super::{
     Decision,
@@ -44,6 +44,35 @@ fn may_succeed(ring: &RingState, slot: Slot, successor: Handle, rules: Option<Ru
     successors(ring, slot).any(|handle| handle == successor)
         || (rules.is_some_and(|rules| rules.fails_over_to_outgoing)
             && may_succeed_while_moving(ring.sets(slot), successor))
+}
+
+/// Decides [`crate::RingCommand::PromoteIncoming`], even while the ring is paused. As at a cache's switch, the
+/// term begins without a seal.
+pub(super) fn promote_incoming(
+    ring: &RingState,
+    successor: &NodeId,
+    slots: &[Slot],
+) -> Result<Decision, Rejection> {
+    let next = ring.member(successor)?.handle;
+    in_order(ring, slots, MAX_FAILOVER)?;
+    for slot in slots {
+        let sets = ring.sets(*slot);
+        let owner = sets.owner().and_then(|owner| ring.by_handle(owner));
+        let fault = if ring.config.seals_handovers() || sets.step != Some(Step::Switched) {
+            BatchFault::OtherKind
+        } else if !sets.new.contains(&next) {
+            BatchFault::NotInTarget
+        } else if !owner.is_some_and(|owner| ring.is_down(&owner.node_id)) {
+            BatchFault::OwnerUp
+        } else if ring.is_down(successor) {
+            BatchFault::SuccessorDown
+        } else {
+            continue;
+        };
+        return Err(fault.at(*slot));
+    }
+    let (successor, slots) = (next, slots.to_vec());
+    Ok(vec![Event::IncomingPromoted { successor, slots }].into())
 }
 
 /// Starts a failover, even while the ring is paused. If the `rules` fail over single slots, the owner may be up,

@@ -252,6 +252,9 @@ fn decide_ring(
         RingCommand::BeginCutover { session } => repartition::stop(ring, *session),
         RingCommand::AbortRepartition => repartition::abort(ring),
         RingCommand::Requeue { transition } => abort::requeue(ring, *transition),
+        RingCommand::PromoteIncoming { successor, slots } => {
+            failover::promote_incoming(ring, successor, slots)
+        }
         RingCommand::RefuseJoin { change, keys } => change::refuse_join(ring, *change, *keys),
         RingCommand::Unseal { entered } => advance::unseal(ring, *entered),
         RingCommand::Start {
@@ -358,6 +361,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::Advance { .. }
         | RingCommand::HandOver(_)
         | RingCommand::HandOvers(_)
+        | RingCommand::PromoteIncoming { .. }
         | RingCommand::Permit { .. }
         | RingCommand::Released { .. }
         | RingCommand::BeginEmpty { .. }

@@ -72,6 +72,9 @@ impl RingState {
             Event::BatchStarted { batch } => self.start_batch(batch),
             Event::FailoverBegun { batch } => self.begin_failover(batch),
             Event::BatchCommitted { batch, lists } => self.commit_batch(*batch, lists),
+            Event::IncomingPromoted { successor, slots } => {
+                self.promote_incoming(*successor, slots)
+            }
             Event::BatchAborted { batch } => {
                 self.batches.0.remove(batch);
             }

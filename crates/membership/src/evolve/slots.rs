@@ -1,6 +1,6 @@
 //! Changes of the slot table outside transitions: the bootstrap, batches, and slots that restart empty.
 
-use annulus_ring::{List, Member, NodeId, Slot, SlotChange};
+use annulus_ring::{Handle, List, Member, NodeId, Slot, SlotChange};
 
 use crate::model::{BatchId, ChangeId, ChangePhase, HandoverBatch, RingState};
 
@@ -46,21 +46,32 @@ impl RingState {
                 transition.target.remove(slot);
                 self.begun_empty.remove(slot);
             }
-            // An owner that stays must also come first in the new replica set.
-            if let Some(transition) = &mut self.transition
-                && let Some(new) = transition.target.get_mut(slot)
-                && let Some(at) = new.iter().position(|handle| *handle == list[0])
-            {
-                new[..=at].rotate_right(1);
-            }
-            self.reigns[slot.index()] = self.epoch;
-            self.last_changes[slot.index()] = self.epoch;
+            self.begin_term(*slot, list[0]);
         }
         self.layout_epoch = self.epoch;
         let ended = self.batches.0.remove(&batch);
         if let Some(one) = ended.filter(|one| self.may_be_balancing(one)) {
             (self.balance).note_handover(&one.owner, &one.successor, &one.slots, self.epoch);
         }
+    }
+
+    pub(super) fn promote_incoming(&mut self, successor: Handle, slots: &[Slot]) {
+        for slot in slots {
+            self.begin_term(*slot, successor);
+        }
+        self.layout_epoch = self.epoch;
+    }
+
+    /// Starts an ownership term. An owner that is in the slot's new replica set must come first there.
+    fn begin_term(&mut self, slot: Slot, owner: Handle) {
+        if let Some(transition) = &mut self.transition
+            && let Some(new) = transition.target.get_mut(&slot)
+            && let Some(at) = new.iter().position(|handle| *handle == owner)
+        {
+            new[..=at].rotate_right(1);
+        }
+        self.reigns[slot.index()] = self.epoch;
+        self.last_changes[slot.index()] = self.epoch;
     }
 
     pub(super) fn begin_empty(&mut self, lists: &[SlotChange]) {

@@ -235,6 +235,14 @@ pub enum RingCommand {
         /// The transition.
         transition: TransitionId,
     },
+    /// Gives switched slots of a plain cache ring, whose owners are down, to another of their new replicas.
+    /// A handover cannot, because it reorders the old replica set.
+    PromoteIncoming {
+        /// The next owner.
+        successor: NodeId,
+        /// The slots, sorted; at most [`crate::MAX_FAILOVER`].
+        slots: Vec<Slot>,
+    },
     /// Rejects a queued join or replacement, because its new node now holds keys that it would delete.
     RefuseJoin {
         /// The queued change.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use annulus_ring::{
-    Availability, ClusterId, Endpoint, FeatureLevel, Generation, List, Member, NodeId, Slot,
-    SlotChange, Step, TransitionId, Weight,
+    Availability, ClusterId, Endpoint, FeatureLevel, Generation, Handle, List, Member, NodeId,
+    Slot, SlotChange, Step, TransitionId, Weight,
 };
 
 use crate::model::{
@@ -152,6 +152,13 @@ pub enum Event {
         batch: BatchId,
         /// The reordered replica sets, successor first.
         lists: Vec<(Slot, List)>,
+    },
+    /// A new replica became the owner of switched slots.
+    IncomingPromoted {
+        /// The new owner.
+        successor: Handle,
+        /// The slots.
+        slots: Vec<Slot>,
     },
     /// The failure-detection times changed.
     LivenessSet(Liveness),
@@ -358,6 +365,7 @@ impl Event {
             | Self::TransitionAborted { .. }
             | Self::FailoverBegun { .. }
             | Self::BatchCommitted { .. }
+            | Self::IncomingPromoted { .. }
             | Self::BegunEmpty { .. }
             | Self::TransitionInterrupted { .. }
             | Self::AvailabilityChanged { .. }

@@ -67,6 +67,7 @@ impl Reports {
         self.by_slot = state.rules().fails_over_by_slot;
         self.plans_restarts = state.rules().plans_restarts;
         self.fails_over_to_outgoing = state.rules().fails_over_to_outgoing;
+        self.promotes_incoming = state.rules().promotes_incoming;
         self.foreign_keys.see(ring);
         self.refresh_faults(ring, now_ms);
         let mut everyone_adopted = ring.epoch;

@@ -87,6 +87,8 @@ pub struct Reports {
     pub(crate) plans_restarts: bool,
     /// Whether the feature level lets an outgoing replica take over before the joint step.
     pub(crate) fails_over_to_outgoing: bool,
+    /// Whether the feature level lets a cache's new replica take over after the switch.
+    pub(crate) promotes_incoming: bool,
     pub(crate) foreign_keys: foreign_keys::ForeignKeys,
     /// Members that rebalancing gives no slots before this time.
     pub(crate) damped: BTreeMap<NodeId, u64>,

@@ -48,6 +48,8 @@ pub(crate) struct Rules {
     pub(crate) yields_to_later_changes: bool,
     /// Whether [`RingCommand::HandOvers`] may fail a slot over to an outgoing replica before the joint step.
     pub(crate) fails_over_to_outgoing: bool,
+    /// Whether the leader proposes [`RingCommand::PromoteIncoming`].
+    pub(crate) promotes_incoming: bool,
     /// Whether the leader proposes [`RingCommand::RefuseJoin`].
     pub(crate) rechecks_foreign_keys: bool,
 }
@@ -68,6 +70,7 @@ const LEVEL_1: Rules = Rules {
     skips_dead_cache_members: false,
     yields_to_later_changes: false,
     fails_over_to_outgoing: false,
+    promotes_incoming: false,
     rechecks_foreign_keys: false,
 };
 /// Released in 0.1.1. Do not edit.
@@ -92,6 +95,7 @@ const LEVEL_4: Rules = Rules {
     skips_dead_cache_members: true,
     yields_to_later_changes: true,
     fails_over_to_outgoing: true,
+    promotes_incoming: true,
     rechecks_foreign_keys: true,
     ..LEVEL_3
 };
@@ -176,7 +180,7 @@ impl RingCommand {
             | Self::Rebuild { .. }
             | Self::CancelRebuild { .. }
             | Self::FinishRebuild { .. } => FeatureLevel(3),
-            Self::RefuseJoin { .. } => FeatureLevel(4),
+            Self::RefuseJoin { .. } | Self::PromoteIncoming { .. } => FeatureLevel(4),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }

@@ -190,6 +190,86 @@ fn a_cache_slot_leaves_an_owner_that_fails_around_the_switch() {
     }
 }
 
+/// A cache of five nodes, in which `change` has reached `step`, or has ended without that step.
+fn cache_at(rf: u8, change: &str, step: Step) -> World {
+    let config = RingConfig {
+        soak_ms: 600_000,
+        ..World::cache(4, rf, WarmUp::Time { time_ms: 1_000 })
+    };
+    let mut world = ring_of(4, config, &["a1", "a2", "a3", "a4"]);
+    world.agent("a5", "a", 100);
+    match change {
+        "join" => world.join("a5").unwrap(),
+        "drain" => world.drain("a1").unwrap(),
+        _ => remove_dead(&mut world, "a1", false),
+    };
+    world.run_until("the step", |world| world.step() >= Some(step));
+    world
+}
+
+#[test]
+fn a_cache_slot_is_served_while_any_replica_runs_whichever_two_nodes_fail_in_a_change() {
+    let nodes = ["a1", "a2", "a3", "a4", "a5"];
+    let pairs = (0..5).flat_map(|one| (0..=one).map(move |other| [nodes[one], nodes[other]]));
+    let (mut promotions, mut rollbacks) = (0, 0);
+    for victims in pairs {
+        for (rf, change) in [(2, "join"), (2, "drain"), (2, "remove"), (3, "drain")] {
+            for step in [Step::Copying, Step::Joint, Step::Switched] {
+                let mut world = cache_at(rf, change, step);
+                victims.iter().for_each(|one| world.falls_silent(&id(one)));
+                let commands = idle(&mut world, 40_000);
+                let is_promotion = |one: &&_| matches!(one, RingCommand::PromoteIncoming { .. });
+                promotions += commands.iter().filter(is_promotion).count();
+                rollbacks += requeues(&commands);
+                let ring = world.ring_state();
+                for slot in stopped(&world).into_iter().flat_map(|one| one.slots) {
+                    let sets = ring.sets(slot);
+                    let replicas = sets.old.iter().chain(sets.read_set());
+                    let mut members = replicas.map(|one| ring.by_handle(*one).unwrap());
+                    assert!(
+                        !members.any(|one| is_up(&world, one.node_id.as_str())),
+                        "{victims:?} at {step:?} of a {change}, rf {rf}: {sets:?}"
+                    );
+                }
+            }
+        }
+    }
+    assert!(promotions > 0 && rollbacks > 0, "{promotions}, {rollbacks}");
+}
+
+#[test]
+fn a_new_replica_is_promoted_only_in_place_of_a_switched_owner_that_is_down() {
+    for (step, is_down) in [
+        (Step::Joint, true),
+        (Step::Switched, false),
+        (Step::Switched, true),
+    ] {
+        let mut world = cache_at(2, "drain", step);
+        let ring = world.ring_state();
+        let (slot, new) = ring
+            .transition
+            .as_ref()
+            .unwrap()
+            .target
+            .first_key_value()
+            .unwrap();
+        let name = |at: usize| ring.by_handle(new[at]).unwrap().node_id.clone();
+        let owner = ring.by_handle(ring.sets(*slot).owner().unwrap()).unwrap();
+        let (slots, owner, successor) = (vec![*slot], owner.node_id.clone(), name(1));
+        if is_down {
+            let down = RingCommand::Availability {
+                incarnation: ring.members[&owner].incarnation,
+                node: owner,
+                availability: annulus_ring::Availability::Down,
+                others: Vec::new(),
+            };
+            world.ring_command(down).unwrap();
+        }
+        let promoted = world.ring_command(RingCommand::PromoteIncoming { successor, slots });
+        assert_eq!(promoted.is_ok(), is_down && step == Step::Switched);
+    }
+}
+
 #[test]
 fn a_drain_of_a_faulty_joiner_aborts_its_join() {
     let config = World::cache(5, 2, WarmUp::Time { time_ms: 600_000 });

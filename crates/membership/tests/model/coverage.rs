@@ -36,7 +36,7 @@ const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecover
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
     NotRevoked Reassign NotForExclusive ExclusiveUnsupported SetBalance Balance CannotBalance \
-    BadRoundLength RefuseJoin ForeignKeys";
+    BadRoundLength RefuseJoin ForeignKeys PromoteIncoming";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

@@ -24,6 +24,8 @@ use crate::{
 pub(crate) struct Takeovers {
     /// The slots that can fail over now, by owner and successor.
     pub by_pair: BTreeMap<(Handle, Handle), Vec<Slot>>,
+    /// Switched slots of a cache that another new replica can take over, by successor.
+    pub by_promotion: BTreeMap<Handle, Vec<Slot>>,
     /// Only an outgoing replica can take these over, and may not at this step or level, so the transition must be undone first.
     pub after_rollback: Vec<Slot>,
     /// Slots of a full owner that will fail over unless a planned handover moves them first.
@@ -100,6 +102,31 @@ pub(super) fn next_step(
     steps
 }
 
+/// Gives the switched slots of a cache's failed owners to one of their other new replicas.
+pub(super) fn promote(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+    (ring.transition_at(Step::Switched)).filter(|_| !ring.config.seals_handovers())?;
+    let fleet = Fleet::of(ring, reports, now_ms);
+    let (successor, mut slots) = takeovers(ring, reports, &fleet).by_promotion.pop_first()?;
+    slots.truncate(MAX_FAILOVER);
+    let successor = ring.by_handle(successor)?.node_id.clone();
+    Some(RingCommand::PromoteIncoming { successor, slots })
+}
+
+/// The new replica that should replace the failed owner of a switched cache slot, unless a handover can.
+fn incoming_successor(fleet: &Fleet<'_>, slot: Slot, sets: RangeSets<'_>) -> Option<Handle> {
+    let (owner, others) = sets.new.split_first()?;
+    fleet.get(*owner).filter(|one| one.has_failed())?;
+    let able = |handle: &Handle| {
+        fleet
+            .get(*handle)
+            .is_some_and(|one| one.can_take_over(slot))
+    };
+    // A replica that stays is the warmer one.
+    let able = others.iter().copied().filter(able);
+    let next = able.min_by_key(|handle| !sets.old.contains(handle))?;
+    (sets.old.first() != Some(owner) || !sets.old.contains(&next)).then_some(next)
+}
+
 /// Undoes a transition that keeps slots from taking writes, if the old replica sets would take them.
 pub(super) fn requeue(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let transition = ring.transition.as_ref().filter(|_| reports.by_slot)?;
@@ -127,7 +154,20 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         let Some(owner) = list.first().and_then(|owner| fleet.get(*owner)) else {
             continue;
         };
-        // A batch takes a slot from its old owner, so only a rollback can replace the new one.
+        if sets.step == Some(Step::Switched)
+            && reports.promotes_incoming
+            && !ring.config.seals_handovers()
+        {
+            if let Some(next) = incoming_successor(fleet, slot, sets) {
+                found.by_promotion.entry(next).or_default().push(slot);
+                continue;
+            }
+            // The old owner no longer serves, so its failure changes nothing.
+            if (fleet.next_cache_owner(sets)).is_some_and(|one| !one.has_failed()) {
+                continue;
+            }
+        }
+        // A batch takes a slot from its old owner, so it takes a rollback to replace the new one.
         if sets.step == Some(Step::Switched)
             && fleet
                 .next_cache_owner(sets)

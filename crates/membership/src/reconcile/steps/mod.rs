@@ -166,6 +166,7 @@ fn priority_work(
             let failovers = failover::next_step(state, ring, reports, now_ms);
             start_batches(state, ring, failovers)
         })
+        .or_else(|| failover::promote(ring, reports, now_ms))
         .or_else(|| replan(ring, reports, now_ms))
         .or_else(|| failover::requeue(ring, reports, now_ms))
         .or_else(|| overtaken::requeue(state, ring, reports))

@@ -181,7 +181,8 @@ fn distinct(ring: &RingState) {
             assert_eq!(unique.len(), list.len(), "PLACE-DISTINCT: slot {slot}");
             assert!(list.iter().all(|handle| ring.by_handle(*handle).is_some()));
         }
-        if sets.old.iter().any(|handle| sets.new.contains(handle)) {
+        let may_be_promoted = ring.config.is_cache() && sets.step >= Some(Step::Switched);
+        if !may_be_promoted && sets.old.iter().any(|handle| sets.new.contains(handle)) {
             assert!(
                 sets.old.contains(&sets.new[0]),
                 "the new owner never held slot {slot}"
@@ -251,6 +252,18 @@ fn owners(
     let switches = (ring.config.is_cache() || ring.config.replication.rf == 1)
         && step(old) != step(ring)
         && matches!(step(ring), Some(Step::Switched | Step::FlippingBack));
+    let is_promotion = matches!(
+        command,
+        Command::Ring {
+            command: annulus_membership::RingCommand::PromoteIncoming { .. },
+            ..
+        }
+    );
+    assert!(
+        !is_promotion || !ring.config.seals_handovers(),
+        "ONE-OWNER: no seal"
+    );
+    let switches = switches || is_promotion;
     let steps = match command {
         Command::Ring { command, .. } => super::batch_steps(command),
         _ => &[],
