@@ -2,7 +2,7 @@
 
 use annulus_client::AdminClient;
 use annulus_proto::v1::AbortChangeRequest;
-use annulus_ring::{NodeId, RingName, Step};
+use annulus_ring::{NodeId, RingName};
 
 use super::{RingFile, compare::Difference};
 use crate::{
@@ -24,12 +24,9 @@ pub(super) fn abortable_join<'a>(
         let mut lines = difference.lines.iter();
         lines.any(|line| line.action == "drain" && line.name == node)
     };
-    let transition = ring.view.change_transition();
-    let is_late = transition.is_some_and(|one| one.step >= Step::Switched as u32);
     let mut newest = None;
     for join in (ring.open_changes()).filter(|one| one.kind == "join" && is_drained(&one.node)) {
-        let member = ring.node(&join.node).filter(|node| node.member);
-        match member.filter(|node| is_late || node.state == "active" || node.owned_ranges > 0) {
+        match (ring.node(&join.node)).filter(|node| ring.view.has_switched_to(node)) {
             Some(node) if node.down => return Err(dead_joiner(ring, &node.node)),
             Some(_) => {}
             None => newest = Some(join),
@@ -46,13 +43,11 @@ pub(super) fn abortable_replacement<'a>(
     allowed: &[NodeId],
 ) -> Option<&'a ChangeView> {
     let is_listed = |node: &str| file.listed().iter().any(|one| one.node.as_str() == node);
-    let transition = ring.view.change_transition();
-    let is_late = transition.is_some_and(|one| one.step >= Step::Switched as u32);
     ring.open_changes().find(|change| {
         change.replacement.as_deref().is_some_and(|new| {
             let has_switched = ring
                 .node(new)
-                .is_some_and(|one| one.member && (is_late || one.owned_ranges > 0));
+                .is_some_and(|one| ring.view.has_switched_to(one));
             is_listed(&change.node)
                 && ring.node(&change.node).is_some_and(|old| !old.down)
                 && !is_listed(new)

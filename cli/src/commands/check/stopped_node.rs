@@ -1,7 +1,6 @@
 //! The remedy for a member that is down and does not run. It names only commands that suit the ring now.
 
 use annulus_membership::condition::Code;
-use annulus_ring::Step;
 
 use crate::output::views::{ChangeView, NodeView, RingView};
 
@@ -52,8 +51,7 @@ fn live_holders<'a>(ring: &'a RingView, but: &'a str) -> impl Iterator<Item = &'
 
 /// The open change that brings `node` in, while no slot has switched to it.
 fn abortable_join<'a>(ring: &'a RingView, node: &NodeView) -> Option<&'a ChangeView> {
-    let transition = ring.change_transition()?;
-    if transition.step >= Step::Switched as u32 || node.state == "active" || node.owned_ranges > 0 {
+    if ring.change_transition().is_none() || ring.has_switched_to(node) {
         return None;
     }
     ring.changes.iter().find(|one| {

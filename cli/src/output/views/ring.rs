@@ -205,6 +205,14 @@ impl RingView {
         self.transition.as_ref().filter(|one| !one.balances)
     }
 
+    /// Whether slots have switched to `joiner`, so that an abort of its join would have to move them back.
+    #[must_use]
+    pub fn has_switched_to(&self, joiner: &NodeView) -> bool {
+        let transition = self.change_transition();
+        let is_late = transition.is_some_and(|one| one.step >= annulus_ring::Step::Switched as u32);
+        joiner.member && (is_late || joiner.state == "active" || joiner.owned_ranges > 0)
+    }
+
     /// Returns the change with this ID.
     #[must_use]
     pub fn change(&self, id: u64) -> Option<&ChangeView> {
