@@ -78,6 +78,15 @@ impl Process {
         self.wrap = words.iter().map(|&word| word.to_owned()).collect();
     }
 
+    /// From the next start on, `dir` is an empty file system in memory of this size, which only this process sees.
+    pub fn set_small_disk(&mut self, dir: &Path, bytes: u64) {
+        let script =
+            r#"mkdir -p "$1" && mount -t tmpfs -o "size=$2" none "$1" && shift 2 && exec "$@""#;
+        let (dir, bytes) = (dir.display().to_string(), bytes.to_string());
+        let unshare = ["unshare", "--map-root-user", "--mount"];
+        self.set_wrapper(&[&unshare[..], &["sh", "-c", script, "sh", &dir, &bytes]].concat());
+    }
+
     /// Starts the process and appends its output to its log file.
     ///
     /// # Panics

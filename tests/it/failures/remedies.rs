@@ -238,3 +238,63 @@ async fn nightly_old_replicas_that_no_owner_can_repair_are_accepted() {
     }
     ring.becomes_healthy().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn nightly_a_join_that_awaits_space_is_aborted() {
+    let mut ring = Ring::start_with(Kind::Durable, 3, Some("n4")).await;
+    ring.add("n4").await;
+    ring.cluster.registered("r", &["n4"]).await;
+    ring.must("ring pause r --reason test").await;
+    ring.must("node join r n4 --detach").await;
+    let filler = ring.fill_disk().await;
+    ring.must("ring resume r").await;
+    let advice = ring.finding("awaiting_space", &["n4"]).await;
+    ring.follow(&advice, "node abort").await;
+    std::fs::remove_file(filler).expect("the filler");
+    ring.becomes_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn nightly_a_node_whose_automatic_removal_lacks_space_is_replaced() {
+    let mut ring = Ring::start_with(Kind::Durable, 4, Some("n1")).await;
+    ring.must("ring auto-remove r --after 10m").await;
+    let filler = ring.fill_disk().await;
+    ring.kill("n4").await;
+    // The shortest delay that a durable ring accepts.
+    tokio::time::sleep(std::time::Duration::from_secs(600)).await;
+    let advice = ring.finding("auto_remove_no_space", &["n4"]).await;
+    ring.add("n7").await;
+    ring.cluster.registered("r", &["n7"]).await;
+    ring.follow(&advice.replace("NEW", "n7"), "node replace")
+        .await;
+    std::fs::remove_file(filler).expect("the filler");
+    ring.becomes_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn nightly_the_nodes_that_suspend_automatic_removal_are_removed_by_hand() {
+    let mut ring = Ring::start(Kind::Durable, 7).await;
+    ring.must("ring auto-remove r --after 10m").await;
+    for node in ["n1", "n4"] {
+        ring.kill(node).await;
+    }
+    let suspension = async |ring: &Ring| {
+        let status = ring.cluster.show("r").await;
+        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        let found = conditions.find(|one| one["code"] == "auto_remove_suspended");
+        found.map(|one| one["message"].to_string())
+    };
+    let advice = until(CHANGE_TIMEOUT, "the suspension", || async {
+        suspension(&ring).await.ok_or(String::new())
+    })
+    .await;
+    for node in ["n1", "n4"] {
+        ring.follow(&advice.replace("NODE", node), "node remove")
+            .await;
+    }
+    ring.becomes_healthy().await;
+    assert_eq!(suspension(&ring).await, None);
+}

@@ -1,6 +1,11 @@
 //! A ring of each kind, and an operator who does only what `annulus check` and its commands print.
 
-use std::{collections::BTreeMap, net::TcpStream, path::Path, process::Stdio};
+use std::{
+    collections::BTreeMap,
+    net::TcpStream,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
 
 use annulus_kv::KvClient;
 use annulus_tests::{
@@ -18,6 +23,8 @@ const SIDECAR_EXAMPLE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../stores/sidecar/examples/counter.py"
 );
+
+const SMALL_DISK_BYTES: u64 = 200_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -37,6 +44,8 @@ pub struct Ring {
     kind: Kind,
     /// The Redis server or service beside each node.
     services: BTreeMap<String, Child>,
+    /// The node whose disk [`Self::fill_disk`] can fill.
+    small_disk: Option<&'static str>,
     /// Acknowledged writes, on durable rings.
     pub written: Vec<Record>,
 }
@@ -44,6 +53,10 @@ pub struct Ring {
 impl Ring {
     /// Bootstraps n1 to n`members`.
     pub async fn start(kind: Kind, members: usize) -> Self {
+        Self::start_with(kind, members, None).await
+    }
+
+    pub async fn start_with(kind: Kind, members: usize, small_disk: Option<&'static str>) -> Self {
         let cluster =
             Cluster::initialize(Cluster::set_up(crate::BINARY, 1, Setup::default())).await;
         let (services, written) = (BTreeMap::new(), Vec::new());
@@ -51,6 +64,7 @@ impl Ring {
             cluster,
             kind,
             services,
+            small_disk,
             written,
         };
         let flags = match kind {
@@ -138,6 +152,10 @@ impl Ring {
             node.process
                 .set_option("--data-dir", &node.data_dir.to_string_lossy());
         }
+        if self.small_disk == Some(name) {
+            node.process
+                .set_small_disk(&node.data_dir, SMALL_DISK_BYTES);
+        }
         node.process.start();
         self.cluster.nodes.insert(name.to_owned(), node);
     }
@@ -149,6 +167,30 @@ impl Ring {
             .get_mut(name)
             .expect("a node of the test")
             .process
+    }
+
+    /// Takes the small disk below its reserve, and returns the file that does so.
+    pub async fn fill_disk(&mut self) -> PathBuf {
+        let name = self.small_disk.expect("a node with a small disk");
+        let pid = self.process(name).pid();
+        let dir = self.cluster.nodes[name].data_dir.display();
+        let filler = PathBuf::from(format!("/proc/{pid}/root{dir}/filler"));
+        let bytes = (SMALL_DISK_BYTES / 100 * 92).to_string();
+        let filled = Command::new("fallocate")
+            .args(["-l", &bytes])
+            .arg(&filler)
+            .status()
+            .await;
+        assert!(filled.expect("fallocate runs").success());
+        // The node measures its space every second.
+        let is_low = || {
+            self.cluster.nodes[name]
+                .process
+                .log()
+                .contains("disk space is low")
+        };
+        until_true(CHANGE_TIMEOUT, "the node to notice", is_low).await;
+        filler
     }
 
     /// Ends a node and its service.

@@ -31,20 +31,12 @@ pub async fn measure(report: &mut Report, build: &Build, mb: usize) {
     }
 }
 
-/// Gives the process a file system in memory of `mb` megabytes as its data directory.
-fn confine(process: &mut Process, dir: &std::path::Path, mb: usize) {
-    let script =
-        r#"mkdir -p "$1" && mount -t tmpfs -o "size=$2" none "$1" && shift 2 && exec "$@""#;
-    let (dir, bytes) = (dir.display().to_string(), (mb * 1_000_000).to_string());
-    let unshare = ["unshare", "--map-root-user", "--mount"];
-    process.set_wrapper(&[&unshare[..], &["sh", "-c", script, "sh", &dir, &bytes]].concat());
-}
-
 async fn run(report: &mut Report, build: &Build, mb: usize, is_random: bool) {
     let (data, disk_mb) = (Data::with_values(mb, VALUE_BYTES), MIN_DISK_MB.max(2 * mb));
     let order = if is_random { "random" } else { "sequential" };
     let name = format!("overwrite: {mb} of {disk_mb} MB, {order}");
-    let configure = |process: &mut Process, dir: &_| confine(process, dir, disk_mb);
+    let configure =
+        |process: &mut Process, dir: &_| process.set_small_disk(dir, disk_mb as u64 * 1_000_000);
     let mut rig = Rig::load_with(build, 14, 1, data, &configure).await;
     let root = format!("/proc/{}/root", rig.process(SOURCE).pid());
     let dirs = [format!("{root}{}", rig.dir(SOURCE).display()).into()];
