@@ -43,6 +43,22 @@ pub fn run(only: Option<&str>, check_only: bool) -> Result<()> {
     ensure!(!mutants.is_empty(), "no such patch in tests/mutants");
     for mutant in &mutants {
         mutant.apply(&root).arg("--check").run()?;
+        let test = &mutant.test.name;
+        let function = test.rsplit("::").next().unwrap_or(test);
+        let search = [
+            "grep",
+            "--quiet",
+            "--untracked",
+            "--word-regexp",
+            function,
+            "--",
+            "*.rs",
+        ];
+        ensure!(
+            git(&root).args(search).output()?.success,
+            "{}.patch names {test}, which does not exist",
+            mutant.name
+        );
     }
     if check_only {
         println!("{} patches apply", mutants.len());
