@@ -119,7 +119,8 @@ impl Display for Condition {
             ),
             Detail::AutoRemoveSuspended => f.write_str(
                 "automatic removal is suspended because too many members are down; check the network, \
-                 then remove each dead node with `annulus node remove RING NODE --dead`",
+                 then remove each dead node with `annulus node remove RING NODE --dead --detach`, since one \
+                 removal may wait for the next",
             ),
             Detail::AutoRemoveNoSpace { shortage } => write!(
                 f,
