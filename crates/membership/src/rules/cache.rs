@@ -69,6 +69,10 @@ pub(crate) fn barrier(
     }
     if state.rules().skips_dead_cache_members && !ring.config.exclusive {
         skip_dead_members(ring, transition, &mut barrier);
+        // Slots may be waiting for the rollback, and a failover would not wait for such a member either.
+        if transition.step == Step::FlippingBack {
+            barrier.nodes.retain(|node, _| !ring.is_down(node));
+        }
     }
     let now_ms = state.ring_time_ms;
     let warm = || {
