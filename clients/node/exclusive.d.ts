@@ -56,4 +56,10 @@ export class Exclusive<Request extends IncomingMessage = IncomingMessage> {
   setCost(request: IncomingMessage, cost: number): void;
   /** The slots that are served now, ascending; none without a lease. O(slots log slots). */
   servedSlots(): number[];
+  /**
+   * Asks the sidecar to drain this node, and resolves when the slots have moved and the ring's soak has ended. Call it
+   * on SIGTERM, and close the server afterward. Rejects if slots are left after `timeoutMs` (default 25,000), or if the
+   * sidecar cannot drain, as without `--drain-on-exit`.
+   */
+  shutdown(options?: { timeoutMs?: number }): Promise<void>;
 }

@@ -28,7 +28,8 @@ var (
 	ErrFenced = errors.New("the request may have been applied")
 )
 
-// Ownership is a slot and its fencing token. (Generation, Term), compared in that order, rises with each new owner.
+// Ownership is a slot and its fencing token. (Generation, Term), compared in that order, rises with each new owner,
+// and when the owner's process is restarted.
 type Ownership struct {
 	Slot             int
 	Generation, Term uint64
@@ -54,6 +55,7 @@ type Admission struct {
 	started      time.Time
 	cost         atomic.Uint32
 	fences       uint64
+	ticket       *ticket
 	failed, done atomic.Bool
 }
 
@@ -82,6 +84,9 @@ func (a *Admission) Done() {
 	if !a.done.Swap(true) {
 		a.service.tally.add(a)
 		a.slot.leave()
+		if a.ticket != nil {
+			a.ticket.leave()
+		}
 	}
 }
 
@@ -94,40 +99,67 @@ type Forward struct {
 }
 
 // Admit decides a request, and may hold it for up to [Options.HoldTime]. Exactly one result is not nil. The error wraps
-// [ErrUnavailable], and also the context's error if that ended the wait.
+// [ErrUnavailable], and also the context's error if that ended the wait. Held requests for a key are decided in order.
 //
 // header returns the value of one of the request's routing headers, or "". It may be nil.
 // Admit is for protocols other than HTTP and gRPC, whose middleware calls it.
 func (s *Service) Admit(ctx context.Context, key string, header func(name string) string) (*Admission, *Forward, error) {
-	var expired <-chan time.Time
-	for index := -1; ; {
-		// Loaded before the state, so that no change is missed.
-		changed := *s.changed.Load()
-		reason := "no sidecar has attached to this service"
-		if t := s.table.Load(); t != nil {
-			if index < 0 {
-				index = t.slotOf(key)
-			}
-			if admission := s.enter(t, index); admission != nil {
-				return admission, nil, nil
-			}
-			forward, wait, err := s.route(t, index, header)
-			if wait == "" {
-				return nil, forward, err
-			}
-			reason = wait
-		}
-		if expired == nil {
-			expired = time.After(s.options.HoldTime)
-		}
-		select {
-		case <-changed:
-		case <-expired:
-			return nil, nil, fmt.Errorf("%s (waited %v): %w", reason, s.options.HoldTime, ErrUnavailable)
-		case <-ctx.Done():
-			return nil, nil, fmt.Errorf("%s (%w): %w", reason, ctx.Err(), ErrUnavailable)
+	return s.admit(ctx, key, header, nil)
+}
+
+// admit calls onHold, unless it is nil, before the request begins to wait. That returns the context for the wait.
+func (s *Service) admit(ctx context.Context, key string, header func(string) string, onHold func() context.Context) (*Admission, *Forward, error) {
+	if !s.lines.has(key) {
+		if admission, forward, wait, err := s.decide(key, header); wait == "" {
+			return admission, forward, err
 		}
 	}
+	ticket := s.lines.join(key)
+	if onHold != nil {
+		ctx = onHold()
+	}
+	expired := time.After(s.options.HoldTime)
+	reason := "earlier requests for the key are held"
+	var ready <-chan struct{} = ticket.first
+	for {
+		select {
+		case <-ready:
+		case <-ctx.Done():
+		case <-expired:
+			ticket.leave()
+			return nil, nil, fmt.Errorf("%s (waited %v): %w", reason, s.options.HoldTime, ErrUnavailable)
+		}
+		if ctx.Err() != nil {
+			ticket.leave()
+			return nil, nil, fmt.Errorf("%s (%w): %w", reason, ctx.Err(), ErrUnavailable)
+		}
+		// Loaded before the state, so that no change is missed.
+		ready = *s.changed.Load()
+		admission, forward, wait, err := s.decide(key, header)
+		if wait == "" {
+			if admission != nil {
+				admission.ticket = ticket
+			}
+			ticket.pass()
+			return admission, forward, err
+		}
+		reason = wait
+		ticket.block()
+	}
+}
+
+// decide returns an admission, a destination, a reason to wait, or a refusal.
+func (s *Service) decide(key string, header func(string) string) (_ *Admission, _ *Forward, wait string, _ error) {
+	t := s.table.Load()
+	if t == nil {
+		return nil, nil, "no sidecar has attached to this service", nil
+	}
+	index := t.slotOf(key)
+	if admission := s.enter(t, index); admission != nil {
+		return admission, nil, "", nil
+	}
+	forward, wait, err := s.route(t, index, header)
+	return nil, forward, wait, err
 }
 
 func (s *Service) enter(t *table, index int) *Admission {

@@ -61,6 +61,12 @@ func (s *Service) Hooks() http.Handler {
 func (s *Service) serveHook(w http.ResponseWriter, r *http.Request) {
 	var response reply
 	var err error
+	secret := r.Header.Get(headerSecret)
+	if !s.secrets.accept(secret) {
+		http.Error(w, secretRefusal, http.StatusForbidden)
+		return
+	}
+	r = r.WithContext(context.WithValue(r.Context(), secretKey{}, secret))
 	switch name, _ := strings.CutPrefix(r.URL.Path, s.options.Prefix+"/"); name {
 	case "lease":
 		response, err = call(w, r, s.lease)
@@ -121,9 +127,10 @@ func call[T any](w http.ResponseWriter, r *http.Request, hook func(context.Conte
 }
 
 type leaseCall struct {
-	Instance string `json:"instance"`
-	AskedMs  uint64 `json:"asked_ms"`
-	LeaseMs  uint64 `json:"lease_ms"`
+	Instance string       `json:"instance"`
+	AskedMs  uint64       `json:"asked_ms"`
+	LeaseMs  uint64       `json:"lease_ms"`
+	Drain    *drainResult `json:"drain"`
 }
 
 func (s *Service) lease(_ context.Context, c *leaseCall) (reply, error) {
@@ -142,11 +149,16 @@ func (s *Service) lease(_ context.Context, c *leaseCall) (reply, error) {
 		}
 		s.wake()
 	}
+	s.silentAtMs.Store(now + sidecarSilenceMs)
+	if c.Drain != nil && c.Drain.Instance == s.instance {
+		s.drained.Store(c.Drain)
+	}
 	id := ""
 	if current := s.session.Load(); current != nil {
 		id = current.id
 	}
-	return reply{"instance": s.instance, "session": id, "now_ms": now, "load": s.takeLoad()}, nil
+	return reply{"instance": s.instance, "session": id, "now_ms": now, "load": s.takeLoad(),
+		"stopping": s.stopping.Load(), "stateless": s.options.Export == nil, "guarded": len(s.secrets) > 0}, nil
 }
 
 func (s *Service) setRoutes(_ context.Context, r *routes) (reply, error) {

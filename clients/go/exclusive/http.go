@@ -2,6 +2,7 @@ package exclusive
 
 import (
 	"bufio"
+	"context"
 	"maps"
 	"net"
 	"net/http"
@@ -41,7 +42,15 @@ func (s *Service) Handler(key KeyFunc, next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 			return
 		}
-		admission, forward, err := s.Admit(r.Context(), k, r.Header.Get)
+		admission, forward, err := s.admit(r.Context(), k, r.Header.Get, func() context.Context {
+			if r.ContentLength == 0 {
+				return r.Context()
+			}
+			ctx, broken := context.WithCancel(r.Context())
+			r = r.WithContext(r.Context())
+			r.Body = startReadAhead(r.Body, broken)
+			return ctx
+		})
 		switch {
 		case err != nil:
 			refuse(w, err)

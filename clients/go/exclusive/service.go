@@ -5,8 +5,8 @@
 // it during a handover, and forwards it when another node is the owner. Use [Service.Handler] for net/http, package
 // exclusivegrpc for gRPC, and [Service.Admit] for other protocols.
 //
-// Run one process, with one Service, per address. The hooks are plaintext and unauthenticated, so keep their path
-// out of callers' reach.
+// Run one process, with one Service, per address, and call [Service.Shutdown] on SIGTERM. If the environment has
+// ANNULUS_HOOK_SECRET, the hooks require it. Otherwise any caller can use them.
 package exclusive
 
 import (
@@ -54,6 +54,13 @@ type Service struct {
 	clock     func() time.Duration
 	transport *http.Transport
 	tally     tally
+	secrets   secrets
+	lines     lines
+
+	stopping atomic.Bool
+	drained  atomic.Pointer[drainResult]
+	// silentAtMs is when the sidecar counts as stopped, unless it calls again.
+	silentAtMs atomic.Uint64
 
 	// Requests read these without a lock.
 	leaseEndMs atomic.Uint64
@@ -88,6 +95,7 @@ func New(options Options) (*Service, error) {
 		instance:  rand.Text(),
 		clock:     func() time.Duration { return monotonic() - start },
 		transport: newTransport(),
+		secrets:   secretsFromEnvironment(),
 	}
 	s.routes.Store(&routes{})
 	changed := make(chan struct{})

@@ -192,6 +192,9 @@ func (s *Service) requestExport(ctx context.Context, address string, c exportCal
 		return nil, err
 	}
 	request.Header.Set("Content-Type", "application/json")
+	if secret, _ := ctx.Value(secretKey{}).(string); secret != "" {
+		request.Header.Set(headerSecret, secret)
+	}
 	response, err := s.transport.RoundTrip(request)
 	if err != nil {
 		return nil, err

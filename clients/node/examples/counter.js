@@ -1,5 +1,7 @@
 // Counters that lose no increment when nodes join or drain. Usage: node counter.js PORT
-// With the header X-Key, POST / increments a counter and GET / reads it. X-Sleep-Ms delays the handler.
+// With the header X-Key, POST / increments a counter and GET / reads it. X-Sleep-Ms delays the handler,
+// and X-Stream-Ms the body of its response.
+// It listens on COUNTER_HOST, by default 127.0.0.1, and hands its slots over on SIGTERM.
 
 import { createServer } from 'node:http';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -45,7 +47,22 @@ const handler = exclusive.wrap(async (request, response) => {
   const counts = slots.get(slot) ?? new Map();
   if (request.method === 'POST') slots.set(slot, counts.set(key, (counts.get(key) ?? 0) + 1));
   response.setHeader('Content-Type', 'application/json');
-  response.end(JSON.stringify({ count: counts.get(key) ?? 0, port, generation: `${generation}`, term: `${term}` }));
+  const count = counts.get(key) ?? 0;
+  const streamMs = Number(request.headers['x-stream-ms']);
+  if (streamMs > 0) {
+    response.flushHeaders();
+    await sleep(Math.min(streamMs, MAX_SLEEP_MS));
+  }
+  response.end(JSON.stringify({ count, port, generation: `${generation}`, term: `${term}` }));
 });
 
-createServer(handler).listen(port, '127.0.0.1');
+const server = createServer(handler).listen(port, process.env.COUNTER_HOST ?? '127.0.0.1');
+for (const signal of ['SIGTERM', 'SIGINT']) {
+  process.once(signal, async () => {
+    await exclusive.shutdown().catch((error) => {
+      console.error(error.message);
+      process.exitCode = 1;
+    });
+    server.close();
+  });
+}

@@ -66,18 +66,20 @@ function endOf(response, closed) {
 }
 
 /**
- * Checks `mayRespond` before the first byte is sent. If it fails, sends 502 and discards the handler's output.
+ * Checks `mayRespond` before each write. If it fails, sends 502 or cuts the response short, and discards the handler's output.
  * `writeHead` sends nothing, so a check there would be too early.
  *
  * @param {ServerResponse} response @param {() => boolean} mayRespond
  */
 function guard(response, mayRespond) {
   const { writeHead, end } = response;
-  /** @type {boolean | undefined} */
-  let passed;
+  let started = false;
+  let failed = false;
 
   const fail = () => {
-    if (!response.headersSent) {
+    if (started) {
+      response.req.socket.destroy();
+    } else if (!response.headersSent) {
       for (const name of response.getHeaderNames()) response.removeHeader(name);
       Reflect.apply(writeHead, response, [502, 'Bad Gateway', HEADERS]);
       Reflect.apply(end, response, [REASON]);
@@ -94,11 +96,14 @@ function guard(response, mayRespond) {
     const original = response[name];
     /** @type {(...args: unknown[]) => any} */
     const guarded = (...args) => {
-      if (passed === undefined) {
-        passed = mayRespond();
-        if (!passed) fail();
+      if (!failed && !response.writableEnded && !mayRespond()) {
+        failed = true;
+        fail();
       }
-      if (passed) return Reflect.apply(original, response, args);
+      if (!failed) {
+        started = true;
+        return Reflect.apply(original, response, args);
+      }
       const callback = args.at(-1);
       if (typeof callback === 'function') process.nextTick(callback);
       return name === 'end' ? response : true;

@@ -7,6 +7,7 @@ import { Deadline } from '../deadline.js';
 import { toBytes } from '../keys.js';
 import * as parse from './body.js';
 import { HookError, messageOf, reply } from './http.js';
+import { SECRET_HEADER, Secrets } from './secret.js';
 import { isNewer } from './state.js';
 import { digestOf, fetchSlots, writeFrame } from './transfer.js';
 
@@ -31,6 +32,8 @@ export class Hooks {
   #options;
   #agent;
   #instance = randomUUID();
+  #secrets = new Secrets();
+  #isStateless;
   #attaches = 0;
   #session = { id: '', ended: new AbortController() };
   /** The end of the queue of changes to slots. @type {Promise<unknown>} */
@@ -39,9 +42,9 @@ export class Hooks {
   /** @type {Map<string, (body: Body, response: ServerResponse) => object | void | Promise<object | void>>} */
   #byName = new Map(Object.entries({
     attach: (/** @type {Body} */ body) => this.#attach(body),
-    prepare: (/** @type {Body} */ body) => this.#copy(this.#call(body), null),
+    prepare: (/** @type {Body} */ body, /** @type {ServerResponse} */ { req }) => this.#copy(this.#call(body), null, req),
     release: (/** @type {Body} */ body) => this.#release(this.#call(body)),
-    catch_up: (/** @type {Body} */ body) => this.#copy(this.#call(body), parse.cursorOf(body)),
+    catch_up: (/** @type {Body} */ body, /** @type {ServerResponse} */ { req }) => this.#copy(this.#call(body), parse.cursorOf(body), req),
     gained: (/** @type {Body} */ body) => this.#gained(this.#call(body)),
     lost: (/** @type {Body} */ body) => this.#lost(this.#call(body)),
     lease: (/** @type {Body} */ body) => this.#lease(body),
@@ -49,8 +52,9 @@ export class Hooks {
     export: (/** @type {Body} */ body, /** @type {ServerResponse} */ response) => this.#export(body, response),
   }));
 
-  /** @param {State} state @param {Required<ExclusiveOptions>} options @param {Agent} agent */
-  constructor(state, options, agent) {
+  /** @param {State} state @param {Required<ExclusiveOptions>} options @param {Agent} agent @param {boolean} isStateless */
+  constructor(state, options, agent, isStateless) {
+    this.#isStateless = isStateless;
     this.#state = state;
     this.#options = options;
     this.#agent = agent;
@@ -58,6 +62,9 @@ export class Hooks {
 
   /** @param {string} name @param {IncomingMessage} request @param {ServerResponse} response */
   async serve(name, request, response) {
+    if (!this.#secrets.accept(`${request.headers[SECRET_HEADER] ?? ''}`)) {
+      return reply(response, 403, 'the hook secret is missing or wrong; give the sidecars and the services the same ANNULUS_HOOK_SECRET');
+    }
     const hook = this.#byName.get(name);
     if (!hook) return reply(response, 404, `no hook is called ${name}`);
     if (request.method !== 'POST') return reply(response.setHeader('Allow', 'POST'), 405, 'hooks take POST');
@@ -78,7 +85,17 @@ export class Hooks {
       lease.extend(parse.leaseEndOf(body, lease.nowMs()));
       this.#state.notify();
     }
-    return { instance: this.#instance, session: this.#session.id, now_ms: Math.floor(lease.nowMs()), load: tally.take() };
+    this.#state.lastLeaseCallMs = performance.now();
+    if (body.drain?.instance === this.#instance) this.#state.drainError = `${body.drain.error ?? ''}`;
+    return {
+      instance: this.#instance,
+      session: this.#session.id,
+      now_ms: Math.floor(lease.nowMs()),
+      load: tally.take(),
+      stopping: this.#state.stopping,
+      stateless: this.#isStateless,
+      guarded: this.#secrets.areRequired,
+    };
   }
 
   /** @param {Body} body */
@@ -159,12 +176,15 @@ export class Hooks {
     }
   }
 
-  /** `prepare` and `catch_up`. @param {Call} call @param {string | null} cursor */
-  async #copy({ body, identity, slots, session }, cursor) {
+  /** `prepare` and `catch_up`. @param {Call} call @param {string | null} cursor @param {IncomingMessage} request */
+  async #copy({ body, identity, slots, session }, cursor, request) {
     const { origins } = this.#state;
     const source = parse.address(body.source?.service, 'source.service');
     for (const slot of slots) this.#needUnserved(slot);
-    const options = { path: `${this.#options.prefix}export`, agent: this.#agent, signal: session };
+    // Only the hook's own secret is passed on, so a caller cannot make this service send one that the caller lacks.
+    const secret = request.headers[SECRET_HEADER];
+    const headers = { 'Content-Type': 'application/json', ...(secret && { [SECRET_HEADER]: secret }) };
+    const options = { path: `${this.#options.prefix}export`, agent: this.#agent, signal: session, headers };
     for (let first = 0; first < slots.length; first += parse.MAX_EXPORT_SLOTS) {
       const batch = slots.slice(first, first + parse.MAX_EXPORT_SLOTS);
       const digests = batch.map((slot) => origins.get(slot)?.digest ?? null);

@@ -27,6 +27,10 @@ export function isNewer(version, other) {
 export class State {
   lease = new Lease();
   tally = new Tally();
+  stopping = false;
+  /** The sidecar's answer to `stopping`: why it cannot drain, or '' once it has. @type {string | null} */
+  drainError = null;
+  lastLeaseCallMs = -Infinity;
   /** @type {Routes} */
   routes = { generation: 0n, epoch: 0n, owners: [], nodes: [] };
   /** @type {Map<number, Ownership>} */
@@ -54,6 +58,13 @@ export class State {
 
   servedSlots() {
     return this.lease.valid ? [...this.served.keys()].sort((a, b) => a - b) : [];
+  }
+
+  /** Counts the slots that are served or routed here. A released slot is routed here until it has switched. */
+  slotsLeft() {
+    const { owners, nodes } = this.routes;
+    const routed = [...owners.keys()].filter((slot) => nodes[owners[slot]]?.node === this.identity?.node);
+    return new Set([...routed, ...this.served.keys()]).size;
   }
 
   /** The slot's owner by the routes, unless that is this node. @param {number} slot */

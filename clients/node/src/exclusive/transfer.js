@@ -41,8 +41,7 @@ export async function writeFrame(response, bytes, knownDigest) {
  * @returns {AsyncGenerator<[number, Buffer | null]>}
  */
 export async function* fetchSlots(service, options, body) {
-  const headers = { 'Content-Type': 'application/json' };
-  const outgoing = send({ ...addressOf(service), ...options, method: 'POST', headers });
+  const outgoing = send({ ...addressOf(service), ...options, method: 'POST' });
   try {
     /** @type {IncomingMessage} */
     const incoming = await new Promise((resolve, reject) => {

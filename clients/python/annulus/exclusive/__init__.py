@@ -4,7 +4,14 @@ It serves the sidecar's hooks, runs a request only while this process owns the k
 slot, holds it during a handover, and otherwise forwards it to the owner.
 """
 
-from .middleware import ExclusiveMiddleware, Slots, ownership, set_cost
+from .middleware import ExclusiveMiddleware, ShutdownError, Slots, ownership, set_cost
 from .state import Ownership
 
-__all__ = ["ExclusiveMiddleware", "Ownership", "Slots", "ownership", "set_cost"]
+__all__ = [
+    "ExclusiveMiddleware",
+    "Ownership",
+    "ShutdownError",
+    "Slots",
+    "ownership",
+    "set_cost",
+]

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import time
 
-from . import asgi, transfer
+from . import asgi, secret, transfer
 from .connections import Pool
 from .messages import (
     Fields,
@@ -37,6 +38,7 @@ async def serve(
 ) -> None:
     name = asgi.local_path(scope)[len(prefix) + 1 :]
     try:
+        sent = secret.check(scope, state.secrets)
         if name not in _NAMES:
             raise HookError(404, f"unknown hook {name!r:.60}")
         if scope["method"] != "POST":
@@ -54,7 +56,9 @@ async def serve(
         elif name == "attach":
             result = await _attach(state, body)
         else:
-            result = await _on_slots(state, pool, prefix, name, body)
+            result = await _on_slots(
+                state, pool, transfer.Hooks(prefix, sent), name, body
+            )
     except HookError as error:
         reason = str(error).encode(errors="replace")[:MAX_REASON]
         await asgi.respond(send, error.status, reason.decode(errors="ignore"))
@@ -81,7 +85,14 @@ def _lease(state: State, body: Fields) -> dict[str, object]:
         # This instance cannot have asked at a time that is still to come.
         asked = integer("asked_ms", body.raw.get("asked_ms"), now + 1)
         state.extend_lease(asked + body.get("lease_ms", integer))
+    state.last_lease_call = time.monotonic()
+    drain = body.raw.get("drain")
+    if isinstance(drain, dict) and drain.get("instance") == state.instance:
+        state.drain_error = str(drain.get("error") or "")
     return {
+        "stopping": state.stopping,
+        "stateless": state.stateless,
+        "guarded": bool(state.secrets),
         "instance": state.instance,
         "session": state.session,
         "now_ms": now,
@@ -97,7 +108,7 @@ async def _attach(state: State, body: Fields) -> dict[str, object]:
 
 
 async def _on_slots(
-    state: State, pool: Pool, prefix: str, name: str, body: Fields
+    state: State, pool: Pool, hooks: transfer.Hooks, name: str, body: Fields
 ) -> dict[str, object]:
     session = body.get("session", text)
     slot_bits = state.check_session(session).slot_bits
@@ -116,5 +127,5 @@ async def _on_slots(
     else:
         source = body.get("source", Node.parse)
         cursor = body.get("cursor", optional_text) if name == "catch_up" else None
-        await transfer.copy_slots(state, pool, prefix, session, source, slots, cursor)
+        await transfer.copy_slots(state, pool, hooks, session, source, slots, cursor)
     return {}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
 import os
 import time
@@ -12,9 +14,15 @@ from . import asgi, hooks
 from .asgi import App, Message, Receive, Scope, Send
 from .connections import Pool
 from .forward import forward
+from .hold import ReadAhead, Ticket
+from .messages import Node
 from .state import Admission, Callbacks, Ownership, State, log
 from .tally import MAX_COST
 from .tasks import to_completion
+
+# A sidecar that has not called for this many seconds has stopped.
+_SIDECAR_SILENCE = 2.0
+_SHUTDOWN_POLL = 0.05
 
 _admission: ContextVar[Admission] = ContextVar("annulus.exclusive.admission")
 
@@ -46,6 +54,10 @@ def set_cost(cost: int) -> None:
         raise ValueError(f"cost must be from 0 to {MAX_COST}, found {cost}")
     if admission := _admission.get(None):
         admission.cost = cost
+
+
+class ShutdownError(RuntimeError):
+    """The process still has slots, and stopping it loses their state."""
 
 
 class Slots:
@@ -89,6 +101,31 @@ class Slots:
         state = self._state
         served = state.served.copy()
         return served if state.pid == os.getpid() and state.leased() else {}
+
+    async def shutdown(self, timeout: float = 25.0) -> None:
+        """Asks the sidecar to drain this node, and waits for that and the ring's soak.
+
+        Await it on SIGTERM, on the server's event loop, while the server still accepts
+        connections. A lifespan handler runs too late for that. Raises ``ShutdownError``
+        if slots are left after ``timeout`` seconds, or if the sidecar cannot drain.
+        """
+        if not timeout >= 0:
+            raise ValueError(f"timeout must be 0 or more seconds, found {timeout!r}")
+        state, _ = self._in_this_process()
+        state.stopping = True
+        deadline = time.monotonic() + timeout
+        while state.drain_error != "":
+            now = time.monotonic()
+            is_over = state.drain_error is not None or now >= deadline
+            if is_over or now - state.last_lease_call >= _SIDECAR_SILENCE:
+                if not (left := state.slots_left()):
+                    return
+                if is_over:
+                    reason = state.drain_error or f"{timeout:g} s have passed"
+                    raise ShutdownError(
+                        f"{left} slot(s) were not handed over: {reason}"
+                    )
+            await asyncio.sleep(_SHUTDOWN_POLL)
 
     def _in_this_process(self) -> tuple[State, Pool]:
         # A forked child is a new instance, without the parent's lease or connections.
@@ -156,29 +193,62 @@ class ExclusiveMiddleware:
         self, key: bytes, scope: Scope, receive: Receive, send: Send
     ) -> None:
         state, pool = self.slots._in_this_process()
-        deadline = time.monotonic() + self._hold
-        while True:
-            if state.identity is None:
-                reason = "no sidecar has attached to this service"
-            elif admission := state.admit(slot := state.identity.slot(key)):
-                await _Handler(state, admission, receive, send).run(self.app, scope)
-                return
-            elif slot in state.served and state.leased():
-                reason = f"slot {slot} is being exported"
-            elif _sender_version(scope) > state.routes.version:
-                reason = "the request's epoch is newer than this node's routes"
-            elif owner := state.other_owner(slot):
-                await forward(pool, owner, state.routes, scope, receive, send)
-                return
-            elif state.leased():
-                reason = f"slot {slot} is being handed over, or has no owner yet"
+        outcome = None if key in state.lines else _decide(state, key, scope)
+        with contextlib.ExitStack() as cleanup:
+            if outcome is None or isinstance(outcome, str):
+                ticket, body = Ticket(state.lines, key), ReadAhead(receive)
+                cleanup.callback(ticket.leave)
+                cleanup.callback(body.close)
+                receive = body.receive
+                outcome = await self._wait(state, key, scope, ticket, body.left)
+            if isinstance(outcome, Admission):
+                await _Handler(state, outcome, receive, send).run(self.app, scope)
+            elif isinstance(outcome, Node):
+                await forward(pool, outcome, state.routes, scope, receive, send)
             else:
-                reason = "this node's lease has expired"
+                await asgi.refuse(send, outcome)
+
+    async def _wait(
+        self,
+        state: State,
+        key: bytes,
+        scope: Scope,
+        ticket: Ticket,
+        left: asyncio.Future[None],
+    ) -> Admission | Node | str:
+        """Holds a request. A string is the reason to refuse it."""
+        deadline = time.monotonic() + self._hold
+        reason = "earlier requests for the key are held"
+        while not left.done():
+            if ticket.first.done():
+                outcome = _decide(state, key, scope)
+                if not isinstance(outcome, str):
+                    ticket.begin()
+                    return outcome
+                reason, ticket.line.blocked = outcome, True
             remaining = deadline - time.monotonic()
             if remaining <= 0:
-                await asgi.refuse(send, f"{reason} (waited {self._hold:g} s)")
-                return
-            await state.changed(remaining)
+                return f"{reason} (waited {self._hold:g} s)"
+            turn = [] if ticket.first.done() else [ticket.first]
+            await state.changed(remaining, left, *turn)
+        return "the caller has left"
+
+
+def _decide(state: State, key: bytes, scope: Scope) -> Admission | Node | str:
+    """Admits a request, names its owner, or says why it must wait."""
+    if state.identity is None:
+        return "no sidecar has attached to this service"
+    if admission := state.admit(slot := state.identity.slot(key)):
+        return admission
+    if slot in state.served and state.leased():
+        return f"slot {slot} is being exported"
+    if _sender_version(scope) > state.routes.version:
+        return "the request's epoch is newer than this node's routes"
+    if owner := state.other_owner(slot):
+        return owner
+    if state.leased():
+        return f"slot {slot} is being handed over, or has no owner yet"
+    return "this node's lease has expired"
 
 
 def _sender_version(scope: Scope) -> tuple[int, int]:
@@ -187,7 +257,7 @@ def _sender_version(scope: Scope) -> tuple[int, int]:
 
 
 class _Handler:
-    """Runs an admitted request, and checks ownership again before the response."""
+    """Runs an admitted request, and checks ownership again before each write."""
 
     def __init__(
         self, state: State, admission: Admission, receive: Receive, send: Send
@@ -199,12 +269,21 @@ class _Handler:
         # The application sees a client that has gone, and its response is discarded.
         self._disconnected = False
         self._interrupted = False
+        self._started = False
+        self._cut_short = False
 
     async def run(self, app: App, scope: Scope) -> None:
         try:
             await to_completion(self._run(app, scope))
         finally:
             self._disconnected = True
+        if self._cut_short:
+            # The server then closes the connection, so the client sees the truncation.
+            raise ConnectionAbortedError(self._lost())
+
+    def _lost(self) -> str:
+        slot = self._admission.ownership.slot
+        return f"ownership of slot {slot} ended while the request was running"
 
     async def _run(self, app: App, scope: Scope) -> None:
         _admission.set(self._admission)
@@ -224,16 +303,14 @@ class _Handler:
         return await self._server_receive()
 
     async def _send(self, message: Message) -> None:
-        if self._disconnected:
-            if message.get("more_body"):
-                self._interrupted = True
-                raise ConnectionAbortedError("the response was discarded")
-        elif message["type"] == "http.response.start" and (
-            self._admission.revoked or not self._state.leased()
-        ):
-            self._disconnected = True
-            slot = self._admission.ownership.slot
-            reason = f"ownership of slot {slot} ended while the request was running"
-            await asgi.respond(self._server_send, 502, reason)
-        else:
-            await self._server_send(message)
+        if not self._disconnected:
+            if not self._admission.revoked and self._state.leased():
+                self._started = True
+                await self._server_send(message)
+                return
+            self._disconnected, self._cut_short = True, self._started
+            if not self._started:
+                await asgi.respond(self._server_send, 502, self._lost())
+        if message.get("more_body"):
+            self._interrupted = True
+            raise ConnectionAbortedError("the response was discarded")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import secrets
 import sys
@@ -15,6 +16,8 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field
 
+from . import secret
+from .hold import Line
 from .messages import HookError, Identity, Node, Routes
 from .tally import Tally
 from .tasks import invoke, is_async, to_completion
@@ -73,6 +76,13 @@ class State:
         # Of the last import, for slots that were not served or deleted since.
         self.digests: dict[int, str] = {}
         self.tally = Tally()
+        self.lines: dict[bytes, Line] = {}
+        self.secrets = secret.required()
+        self.stateless = callbacks.export is None
+        self.stopping = False
+        # The sidecar's answer to `stopping`: why it cannot drain, or "" once it has.
+        self.drain_error: str | None = None
+        self.last_lease_call = -math.inf
         self._callbacks = callbacks
         self._sessions = 0
         self._lease_end_ms = 0
@@ -86,12 +96,16 @@ class State:
         self._paused: set[int] = set()
         self._waiters: set[asyncio.Future[None]] = set()
 
-    async def changed(self, timeout: float | None = None) -> None:
-        """Returns when the state may have changed, or after ``timeout`` seconds."""
+    async def changed(
+        self, timeout: float | None = None, *others: asyncio.Future[None]
+    ) -> None:
+        """Returns when the state may have changed, or at the timeout or ``others``."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.add(waiter)
         try:
-            await asyncio.wait([waiter], timeout=timeout)
+            await asyncio.wait(
+                [waiter, *others], timeout=timeout, return_when=asyncio.FIRST_COMPLETED
+            )
         finally:
             self._waiters.discard(waiter)
 
@@ -149,6 +163,12 @@ class State:
         if identity is None or len(owners) != 1 << identity.slot_bits:
             return None
         return None if owners[slot].name == identity.node else owners[slot]
+
+    def slots_left(self) -> int:
+        """Counts the slots that are served or routed here, as a released one is."""
+        node = self.identity and self.identity.node
+        owners = enumerate(self.routes.owners)
+        return len({slot for slot, it in owners if it.name == node}.union(self.served))
 
     # Hooks
 

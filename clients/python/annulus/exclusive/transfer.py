@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+from typing import NamedTuple
 from urllib.parse import quote
 
 import h11
 
-from . import asgi
+from . import asgi, secret
 from .connections import TRANSPORT_ERRORS, Connection, Pool
 from .messages import Fields, HookError, Node, optional_text, text
 from .state import State
@@ -18,6 +19,13 @@ SLOTS_PER_CALL = 64
 UNCHANGED = b"\xff\xff\xff\xff"
 CHUNK_SIZE = 256 * 1024
 READ_TIMEOUT = 60.0
+
+
+class Hooks(NamedTuple):
+    """How to call another service's hooks."""
+
+    prefix: str
+    secret: bytes
 
 
 class ExportAborted(Exception):
@@ -81,7 +89,7 @@ async def serve_export(state: State, body: Fields, send: asgi.Send) -> None:
 async def copy_slots(
     state: State,
     pool: Pool,
-    prefix: str,
+    hooks: Hooks,
     session: str,
     source: Node,
     slots: list[int],
@@ -97,7 +105,7 @@ async def copy_slots(
         try:
             connection = await pool.acquire(source.service)
             try:
-                await asyncio.wait_for(_request(connection, prefix, call), READ_TIMEOUT)
+                await asyncio.wait_for(_request(connection, hooks, call), READ_TIMEOUT)
                 await _import(state, session, connection, dict(zip(batch, digests)))
             finally:
                 pool.release(connection)
@@ -107,15 +115,18 @@ async def copy_slots(
     state.check_session(session)
 
 
-async def _request(connection: Connection, prefix: str, call: object) -> None:
+async def _request(connection: Connection, hooks: Hooks, call: object) -> None:
     body = json.dumps(call).encode()
     headers = [
-        ("host", connection.address),
-        ("content-type", "application/json"),
-        ("content-length", str(len(body))),
+        (b"host", connection.address.encode()),
+        (b"content-type", b"application/json"),
+        (b"content-length", b"%d" % len(body)),
     ]
+    if hooks.secret:
+        headers.append((secret.HEADER, hooks.secret))
+    target = quote(hooks.prefix) + "/export"
     await connection.send(
-        h11.Request(method="POST", target=quote(prefix) + "/export", headers=headers),
+        h11.Request(method="POST", target=target, headers=headers),
         h11.Data(data=body),
         h11.EndOfMessage(),
     )

@@ -1,0 +1,67 @@
+package exclusive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+)
+
+const (
+	// DefaultShutdownTime limits a [Service.Shutdown] whose context has no deadline. It fits a grace period of 30 s.
+	DefaultShutdownTime = 25 * time.Second
+	// A sidecar that has not called for this long has stopped.
+	sidecarSilenceMs = 2000
+	shutdownPoll     = 50 * time.Millisecond
+)
+
+// drainResult is the sidecar's answer to a service that is stopping.
+type drainResult struct {
+	Instance string `json:"instance"`
+	Error    string `json:"error"`
+}
+
+// Shutdown asks the sidecar to drain this node. It returns when the slots have moved and the ring's soak has ended,
+// or when ctx does. Call it on SIGTERM, keep serving until it returns, and then stop the server.
+//
+// It fails if this node still has slots then, or if the sidecar cannot drain, as without --drain-on-exit.
+func (s *Service) Shutdown(ctx context.Context) error {
+	if _, ok := ctx.Deadline(); !ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, DefaultShutdownTime)
+		defer cancel()
+	}
+	s.stopping.Store(true)
+	for {
+		left, result := s.slotsLeft(), s.drained.Load()
+		silent := s.nowMs() >= s.silentAtMs.Load()
+		switch {
+		case left == 0 && (result != nil || silent || ctx.Err() != nil), result != nil && result.Error == "":
+			return nil
+		case result != nil:
+			return errors.New("exclusive: the sidecar did not drain this node: " + result.Error)
+		case ctx.Err() != nil:
+			return fmt.Errorf("exclusive: %d slot(s) were not handed over: %w", left, ctx.Err())
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(shutdownPoll):
+		}
+	}
+}
+
+// slotsLeft counts the slots that are served or routed here. A released slot is routed here until it has switched.
+func (s *Service) slotsLeft() (count int) {
+	t, r := s.table.Load(), s.routes.Load()
+	if t == nil {
+		return 0
+	}
+	for i := range t.slots {
+		t.slots[i].locked(func() {
+			if t.slots[i].served || i < len(r.Owners) && r.Nodes[r.Owners[i]].Node == t.Node {
+				count++
+			}
+		})
+	}
+	return count
+}
