@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use annulus_proto::v1::MoveReport;
+use annulus_proto::v1::{MoveReport, ServiceReport};
 use tokio::sync::watch;
 
 pub use crate::context::assignment::{Assignment, Move, Role};
@@ -70,6 +70,22 @@ impl Exclusive {
                 ..MoveReport::default()
             };
             progress.moves.insert(batch.id, report);
+        });
+    }
+
+    /// Tells the leader about the service. `restarted_as` names, in at most 64 bytes, a process that replaces the
+    /// last one that served. The leader then starts new terms, which [`Assignment::has_terms_for`] shows, and
+    /// records a loss unless the service `is_stateless`.
+    pub fn report_service(
+        &self,
+        restarted_as: Option<&str>,
+        is_stateless: bool,
+        has_open_hooks: bool,
+    ) {
+        self.0.board.service(ServiceReport {
+            restarted_as: restarted_as.map(str::to_owned),
+            stateless: is_stateless,
+            open_hooks: has_open_hooks,
         });
     }
 

@@ -612,6 +612,18 @@ impl AdminClient {
         self.mutate(request, wire::discard_retained).await
     }
 
+    /// Sets whether a node's own certificate may join and drain that node.
+    ///
+    /// # Errors
+    /// As [`Self::create_ring`].
+    pub async fn set_self_service(
+        &self,
+        mut request: v1::SetSelfServiceRequest,
+    ) -> Result<v1::MutationResponse, AdminError> {
+        self.ensure_request_id(&mut request.request_id);
+        self.mutate(request, wire::set_self_service).await
+    }
+
     /// Enables or disables the automatic removal of members that stay down.
     ///
     /// # Errors
@@ -715,6 +727,7 @@ mod wire {
         hold_ring: BrakeRequest -> MutationResponse,
         discard_retained: DiscardRetainedRequest -> MutationResponse,
         set_liveness: SetLivenessRequest -> MutationResponse,
+        set_self_service: SetSelfServiceRequest -> MutationResponse,
         set_auto_remove: AutoRemoveRequest -> MutationResponse,
         set_balance: SetBalanceRequest -> MutationResponse,
         get_balance: GetBalanceRequest -> BalanceStatus,

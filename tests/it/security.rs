@@ -10,6 +10,7 @@ mod matrix;
 mod migration;
 mod revocation;
 mod rpcs;
+mod self_service;
 pub mod traffic;
 mod wire;
 

@@ -16,9 +16,30 @@ pub struct Assignment {
     pub reassigned: Arc<BTreeMap<Slot, Epoch>>,
     /// This node's part in running batches, oldest first.
     pub moves: Vec<Move>,
+    pub(crate) renewed: Renewed,
+}
+
+/// For which process of the service the view's terms were begun.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Renewed {
+    Unknown,
+    /// The cluster's feature level renews no terms.
+    Never,
+    For(String),
 }
 
 impl Assignment {
+    /// Whether the process that [`Exclusive::report_service`](crate::exclusive::Exclusive::report_service) named
+    /// need not wait for new terms any longer.
+    #[must_use]
+    pub fn has_terms_for(&self, instance: &str) -> bool {
+        match &self.renewed {
+            Renewed::Unknown => false,
+            Renewed::Never => true,
+            Renewed::For(known) => known == instance,
+        }
+    }
+
     /// Whether the service may serve the slot: this node owns it, and has not sealed it for a batch.
     #[must_use]
     pub fn may_serve(&self, slot: Slot) -> bool {

@@ -8,7 +8,7 @@ use std::{
     sync::Mutex,
 };
 
-use annulus_proto::v1::{MoveReport, RepartitionProgress};
+use annulus_proto::v1::{MoveReport, RepartitionProgress, ServiceReport};
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 use tokio::sync::Notify;
 
@@ -86,6 +86,7 @@ pub(crate) struct Summary {
     pub unreached: Vec<Unreached>,
     pub hits: Option<(SessionId, u16)>,
     pub repartition: Option<RepartitionProgress>,
+    pub service: Option<ServiceReport>,
 }
 
 #[derive(Debug, Default)]
@@ -281,6 +282,10 @@ impl Board {
     /// Records how many slots are assigned to this node but have no local replica.
     pub(crate) fn unheld(&self, ranges: u32) {
         self.set(ranges, |summary| &mut summary.unheld);
+    }
+
+    pub(crate) fn service(&self, report: ServiceReport) {
+        self.set(Some(report), |summary| &mut summary.service);
     }
 
     /// Records how many of this node's replicas lag behind their owners.

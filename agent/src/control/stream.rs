@@ -719,6 +719,7 @@ impl ControlStream {
             .filter(|slot| !view.owns(**slot));
         progress.summary.behind += u32::try_from(accepted.count()).unwrap_or(0);
         let report = v1::Report {
+            service: progress.summary.service.take(),
             stopping_ms: restart.away_ms,
             catching_up: restart.catching_up,
             untrusted_slots: untrusted.iter().map(|slot| slot.0).collect(),

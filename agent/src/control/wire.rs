@@ -340,6 +340,7 @@ impl TryFrom<v1::Directive> for Directive {
             permits,
             paused: message.paused,
             restart: message.restart,
+            service_instance: message.service_instance,
             dead: (message.dead.into_iter())
                 .filter_map(|handle| u16::try_from(handle).ok().map(Handle))
                 .collect(),

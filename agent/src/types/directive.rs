@@ -49,6 +49,8 @@ pub(crate) struct Directive {
     pub restart: Option<v1::RestartStatus>,
     /// The members that an operator has declared dead.
     pub dead: BTreeSet<Handle>,
+    /// The process of the service for which this node's terms were renewed; `None` if the ring renews none.
+    pub service_instance: Option<String>,
 }
 
 impl Directive {

@@ -28,7 +28,7 @@ use super::{
         projection::Projection,
         submit::{Submitted, keep_running, submit, wait_for_all},
     },
-    ring::create::{bootstrap_request, exclusive_unsupported},
+    ring::create::{bootstrap_request, exclusive_unsupported, once_initialized},
 };
 use crate::{
     exit::{Failure, Result},
@@ -106,7 +106,7 @@ async fn reconcile(
     file: &RingFile,
 ) -> Result<Report> {
     let name = &file.ring;
-    let cluster = admin.cluster_status(Read::Linearizable).await?;
+    let cluster = once_initialized(|| admin.cluster_status(Read::Linearizable)).await?;
     check_cluster(file, &hex::encode(&cluster.cluster_id))?;
     let check = |difference: &Difference| {
         check_level(difference, cluster.feature_level)?;

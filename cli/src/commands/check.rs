@@ -8,6 +8,7 @@ mod quorum;
 mod reachability;
 mod replication;
 mod report;
+mod services;
 mod stopped_node;
 mod versions;
 mod watchers;

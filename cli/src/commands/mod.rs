@@ -138,7 +138,7 @@ pub enum Command {
     /// Run an agent that adds a Redis server to a cache ring
     #[command(subcommand)]
     Redis(redis::RedisCommand),
-    /// Run a sidecar that adds any service to a cache ring
+    /// Run a sidecar that adds any service to a cache or exclusive ring
     #[command(
         after_help = "Example:\n  annulus agent --ring sessions --node n1 --zone z1 --service 127.0.0.1:9001"
     )]

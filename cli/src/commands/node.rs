@@ -381,6 +381,7 @@ async fn drain(global: &Global, admin: &AdminClient, args: DrainArgs) -> Result 
         ring: args.ring.to_string(),
         node: args.node.to_string(),
         steps: args.steps,
+        on_exit: false,
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.drain_node(request).await?;

@@ -176,6 +176,10 @@ pub enum RingCommand {
     /// A removal that needs an operator's confirmation is never automatic. On an exclusive ring, the
     /// node's slots restart empty on other nodes once the safety window has run out.
     AutoRemove(settings::AutoRemoveArgs),
+    /// Let each node's own certificate join and drain that node
+    ///
+    /// --join and --drain-on-exit then need no operator certificate. Nodes can also read the ring's status.
+    SelfService(settings::SelfServiceArgs),
     /// Compare the servers' layout with the nodes' after a restore, and adopt the newest
     #[command(after_help = "Example:\n  annulus ring recover users --adopt")]
     Recover(recover::RecoverArgs),
@@ -236,6 +240,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             housekeeping::discard_retained(global, &admin, ring, node).await
         }
         RingCommand::AutoRemove(args) => settings::auto_remove(global, &admin, args).await,
+        RingCommand::SelfService(args) => settings::self_service(global, &admin, args).await,
         RingCommand::Liveness(args) => settings::set_liveness(global, &admin, args).await,
         RingCommand::Epochs { ring, local } => snapshots::epochs(global, &admin, ring, local).await,
     }

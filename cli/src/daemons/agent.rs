@@ -5,18 +5,19 @@ mod membership;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use annulus_ring::Endpoint;
-use annulus_sidecar::{AgentConfig, Check, Remote, Sidecar};
+use annulus_sidecar::{AgentConfig, Check, Remote, RemoteError, Sidecar, StopRequests};
 use clap::Args;
 use serde::{Deserialize, Deserializer};
 use tokio::net::TcpListener;
 
-use self::membership::{Membership, MembershipArgs};
+use self::membership::{Identity, Membership, MembershipArgs};
 use super::{
     advertise, cannot_start,
     closing::Closing,
     config::{self, required},
     flags::{Daemon, DaemonArgs, Node, NodeArgs},
-    keys,
+    join::Joiner,
+    keys, rejoin,
 };
 use crate::{
     exit::{Failure, Result},
@@ -33,8 +34,8 @@ use crate::{
     mut_arg("listen", |arg| arg.help("Address to listen on for other agents [default: a free port on the service's host]")),
     mut_arg("advertise", |arg| arg.help("Address that other agents connect to [default: the listen address]")),
     mut_arg("data_dir", |arg| arg.help("Directory for the node's identity [default: annulus-agent/RING/NODE]")),
-    mut_arg("join", |arg| arg.help("Join the ring once the service is healthy, unless the node is already a member")),
-    mut_arg("operator_cert", |arg| arg.help("Operator certificate for --join and --drain-on-exit under TLS (PEM)"))
+    mut_arg("join", |arg| arg.help("Join the ring once the service is healthy, and again after an automatic removal or an exit drain")),
+    mut_arg("operator_cert", |arg| arg.help("Operator certificate for --join and --drain-on-exit under TLS, unless the ring allows self-service (PEM)"))
 )]
 pub struct AgentArgs {
     #[command(flatten)]
@@ -131,7 +132,10 @@ impl Settings {
         }
         remote
             .with_hooks(base, self.hook_timeout)
-            .map_err(|error| Failure::usage(format!("--hooks: {error}"), "correct --hooks"))
+            .map_err(|error| match error {
+                RemoteError::Secret => Failure::usage(error.to_string(), "use letters and digits"),
+                error => Failure::usage(format!("--hooks: {error}"), "correct --hooks"),
+            })
     }
 
     fn identity_dir(&self) -> PathBuf {
@@ -192,6 +196,9 @@ impl Settings {
         );
         config.dial = self.daemon.tls.clone().into();
         let sidecar = Sidecar::start(config, listener, remote).map_err(cannot_start)?;
+        if self.membership.joining.join {
+            sidecar.require_membership();
+        }
         if let Some(listener) = metrics {
             sidecar.serve_metrics(listener);
         }
@@ -200,74 +207,127 @@ impl Settings {
     }
 }
 
+/// How long a sidecar whose parent has gone waits out an outage. No supervisor would end it.
+const ORPHAN_PATIENCE: Duration = Duration::from_secs(20);
+
+/// Why one identity of the node has stopped running.
+enum End {
+    Exit(Identity),
+    StartOver,
+}
+
 /// Runs `annulus agent` until a signal arrives.
 pub async fn run(global: &Global, args: &AgentArgs) -> Result {
     let args = &Settings::load(global, args)?;
     let membership = Membership::new(args)?;
-    let closing = Closing::listen()?;
-    let sidecar = args.start().await?;
-    let left = tokio::select! {
-        left = serve(args, &sidecar, &membership, closing) => left,
-        reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
-    };
-    sidecar.shutdown().await;
-    if left? {
-        // The ring never readmits a drained identity. Without it, the same command can join again.
-        let dir = args.identity_dir();
-        std::fs::remove_dir_all(&dir).map_err(|error| {
-            let dir = dir.display();
-            Failure::failed(
-                format!("the node is drained, but {dir} remains: {error}"),
-                "delete the directory before you start this node again",
-            )
-        })?;
+    let (flags, node) = (&args.membership, &args.node);
+    let mut joiner = Joiner::new(&flags.joining, &args.daemon.global, &node.ring, &node.id);
+    let mut closing = Closing::listen()?;
+    loop {
+        let sidecar = args.start().await?;
+        let end = tokio::select! {
+            end = serve(args, &sidecar, &membership, &mut joiner, &mut closing) => end,
+            reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
+        };
+        sidecar.shutdown().await;
+        match end? {
+            End::Exit(Identity::Keep) => return Ok(()),
+            End::Exit(Identity::Delete) => return rejoin::delete(&args.identity_dir()),
+            End::StartOver => rejoin::delete(&args.identity_dir())?,
+        }
     }
-    Ok(())
 }
 
-/// Runs until a signal arrives, joining and draining as configured. Returns whether the node has left
-/// the ring.
+/// Joins and drains as configured.
 async fn serve(
     args: &Settings,
     sidecar: &Sidecar,
     membership: &Membership<'_>,
-    mut closing: Closing,
-) -> Result<bool> {
-    let join = async {
-        sidecar.ready().await;
-        membership.join().await
-    };
+    joiner: &mut Joiner,
+    closing: &mut Closing,
+) -> Result<End> {
+    let flags = &args.membership;
+    let requests = flags.drain_on_exit.then(|| sidecar.stop_requests());
+    if requests.is_none() {
+        (sidecar.stop_requests()).refuse("the sidecar was started without --drain-on-exit");
+    }
     let why = tokio::select! {
         why = closing.wait(args.daemon.until_stdin_closes) => why,
-        Err(failure) = join, if args.membership.joining.join => return Err(failure),
+        () = stay_in(args, sidecar, membership, joiner, requests.as_ref()) => return Ok(End::StartOver),
+        Err(failure) = membership.check_self_service(sidecar), if flags.joining.join || flags.drain_on_exit => return Err(failure),
     };
-    if !args.membership.drain_on_exit {
+    let Some(requests) = requests else {
         eprintln!("{why}: stopping");
-        return Ok(false);
-    }
+        return Ok(End::Exit(Identity::Keep));
+    };
     eprintln!("{why}: draining; send the signal again to stop at once");
-    let left = tokio::select! {
-        drained = membership.drain(sidecar) => drained?,
+    let patience = args.daemon.until_stdin_closes.then_some(ORPHAN_PATIENCE);
+    let identity = tokio::select! {
+        drained = drain(sidecar, membership, &requests, patience) => drained?,
         _ = closing.wait(false) => return Err(Failure::unknown(
             "stopped before the drain finished",
             "start the agent again, and check `annulus status RING`",
         )),
     };
-    if !left {
-        return Ok(false);
+    if identity == Identity::Delete || !sidecar.has_joined() {
+        tokio::select! {
+            () = sidecar.release() => {}
+            () = tokio::time::sleep(args.hook_timeout) => eprintln!("gave up on the lost hook"),
+            _ = closing.wait(false) => {}
+        }
     }
-    tokio::select! {
-        () = sidecar.release() => {}
-        () = tokio::time::sleep(args.hook_timeout) => eprintln!("gave up on the lost hook"),
-        _ = closing.wait(false) => {}
+    Ok(End::Exit(identity))
+}
+
+/// Drains the node, and tells a service that waits for that.
+async fn drain(
+    sidecar: &Sidecar,
+    membership: &Membership<'_>,
+    requests: &StopRequests,
+    patience: Option<Duration>,
+) -> Result<Identity> {
+    let drained = membership.drain(sidecar, patience).await;
+    let answer = drained.as_ref().map(drop).map_err(ToString::to_string);
+    requests.answer(answer).await;
+    drained
+}
+
+/// Keeps the node in the ring, except while its service stops. Returns when that takes a new identity.
+async fn stay_in(
+    args: &Settings,
+    sidecar: &Sidecar,
+    membership: &Membership<'_>,
+    joiner: &mut Joiner,
+    requests: Option<&StopRequests>,
+) {
+    let identity = args.identity_dir();
+    loop {
+        let joining = joiner.reconcile(&identity, || sidecar.status(), || sidecar.is_healthy());
+        let Some(requests) = requests else {
+            return joining.await;
+        };
+        tokio::select! {
+            biased;
+            () = requests.asked() => eprintln!("the service is stopping: draining"),
+            () = joining => return,
+        }
+        let drained = drain(sidecar, membership, requests, None).await;
+        if let Err(failure) = &drained {
+            tracing::warn!(%failure, "the node was not drained");
+        }
+        tokio::select! {
+            () = requests.withdrawn() => {}
+            // The next process is stopping too.
+            () = requests.asked() => continue,
+        }
+        if args.membership.joining.join && drained.is_ok_and(|it| it == Identity::Delete) {
+            return;
+        }
     }
-    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
-
     use super::*;
     use crate::daemons::tests::parse;
 
@@ -289,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_drain_is_diagnosed_with_the_servers_in_the_configuration_file() {
+    async fn a_sidecar_that_has_never_registered_stops_without_waiting_for_the_servers() {
         // Accepts connections but never responds.
         let server = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = server.local_addr().expect("an address");
@@ -299,14 +359,9 @@ mod tests {
         let found = settings("--timeout 500ms", &text).expect("complete");
         let sidecar = found.start().await.expect("started");
         let membership = Membership::new(&found).expect("no TLS");
-        let mutations = &found.daemon.global.mutations;
-        mutations.store(1, Ordering::Relaxed);
-        let failure = membership.drain(&sidecar).await.expect_err("no response");
-        assert_eq!(mutations.load(Ordering::Relaxed), 0, "the join counts");
+        let drained = membership.drain(&sidecar, None).await;
         sidecar.shutdown().await;
-        assert!(failure.unanswered.is_none(), "not diagnosed: {failure}");
-        let text = failure.to_string();
-        assert!(text.contains("no server is reachable"), "{text}");
+        assert_eq!(drained.expect("nothing to drain"), Identity::Keep);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `--join`: a node requests its own join, with an operator's credentials.
+//! `--join`: a node requests its own join, with its own credentials or an operator's.
 
 use std::{
     path::PathBuf,
@@ -8,8 +8,8 @@ use std::{
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_kv::AgentStatus;
 use annulus_proto::v1::{self, ChangeState};
-use annulus_ring::{NodeId, RingKind, RingName};
-use annulus_security::{Expiry, policy};
+use annulus_ring::{NodeId, RingName};
+use annulus_security::{Expiry, Role};
 use annulus_util::Backoff;
 use clap::Args;
 use serde::Deserialize;
@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// How often a data node checks whether the leader has accepted it. This makes no call.
-const STATUS_INTERVAL: Duration = Duration::from_millis(250);
+pub const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest delay between two reads of the ring, while the join is queued or the servers are unavailable.
-const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
+pub const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
 /// The longest delay after a refusal, which usually lasts until an operator acts.
 const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(5 * 60);
 /// The longest delay between two checks of the operator's certificate.
@@ -106,21 +106,32 @@ fn next_check(expiry: &Expiry, now: SystemTime) -> Duration {
         .fold(MAX_EXPIRY_DELAY, Duration::min)
 }
 
-/// Fails if the certificate in `global` may not change the members of `ring`.
-pub fn check_role(global: &Global, ring: &RingName) -> Result {
-    if let Some(tls) = global.tls.load(None)?
-        && let Some(policy) = policy::lookup("/annulus.v1.Admin/JoinNode")
-        && !(policy.allows(tls.identity().role()) && tls.identity().covers(ring.as_str()))
-    {
-        return Err(Failure::usage(
-            format!(
-                "{} may not join or drain nodes of ring {ring}",
-                tls.identity()
-            ),
-            "pass --operator-cert and --operator-key with an operator's certificate for this ring",
-        ));
+/// Whether the certificate in `global` is that of `node`, which the ring may allow to join and drain it.
+pub fn is_node_certificate(global: &Global, node: &NodeId) -> Result<bool> {
+    let identity = global.tls.load(None)?.map(|tls| tls.identity());
+    Ok(identity.is_some_and(|one| one.role() == Role::Node && one.name() == node.as_str()))
+}
+
+/// Fails if the certificate in `global` cannot join or drain `node`, whatever the ring allows.
+pub fn check_role(global: &Global, ring: &RingName, node: &NodeId) -> Result {
+    let Some(identity) = global.tls.load(None)?.map(|tls| tls.identity()) else {
+        return Ok(());
+    };
+    let is_operator = matches!(identity.role(), Role::Operator | Role::Admin);
+    if identity.covers(ring.as_str()) && (is_operator || is_node_certificate(global, node)?) {
+        return Ok(());
     }
-    Ok(())
+    Err(not_allowed(identity, ring))
+}
+
+pub fn not_allowed(identity: impl std::fmt::Display, ring: &RingName) -> Failure {
+    Failure::usage(
+        format!("{identity} may not join or drain nodes of ring {ring}"),
+        format!(
+            "allow a node's own certificate with `annulus ring self-service {ring} on`, or pass \
+             --operator-cert and --operator-key with an operator's certificate for this ring"
+        ),
+    )
 }
 
 /// Fails unless `ring` is a cache ring. `what` names the kind of node.
@@ -165,19 +176,17 @@ pub async fn request(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Res
     }
 }
 
-/// The `--join` of a key-value or Redis node. Unlike the sidecar's, it logs every failure and tries again:
-/// the flag stays on across restarts, and must never stop a node that holds data.
+/// Joins a node. It logs every failure and tries again: the flag stays on across restarts, and must never stop a
+/// node that holds data.
 pub struct Joiner {
     args: JoinArgs,
     global: Global,
-    ring: RingName,
-    node: NodeId,
+    pub(super) ring: RingName,
+    pub(super) node: NodeId,
     /// Created on first use, so that a member starts even if the operator's certificate has expired.
     admin: Option<AdminClient>,
     /// The open change that makes this node a member, as last seen.
     change: Option<u64>,
-    /// What the node's store offers. A cache store suits only a cache ring.
-    store: RingKind,
 }
 
 /// What a data node does about its join, given the ring's status.
@@ -194,13 +203,7 @@ enum Step {
 
 impl Joiner {
     /// `args` must already be merged with the configuration file.
-    pub fn new(
-        args: &JoinArgs,
-        global: &Global,
-        ring: &RingName,
-        node: &NodeId,
-        store: RingKind,
-    ) -> Self {
+    pub fn new(args: &JoinArgs, global: &Global, ring: &RingName, node: &NodeId) -> Self {
         if args.join {
             args.watch_certificate(global);
         }
@@ -211,12 +214,30 @@ impl Joiner {
             node: node.clone(),
             admin: None,
             change: None,
-            store,
         }
     }
 
-    /// Runs until the node has become a member, or an operator has aborted its join. It joins at most once,
-    /// so it does not undo a later drain.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.args.join
+    }
+
+    pub(super) fn admin(&mut self) -> Result<AdminClient> {
+        if let Some(admin) = &self.admin {
+            return Ok(admin.clone());
+        }
+        check_role(&self.global, &self.ring, &self.node)?;
+        Ok(self.admin.insert(self.global.admin()?).clone())
+    }
+
+    pub(super) fn log(&self, failure: Failure) -> Kind {
+        let failure = self.args.name_flags(failure);
+        let reason = hints::fill(&failure.to_string(), self.ring.as_str());
+        warn!(%reason, "cannot join yet, retrying");
+        failure.kind()
+    }
+
+    /// For a node with durable data: runs until it has become a member, or an operator has aborted its join. It
+    /// joins at most once, and never gives up its directory.
     pub async fn run(mut self, status: impl Fn() -> AgentStatus) {
         if !self.args.join {
             return;
@@ -241,36 +262,20 @@ impl Joiner {
             delay = match self.advance(status.incarnation.0).await {
                 Ok(true) => return,
                 Ok(false) => polls.next_delay(),
-                Err(failure) => {
-                    let failure = self.args.name_flags(failure);
-                    let reason = hints::fill(&failure.to_string(), self.ring.as_str());
-                    warn!(%reason, "cannot join yet, retrying");
-                    match failure.kind() {
-                        Kind::Unavailable | Kind::Unknown => polls.next_delay(),
-                        _ => refusals.next_delay(),
-                    }
-                }
+                Err(failure) => match self.log(failure) {
+                    Kind::Unavailable | Kind::Unknown => polls.next_delay(),
+                    _ => refusals.next_delay(),
+                },
             };
         }
     }
 
     /// Takes the next step. Returns whether it was the last.
     async fn advance(&mut self, incarnation: u64) -> Result<bool> {
-        let admin = match self.admin.clone() {
-            Some(admin) => admin,
-            None => {
-                check_role(&self.global, &self.ring)?;
-                self.admin.insert(self.global.admin()?).clone()
-            }
-        };
+        let admin = self.admin()?;
         let ring = admin.ring(&self.ring, Read::Linearizable).await?;
         match next_step(&ring, self.node.as_str(), incarnation, self.change) {
-            Step::Request => {
-                if self.store == RingKind::Cache {
-                    check_cache(&ring, "a Redis node")?;
-                }
-                self.change = request(&admin, &self.ring, &self.node).await?;
-            }
+            Step::Request => self.change = request(&admin, &self.ring, &self.node).await?,
             Step::Follow(change) => self.change = Some(change),
             Step::Wait => {}
             Step::End(reason) => {
@@ -296,12 +301,17 @@ fn next_step(ring: &v1::RingStatus, node: &str, incarnation: u64, followed: Opti
     if own.member {
         return Step::End("the node is a member");
     }
+    open_join(ring, node).map_or(Step::Request, Step::Follow)
+}
+
+/// The open change that makes `node` a member.
+pub fn open_join(ring: &v1::RingStatus, node: &str) -> Option<u64> {
     let open = ring.changes.iter().find(|one| {
         let joins =
             (one.kind == "join" && one.node == node) || one.replacement.as_deref() == Some(node);
         joins && matches!(one.state(), ChangeState::Queued | ChangeState::Running)
     });
-    open.map_or(Step::Request, |one| Step::Follow(one.id))
+    open.map(|one| one.id)
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use std::num::NonZeroU32;
 
 use annulus_kv::{KvConfig, Server};
-use annulus_ring::RingKind;
 use annulus_security::Limits;
 use clap::Args;
 use serde::Deserialize;
@@ -63,7 +62,7 @@ pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
     let storage = args.storage.merge(&daemon.file)?;
     let joining = args.joining.merge(&daemon.file)?;
     let (ring, id) = (&config.ring, &config.node_id);
-    let joiner = Joiner::new(&joining, &daemon.global, ring, id, RingKind::Durable);
+    let joiner = Joiner::new(&joining, &daemon.global, ring, id);
     let stopping = Stopping::listen(&daemon, &args.stop).await?;
     // A startup error may suggest a command with the placeholders `RING NODE`. Fill in the real names.
     let names = format!("{} {}", config.ring, config.node_id);

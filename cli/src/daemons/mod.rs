@@ -19,6 +19,7 @@ mod join;
 pub mod keys;
 pub mod kv_node;
 pub mod redis;
+mod rejoin;
 pub mod relay;
 pub mod serve;
 mod stopping;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use annulus_redis_cache::{RedisNode, RedisNodeConfig, RedisNodeOptions};
-use annulus_ring::RingKind;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
+use tokio::sync::Notify;
 
 use super::{
     cannot_start,
@@ -13,7 +13,7 @@ use super::{
     copying::CopyingArgs,
     flags::{Daemon, DaemonArgs, NodeArgs},
     join::{JoinArgs, Joiner},
-    keys,
+    keys, rejoin,
     stopping::{StopArgs, Stopping},
 };
 use crate::{
@@ -83,25 +83,39 @@ pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Re
     let stopping = Stopping::listen(&daemon, &args.stop).await?;
     let (config, options) = settings(&daemon, *args)?;
     let (ring, id) = (&config.ring, &config.node_id);
-    let joiner = Joiner::new(&joining, &daemon.global, ring, id, RingKind::Cache);
-    let metrics = match daemon.metrics {
-        Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
-        None => None,
-    };
+    let mut joiner = Joiner::new(&joining, &daemon.global, ring, id);
     check_tls_files(&options)?;
-    let started = RedisNode::start_with(config, options).await;
-    let node = started.map_err(cannot_start)?;
-    if let Some(listener) = metrics {
-        node.serve_metrics(listener);
+    let identity = config.dir.join("agent");
+    loop {
+        let metrics = match daemon.metrics {
+            Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
+            None => None,
+        };
+        let started = RedisNode::start_with(config.clone(), options.clone()).await;
+        let node = started.map_err(cannot_start)?;
+        if let Some(listener) = metrics {
+            node.serve_metrics(listener);
+        }
+        eprintln!("listening on {}", node.local_addr());
+        let has_left = Notify::new();
+        let join = async {
+            joiner.reconcile(&identity, || node.status(), || true).await;
+            has_left.notify_one();
+        };
+        let starts_over = tokio::select! {
+            () = stopping.wait(join, |away, timeout| node.hand_over(away, timeout)) => false,
+            () = has_left.notified() => true,
+            reason = node.ended() => return Err(Failure::failed(reason, "restart the process")),
+        };
+        node.shutdown().await;
+        if !starts_over {
+            return Ok(());
+        }
+        // The identity goes last, so that an interrupted deletion is repeated.
+        for name in ["copies.json", "fenced", "agent"] {
+            rejoin::delete(&config.dir.join(name))?;
+        }
     }
-    eprintln!("listening on {}", node.local_addr());
-    let join = joiner.run(|| node.status());
-    tokio::select! {
-        () = stopping.wait(join, |away, timeout| node.hand_over(away, timeout)) => {}
-        reason = node.ended() => return Err(Failure::failed(reason, "restart the process")),
-    }
-    node.shutdown().await;
-    Ok(())
 }
 
 /// Names the flag of a missing file. The path is omitted, because it may be a key passed by mistake.

@@ -113,6 +113,16 @@ impl From<v1::RingStatus> for RingView {
             transitions_left: ring.transitions_left,
             hash: ring.hash,
             hash_tags: ring.hash_tags,
+            self_service: ring.self_service == Some(true),
+            open_hooks: ring.open_hooks,
+            state_losses: Vec::from_iter(ring.state_losses.into_iter().map(|loss| {
+                super::views::StateLossView {
+                    node: loss.node,
+                    slots: loss.slots,
+                    removed: loss.removed,
+                    at_ms: loss.at_ms.into(),
+                }
+            })),
             seed: ring.seed.into(),
             rf: ring.rf,
             w: ring.w,

@@ -15,7 +15,7 @@ pub use self::{
     change::{BatchView, ChangeView, RepartitionView, TransitionView},
     cluster::{ClusterView, FreshnessView, ServerView},
     node::{NodeView, nodes_by_state, write_nodes},
-    ring::{EpochCountView, PinView, RingView, WarmUpView},
+    ring::{EpochCountView, PinView, RingView, StateLossView, WarmUpView},
 };
 pub use crate::output::{
     conditions::ConditionView,

@@ -261,6 +261,12 @@ impl v1::admin_server::Admin for Admin {
     async fn get_balance(&self, _: Request<v1::GetBalanceRequest>) -> Answer<v1::BalanceStatus> {
         Err(Status::unimplemented("not asked here"))
     }
+    async fn set_self_service(
+        &self,
+        request: Request<v1::SetSelfServiceRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
     async fn set_auto_remove(
         &self,
         request: Request<v1::AutoRemoveRequest>,

@@ -731,7 +731,10 @@ type DrainNodeRequest struct {
 	Node                string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,4,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
 	// Drain gradually, in this many consecutive transitions: 2 to 100.
-	Steps         *uint32 `protobuf:"varint,5,opt,name=steps,proto3,oneof" json:"steps,omitempty"`
+	Steps *uint32 `protobuf:"varint,5,opt,name=steps,proto3,oneof" json:"steps,omitempty"`
+	// The node asks for this itself, because its process is stopping. From feature level 4, it then joins again
+	// after a restart, and on an exclusive ring its drain goes before other changes.
+	OnExit        bool `protobuf:"varint,6,opt,name=on_exit,json=onExit,proto3" json:"on_exit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -799,6 +802,13 @@ func (x *DrainNodeRequest) GetSteps() uint32 {
 		return *x.Steps
 	}
 	return 0
+}
+
+func (x *DrainNodeRequest) GetOnExit() bool {
+	if x != nil {
+		return x.OnExit
+	}
+	return false
 }
 
 type ReplaceNodeRequest struct {
@@ -2298,6 +2308,137 @@ func (x *AutoRemoveRequest) GetAfterMs() uint64 {
 	return 0
 }
 
+type SetSelfServiceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RequestId     []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	Ring          string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
+	Allowed       bool                   `protobuf:"varint,3,opt,name=allowed,proto3" json:"allowed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetSelfServiceRequest) Reset() {
+	*x = SetSelfServiceRequest{}
+	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetSelfServiceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetSelfServiceRequest) ProtoMessage() {}
+
+func (x *SetSelfServiceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetSelfServiceRequest.ProtoReflect.Descriptor instead.
+func (*SetSelfServiceRequest) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *SetSelfServiceRequest) GetRequestId() []byte {
+	if x != nil {
+		return x.RequestId
+	}
+	return nil
+}
+
+func (x *SetSelfServiceRequest) GetRing() string {
+	if x != nil {
+		return x.Ring
+	}
+	return ""
+}
+
+func (x *SetSelfServiceRequest) GetAllowed() bool {
+	if x != nil {
+		return x.Allowed
+	}
+	return false
+}
+
+// Slots of an exclusive ring that started without their state.
+type StateLoss struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Slots uint32                 `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
+	// The node was removed. Otherwise its service restarted.
+	Removed bool `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
+	// Unix time.
+	AtMs          uint64 `protobuf:"varint,4,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StateLoss) Reset() {
+	*x = StateLoss{}
+	mi := &file_annulus_v1_admin_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StateLoss) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StateLoss) ProtoMessage() {}
+
+func (x *StateLoss) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_admin_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StateLoss.ProtoReflect.Descriptor instead.
+func (*StateLoss) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *StateLoss) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *StateLoss) GetSlots() uint32 {
+	if x != nil {
+		return x.Slots
+	}
+	return 0
+}
+
+func (x *StateLoss) GetRemoved() bool {
+	if x != nil {
+		return x.Removed
+	}
+	return false
+}
+
+func (x *StateLoss) GetAtMs() uint64 {
+	if x != nil {
+		return x.AtMs
+	}
+	return 0
+}
+
 type GetBalanceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ring          string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
@@ -2307,7 +2448,7 @@ type GetBalanceRequest struct {
 
 func (x *GetBalanceRequest) Reset() {
 	*x = GetBalanceRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	mi := &file_annulus_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2319,7 +2460,7 @@ func (x *GetBalanceRequest) String() string {
 func (*GetBalanceRequest) ProtoMessage() {}
 
 func (x *GetBalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[29]
+	mi := &file_annulus_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2332,7 +2473,7 @@ func (x *GetBalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetBalanceRequest.ProtoReflect.Descriptor instead.
 func (*GetBalanceRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetBalanceRequest) GetRing() string {
@@ -2354,7 +2495,7 @@ type DiscardRetainedRequest struct {
 
 func (x *DiscardRetainedRequest) Reset() {
 	*x = DiscardRetainedRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[30]
+	mi := &file_annulus_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2366,7 +2507,7 @@ func (x *DiscardRetainedRequest) String() string {
 func (*DiscardRetainedRequest) ProtoMessage() {}
 
 func (x *DiscardRetainedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[30]
+	mi := &file_annulus_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2379,7 +2520,7 @@ func (x *DiscardRetainedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardRetainedRequest.ProtoReflect.Descriptor instead.
 func (*DiscardRetainedRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DiscardRetainedRequest) GetRequestId() []byte {
@@ -2415,7 +2556,7 @@ type BrakeRequest struct {
 
 func (x *BrakeRequest) Reset() {
 	*x = BrakeRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[31]
+	mi := &file_annulus_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2427,7 +2568,7 @@ func (x *BrakeRequest) String() string {
 func (*BrakeRequest) ProtoMessage() {}
 
 func (x *BrakeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[31]
+	mi := &file_annulus_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2440,7 +2581,7 @@ func (x *BrakeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrakeRequest.ProtoReflect.Descriptor instead.
 func (*BrakeRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BrakeRequest) GetRequestId() []byte {
@@ -2484,7 +2625,7 @@ type MutationResponse struct {
 
 func (x *MutationResponse) Reset() {
 	*x = MutationResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[32]
+	mi := &file_annulus_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2637,7 @@ func (x *MutationResponse) String() string {
 func (*MutationResponse) ProtoMessage() {}
 
 func (x *MutationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[32]
+	mi := &file_annulus_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2650,7 @@ func (x *MutationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MutationResponse.ProtoReflect.Descriptor instead.
 func (*MutationResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MutationResponse) GetChangeId() uint64 {
@@ -2556,7 +2697,7 @@ type ListRingsRequest struct {
 
 func (x *ListRingsRequest) Reset() {
 	*x = ListRingsRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[33]
+	mi := &file_annulus_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2568,7 +2709,7 @@ func (x *ListRingsRequest) String() string {
 func (*ListRingsRequest) ProtoMessage() {}
 
 func (x *ListRingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[33]
+	mi := &file_annulus_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2581,7 +2722,7 @@ func (x *ListRingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRingsRequest.ProtoReflect.Descriptor instead.
 func (*ListRingsRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListRingsRequest) GetMode() ReadMode {
@@ -2601,7 +2742,7 @@ type ListRingsResponse struct {
 
 func (x *ListRingsResponse) Reset() {
 	*x = ListRingsResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[34]
+	mi := &file_annulus_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2613,7 +2754,7 @@ func (x *ListRingsResponse) String() string {
 func (*ListRingsResponse) ProtoMessage() {}
 
 func (x *ListRingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[34]
+	mi := &file_annulus_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2626,7 +2767,7 @@ func (x *ListRingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRingsResponse.ProtoReflect.Descriptor instead.
 func (*ListRingsResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListRingsResponse) GetFreshness() *Freshness {
@@ -2653,7 +2794,7 @@ type GetRingRequest struct {
 
 func (x *GetRingRequest) Reset() {
 	*x = GetRingRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[35]
+	mi := &file_annulus_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2665,7 +2806,7 @@ func (x *GetRingRequest) String() string {
 func (*GetRingRequest) ProtoMessage() {}
 
 func (x *GetRingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[35]
+	mi := &file_annulus_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2678,7 +2819,7 @@ func (x *GetRingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRingRequest.ProtoReflect.Descriptor instead.
 func (*GetRingRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetRingRequest) GetMode() ReadMode {
@@ -2784,14 +2925,20 @@ type RingStatus struct {
 	// Absent from a server that predates the field.
 	Projected *ProjectedRing `protobuf:"bytes,121,opt,name=projected,proto3" json:"projected,omitempty"`
 	// Absent from a server that predates the field.
-	Balance       *BalanceStatus `protobuf:"bytes,122,opt,name=balance,proto3" json:"balance,omitempty"`
+	Balance *BalanceStatus `protobuf:"bytes,122,opt,name=balance,proto3" json:"balance,omitempty"`
+	// A node's own certificate may join and drain that node. Absent below feature level 4.
+	SelfService *bool `protobuf:"varint,130,opt,name=self_service,json=selfService,proto3,oneof" json:"self_service,omitempty"`
+	// Each node's last loss in the past 15 minutes.
+	StateLosses []*StateLoss `protobuf:"bytes,131,rep,name=state_losses,json=stateLosses,proto3" json:"state_losses,omitempty"`
+	// The connected nodes of an exclusive ring whose hooks need no secret. Leader only.
+	OpenHooks     []string `protobuf:"bytes,132,rep,name=open_hooks,json=openHooks,proto3" json:"open_hooks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RingStatus) Reset() {
 	*x = RingStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[36]
+	mi := &file_annulus_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2803,7 +2950,7 @@ func (x *RingStatus) String() string {
 func (*RingStatus) ProtoMessage() {}
 
 func (x *RingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[36]
+	mi := &file_annulus_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2816,7 +2963,7 @@ func (x *RingStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RingStatus.ProtoReflect.Descriptor instead.
 func (*RingStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RingStatus) GetRing() string {
@@ -3211,6 +3358,27 @@ func (x *RingStatus) GetBalance() *BalanceStatus {
 	return nil
 }
 
+func (x *RingStatus) GetSelfService() bool {
+	if x != nil && x.SelfService != nil {
+		return *x.SelfService
+	}
+	return false
+}
+
+func (x *RingStatus) GetStateLosses() []*StateLoss {
+	if x != nil {
+		return x.StateLosses
+	}
+	return nil
+}
+
+func (x *RingStatus) GetOpenHooks() []string {
+	if x != nil {
+		return x.OpenHooks
+	}
+	return nil
+}
+
 // A ring as it will be once its queued and running changes have completed.
 type ProjectedRing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3229,7 +3397,7 @@ type ProjectedRing struct {
 
 func (x *ProjectedRing) Reset() {
 	*x = ProjectedRing{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[37]
+	mi := &file_annulus_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3241,7 +3409,7 @@ func (x *ProjectedRing) String() string {
 func (*ProjectedRing) ProtoMessage() {}
 
 func (x *ProjectedRing) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[37]
+	mi := &file_annulus_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3254,7 +3422,7 @@ func (x *ProjectedRing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProjectedRing.ProtoReflect.Descriptor instead.
 func (*ProjectedRing) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ProjectedRing) GetMembers() []*ProjectedMember {
@@ -3310,7 +3478,7 @@ type ProjectedMember struct {
 
 func (x *ProjectedMember) Reset() {
 	*x = ProjectedMember{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[38]
+	mi := &file_annulus_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3322,7 +3490,7 @@ func (x *ProjectedMember) String() string {
 func (*ProjectedMember) ProtoMessage() {}
 
 func (x *ProjectedMember) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[38]
+	mi := &file_annulus_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3335,7 +3503,7 @@ func (x *ProjectedMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProjectedMember.ProtoReflect.Descriptor instead.
 func (*ProjectedMember) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ProjectedMember) GetNode() string {
@@ -3380,7 +3548,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[39]
+	mi := &file_annulus_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3392,7 +3560,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[39]
+	mi := &file_annulus_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3405,7 +3573,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Condition) GetCode() string {
@@ -3478,7 +3646,7 @@ type Adoption struct {
 
 func (x *Adoption) Reset() {
 	*x = Adoption{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[40]
+	mi := &file_annulus_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3490,7 +3658,7 @@ func (x *Adoption) String() string {
 func (*Adoption) ProtoMessage() {}
 
 func (x *Adoption) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[40]
+	mi := &file_annulus_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3503,7 +3671,7 @@ func (x *Adoption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Adoption.ProtoReflect.Descriptor instead.
 func (*Adoption) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Adoption) GetEpoch() uint64 {
@@ -3575,7 +3743,7 @@ type Fork struct {
 
 func (x *Fork) Reset() {
 	*x = Fork{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[41]
+	mi := &file_annulus_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3587,7 +3755,7 @@ func (x *Fork) String() string {
 func (*Fork) ProtoMessage() {}
 
 func (x *Fork) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[41]
+	mi := &file_annulus_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3600,7 +3768,7 @@ func (x *Fork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fork.ProtoReflect.Descriptor instead.
 func (*Fork) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Fork) GetName() string {
@@ -3648,7 +3816,7 @@ type Watcher struct {
 
 func (x *Watcher) Reset() {
 	*x = Watcher{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[42]
+	mi := &file_annulus_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3660,7 +3828,7 @@ func (x *Watcher) String() string {
 func (*Watcher) ProtoMessage() {}
 
 func (x *Watcher) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[42]
+	mi := &file_annulus_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3673,7 +3841,7 @@ func (x *Watcher) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Watcher.ProtoReflect.Descriptor instead.
 func (*Watcher) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Watcher) GetName() string {
@@ -3723,7 +3891,7 @@ type PinStatus struct {
 
 func (x *PinStatus) Reset() {
 	*x = PinStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[43]
+	mi := &file_annulus_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3735,7 +3903,7 @@ func (x *PinStatus) String() string {
 func (*PinStatus) ProtoMessage() {}
 
 func (x *PinStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[43]
+	mi := &file_annulus_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3748,7 +3916,7 @@ func (x *PinStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinStatus.ProtoReflect.Descriptor instead.
 func (*PinStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PinStatus) GetNode() string {
@@ -3812,7 +3980,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[44]
+	mi := &file_annulus_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3824,7 +3992,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[44]
+	mi := &file_annulus_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3837,7 +4005,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *NodeStatus) GetNodeId() string {
@@ -3999,7 +4167,7 @@ type WaveStatus struct {
 
 func (x *WaveStatus) Reset() {
 	*x = WaveStatus{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[45]
+	mi := &file_annulus_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4011,7 +4179,7 @@ func (x *WaveStatus) String() string {
 func (*WaveStatus) ProtoMessage() {}
 
 func (x *WaveStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[45]
+	mi := &file_annulus_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4024,7 +4192,7 @@ func (x *WaveStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaveStatus.ProtoReflect.Descriptor instead.
 func (*WaveStatus) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *WaveStatus) GetId() uint64 {
@@ -4067,7 +4235,7 @@ type GetSnapshotRequest struct {
 
 func (x *GetSnapshotRequest) Reset() {
 	*x = GetSnapshotRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[46]
+	mi := &file_annulus_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4079,7 +4247,7 @@ func (x *GetSnapshotRequest) String() string {
 func (*GetSnapshotRequest) ProtoMessage() {}
 
 func (x *GetSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[46]
+	mi := &file_annulus_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4092,7 +4260,7 @@ func (x *GetSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*GetSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetSnapshotRequest) GetRing() string {
@@ -4126,7 +4294,7 @@ type GetSnapshotResponse struct {
 
 func (x *GetSnapshotResponse) Reset() {
 	*x = GetSnapshotResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[47]
+	mi := &file_annulus_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4138,7 +4306,7 @@ func (x *GetSnapshotResponse) String() string {
 func (*GetSnapshotResponse) ProtoMessage() {}
 
 func (x *GetSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[47]
+	mi := &file_annulus_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4151,7 +4319,7 @@ func (x *GetSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*GetSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetSnapshotResponse) GetFreshness() *Freshness {
@@ -4178,7 +4346,7 @@ type ListEpochsRequest struct {
 
 func (x *ListEpochsRequest) Reset() {
 	*x = ListEpochsRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[48]
+	mi := &file_annulus_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4190,7 +4358,7 @@ func (x *ListEpochsRequest) String() string {
 func (*ListEpochsRequest) ProtoMessage() {}
 
 func (x *ListEpochsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[48]
+	mi := &file_annulus_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4203,7 +4371,7 @@ func (x *ListEpochsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEpochsRequest.ProtoReflect.Descriptor instead.
 func (*ListEpochsRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListEpochsRequest) GetRing() string {
@@ -4230,7 +4398,7 @@ type ListEpochsResponse struct {
 
 func (x *ListEpochsResponse) Reset() {
 	*x = ListEpochsResponse{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[49]
+	mi := &file_annulus_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4242,7 +4410,7 @@ func (x *ListEpochsResponse) String() string {
 func (*ListEpochsResponse) ProtoMessage() {}
 
 func (x *ListEpochsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[49]
+	mi := &file_annulus_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4255,7 +4423,7 @@ func (x *ListEpochsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEpochsResponse.ProtoReflect.Descriptor instead.
 func (*ListEpochsResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListEpochsResponse) GetFreshness() *Freshness {
@@ -4287,7 +4455,7 @@ type SetLivenessRequest struct {
 
 func (x *SetLivenessRequest) Reset() {
 	*x = SetLivenessRequest{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[50]
+	mi := &file_annulus_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4299,7 +4467,7 @@ func (x *SetLivenessRequest) String() string {
 func (*SetLivenessRequest) ProtoMessage() {}
 
 func (x *SetLivenessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[50]
+	mi := &file_annulus_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4312,7 +4480,7 @@ func (x *SetLivenessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLivenessRequest.ProtoReflect.Descriptor instead.
 func (*SetLivenessRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SetLivenessRequest) GetRequestId() []byte {
@@ -4353,7 +4521,7 @@ type InitClusterRequest_Server struct {
 
 func (x *InitClusterRequest_Server) Reset() {
 	*x = InitClusterRequest_Server{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	mi := &file_annulus_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4365,7 +4533,7 @@ func (x *InitClusterRequest_Server) String() string {
 func (*InitClusterRequest_Server) ProtoMessage() {}
 
 func (x *InitClusterRequest_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[51]
+	mi := &file_annulus_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4421,7 +4589,7 @@ type ClusterStatus_Server struct {
 
 func (x *ClusterStatus_Server) Reset() {
 	*x = ClusterStatus_Server{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	mi := &file_annulus_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4433,7 +4601,7 @@ func (x *ClusterStatus_Server) String() string {
 func (*ClusterStatus_Server) ProtoMessage() {}
 
 func (x *ClusterStatus_Server) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[52]
+	mi := &file_annulus_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4521,7 +4689,7 @@ type OkToRestartResponse_Batch struct {
 
 func (x *OkToRestartResponse_Batch) Reset() {
 	*x = OkToRestartResponse_Batch{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[53]
+	mi := &file_annulus_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4533,7 +4701,7 @@ func (x *OkToRestartResponse_Batch) String() string {
 func (*OkToRestartResponse_Batch) ProtoMessage() {}
 
 func (x *OkToRestartResponse_Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[53]
+	mi := &file_annulus_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4569,7 +4737,7 @@ type OkToRestartResponse_Blocked struct {
 
 func (x *OkToRestartResponse_Blocked) Reset() {
 	*x = OkToRestartResponse_Blocked{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[54]
+	mi := &file_annulus_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4581,7 +4749,7 @@ func (x *OkToRestartResponse_Blocked) String() string {
 func (*OkToRestartResponse_Blocked) ProtoMessage() {}
 
 func (x *OkToRestartResponse_Blocked) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[54]
+	mi := &file_annulus_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4635,7 +4803,7 @@ type OkToRestartResponse_HandingOver struct {
 
 func (x *OkToRestartResponse_HandingOver) Reset() {
 	*x = OkToRestartResponse_HandingOver{}
-	mi := &file_annulus_v1_admin_proto_msgTypes[55]
+	mi := &file_annulus_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4647,7 +4815,7 @@ func (x *OkToRestartResponse_HandingOver) String() string {
 func (*OkToRestartResponse_HandingOver) ProtoMessage() {}
 
 func (x *OkToRestartResponse_HandingOver) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_admin_proto_msgTypes[55]
+	mi := &file_annulus_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4772,14 +4940,15 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x15expected_layout_epoch\x18\x06 \x01(\x04H\x01R\x13expectedLayoutEpoch\x88\x01\x01\x12\x16\n" +
 	"\x06accept\x18\a \x01(\bR\x06acceptB\t\n" +
 	"\a_weightB\x18\n" +
-	"\x16_expected_layout_epoch\"\xd1\x01\n" +
+	"\x16_expected_layout_epoch\"\xea\x01\n" +
 	"\x10DrainNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x127\n" +
 	"\x15expected_layout_epoch\x18\x04 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12\x19\n" +
-	"\x05steps\x18\x05 \x01(\rH\x01R\x05steps\x88\x01\x01B\x18\n" +
+	"\x05steps\x18\x05 \x01(\rH\x01R\x05steps\x88\x01\x01\x12\x17\n" +
+	"\aon_exit\x18\x06 \x01(\bR\x06onExitB\x18\n" +
 	"\x16_expected_layout_epochB\b\n" +
 	"\x06_steps\"\x92\x02\n" +
 	"\x12ReplaceNodeRequest\x12\x1d\n" +
@@ -4939,7 +5108,17 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x1e\n" +
 	"\bafter_ms\x18\x03 \x01(\x04H\x00R\aafterMs\x88\x01\x01B\v\n" +
-	"\t_after_ms\"'\n" +
+	"\t_after_ms\"d\n" +
+	"\x15SetSelfServiceRequest\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x18\n" +
+	"\aallowed\x18\x03 \x01(\bR\aallowed\"d\n" +
+	"\tStateLoss\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
+	"\x05slots\x18\x02 \x01(\rR\x05slots\x12\x18\n" +
+	"\aremoved\x18\x03 \x01(\bR\aremoved\x12\x13\n" +
+	"\x05at_ms\x18\x04 \x01(\x04R\x04atMs\"'\n" +
 	"\x11GetBalanceRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\"_\n" +
 	"\x16DiscardRetainedRequest\x12\x1d\n" +
@@ -4967,7 +5146,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05rings\x18\x02 \x03(\v2\x16.annulus.v1.RingStatusR\x05rings\"N\n" +
 	"\x0eGetRingRequest\x12(\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xab\x13\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xc0\x14\n" +
 	"\n" +
 	"RingStatus\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x1e\n" +
@@ -5036,7 +5215,11 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x10conditions_known\x18p \x01(\bR\x0fconditionsKnown\x12)\n" +
 	"\x0eauto_remove_ms\x18x \x01(\x04H\rR\fautoRemoveMs\x88\x01\x01\x127\n" +
 	"\tprojected\x18y \x01(\v2\x19.annulus.v1.ProjectedRingR\tprojected\x123\n" +
-	"\abalance\x18z \x01(\v2\x19.annulus.v1.BalanceStatusR\abalance\x1aM\n" +
+	"\abalance\x18z \x01(\v2\x19.annulus.v1.BalanceStatusR\abalance\x12'\n" +
+	"\fself_service\x18\x82\x01 \x01(\bH\x0eR\vselfService\x88\x01\x01\x129\n" +
+	"\fstate_losses\x18\x83\x01 \x03(\v2\x15.annulus.v1.StateLossR\vstateLosses\x12\x1e\n" +
+	"\n" +
+	"open_hooks\x18\x84\x01 \x03(\tR\topenHooks\x1aM\n" +
 	"\rNodeLoadEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.annulus.v1.LoadR\x05value:\x028\x01B\r\n" +
@@ -5054,7 +5237,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\t_recoveryB\x15\n" +
 	"\x13_unavailable_rangesB\x12\n" +
 	"\x10_degraded_rangesB\x11\n" +
-	"\x0f_auto_remove_ms\"\xb2\x01\n" +
+	"\x0f_auto_remove_msB\x0f\n" +
+	"\r_self_service\"\xb2\x01\n" +
 	"\rProjectedRing\x125\n" +
 	"\amembers\x18\x01 \x03(\v2\x1b.annulus.v1.ProjectedMemberR\amembers\x12\x0e\n" +
 	"\x02rf\x18\x02 \x01(\rR\x02rf\x12\f\n" +
@@ -5173,7 +5357,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\adown_ms\x18\x04 \x01(\x04H\x01R\x06downMs\x88\x01\x01B\r\n" +
 	"\v_suspect_msB\n" +
 	"\n" +
-	"\b_down_ms2\x8b%\n" +
+	"\b_down_ms2\xde%\n" +
 	"\x05Admin\x12N\n" +
 	"\vInitCluster\x12\x1e.annulus.v1.InitClusterRequest\x1a\x1f.annulus.v1.InitClusterResponse\x12O\n" +
 	"\x10GetClusterStatus\x12 .annulus.v1.ClusterStatusRequest\x1a\x19.annulus.v1.ClusterStatus\x12O\n" +
@@ -5222,7 +5406,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\tPauseRing\x12\x18.annulus.v1.BrakeRequest\x1a\x1c.annulus.v1.MutationResponse\x12B\n" +
 	"\bHoldRing\x12\x18.annulus.v1.BrakeRequest\x1a\x1c.annulus.v1.MutationResponse\x12S\n" +
 	"\x0fDiscardRetained\x12\".annulus.v1.DiscardRetainedRequest\x1a\x1c.annulus.v1.MutationResponse\x12L\n" +
-	"\rSetAutoRemove\x12\x1d.annulus.v1.AutoRemoveRequest\x1a\x1c.annulus.v1.MutationResponse\x12I\n" +
+	"\rSetAutoRemove\x12\x1d.annulus.v1.AutoRemoveRequest\x1a\x1c.annulus.v1.MutationResponse\x12Q\n" +
+	"\x0eSetSelfService\x12!.annulus.v1.SetSelfServiceRequest\x1a\x1c.annulus.v1.MutationResponse\x12I\n" +
 	"\n" +
 	"SetBalance\x12\x1d.annulus.v1.SetBalanceRequest\x1a\x1c.annulus.v1.MutationResponse\x12F\n" +
 	"\n" +
@@ -5264,7 +5449,7 @@ func file_annulus_v1_admin_proto_rawDescGZIP() []byte {
 	return file_annulus_v1_admin_proto_rawDescData
 }
 
-var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_annulus_v1_admin_proto_goTypes = []any{
 	(*InitClusterRequest)(nil),              // 0: annulus.v1.InitClusterRequest
 	(*InitClusterResponse)(nil),             // 1: annulus.v1.InitClusterResponse
@@ -5295,282 +5480,287 @@ var file_annulus_v1_admin_proto_goTypes = []any{
 	(*SlotsAtRisk)(nil),                     // 26: annulus.v1.SlotsAtRisk
 	(*SettleRequest)(nil),                   // 27: annulus.v1.SettleRequest
 	(*AutoRemoveRequest)(nil),               // 28: annulus.v1.AutoRemoveRequest
-	(*GetBalanceRequest)(nil),               // 29: annulus.v1.GetBalanceRequest
-	(*DiscardRetainedRequest)(nil),          // 30: annulus.v1.DiscardRetainedRequest
-	(*BrakeRequest)(nil),                    // 31: annulus.v1.BrakeRequest
-	(*MutationResponse)(nil),                // 32: annulus.v1.MutationResponse
-	(*ListRingsRequest)(nil),                // 33: annulus.v1.ListRingsRequest
-	(*ListRingsResponse)(nil),               // 34: annulus.v1.ListRingsResponse
-	(*GetRingRequest)(nil),                  // 35: annulus.v1.GetRingRequest
-	(*RingStatus)(nil),                      // 36: annulus.v1.RingStatus
-	(*ProjectedRing)(nil),                   // 37: annulus.v1.ProjectedRing
-	(*ProjectedMember)(nil),                 // 38: annulus.v1.ProjectedMember
-	(*Condition)(nil),                       // 39: annulus.v1.Condition
-	(*Adoption)(nil),                        // 40: annulus.v1.Adoption
-	(*Fork)(nil),                            // 41: annulus.v1.Fork
-	(*Watcher)(nil),                         // 42: annulus.v1.Watcher
-	(*PinStatus)(nil),                       // 43: annulus.v1.PinStatus
-	(*NodeStatus)(nil),                      // 44: annulus.v1.NodeStatus
-	(*WaveStatus)(nil),                      // 45: annulus.v1.WaveStatus
-	(*GetSnapshotRequest)(nil),              // 46: annulus.v1.GetSnapshotRequest
-	(*GetSnapshotResponse)(nil),             // 47: annulus.v1.GetSnapshotResponse
-	(*ListEpochsRequest)(nil),               // 48: annulus.v1.ListEpochsRequest
-	(*ListEpochsResponse)(nil),              // 49: annulus.v1.ListEpochsResponse
-	(*SetLivenessRequest)(nil),              // 50: annulus.v1.SetLivenessRequest
-	(*InitClusterRequest_Server)(nil),       // 51: annulus.v1.InitClusterRequest.Server
-	(*ClusterStatus_Server)(nil),            // 52: annulus.v1.ClusterStatus.Server
-	(*OkToRestartResponse_Batch)(nil),       // 53: annulus.v1.OkToRestartResponse.Batch
-	(*OkToRestartResponse_Blocked)(nil),     // 54: annulus.v1.OkToRestartResponse.Blocked
-	(*OkToRestartResponse_HandingOver)(nil), // 55: annulus.v1.OkToRestartResponse.HandingOver
-	nil,                                     // 56: annulus.v1.RingStatus.NodeLoadEntry
-	(ReadMode)(0),                           // 57: annulus.v1.ReadMode
-	(*Freshness)(nil),                       // 58: annulus.v1.Freshness
-	(*Burial)(nil),                          // 59: annulus.v1.Burial
-	(*SlotSpan)(nil),                        // 60: annulus.v1.SlotSpan
-	(*ChangeStatus)(nil),                    // 61: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),                // 62: annulus.v1.TransitionStatus
-	(*EpochCount)(nil),                      // 63: annulus.v1.EpochCount
-	(*Skew)(nil),                            // 64: annulus.v1.Skew
-	(*RepartitionStatus)(nil),               // 65: annulus.v1.RepartitionStatus
-	(*BalanceStatus)(nil),                   // 66: annulus.v1.BalanceStatus
-	(*EpochRef)(nil),                        // 67: annulus.v1.EpochRef
-	(MemberState)(0),                        // 68: annulus.v1.MemberState
-	(Availability)(0),                       // 69: annulus.v1.Availability
-	(*TlsStatus)(nil),                       // 70: annulus.v1.TlsStatus
-	(*SnapshotBytes)(nil),                   // 71: annulus.v1.SnapshotBytes
-	(*Load)(nil),                            // 72: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 73: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 74: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 75: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 76: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 77: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 78: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 79: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 80: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 81: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 82: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 83: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 84: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 85: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 86: annulus.v1.AbortRepartitionRequest
-	(*NodeTaskRequest)(nil),                 // 87: annulus.v1.NodeTaskRequest
-	(*SetBalanceRequest)(nil),               // 88: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 89: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 90: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 91: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 92: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 93: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 94: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 95: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 96: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 97: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 98: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 99: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 100: annulus.v1.AdoptRingRequest
-	(*UpgradeStatus)(nil),                   // 101: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 102: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 103: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 104: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 105: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 106: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 107: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 108: annulus.v1.RepartitionPlan
-	(*NodeTaskResponse)(nil),                // 109: annulus.v1.NodeTaskResponse
-	(*ListPlansResponse)(nil),               // 110: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 111: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 112: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 113: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 114: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 115: annulus.v1.RecoveryStatus
+	(*SetSelfServiceRequest)(nil),           // 29: annulus.v1.SetSelfServiceRequest
+	(*StateLoss)(nil),                       // 30: annulus.v1.StateLoss
+	(*GetBalanceRequest)(nil),               // 31: annulus.v1.GetBalanceRequest
+	(*DiscardRetainedRequest)(nil),          // 32: annulus.v1.DiscardRetainedRequest
+	(*BrakeRequest)(nil),                    // 33: annulus.v1.BrakeRequest
+	(*MutationResponse)(nil),                // 34: annulus.v1.MutationResponse
+	(*ListRingsRequest)(nil),                // 35: annulus.v1.ListRingsRequest
+	(*ListRingsResponse)(nil),               // 36: annulus.v1.ListRingsResponse
+	(*GetRingRequest)(nil),                  // 37: annulus.v1.GetRingRequest
+	(*RingStatus)(nil),                      // 38: annulus.v1.RingStatus
+	(*ProjectedRing)(nil),                   // 39: annulus.v1.ProjectedRing
+	(*ProjectedMember)(nil),                 // 40: annulus.v1.ProjectedMember
+	(*Condition)(nil),                       // 41: annulus.v1.Condition
+	(*Adoption)(nil),                        // 42: annulus.v1.Adoption
+	(*Fork)(nil),                            // 43: annulus.v1.Fork
+	(*Watcher)(nil),                         // 44: annulus.v1.Watcher
+	(*PinStatus)(nil),                       // 45: annulus.v1.PinStatus
+	(*NodeStatus)(nil),                      // 46: annulus.v1.NodeStatus
+	(*WaveStatus)(nil),                      // 47: annulus.v1.WaveStatus
+	(*GetSnapshotRequest)(nil),              // 48: annulus.v1.GetSnapshotRequest
+	(*GetSnapshotResponse)(nil),             // 49: annulus.v1.GetSnapshotResponse
+	(*ListEpochsRequest)(nil),               // 50: annulus.v1.ListEpochsRequest
+	(*ListEpochsResponse)(nil),              // 51: annulus.v1.ListEpochsResponse
+	(*SetLivenessRequest)(nil),              // 52: annulus.v1.SetLivenessRequest
+	(*InitClusterRequest_Server)(nil),       // 53: annulus.v1.InitClusterRequest.Server
+	(*ClusterStatus_Server)(nil),            // 54: annulus.v1.ClusterStatus.Server
+	(*OkToRestartResponse_Batch)(nil),       // 55: annulus.v1.OkToRestartResponse.Batch
+	(*OkToRestartResponse_Blocked)(nil),     // 56: annulus.v1.OkToRestartResponse.Blocked
+	(*OkToRestartResponse_HandingOver)(nil), // 57: annulus.v1.OkToRestartResponse.HandingOver
+	nil,                                     // 58: annulus.v1.RingStatus.NodeLoadEntry
+	(ReadMode)(0),                           // 59: annulus.v1.ReadMode
+	(*Freshness)(nil),                       // 60: annulus.v1.Freshness
+	(*Burial)(nil),                          // 61: annulus.v1.Burial
+	(*SlotSpan)(nil),                        // 62: annulus.v1.SlotSpan
+	(*ChangeStatus)(nil),                    // 63: annulus.v1.ChangeStatus
+	(*TransitionStatus)(nil),                // 64: annulus.v1.TransitionStatus
+	(*EpochCount)(nil),                      // 65: annulus.v1.EpochCount
+	(*Skew)(nil),                            // 66: annulus.v1.Skew
+	(*RepartitionStatus)(nil),               // 67: annulus.v1.RepartitionStatus
+	(*BalanceStatus)(nil),                   // 68: annulus.v1.BalanceStatus
+	(*EpochRef)(nil),                        // 69: annulus.v1.EpochRef
+	(MemberState)(0),                        // 70: annulus.v1.MemberState
+	(Availability)(0),                       // 71: annulus.v1.Availability
+	(*TlsStatus)(nil),                       // 72: annulus.v1.TlsStatus
+	(*SnapshotBytes)(nil),                   // 73: annulus.v1.SnapshotBytes
+	(*Load)(nil),                            // 74: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 75: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 76: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 77: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 78: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 79: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 80: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 81: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 82: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 83: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 84: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 85: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 86: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 87: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 88: annulus.v1.AbortRepartitionRequest
+	(*NodeTaskRequest)(nil),                 // 89: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 90: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 91: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 92: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 93: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 94: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 95: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 96: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 97: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 98: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 99: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 100: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 101: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 102: annulus.v1.AdoptRingRequest
+	(*UpgradeStatus)(nil),                   // 103: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 104: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 105: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 106: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 107: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 108: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 109: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 110: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 111: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 112: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 113: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 114: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 115: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 116: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 117: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
-	51,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
-	57,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
-	58,  // 2: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
-	52,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
-	36,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
+	53,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
+	59,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 2: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
+	54,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
+	38,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
 	5,   // 5: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
-	59,  // 6: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
-	59,  // 7: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
-	60,  // 8: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
-	60,  // 9: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
-	58,  // 10: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
-	53,  // 11: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
-	54,  // 12: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
-	55,  // 13: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	57,  // 14: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
-	58,  // 15: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
-	61,  // 16: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
-	60,  // 17: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
-	60,  // 18: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
-	57,  // 19: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
-	58,  // 20: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
-	36,  // 21: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
-	57,  // 22: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
-	44,  // 23: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
-	61,  // 24: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
-	62,  // 25: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
-	45,  // 26: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
-	58,  // 27: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
-	63,  // 28: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
-	63,  // 29: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
-	43,  // 30: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
+	61,  // 6: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
+	61,  // 7: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
+	62,  // 8: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
+	62,  // 9: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
+	60,  // 10: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
+	55,  // 11: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
+	56,  // 12: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
+	57,  // 13: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	59,  // 14: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 15: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
+	63,  // 16: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
+	62,  // 17: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
+	62,  // 18: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
+	59,  // 19: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 20: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
+	38,  // 21: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
+	59,  // 22: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
+	46,  // 23: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
+	63,  // 24: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
+	64,  // 25: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
+	47,  // 26: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
+	60,  // 27: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
+	65,  // 28: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
+	65,  // 29: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
+	45,  // 30: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
 	5,   // 31: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
-	40,  // 32: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
-	56,  // 33: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
-	64,  // 34: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
-	64,  // 35: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
-	64,  // 36: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
-	65,  // 37: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
-	39,  // 38: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
-	37,  // 39: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
-	66,  // 40: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
-	38,  // 41: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
-	60,  // 42: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
-	42,  // 43: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
-	41,  // 44: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
-	67,  // 45: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
-	60,  // 46: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
-	68,  // 47: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
-	69,  // 48: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
-	70,  // 49: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
-	57,  // 50: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	58,  // 51: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	71,  // 52: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	57,  // 53: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	58,  // 54: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	67,  // 55: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	70,  // 56: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	72,  // 57: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	0,   // 58: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	2,   // 59: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	73,  // 60: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	74,  // 61: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	75,  // 62: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	76,  // 63: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	77,  // 64: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	78,  // 65: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	79,  // 66: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	80,  // 67: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	81,  // 68: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	82,  // 69: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	82,  // 70: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	83,  // 71: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	84,  // 72: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	4,   // 73: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	6,   // 74: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	33,  // 75: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	35,  // 76: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	7,   // 77: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	8,   // 78: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	9,   // 79: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	10,  // 80: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	11,  // 81: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	12,  // 82: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	13,  // 83: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	14,  // 84: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	15,  // 85: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	85,  // 86: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	86,  // 87: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	16,  // 88: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	17,  // 89: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	18,  // 90: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	19,  // 91: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	25,  // 92: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	87,  // 93: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
-	22,  // 94: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	24,  // 95: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	21,  // 96: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	27,  // 97: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	31,  // 98: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	31,  // 99: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	30,  // 100: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	28,  // 101: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	88,  // 102: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	29,  // 103: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	50,  // 104: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	89,  // 105: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	90,  // 106: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	91,  // 107: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	92,  // 108: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	93,  // 109: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	94,  // 110: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	95,  // 111: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	95,  // 112: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	96,  // 113: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	97,  // 114: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	98,  // 115: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	46,  // 116: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	48,  // 117: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	99,  // 118: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	100, // 119: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	1,   // 120: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	3,   // 121: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	101, // 122: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	102, // 123: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	103, // 124: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	104, // 125: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	104, // 126: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	104, // 127: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	104, // 128: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	104, // 129: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	105, // 130: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	32,  // 131: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	32,  // 132: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	106, // 133: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	107, // 134: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	32,  // 135: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	32,  // 136: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	34,  // 137: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	36,  // 138: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	32,  // 139: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	32,  // 140: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	32,  // 141: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	32,  // 142: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	32,  // 143: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	32,  // 144: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	32,  // 145: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	32,  // 146: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	32,  // 147: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	108, // 148: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	32,  // 149: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	32,  // 150: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	32,  // 151: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	32,  // 152: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	20,  // 153: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	26,  // 154: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	109, // 155: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
-	23,  // 156: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	61,  // 157: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	32,  // 158: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	32,  // 159: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	32,  // 160: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	32,  // 161: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	32,  // 162: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	32,  // 163: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	32,  // 164: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	66,  // 165: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	32,  // 166: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	32,  // 167: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	32,  // 168: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	32,  // 169: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	32,  // 170: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	110, // 171: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	111, // 172: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	32,  // 173: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	32,  // 174: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	112, // 175: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	113, // 176: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	114, // 177: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	47,  // 178: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	49,  // 179: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	115, // 180: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	32,  // 181: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	120, // [120:182] is the sub-list for method output_type
-	58,  // [58:120] is the sub-list for method input_type
-	58,  // [58:58] is the sub-list for extension type_name
-	58,  // [58:58] is the sub-list for extension extendee
-	0,   // [0:58] is the sub-list for field type_name
+	42,  // 32: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
+	58,  // 33: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
+	66,  // 34: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
+	66,  // 35: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
+	66,  // 36: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
+	67,  // 37: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
+	41,  // 38: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
+	39,  // 39: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
+	68,  // 40: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
+	30,  // 41: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
+	40,  // 42: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
+	62,  // 43: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
+	44,  // 44: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
+	43,  // 45: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
+	69,  // 46: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
+	62,  // 47: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
+	70,  // 48: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
+	71,  // 49: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
+	72,  // 50: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
+	59,  // 51: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 52: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	73,  // 53: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	59,  // 54: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 55: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	69,  // 56: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	72,  // 57: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	74,  // 58: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	0,   // 59: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	2,   // 60: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	75,  // 61: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	76,  // 62: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	77,  // 63: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	78,  // 64: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	79,  // 65: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	80,  // 66: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	81,  // 67: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	82,  // 68: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	83,  // 69: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	84,  // 70: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	84,  // 71: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	85,  // 72: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	86,  // 73: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	4,   // 74: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	6,   // 75: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	35,  // 76: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	37,  // 77: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	7,   // 78: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	8,   // 79: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	9,   // 80: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	10,  // 81: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	11,  // 82: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	12,  // 83: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	13,  // 84: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	14,  // 85: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	15,  // 86: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	87,  // 87: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	88,  // 88: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	16,  // 89: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	17,  // 90: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	18,  // 91: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	19,  // 92: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	25,  // 93: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	89,  // 94: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	22,  // 95: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	24,  // 96: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	21,  // 97: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	27,  // 98: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	33,  // 99: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	33,  // 100: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	32,  // 101: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	28,  // 102: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	29,  // 103: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
+	90,  // 104: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	31,  // 105: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	52,  // 106: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	91,  // 107: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	92,  // 108: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	93,  // 109: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	94,  // 110: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	95,  // 111: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	96,  // 112: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	97,  // 113: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	97,  // 114: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	98,  // 115: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	99,  // 116: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	100, // 117: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	48,  // 118: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	50,  // 119: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	101, // 120: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	102, // 121: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	1,   // 122: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	3,   // 123: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	103, // 124: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	104, // 125: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	105, // 126: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	106, // 127: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	106, // 128: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	106, // 129: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	106, // 130: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	106, // 131: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	107, // 132: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	34,  // 133: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	34,  // 134: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	108, // 135: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	109, // 136: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	34,  // 137: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	34,  // 138: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	36,  // 139: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	38,  // 140: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	34,  // 141: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	34,  // 142: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	34,  // 143: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	34,  // 144: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	34,  // 145: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	34,  // 146: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	34,  // 147: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	34,  // 148: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	34,  // 149: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	110, // 150: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	34,  // 151: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	34,  // 152: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	34,  // 153: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	34,  // 154: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	20,  // 155: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	26,  // 156: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	111, // 157: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	23,  // 158: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	63,  // 159: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	34,  // 160: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	34,  // 161: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	34,  // 162: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	34,  // 163: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	34,  // 164: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	34,  // 165: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	34,  // 166: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
+	34,  // 167: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	68,  // 168: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	34,  // 169: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	34,  // 170: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	34,  // 171: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	34,  // 172: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	34,  // 173: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	112, // 174: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	113, // 175: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	34,  // 176: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	34,  // 177: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	114, // 178: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	115, // 179: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	116, // 180: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	49,  // 181: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	51,  // 182: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	117, // 183: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	34,  // 184: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	122, // [122:185] is the sub-list for method output_type
+	59,  // [59:122] is the sub-list for method input_type
+	59,  // [59:59] is the sub-list for extension type_name
+	59,  // [59:59] is the sub-list for extension extendee
+	0,   // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }
@@ -5608,22 +5798,22 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[24].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[36].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[33].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[41].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_annulus_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
 	file_annulus_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
+	file_annulus_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_admin_proto_rawDesc), len(file_annulus_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   57,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -63,6 +63,7 @@ const (
 	Admin_HoldRing_FullMethodName           = "/annulus.v1.Admin/HoldRing"
 	Admin_DiscardRetained_FullMethodName    = "/annulus.v1.Admin/DiscardRetained"
 	Admin_SetAutoRemove_FullMethodName      = "/annulus.v1.Admin/SetAutoRemove"
+	Admin_SetSelfService_FullMethodName     = "/annulus.v1.Admin/SetSelfService"
 	Admin_SetBalance_FullMethodName         = "/annulus.v1.Admin/SetBalance"
 	Admin_GetBalance_FullMethodName         = "/annulus.v1.Admin/GetBalance"
 	Admin_SetLiveness_FullMethodName        = "/annulus.v1.Admin/SetLiveness"
@@ -168,6 +169,8 @@ type AdminClient interface {
 	DiscardRetained(ctx context.Context, in *DiscardRetainedRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Enables or disables the automatic removal of members that stay down.
 	SetAutoRemove(ctx context.Context, in *AutoRemoveRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Sets whether a node's own certificate may join and drain that node. Needs feature level 4.
+	SetSelfService(ctx context.Context, in *SetSelfServiceRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Sets the mode of a ring's load balancer. Needs feature level 3.
 	SetBalance(ctx context.Context, in *SetBalanceRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// The balancer's measurements, plan and recent rounds. A follower forwards this call to the leader.
@@ -660,6 +663,16 @@ func (c *adminClient) SetAutoRemove(ctx context.Context, in *AutoRemoveRequest, 
 	return out, nil
 }
 
+func (c *adminClient) SetSelfService(ctx context.Context, in *SetSelfServiceRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_SetSelfService_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) SetBalance(ctx context.Context, in *SetBalanceRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MutationResponse)
@@ -925,6 +938,8 @@ type AdminServer interface {
 	DiscardRetained(context.Context, *DiscardRetainedRequest) (*MutationResponse, error)
 	// Enables or disables the automatic removal of members that stay down.
 	SetAutoRemove(context.Context, *AutoRemoveRequest) (*MutationResponse, error)
+	// Sets whether a node's own certificate may join and drain that node. Needs feature level 4.
+	SetSelfService(context.Context, *SetSelfServiceRequest) (*MutationResponse, error)
 	// Sets the mode of a ring's load balancer. Needs feature level 3.
 	SetBalance(context.Context, *SetBalanceRequest) (*MutationResponse, error)
 	// The balancer's measurements, plan and recent rounds. A follower forwards this call to the leader.
@@ -1099,6 +1114,9 @@ func (UnimplementedAdminServer) DiscardRetained(context.Context, *DiscardRetaine
 }
 func (UnimplementedAdminServer) SetAutoRemove(context.Context, *AutoRemoveRequest) (*MutationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetAutoRemove not implemented")
+}
+func (UnimplementedAdminServer) SetSelfService(context.Context, *SetSelfServiceRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetSelfService not implemented")
 }
 func (UnimplementedAdminServer) SetBalance(context.Context, *SetBalanceRequest) (*MutationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetBalance not implemented")
@@ -1960,6 +1978,24 @@ func _Admin_SetAutoRemove_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_SetSelfService_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetSelfServiceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetSelfService(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetSelfService_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetSelfService(ctx, req.(*SetSelfServiceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_SetBalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SetBalanceRequest)
 	if err := dec(in); err != nil {
@@ -2462,6 +2498,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetAutoRemove",
 			Handler:    _Admin_SetAutoRemove_Handler,
+		},
+		{
+			MethodName: "SetSelfService",
+			Handler:    _Admin_SetSelfService_Handler,
 		},
 		{
 			MethodName: "SetBalance",

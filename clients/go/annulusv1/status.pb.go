@@ -214,7 +214,9 @@ type ChangeStatus struct {
 	// The change's other arguments, such as "to 200" or "slots 3-7 as owner". May be empty.
 	About string `protobuf:"bytes,6,opt,name=about,proto3" json:"about,omitempty"`
 	// The new node of a "replace".
-	Replacement   *string `protobuf:"bytes,7,opt,name=replacement,proto3,oneof" json:"replacement,omitempty"`
+	Replacement *string `protobuf:"bytes,7,opt,name=replacement,proto3,oneof" json:"replacement,omitempty"`
+	// "operator", "node" (its own exit) or "leader" (an automatic removal). Below feature level 4, never the last two.
+	RequestedBy   string `protobuf:"bytes,8,opt,name=requested_by,json=requestedBy,proto3" json:"requested_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -294,6 +296,13 @@ func (x *ChangeStatus) GetAbout() string {
 func (x *ChangeStatus) GetReplacement() string {
 	if x != nil && x.Replacement != nil {
 		return *x.Replacement
+	}
+	return ""
+}
+
+func (x *ChangeStatus) GetRequestedBy() string {
+	if x != nil {
+		return x.RequestedBy
 	}
 	return ""
 }
@@ -445,7 +454,7 @@ const file_annulus_v1_status_proto_rawDesc = "" +
 	"\tserver_id\x18\x01 \x01(\x04R\bserverId\x12#\n" +
 	"\rapplied_index\x18\x02 \x01(\x04R\fappliedIndex\x12\x15\n" +
 	"\x06age_ms\x18\x03 \x01(\x04R\x05ageMs\x12\"\n" +
-	"\flinearizable\x18\x04 \x01(\bR\flinearizable\"\xda\x01\n" +
+	"\flinearizable\x18\x04 \x01(\bR\flinearizable\"\xfd\x01\n" +
 	"\fChangeStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n" +
@@ -453,7 +462,8 @@ const file_annulus_v1_status_proto_rawDesc = "" +
 	"\x05state\x18\x04 \x01(\x0e2\x17.annulus.v1.ChangeStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05about\x18\x06 \x01(\tR\x05about\x12%\n" +
-	"\vreplacement\x18\a \x01(\tH\x00R\vreplacement\x88\x01\x01B\x0e\n" +
+	"\vreplacement\x18\a \x01(\tH\x00R\vreplacement\x88\x01\x01\x12!\n" +
+	"\frequested_by\x18\b \x01(\tR\vrequestedByB\x0e\n" +
 	"\f_replacement\"\x91\x03\n" +
 	"\x10TransitionStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +

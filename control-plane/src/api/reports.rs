@@ -1,8 +1,8 @@
 //! Decodes agents' reports and encodes their directives.
 
 use annulus_membership::{
-    BatchId, BatchOrder, Directive, Held, MAX_HANDOVER_SLOTS, MAX_MEMBERS, MoveProgress, Report,
-    RingState, SlotReport, TransitionState,
+    BatchId, BatchOrder, Directive, Held, MAX_INSTANCE_BYTES, MAX_MEMBERS, MAX_SEALED,
+    MoveProgress, Report, RingState, ServiceReport, SlotReport, TransitionState,
     reports::{Address, Probe, ProbeFailure, Problem, Severity},
 };
 use annulus_proto::{convert, v1};
@@ -62,6 +62,7 @@ pub(super) fn report(
         stalled_ms: message.stalled_ms,
         stopping_ms: message.stopping_ms,
         catching_up: message.catching_up,
+        service: service(message.service.unwrap_or_default())?,
         can_repartition: message.can_repartition,
         repartition: message.repartition.map(super::repartition::progress),
     })
@@ -111,6 +112,22 @@ fn move_progress(message: v1::MoveReport) -> Result<(BatchId, MoveProgress), Api
         failed: message.failed,
     };
     Ok((BatchId(message.wave), progress))
+}
+
+fn service(message: v1::ServiceReport) -> Result<ServiceReport, ApiError> {
+    let found = message.restarted_as.as_ref().map_or(0, String::len);
+    if found > MAX_INSTANCE_BYTES {
+        return Err(ApiError::over_limit(
+            "service.restarted_as",
+            found,
+            MAX_INSTANCE_BYTES,
+        ));
+    }
+    Ok(ServiceReport {
+        restarted_as: message.restarted_as,
+        is_stateless: message.stateless,
+        has_open_hooks: message.open_hooks,
+    })
 }
 
 fn unreached(message: v1::Unreached) -> Result<(NodeId, String), ApiError> {
@@ -184,9 +201,9 @@ fn is_source(ring: &RingState, node: &NodeId, session: SessionId, slot: Slot) ->
 }
 
 fn batch_positions(message: v1::WaveReport) -> Result<(BatchId, Vec<Position>), ApiError> {
-    if message.positions.len() > MAX_HANDOVER_SLOTS {
+    if message.positions.len() > MAX_SEALED {
         let found = message.positions.len();
-        return Err(ApiError::over_limit("positions", found, MAX_HANDOVER_SLOTS));
+        return Err(ApiError::over_limit("positions", found, MAX_SEALED));
     }
     let positions = message.positions.into_iter().map(Position::from).collect();
     Ok((BatchId(message.wave), positions))
@@ -215,6 +232,7 @@ pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive
         down_ms: ring.config.liveness.down_ms,
         waves_over: directive.batches_over.0,
         paused: directive.paused,
+        service_instance: directive.service_instance,
         restart: Some(v1::RestartStatus {
             ready: directive.ready,
             may_exit: directive.may_exit,

@@ -133,6 +133,23 @@ pub(super) fn ring(
             suspect_ms: Some(ring.config.liveness.suspect_ms),
             down_ms: Some(ring.config.liveness.down_ms),
             auto_remove_ms: Some(ring.auto_remove_ms.unwrap_or(0)),
+            self_service: (state.feature_level.0 >= 4).then_some(ring.sidecars.self_service),
+            state_losses: (ring.sidecars.losses.iter())
+                .filter(|(_, loss)| loss.is_recent(wall_ms))
+                .map(|(node, loss)| v1::StateLoss {
+                    node: node.to_string(),
+                    slots: loss.slots,
+                    removed: loss.is_removal,
+                    at_ms: loss.at_ms,
+                })
+                .collect(),
+            open_hooks: (ring.roster.keys())
+                .filter(|node| {
+                    let report = reports.and_then(|reports| reports.node(node));
+                    report.is_some_and(|one| one.linked && one.service.has_open_hooks)
+                })
+                .map(ToString::to_string)
+                .collect(),
             projected: Some(projected(ring)),
             balance: Some(super::balance::status(name, ring, reports, now_ms, false)),
             batches: count(ring.batches.len()),
@@ -377,6 +394,7 @@ pub(super) fn change(id: u64, record: &ChangeRecord) -> v1::ChangeStatus {
             .map(ToString::to_string)
             .unwrap_or_default(),
         about: record.change.about(),
+        requested_by: record.by.as_str().to_owned(),
         replacement: match &record.change {
             Change::Replace { by, .. } => Some(by.to_string()),
             _ => None,

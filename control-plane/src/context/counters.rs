@@ -52,7 +52,11 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::SetEndpoint { .. } => "set_endpoint",
         RingCommand::SetService { .. } => "set_service",
         RingCommand::Change { change, .. } => change.kind(),
-        RingCommand::ChangeBySteps { change, .. } => change.kind(),
+        RingCommand::ChangeBySteps { change, .. } | RingCommand::Requested { change, .. } => {
+            change.kind()
+        }
+        RingCommand::SetSelfService { .. } => "self_service",
+        RingCommand::RenewTerms { .. } => "renew_terms",
         RingCommand::Convert { .. } => "convert",
         RingCommand::FinishConversion { .. } => "finish_conversion",
         RingCommand::AbortConversion { .. } => "abort_conversion",
@@ -62,7 +66,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Unseal { .. } => "unseal",
         RingCommand::Requeue { .. } => "requeue",
         RingCommand::RefuseJoin { .. } => "refuse_join",
-        RingCommand::Start { .. } => "start",
+        RingCommand::Start { .. } | RingCommand::Evacuate { .. } => "start",
         RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",
         RingCommand::SetLiveness { .. } => "liveness",

@@ -1,10 +1,11 @@
 //! Audit records for what the leader does by itself.
 
 use annulus_membership::{
-    Command, RingCommand,
+    ChangeId, Command, RingCommand,
     audit::{AUTO_BALANCE, Action, SYSTEM},
     balance::Moves,
 };
+use annulus_ring::{NodeId, RingName};
 
 use crate::context::Context;
 
@@ -15,10 +16,45 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
         return command;
     };
     let (name, details, reason) = match own {
-        RingCommand::Change { change, .. } if !context.node.shared().level().is_first() => {
+        RingCommand::Change { change, .. } | RingCommand::Requested { change, .. }
+            if !context.node.shared().level().is_first() =>
+        {
             let node = change.node().map(|node| format!("node={node}"));
             let name = format!("auto_{}", change.kind());
             (name, node.unwrap_or_default(), String::new())
+        }
+        RingCommand::RenewTerms {
+            node,
+            loses_state: true,
+            ..
+        } => {
+            let slots = context.read_state(|state| Some(state.rings.get(ring)?.owned_count(node)));
+            let Some(slots @ 1..) = slots else {
+                return command;
+            };
+            state_lost(
+                node,
+                slots as usize,
+                "its service restarted without a drain",
+            )
+        }
+        RingCommand::Reassign {
+            change,
+            lists,
+            is_stateless: false,
+        } if !lists.is_empty() => {
+            let dead = context.read_state(|state| {
+                state
+                    .rings
+                    .get(ring)?
+                    .changes
+                    .get(change)?
+                    .change
+                    .node()
+                    .cloned()
+            });
+            let Some(node) = dead else { return command };
+            state_lost(&node, lists.len(), "it was removed")
         }
         RingCommand::Forget { node } => (
             "auto_forget".to_owned(),
@@ -39,6 +75,25 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
         request_id: None,
     };
     command.audited(action)
+}
+
+fn state_lost(node: &NodeId, slots: usize, reason: &str) -> (String, String, String) {
+    let details = format!("node={node} slots={slots}");
+    ("state_lost".to_owned(), details, reason.to_owned())
+}
+
+/// The abort of an automatic removal, for the sake of its node's return.
+pub(super) fn spare(ring: &RingName, node: &NodeId, change: ChangeId) -> Command {
+    let action = Action {
+        actor: SYSTEM.to_owned(),
+        name: "auto_abort".to_owned(),
+        ring: Some(ring.clone()),
+        details: format!("node={node} change_id={change}"),
+        reason: "the node returned before its slots were reassigned".to_owned(),
+        request_id: None,
+    };
+    let (ring, command) = (ring.clone(), RingCommand::Abort { change });
+    Command::Ring { ring, command }.audited(action)
 }
 
 fn ratio(permille: u64) -> String {

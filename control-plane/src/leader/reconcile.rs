@@ -40,6 +40,9 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a ring waits after a proposal fails or is rejected, or planning yields no command.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// A change of an exclusive ring may publish epochs this many times as often, to fit in a grace period.
+const BRISK_FACTOR: u32 = 5;
+
 type Answer = Result<Outcome, ProposeError>;
 
 /// The result of one of the reconciler's background tasks.
@@ -275,6 +278,12 @@ impl Reconciler {
                 schedule.epoch = epoch;
                 schedule.since = now;
             }
+            let is_brisk = self.context.read_state(|state| is_brisk(state, &name));
+            let interval = if is_brisk {
+                interval / BRISK_FACTOR
+            } else {
+                interval
+            };
             let rate_limited = now < schedule.since + interval;
             let is_waiting = schedule.in_flight || now < schedule.not_before;
             let step = self.context.read_state(|state| {
@@ -450,6 +459,12 @@ impl Reconciler {
     }
 }
 
+fn is_brisk(state: &State, name: &RingName) -> bool {
+    let ring = state.rings.get(name).filter(|ring| ring.config.exclusive);
+    let transition = ring.and_then(|ring| ring.transition.as_ref());
+    state.feature_level.0 >= 4 && transition.is_some_and(|one| !one.balances)
+}
+
 /// Logs a proposal's outcome. Returns whether the ring should back off.
 fn log_outcome(ring: &RingName, kind: &str, answer: &Answer) -> bool {
     match answer {
@@ -473,6 +488,7 @@ fn log_outcome(ring: &RingName, kind: &str, answer: &Answer) -> bool {
 fn may_wait(command: &RingCommand) -> bool {
     match command {
         RingCommand::Start { .. }
+        | RingCommand::Evacuate { .. }
         | RingCommand::Realign { .. }
         | RingCommand::Advance { .. }
         | RingCommand::BeginCutover { .. }
@@ -500,6 +516,9 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::Unseal { .. }
         | RingCommand::Requeue { .. }
         | RingCommand::PromoteIncoming { .. }
+        | RingCommand::Requested { .. }
+        | RingCommand::SetSelfService { .. }
+        | RingCommand::RenewTerms { .. }
         | RingCommand::RefuseJoin { .. }
         | RingCommand::Abort { .. }
         | RingCommand::Settle

@@ -85,6 +85,28 @@ pub(crate) async fn admit(
     }))
 }
 
+/// Aborts the automatic removal of a node that is back and healthy, if it has one. Returns whether it had.
+pub(crate) async fn spare(
+    context: &Context,
+    ring: &RingName,
+    hello: &Hello,
+    is_healthy: bool,
+) -> bool {
+    let node = &hello.registration.node;
+    let removal = context.read_state(|state| {
+        let known = state.rings.get(ring)?;
+        let own = known.registered(node)?;
+        let is_same = own.birth == hello.registration.birth && own.incarnation == hello.incarnation;
+        known.automatic_removal(node).filter(|_| is_same)
+    });
+    if let Some(change) = removal.filter(|_| is_healthy) {
+        let abort = super::audit::spare(ring, node, change);
+        // If this fails, the handshake is refused and repeated.
+        drop(context.propose("abort", None, abort, COMMIT_TIMEOUT).await);
+    }
+    removal.is_some()
+}
+
 /// A member's new directory replaces its old one for good. Other replicas may have stopped or turned
 /// out to be old since the operator asked for that.
 fn check_sources(context: &Context, ring: &RingName, node: &NodeId) -> Result<(), Rejection> {

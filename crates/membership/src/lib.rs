@@ -74,6 +74,7 @@ pub use reconcile::{
     steps::{self, Next, bootstrap_command, founders, next, next_step, starting, tick_due},
 };
 pub use reports::{
-    Digest, Held, MoveProgress, NodeReport, ReplicaProgress, Report, Reports, SlotReport,
+    Digest, Held, MoveProgress, NodeReport, ReplicaProgress, Report, Reports, ServiceReport,
+    SlotReport,
 };
 pub use rules::{balancing, conversion, evidence, expected, fold, removal, view};

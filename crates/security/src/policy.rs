@@ -113,18 +113,25 @@ fn admin(method: &str) -> Option<Policy> {
     Some(match method {
         "GetSnapshot" => read(EVERYONE, Scope::RingInField1),
         "GetClusterStatus" | "GetUpgradeStatus" | "ListRings" => read(VIEWERS, Scope::Handler),
-        "GetRing" => read(VIEWERS, Scope::RingInField2),
+        // The handlers of these admit a node only for its own join and drain, on a ring that allows that.
+        "JoinNode" | "DrainNode" | "AbortChange" => {
+            change(&[Node, Operator, Admin], Scope::RingInField2)
+        }
+        "GetRing" => read(
+            &[Node, Viewer, Operator, Admin, Server],
+            Scope::RingInField2,
+        ),
         "OkToRestart" | "GetSlotsAtRisk" | "ListChanges" | "WaitChange" | "ListPlans"
         | "GetPlan" | "ExplainRange" | "ExplainChange" | "WhyKept" | "ListEpochs"
         | "GetRecovery" | "GetBalance" | "PlanRepartition" => read(VIEWERS, Scope::RingInField1),
 
         "ListAudit" => read(OPERATORS, Scope::Handler),
-        "CreateRing" | "FoundRing" | "JoinNode" | "DrainNode" | "ReplaceNode" | "RemoveNode"
+        "CreateRing" | "FoundRing" | "SetSelfService" | "ReplaceNode" | "RemoveNode"
         | "SetWeight" | "SetZone" | "DrainZone" | "SetReplication" | "ConvertRing"
-        | "PinRanges" | "UnpinRanges" | "MaintainNode" | "AbortChange" | "SettleTransition"
-        | "PauseRing" | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness"
-        | "DeleteRing" | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan"
-        | "AdoptRing" | "AbortRepartition" | "SetBalance" | "RunNodeTask" => {
+        | "PinRanges" | "UnpinRanges" | "MaintainNode" | "SettleTransition" | "PauseRing"
+        | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness" | "DeleteRing"
+        | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan" | "AdoptRing"
+        | "AbortRepartition" | "SetBalance" | "RunNodeTask" => {
             change(OPERATORS, Scope::RingInField2)
         }
 

@@ -1,13 +1,16 @@
 """Per-key counters behind HAProxy: POST increments, GET reads. Usage: counter.py PORT"""
 
+import hmac
 import json
+import os
 import sys
 import threading
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 INSTANCE = uuid.uuid4().hex
+SECRET = os.getenv("ANNULUS_HOOK_SECRET", "")
 lock = threading.Lock()
 counters: dict[str, tuple[int, int]] = {}  # key -> (top 32 bits of its hash, count)
 
@@ -21,10 +24,13 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        if self.path.startswith("/annulus/"):
-            self.reply(self.hook(body))
-        else:
+        sent = self.headers.get("Annulus-Hook-Secret", "")
+        if not self.path.startswith("/annulus/"):
             self.count(1)
+        elif SECRET and not hmac.compare_digest(sent.encode(), SECRET.encode()):
+            self.reply("the hook secret is missing or wrong", 403)
+        else:
+            self.reply(self.hook(body))
 
     def count(self, step: int) -> None:
         key, digits = self.headers["X-Key"], self.headers.get("X-Annulus-Hash", "")
@@ -42,9 +48,9 @@ class Handler(BaseHTTPRequestHandler):
         name, batch, copied = self.path.removeprefix("/annulus/"), json.loads(body), {}
         slots, shift = set(batch["slots"]), 32 - batch["slot_bits"]
         if name == "prepare" and batch["source"]:
-            with urlopen(
-                f"http://{batch['source']['service']}/annulus/export", body, 30
-            ) as peer:
+            url = f"http://{batch['source']['service']}/annulus/export"
+            export = Request(url, body, {"Annulus-Hook-Secret": SECRET})
+            with urlopen(export, timeout=30) as peer:
                 copied = json.load(peer)
         with lock:
             held = {

@@ -1,6 +1,6 @@
 //! Per-key counters on an exclusive ring: POST increments, GET reads. Usage: counter PORT
 //!
-//! Run it behind `annulus agent --service 127.0.0.1:PORT --hooks /annulus`.
+//! Run it behind `annulus agent --service 127.0.0.1:PORT --hooks /annulus`. It hands its slots over on SIGTERM.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,10 +9,14 @@ use annulus_sidecar::{
     Error,
     middleware::{Ownership, Permit, State},
 };
-use axum::{Router, extract, response::IntoResponse, routing::get};
+use axum::{Router, body::Body, extract, response::IntoResponse, routing::get};
 use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode, header::CONTENT_TYPE, request::Parts};
-use tokio::{net::TcpListener, sync::Mutex};
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+    sync::Mutex,
+};
 
 /// Sorted maps, so that an unchanged slot exports the same bytes.
 #[derive(Default)]
@@ -41,15 +45,19 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     value.filter(|value| !value.is_empty())
 }
 
+async fn delay(head: &Parts, name: &str) {
+    if let Some(ms) = header(&head.headers, name).and_then(|ms| ms.parse::<u64>().ok()) {
+        tokio::time::sleep(Duration::from_millis(ms.min(30_000))).await;
+    }
+}
+
 async fn count(
     extract::State((ownership, port)): extract::State<(Ownership<Counters>, u16)>,
     head: Parts,
 ) -> Result<impl IntoResponse, (StatusCode, &'static str)> {
     let request = header(&head.headers, "x-key").zip(head.extensions.get::<Arc<Permit>>());
     let (key, permit) = request.ok_or((StatusCode::BAD_REQUEST, "X-Key is missing"))?;
-    if let Some(ms) = header(&head.headers, "x-sleep-ms").and_then(|ms| ms.parse::<u64>().ok()) {
-        tokio::time::sleep(Duration::from_millis(ms.min(30_000))).await;
-    }
+    delay(&head, "x-sleep-ms").await;
     let mut slots = ownership.state().0.lock().await;
     if head.method == Method::POST {
         let counts = slots.entry(permit.slot()).or_default();
@@ -62,7 +70,15 @@ async fn count(
         "generation": permit.generation().to_string(),
         "term": permit.term().to_string(),
     });
-    Ok(([(CONTENT_TYPE, "application/json")], json.to_string()))
+    let json = json.to_string();
+    let body = match head.headers.contains_key("x-stream-ms") {
+        true => Body::from_stream(futures::stream::once(async move {
+            delay(&head, "x-stream-ms").await;
+            Ok::<_, Error>(json)
+        })),
+        false => Body::from(json),
+    };
+    Ok(([(CONTENT_TYPE, "application/json")], body))
 }
 
 #[tokio::main]
@@ -75,6 +91,17 @@ async fn main() -> Result<(), Error> {
     let app = Router::new()
         .route("/", get(count).post(count))
         .layer(ownership.layer(|head| header(&head.headers, "x-key").map(Vec::from)))
-        .with_state((ownership, port));
-    Ok(axum::serve(listener, app).await?)
+        .with_state((ownership.clone(), port));
+    let mut terminate = signal(SignalKind::terminate())?;
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let serving = axum::serve(listener, app).with_graceful_shutdown(async { drop(stopped.await) });
+    let serving = tokio::spawn(serving.into_future());
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
+    }
+    let handed_over = ownership.shutdown(Duration::from_secs(25)).await;
+    drop(stop);
+    serving.await??;
+    handed_over
 }

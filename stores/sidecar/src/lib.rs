@@ -39,11 +39,14 @@ mod node;
 mod probe;
 pub mod protocol;
 mod remote;
+mod secret;
 mod service;
 mod shared;
+mod stops;
 mod store;
 
 pub use annulus_agent::{AgentConfig, Usage};
 pub use node::{Sidecar, StartError};
 pub use remote::{Check, Remote, RemoteError};
 pub use service::{Batch, Error, Service, SlotRates, Source};
+pub use stops::StopRequests;

@@ -4,7 +4,7 @@ use std::{
     future::{Ready, ready},
     io,
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use annulus_agent::{
@@ -18,7 +18,7 @@ use tokio::{
 };
 use tonic::transport::server::Connected;
 
-use crate::{Service, exclusive, hooks::Hooks, monitor, probe, shared::Shared};
+use crate::{Service, StopRequests, exclusive, hooks::Hooks, monitor, probe, shared::Shared};
 
 /// Why a sidecar did not start.
 #[derive(Debug, thiserror::Error)]
@@ -82,11 +82,8 @@ impl Sidecar {
     }
 
     fn readiness(&self) -> impl Fn() -> Ready<Result<(), &'static str>> + Send + use<> {
-        let input = self.shared.input.subscribe();
-        move || {
-            let healthy = input.borrow().healthy.then_some(());
-            ready(healthy.ok_or("the service fails its health check"))
-        }
+        let shared = self.shared.clone();
+        move || ready(shared.readiness())
     }
 
     /// Starts everything but the listener.
@@ -126,6 +123,29 @@ impl Sidecar {
         let mut input = self.shared.input.subscribe();
         drop(status.wait_for(|status| status.linked_to.is_some()).await);
         drop(input.wait_for(|input| input.healthy).await);
+    }
+
+    /// Whether the service passed its last health check.
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        self.shared.input.borrow().healthy
+    }
+
+    /// Whether the node's newest view names it as a member.
+    #[must_use]
+    pub fn has_joined(&self) -> bool {
+        self.status().member || self.server.agent().guard().view().own.is_some()
+    }
+
+    /// Makes `/readyz` fail unless the node is an active member, or the ring is not bootstrapped yet.
+    pub fn require_membership(&self) {
+        self.shared.needs_membership.store(true, Relaxed);
+    }
+
+    /// The service's requests for a drain. One that gets no answer waits until its deadline.
+    #[must_use]
+    pub fn stop_requests(&self) -> StopRequests {
+        StopRequests::new(self.shared.clone())
     }
 
     /// Call this after a drain. Waits until [`Service::lost`] has succeeded for every slot, or the

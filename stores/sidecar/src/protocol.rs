@@ -112,7 +112,7 @@ pub struct Slots {
     pub cursor: Option<String>,
 }
 
-/// An ownership term: the epoch in which a slot's owner took over.
+/// An ownership term: the epoch in which a slot's owner took over, or its service restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Term(#[serde(with = "decimal")] pub u64);
 
@@ -126,6 +126,16 @@ pub struct Lease {
     pub asked_ms: u64,
     /// How long the lease lasts from `asked_ms`.
     pub lease_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) drain: Option<Drained>,
+}
+
+/// The answer to an instance that is stopping.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Drained {
+    pub instance: String,
+    /// Why the node was not drained.
+    pub error: Option<String>,
 }
 
 /// The owner of every slot.
@@ -184,6 +194,15 @@ pub struct Reply {
         deserialize_with = "load_if_valid"
     )]
     pub load: Option<Load>,
+    /// `lease`: the process asks for the node to be drained.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) stopping: bool,
+    /// `lease`: the service keeps no state in memory.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) stateless: bool,
+    /// `lease`: the hooks require a secret.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) guarded: bool,
 }
 
 /// The requests that have ended at a service, without those that it forwarded or refused.

@@ -4,7 +4,9 @@ use std::{str::FromStr, sync::Once, time::Duration};
 
 use annulus_ring::{Endpoint, Slot};
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, StatusCode, Uri, header::CONTENT_TYPE, uri::Authority};
+use http::{
+    HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header::CONTENT_TYPE, uri::Authority,
+};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
@@ -20,6 +22,7 @@ use tracing::warn;
 use crate::{
     Batch, Error, Service, SlotRates, Source, Usage,
     protocol::{Call, Reply},
+    secret,
 };
 
 /// The response header with which a service identifies its running instance.
@@ -45,6 +48,9 @@ pub enum RemoteError {
     /// Hook names could not be appended to the URL.
     #[error("the URL of the hooks cannot have a query")]
     Query,
+    /// The secret cannot be sent as a header.
+    #[error("ANNULUS_HOOK_SECRET has a control character")]
+    Secret,
 }
 
 /// A kind of health check.
@@ -80,6 +86,7 @@ pub struct Remote {
     address: Endpoint,
     check: Check,
     hooks: Option<(String, Duration)>,
+    secret: Option<HeaderValue>,
     http: Client<HttpConnector, Full<Bytes>>,
     /// The load reported in the headers of the last successful check.
     usage: watch::Sender<Usage>,
@@ -103,21 +110,24 @@ impl Remote {
             address,
             check,
             hooks: None,
+            secret: None,
             http,
             usage: watch::Sender::default(),
             slot_rates: watch::Sender::default(),
         })
     }
 
-    /// Posts the hooks under `base`, which is a URL or a path on the service.
+    /// Posts the hooks under `base`, which is a URL or a path on the service. They carry the first secret in
+    /// `ANNULUS_HOOK_SECRET`, if that is set.
     ///
     /// # Errors
-    /// `base` is invalid.
+    /// `base` or the secret is invalid.
     pub fn with_hooks(mut self, base: &str, timeout: Duration) -> Result<Self, RemoteError> {
         let base = url(&self.address, base)?;
         if base.query().is_some() {
             return Err(RemoteError::Query);
         }
+        self.secret = secret::sent().map_err(|_| RemoteError::Secret)?;
         self.hooks = Some((base.to_string().trim_end_matches('/').to_owned(), timeout));
         Ok(self)
     }
@@ -162,9 +172,12 @@ impl Remote {
         let Some((base, timeout)) = &self.hooks else {
             return Ok(Vec::new());
         };
-        let request = Request::post(format!("{base}/{hook}"))
-            .header(CONTENT_TYPE, "application/json")
-            .body(body.into())?;
+        let mut request =
+            Request::post(format!("{base}/{hook}")).header(CONTENT_TYPE, "application/json");
+        if let Some(secret) = &self.secret {
+            request = request.header(secret::HEADER, secret);
+        }
+        let request = request.body(body.into())?;
         let response = tokio::time::timeout(*timeout, self.send(request)).await;
         Ok(response
             .map_err(|_| format!("no response within {timeout:?}"))??

@@ -2,14 +2,17 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use annulus_agent::{EpochGuard, NodeView, Usage, cache::Catalog};
-use annulus_ring::{Endpoint, SessionId, Slot, Step};
+use annulus_ring::{Endpoint, MemberState, SessionId, Slot, Step};
 use tokio::{sync::watch::Sender, time::Instant};
 
-use crate::load::Meter;
+use crate::{load::Meter, stops::Stop};
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
@@ -38,9 +41,46 @@ pub(crate) struct Shared {
     pub routes_fault: Sender<Option<Fault>>,
     /// The node has left the ring, and the service has acknowledged the loss of every slot.
     pub released: Sender<bool>,
+    pub stop: Sender<Stop>,
+    /// Whether readiness needs the node to have joined.
+    pub needs_membership: AtomicBool,
 }
 
 impl Shared {
+    /// Whether the node is a member that has received its slots and is not leaving.
+    pub fn is_active(&self) -> bool {
+        let input = self.input.borrow();
+        let view = input.view.as_ref();
+        view.and_then(|view| view.lookup.as_ref()?.member(view.own?))
+            .is_some_and(|member| member.state == MemberState::Active)
+    }
+
+    /// Why the node is of no use to callers, if it is not.
+    pub fn readiness(&self) -> Result<(), &'static str> {
+        let is_failing = |fault: &Sender<Option<Fault>>| {
+            matches!(*fault.borrow(), Some(Fault::Blocked(_) | Fault::Down(_)))
+        };
+        let (is_healthy, awaits_bootstrap) = {
+            let input = self.input.borrow();
+            let lookup = input.view.as_ref().and_then(|view| view.lookup.as_ref());
+            let is_empty = lookup.is_some_and(|lookup| lookup.snapshot().members.is_empty());
+            (input.healthy, is_empty)
+        };
+        // The first nodes must become ready, or a deployment would not start enough of them for a bootstrap.
+        let must_join = self.needs_membership.load(Relaxed) && !awaits_bootstrap;
+        if !is_healthy {
+            Err("the service fails its health check")
+        } else if self.stop.borrow().instance.is_some() {
+            Err("the service is stopping")
+        } else if must_join && !self.is_active() {
+            Err("the node is not an active member; see `annulus status`")
+        } else if is_failing(&self.lease_fault) || is_failing(&self.slots_fault) {
+            Err("the service has no lease, or a hook fails; see `annulus status`")
+        } else {
+            Ok(())
+        }
+    }
+
     /// The ring's number of slots, or 0 before the first view.
     pub fn slot_count(&self) -> usize {
         let input = self.input.borrow();

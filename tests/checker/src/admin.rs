@@ -173,6 +173,8 @@ impl Admin {
             }
             AdminRequest::Drain(node) => {
                 let request = v1::DrainNodeRequest {
+                    // Half of the nodes drain as if their processes were stopping.
+                    on_exit: node.ends_with(['1', '3', '5', '7', '9']),
                     request_id,
                     ring,
                     node,

@@ -41,6 +41,11 @@ fn roles(rpc: &Rpc) -> &'static [Role] {
     }
 }
 
+/// Whether the ring's setting and the request decide. `self_service` tests these calls.
+fn is_self_service(rpc: &Rpc, role: Role) -> bool {
+    role == Node && ["JoinNode", "DrainNode", "AbortChange", "GetRing"].contains(&rpc.method)
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Rings {
     All,
@@ -94,7 +99,7 @@ async fn call_as_every_role(deployment: &Deployment, daemon: &Daemon, permit: bo
             let channel = deployment.channel(&identity, daemon);
             for rpc in rpcs
                 .iter()
-                .filter(|rpc| permitted(rpc, role, *rings) == permit)
+                .filter(|rpc| !is_self_service(rpc, role) && permitted(rpc, role, *rings) == permit)
             {
                 let outcome = call(&channel, &rpc.path, &request(rpc)).await.map(drop);
                 let outcome = outcome.map_err(|status| {
@@ -161,7 +166,7 @@ fn every_rpc_has_an_access_policy_with_the_expected_roles_and_ring_scope() {
         for role in Role::ALL {
             assert_eq!(
                 policy.allows(role),
-                roles(&rpc).contains(&role),
+                roles(&rpc).contains(&role) || is_self_service(&rpc, role),
                 "{path} as {role}"
             );
         }

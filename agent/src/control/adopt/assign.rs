@@ -6,7 +6,7 @@ use annulus_ring::{Position, Slot};
 
 use super::Adopter;
 use crate::{
-    context::assignment::{Assignment, Move, Role},
+    context::assignment::{Assignment, Move, Renewed, Role},
     guard::NodeView,
     types::directive::HandoverBatch,
 };
@@ -40,14 +40,22 @@ impl Adopter {
             .filter_map(|batch| part_in(batch, &view))
             .collect();
         let reassigned = current.view.begun_empty.clone();
+        // A directive is applied only under a view of its epoch or a later one, which thus has the new terms.
+        let renewed = match directive.service_instance.clone() {
+            _ if directive.epoch.is_zero() => Renewed::Unknown,
+            instance => instance.map_or(Renewed::Never, Renewed::For),
+        };
         self.shared.assignment.send_if_modified(|known| {
-            let same = |known: &Arc<Assignment>| known.view.seq == view.seq && known.moves == moves;
+            let same = |known: &Arc<Assignment>| {
+                known.view.seq == view.seq && known.moves == moves && known.renewed == renewed
+            };
             let changed = !known.as_ref().is_some_and(same);
             if changed {
                 *known = Some(Arc::new(Assignment {
                     view,
                     reassigned,
                     moves,
+                    renewed,
                 }));
             }
             changed

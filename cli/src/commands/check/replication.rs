@@ -99,8 +99,8 @@ fn restore_replicas(ring: &RingView) -> String {
     } else if conditions(ring).any(|(code, _)| code == Code::NodeDeclaredDead) {
         "wait for the forced removal; `annulus status RING` shows what it waits for".to_owned()
     } else if ring.exclusive {
-        "restart the services that `annulus status RING` reports as failing; a restarted one serves once its \
-         old lease has expired. `annulus node remove RING NODE --dead` reassigns a node's slots without their state"
+        "fix the cause that `annulus status RING` reports for each failing service. As a last resort, restart the \
+         service or run `annulus node remove RING NODE --dead`; both lose the state in its memory"
             .to_owned()
     } else {
         "the nodes are running; resolve the findings about their disks, data and network".to_owned()
@@ -148,6 +148,7 @@ fn slots(check: &mut Check, ring: &RingView) {
             "wait until it is back; `annulus node ok-to-restart RING` shows what else can stop";
         check.warn("replica_away", name, message, remedy);
     }
+    super::services::findings(check, ring);
     let restore = restore_replicas(ring);
     let outage_remedy = if is_failing_over(ring) {
         "wait for the failover; `annulus status RING` shows its progress"

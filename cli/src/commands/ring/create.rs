@@ -1,6 +1,6 @@
 //! `annulus ring create` and `annulus ring bootstrap`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use annulus_client::{AdminClient, AdminError};
 use annulus_proto::v1;
@@ -19,6 +19,8 @@ use crate::{
 /// An exclusive ring's default safety window. Requests always carry a window, so that a server that does
 /// not know the mode refuses them instead of creating a plain cache ring.
 pub const EXCLUSIVE_WINDOW_MS: u64 = 10_000;
+
+const INITIALIZATION_WAIT: Duration = Duration::from_secs(5);
 
 /// `annulus ring create`.
 #[derive(Clone, Debug, Args)]
@@ -184,11 +186,32 @@ fn check_exclusive(args: &CreateArgs) -> Result {
     ))
 }
 
+/// Repeats `call` for a few seconds while the cluster is not initialized. A script's first command follows the
+/// start of the servers at once.
+pub async fn once_initialized<T, F>(
+    mut call: impl FnMut() -> F,
+) -> std::result::Result<T, AdminError>
+where
+    F: Future<Output = std::result::Result<T, AdminError>>,
+{
+    let deadline = Instant::now() + INITIALIZATION_WAIT;
+    loop {
+        match call().await {
+            Err(AdminError::Refused { name, .. })
+                if name == "NotInitialised" && Instant::now() < deadline =>
+            {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
 pub(super) async fn create(global: &Global, admin: &AdminClient, args: &CreateArgs) -> Result {
     if args.exclusive {
         check_exclusive(args)?;
     }
-    let created = match admin.create_ring(create_request(args)).await {
+    let created = match once_initialized(|| admin.create_ring(create_request(args))).await {
         // An older server sees a cache ring with a safety window.
         Err(AdminError::Refused { name, .. }) if args.exclusive && name == "NotDurable" => {
             return Err(exclusive_unsupported(&args.ring));

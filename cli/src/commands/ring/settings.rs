@@ -107,6 +107,35 @@ pub(super) async fn auto_remove(
     print_done(global, &args.ring, what, &set)
 }
 
+/// `annulus ring self-service`.
+#[derive(Debug, Args)]
+pub struct SelfServiceArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// New rings have it off
+    #[arg(value_parser = ["on", "off"])]
+    pub mode: String,
+}
+
+pub(super) async fn self_service(
+    global: &Global,
+    admin: &AdminClient,
+    args: SelfServiceArgs,
+) -> Result {
+    let allowed = args.mode == "on";
+    let request = v1::SetSelfServiceRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        allowed,
+    };
+    let set = admin.set_self_service(request).await?;
+    let what = match allowed {
+        true => "set to let nodes join and drain themselves",
+        false => "set to let only operators join and drain nodes",
+    };
+    print_done(global, &args.ring, what, &set)
+}
+
 /// `annulus ring liveness`.
 #[derive(Debug, Args)]
 pub struct LivenessArgs {

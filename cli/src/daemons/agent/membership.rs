@@ -1,4 +1,4 @@
-//! `--join` and `--drain-on-exit`.
+//! `--drain-on-exit`.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -9,6 +9,7 @@ use annulus_sidecar::Sidecar;
 use annulus_util::Backoff;
 use clap::Args;
 use serde::Deserialize;
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::Settings;
@@ -17,10 +18,15 @@ use crate::{
     daemons::{
         config::File,
         join::{self, JoinArgs},
+        rejoin::{self, LastJoin},
     },
     exit::{Failure, Kind, Result},
     input::Global,
 };
+
+/// How long a refused drain is requested again while the service runs. Another node may join or recover meanwhile.
+const REFUSAL_PATIENCE: Duration = Duration::from_secs(20);
+const POLL_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(500));
 
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(default)]
@@ -28,7 +34,7 @@ pub(super) struct MembershipArgs {
     #[command(flatten)]
     #[serde(skip)]
     pub joining: JoinArgs,
-    /// On SIGTERM or Ctrl-C, drain the node and delete its identity before exiting
+    /// Drain the node on SIGTERM or Ctrl-C, and when its service's middleware shuts down
     #[arg(long)]
     pub drain_on_exit: bool,
 }
@@ -43,6 +49,25 @@ impl MembershipArgs {
     }
 }
 
+/// What becomes of the identity of a node that has nothing more to drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Identity {
+    /// The node has taken itself out. Without its identity, the same command can join again.
+    Delete,
+    /// This cluster does not know it, or an operator has taken the node out.
+    Keep,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Drain,
+    AbortJoin(u64),
+    Follow(u64),
+    Wait,
+    Aborted,
+    End(Identity),
+}
+
 pub(super) struct Membership<'a> {
     admin: AdminClient,
     /// The endpoints and credentials of `admin`, including those from the configuration file.
@@ -50,6 +75,7 @@ pub(super) struct Membership<'a> {
     joining: &'a JoinArgs,
     ring: &'a RingName,
     node: &'a NodeId,
+    last_join: LastJoin,
 }
 
 impl<'a> Membership<'a> {
@@ -57,7 +83,10 @@ impl<'a> Membership<'a> {
         let (flags, ring, node) = (&args.membership, &args.node.ring, &args.node.id);
         let global = flags.joining.as_operator(&args.daemon.global);
         if flags.joining.join || flags.drain_on_exit {
-            join::check_role(&global, ring).map_err(|failure| flags.joining.name_flags(failure))?;
+            join::check_role(&global, ring, node)
+                .map_err(|failure| flags.joining.name_flags(failure))?;
+        }
+        if flags.drain_on_exit && !flags.joining.join {
             flags.joining.watch_certificate(&args.daemon.global);
         }
         Ok(Self {
@@ -66,140 +95,263 @@ impl<'a> Membership<'a> {
             joining: &flags.joining,
             ring,
             node,
+            last_join: LastJoin::in_directory(&args.identity_dir()),
         })
     }
 
-    /// Joins the ring, and retries while the control plane is unavailable.
-    pub async fn join(&self) -> Result {
-        let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+    /// Fails if a node's certificate is used on a ring that does not allow it, so that this shows before the first
+    /// drain. A member only warns, because it has slots to serve.
+    pub async fn check_self_service(&self, sidecar: &Sidecar) -> Result {
+        if !join::is_node_certificate(&self.global, self.node)? {
+            return Ok(());
+        }
+        sidecar.ready().await;
+        let Err(error) = self.admin.ring(self.ring, Read::Linearizable).await else {
+            return Ok(());
+        };
+        let failure = Failure::from(error);
+        if matches!(failure.kind(), Kind::Unavailable | Kind::Unknown) {
+            return Ok(());
+        }
+        let failure = join::not_allowed(format_args!("node/{}", self.node), self.ring);
+        if sidecar.has_joined() {
+            warn!(%failure, "this node cannot drain itself");
+            return Ok(());
+        }
+        Err(failure)
+    }
+
+    /// Drains `sidecar`, but never another process with the same name. An outage of the control plane is waited
+    /// out, for at most `patience` if that is given.
+    pub async fn drain(&self, sidecar: &Sidecar, patience: Option<Duration>) -> Result<Identity> {
+        let (began, mut followed) = (Instant::now(), None);
+        let mut polls = Backoff::new(POLL_DELAY.0, POLL_DELAY.1);
+        let mut warned_of = None;
         loop {
-            match self.request_join().await {
-                Err(failure) if matches!(failure.kind(), Kind::Unavailable | Kind::Unknown) => {
-                    warn!(%failure, "cannot join yet, retrying");
-                    tokio::time::sleep(backoff.next_delay()).await;
+            // The join is no part of the drain, so it must not make the drain's outcome unknown.
+            self.global.mutations.store(0, Ordering::Relaxed);
+            match self.advance(sidecar, &mut followed).await {
+                Ok(Step::End(identity)) => return Ok(identity),
+                Ok(Step::Aborted) => {
+                    return Err(Failure::failed(
+                        "an operator aborted the drain",
+                        "start the agent again, because the node is still a member",
+                    ));
                 }
-                result => return result,
+                Ok(_) => {}
+                Err(failure) => {
+                    let is_outage = matches!(failure.kind(), Kind::Unavailable | Kind::Unknown);
+                    let goes_on = match is_outage {
+                        true => patience.is_none_or(|limit| began.elapsed() < limit),
+                        false => sidecar.is_healthy() && began.elapsed() < REFUSAL_PATIENCE,
+                    };
+                    if !goes_on {
+                        // Diagnose here, because the top level knows only the endpoints of the command line.
+                        let failure = survey::diagnose(&self.global, failure).await;
+                        return Err(self.joining.name_flags(failure));
+                    }
+                    if warned_of.replace(is_outage) != Some(is_outage) {
+                        warn!(%failure, "cannot drain yet, retrying");
+                    }
+                }
             }
+            tokio::time::sleep(polls.next_delay()).await;
         }
     }
 
-    async fn request_join(&self) -> Result {
-        let status = self.admin.ring(self.ring, Read::Linearizable).await?;
-        join::check_cache(&status, "a sidecar")?;
-        join::request(&self.admin, self.ring, self.node).await?;
-        Ok(())
-    }
-
-    /// Drains `sidecar`, but never another process with the same name. Returns false if this
-    /// cluster does not know or accept it, in which case its identity must be kept.
-    pub async fn drain(&self, sidecar: &Sidecar) -> Result<bool> {
-        // The join is no part of the drain, so it must not make the drain's outcome unknown.
-        self.global.mutations.store(0, Ordering::Relaxed);
-        match self.try_drain(sidecar).await {
-            // Diagnose here, because the top level knows only the endpoints of the command line.
-            Err(failure) => {
-                let failure = survey::diagnose(&self.global, failure).await;
-                Err(self.joining.name_flags(failure))
-            }
-            drained => drained,
+    async fn advance(&self, sidecar: &Sidecar, followed: &mut Option<u64>) -> Result<Step> {
+        let status = sidecar.status();
+        if status.incarnation.is_zero() && followed.is_none() {
+            return Ok(Step::End(Identity::Keep));
         }
-    }
-
-    async fn try_drain(&self, sidecar: &Sidecar) -> Result<bool> {
-        let incarnation = sidecar.status().incarnation;
-        let status = self.admin.ring(self.ring, Read::Linearizable).await?;
-        let is_own = |node: &&v1::NodeStatus| {
-            node.node_id == self.node.as_str() && node.incarnation == incarnation.0
-        };
-        let is_other_member = |node: &v1::NodeStatus| {
-            node.member && node.node_id == self.node.as_str() && !is_own(&node)
-        };
-        if status.nodes.iter().any(is_other_member) {
-            warn!("not draining: the member with this name has another identity");
-            return Ok(false);
-        }
-        let Some(node) = status.nodes.iter().find(is_own) else {
-            return Ok(status.changes.iter().any(|change| {
-                change.kind == "drain"
-                    && change.node == self.node.as_str()
-                    && change.state() == ChangeState::Done
-            }));
-        };
-        let open = |kind| {
-            status.changes.iter().find(|change| {
-                let is_open = matches!(change.state(), ChangeState::Queued | ChangeState::Running);
-                is_open && change.kind == kind && change.node == node.node_id
-            })
-        };
-        // A second process started from a copy of the data directory has the same incarnation. Drain
-        // only if the leader accepts this one.
-        if (node.member || open("join").is_some())
-            && let Some(reason) = refusal(sidecar).await
+        let ring = self.admin.ring(self.ring, Read::Linearizable).await?;
+        let aborted = self.last_join.was_aborted(&ring);
+        let own = (self.node.as_str(), status.incarnation.0);
+        let step = next_step(&ring, own, *followed, aborted);
+        // A second process started from a copy of the data directory has the same incarnation. Act only if
+        // the leader accepts this one.
+        if matches!(step, Step::Drain | Step::AbortJoin(_) | Step::Follow(_)) && followed.is_none()
         {
-            return Err(Failure::refused(
-                format!(
-                    "did not drain {}, because the control plane refused this process: {reason}",
-                    self.node
-                ),
-                "check the node with `annulus status RING`",
-            ));
+            if let Some(reason) = status.refused {
+                let node = self.node;
+                return Err(Failure::refused(
+                    format!(
+                        "did not drain {node}, because the control plane refused this process: {reason}"
+                    ),
+                    "check the node with `annulus status RING`",
+                ));
+            }
+            if status.linked_to.is_none() {
+                return Ok(Step::Wait);
+            }
         }
-        let change_id = match (open("drain"), open("join")) {
-            (Some(drain), _) => drain.id,
-            (None, None) if !node.member || node.state() == MemberState::Draining => {
-                return self.removed().await;
-            }
-            (None, Some(join)) if !node.member => {
-                let request = v1::AbortChangeRequest {
-                    ring: self.ring.to_string(),
-                    change_id: join.id,
-                    ..Default::default()
-                };
-                self.admin.abort_change(request).await?;
-                self.admin.wait_change(self.ring, join.id).await?;
-                return self.removed().await;
-            }
-            (None, _) => {
+        match step {
+            Step::Drain => {
                 let request = v1::DrainNodeRequest {
                     ring: self.ring.to_string(),
                     node: self.node.to_string(),
+                    on_exit: true,
                     ..Default::default()
                 };
-                self.admin.drain_node(request).await?.change_id
+                *followed = Some(self.admin.drain_node(request).await?.change_id);
             }
-        };
-        let change = self.admin.wait_change(self.ring, change_id).await?;
-        if change.state() != ChangeState::Done {
-            return Err(Failure::failed(
-                format!("the drain was aborted or refused: {}", change.reason),
-                "start the agent again, because the node is still a member",
-            ));
-        }
-        self.removed().await
-    }
-
-    /// Waits until the node is no longer a member. After a drain, that is once its agent has released the
-    /// retained replicas.
-    async fn removed(&self) -> Result<bool> {
-        let is_member = |node: &v1::NodeStatus| node.member && node.node_id == self.node.as_str();
-        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
-        loop {
-            let status = self.admin.ring(self.ring, Read::Linearizable).await?;
-            if !status.nodes.iter().any(is_member) {
-                return Ok(true);
+            Step::AbortJoin(change_id) => {
+                self.last_join.forget();
+                let request = v1::AbortChangeRequest {
+                    ring: self.ring.to_string(),
+                    change_id,
+                    ..Default::default()
+                };
+                self.admin.abort_change(request).await?;
+                *followed = Some(change_id);
             }
-            tokio::time::sleep(backoff.next_delay()).await;
+            Step::Follow(change) => *followed = Some(change),
+            Step::Wait | Step::Aborted | Step::End(_) => {}
         }
+        Ok(step)
     }
 }
 
-/// Waits until the leader has accepted or refused this process, and returns the reason for a refusal.
-async fn refusal(sidecar: &Sidecar) -> Option<String> {
-    loop {
-        let status = sidecar.status();
-        if status.linked_to.is_some() || status.refused.is_some() {
-            return status.refused;
+/// `followed` is the change that this drain waits for, and `aborted` is whether an operator aborted the node's join.
+fn next_step(
+    ring: &v1::RingStatus,
+    (node, incarnation): (&str, u64),
+    followed: Option<u64>,
+    aborted: bool,
+) -> Step {
+    let followed = ring.changes.iter().find(|one| Some(one.id) == followed);
+    let aborts_join = followed.is_some_and(|one| one.kind == "join");
+    let Some(listed) = ring.nodes.iter().find(|one| one.node_id == node) else {
+        // Below feature level 4, the ring does not record who asked.
+        let is_own = |one: &v1::ChangeStatus| {
+            rejoin::is_automatic(one) || (ring.self_service.is_none() && one.kind == "drain")
+        };
+        return Step::End(match rejoin::last_done(ring, node).is_some_and(is_own) {
+            _ if aborts_join => Identity::Delete,
+            true => Identity::Delete,
+            false => Identity::Keep,
+        });
+    };
+    if listed.incarnation != incarnation && !aborts_join {
+        return Step::End(Identity::Keep);
+    }
+    let open = |kind: &str| {
+        let mut own = (ring.changes.iter()).filter(|one| one.kind == kind && one.node == node);
+        own.find(|one| matches!(one.state(), ChangeState::Queued | ChangeState::Running))
+    };
+    let has_slots = listed.owned_ranges > 0 || listed.state() == MemberState::Active;
+    match (open("drain"), open("join")) {
+        (Some(drain), _) => Step::Follow(drain.id),
+        (None, Some(_)) if aborts_join => Step::Wait,
+        (None, Some(join)) if !has_slots => Step::AbortJoin(join.id),
+        _ if !listed.member && aborted => Step::End(Identity::Keep),
+        _ if !listed.member => Step::End(Identity::Delete),
+        // It stays a member until its agent has released the retained replicas.
+        _ if listed.state() == MemberState::Draining => Step::Wait,
+        _ if followed
+            .is_some_and(|one| one.kind == "drain" && one.state() == ChangeState::Aborted) =>
+        {
+            Step::Aborted
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        _ => Step::Drain,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ChangeState::{Aborted, Done, Queued, Refused, Running};
+    use MemberState::{Active, Copying, Draining};
+
+    use super::*;
+
+    /// `state` is `None` for a node that the ring does not list, and unspecified for one that is only registered.
+    fn step(state: Option<MemberState>, change: (&str, &str, ChangeState), follows: bool) -> Step {
+        let node = |state: MemberState| v1::NodeStatus {
+            node_id: "n1".to_owned(),
+            incarnation: 2,
+            member: state != MemberState::Unspecified,
+            state: state.into(),
+            ..Default::default()
+        };
+        let change = v1::ChangeStatus {
+            id: 7,
+            kind: change.0.to_owned(),
+            node: "n1".to_owned(),
+            requested_by: change.1.to_owned(),
+            state: change.2.into(),
+            ..Default::default()
+        };
+        let ring = v1::RingStatus {
+            nodes: Vec::from_iter(state.map(node)),
+            self_service: (!change.requested_by.is_empty()).then_some(false),
+            changes: vec![change],
+            ..Default::default()
+        };
+        next_step(&ring, ("n1", 2), follows.then_some(7), false)
+    }
+
+    #[test]
+    fn a_stopping_node_gets_out_from_every_state() {
+        let registered = Some(MemberState::Unspecified);
+        let (delete, keep) = (Identity::Delete, Identity::Keep);
+        for (state, change, follows, expected) in [
+            (
+                registered,
+                ("join", "operator", Queued),
+                false,
+                Step::AbortJoin(7),
+            ),
+            (
+                Some(Copying),
+                ("join", "operator", Running),
+                false,
+                Step::AbortJoin(7),
+            ),
+            (
+                Some(Copying),
+                ("join", "operator", Running),
+                true,
+                Step::Wait,
+            ),
+            (
+                registered,
+                ("join", "operator", Aborted),
+                true,
+                Step::End(delete),
+            ),
+            (None, ("join", "operator", Aborted), true, Step::End(delete)),
+            (
+                Some(Active),
+                ("join", "operator", Running),
+                false,
+                Step::Drain,
+            ),
+            (Some(Active), ("drain", "node", Refused), true, Step::Drain),
+            (Some(Active), ("drain", "node", Aborted), false, Step::Drain),
+            (
+                Some(Active),
+                ("drain", "node", Aborted),
+                true,
+                Step::Aborted,
+            ),
+            (
+                Some(Draining),
+                ("drain", "operator", Running),
+                false,
+                Step::Follow(7),
+            ),
+            (Some(Draining), ("drain", "node", Done), true, Step::Wait),
+            (None, ("drain", "node", Done), true, Step::End(delete)),
+            (None, ("drain", "", Done), true, Step::End(delete)),
+            (None, ("remove", "leader", Done), false, Step::End(delete)),
+            (None, ("drain", "operator", Done), true, Step::End(keep)),
+            (None, ("remove", "operator", Done), false, Step::End(keep)),
+        ] {
+            assert_eq!(
+                step(state, change, follows),
+                expected,
+                "{state:?}, {change:?}"
+            );
+        }
     }
 }

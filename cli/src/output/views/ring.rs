@@ -113,6 +113,14 @@ pub struct RingView {
     pub retained_copies: u32,
     /// The ring's problems and what it is waiting for. Leader only.
     pub conditions: Vec<ConditionView>,
+    /// Whether a node's own certificate may join and drain that node.
+    pub self_service: bool,
+    /// The slots that started without their state in the past 15 minutes, by node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub state_losses: Vec<StateLossView>,
+    /// The nodes of an exclusive ring whose hooks need no secret. Leader only.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub open_hooks: Vec<String>,
     /// Warnings about balance, zone spread and missing replicas.
     pub warnings: Vec<String>,
     /// The responding server's watchers, counted by applied epoch.
@@ -156,6 +164,19 @@ fn by_epoch(counts: &[EpochCountView]) -> String {
     }
     let describe = |at: &EpochCountView| format!("{} at epoch {}", at.count, at.epoch);
     render::commas(counts.iter().map(describe))
+}
+
+/// Slots of an exclusive ring that started without their state.
+#[derive(Clone, Debug, Serialize)]
+pub struct StateLossView {
+    /// The node that held the state.
+    pub node: String,
+    /// How many slots.
+    pub slots: u32,
+    /// Whether the node was removed. Otherwise its service restarted.
+    pub removed: bool,
+    /// When, as Unix time in ms.
+    pub at_ms: Wide,
 }
 
 impl RingView {

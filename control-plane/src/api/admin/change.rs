@@ -86,6 +86,7 @@ pub(super) async fn abort(
     call: &Call,
     mut request: v1::AbortChangeRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
+    super::self_service::check_abort(admin, call, &request).await?;
     let context = &admin.context;
     let request_id = request_id_of(&request.request_id)?;
     let name = convert::ring_name("ring", &request.ring)?;

@@ -17,6 +17,7 @@ mod recovery;
 mod repartition;
 mod ring;
 mod risk;
+mod self_service;
 mod servers;
 mod service;
 mod space;
@@ -65,14 +66,30 @@ impl Admin {
         command: RingCommand,
         accept: bool,
     ) -> Result<v1::MutationResponse, ApiError> {
+        let (request_id, ring) = self
+            .screen(call, request_id, ring, &command, accept)
+            .await?;
+        self.propose(call, request_id, ring, command).await
+    }
+
+    /// The checks of [`Self::change`].
+    async fn screen(
+        &self,
+        call: &Call,
+        request_id: &[u8],
+        ring: &str,
+        command: &RingCommand,
+        accept: bool,
+    ) -> Result<(RequestId, RingName), ApiError> {
+        self_service::check_change(self, call, ring, command).await?;
         let request_id = request_id_of(request_id)?;
         let ring = convert::ring_name("ring", ring)?;
         if !accept {
-            foreign_keys::check(self, call, request_id, &ring, &command).await?;
+            foreign_keys::check(self, call, request_id, &ring, command).await?;
         }
-        risk::check(self, call, request_id, &ring, &command).await?;
-        space::check(self, call, request_id, &ring, &command).await?;
-        self.propose(call, request_id, ring, command).await
+        risk::check(self, call, request_id, &ring, command).await?;
+        space::check(self, call, request_id, &ring, command).await?;
+        Ok((request_id, ring))
     }
 
     async fn propose(

@@ -32,11 +32,24 @@ pub(super) fn join(request: &v1::JoinNodeRequest) -> Decoded {
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 
-pub(super) fn drain(request: &v1::DrainNodeRequest) -> Decoded {
+pub(super) async fn drain(
+    admin: &Admin,
+    call: &Call,
+    request: v1::DrainNodeRequest,
+) -> Result<v1::MutationResponse, ApiError> {
     let node = convert::node_id("node", &request.node)?;
-    let change = Change::Drain { node };
-    let expected = request.expected_layout_epoch;
-    Ok(change_command(change, request.steps, expected))
+    let mut command = change_command(
+        Change::Drain { node },
+        request.steps,
+        request.expected_layout_epoch,
+    );
+    let (id, ring) = admin
+        .screen(call, &request.request_id, &request.ring, &command, false)
+        .await?;
+    if request.on_exit {
+        command = super::self_service::on_exit(command, admin.context.node.shared().level());
+    }
+    admin.propose(call, id, ring, command).await
 }
 
 pub(super) async fn replace(

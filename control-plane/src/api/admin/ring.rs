@@ -228,6 +228,7 @@ pub(super) async fn get(
     call: &Call,
     mut request: v1::GetRingRequest,
 ) -> Result<v1::RingStatus, ApiError> {
+    super::self_service::check_read(admin, call, &request.ring).await?;
     let ring = convert::ring_name("ring", &request.ring)?;
     match admin.place(call, &mut request.mode).await? {
         (Place::Here, freshness) => show_ring(admin, &ring, freshness),

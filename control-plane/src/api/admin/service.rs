@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Admin, access, audit, backup, balance, change, cluster, explain, node, plan, recovery,
-    repartition, ring, risk, servers, task, upgrade, verify,
+    repartition, ring, risk, self_service, servers, task, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 
@@ -116,6 +116,7 @@ service! {
         set_balance(SetBalanceRequest) -> MutationResponse = balance::set;
         adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
+        drain_node(DrainNodeRequest) -> MutationResponse = node::drain;
         replace_node(ReplaceNodeRequest) -> MutationResponse = node::replace;
         run_node_task(NodeTaskRequest) -> NodeTaskResponse = task::run;
         make_plan(MakePlanRequest) -> MutationResponse = plan::make;
@@ -133,12 +134,12 @@ service! {
         hold_ring(BrakeRequest) = ring::hold;
         set_liveness(SetLivenessRequest) = ring::set_liveness;
         set_auto_remove(AutoRemoveRequest) = ring::set_auto_remove;
+        set_self_service(SetSelfServiceRequest) = self_service::set;
         discard_retained(DiscardRetainedRequest) = ring::discard_retained;
         delete_ring(DeleteRingRequest) = ring::delete;
         forget_node(ForgetNodeRequest) = node::forget;
         set_retention(SetRetentionRequest) = ring::set_retention;
         join_node(JoinNodeRequest) = node::join;
-        drain_node(DrainNodeRequest) = node::drain;
         remove_node(RemoveNodeRequest) = node::remove;
         set_weight(SetWeightRequest) = node::set_weight;
         set_zone(SetZoneRequest) = node::set_zone;

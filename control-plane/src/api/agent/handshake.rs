@@ -3,7 +3,8 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use annulus_membership::{
-    Boot, Hello as MembershipHello, Registration, Rejection, reports::Problem,
+    Boot, Hello as MembershipHello, Registration, Rejection,
+    reports::{Problem, Severity},
 };
 use annulus_proto::{
     convert::{self, Hello},
@@ -246,9 +247,21 @@ async fn open(
     problem: Option<Problem>,
 ) -> Result<(ControlStream, u64, Welcome), End> {
     let (stream, term) = open_stream(context, hello).await?;
-    let welcome = registration::admit(context, &hello.ring, &membership_hello(hello), service)
+    let is_healthy = problem
+        .as_ref()
+        .is_none_or(|one| one.severity != Severity::Down);
+    let claimed = membership_hello(hello);
+    let may_be_spared = registration::spare(context, &hello.ring, &claimed, is_healthy).await;
+    let welcome = registration::admit(context, &hello.ring, &claimed, service)
         .await
-        .map_err(|error| not_admitted(context, hello, error))?;
+        .map_err(|error| match not_admitted(context, hello, error) {
+            // The agent then retries soon, since its service may recover before the safety window ends.
+            End::Refused(refused) if may_be_spared => End::Refused(v1::LinkRefused {
+                r#final: false,
+                ..refused
+            }),
+            end => end,
+        })?;
     let probed_at = probes.then_some(&hello.endpoint);
     stream.with_reports(|reports| reports.probes().connected(&hello.node_id, probed_at));
     let now_ms = context.clock.now_ms();

@@ -2,10 +2,10 @@
 
 use annulus_ring::SlotChange;
 
-use super::{Decision, hand_over::abort_all};
+use super::{Decision, hand_over::abort_all, sidecars::state_lost};
 use crate::{
-    model::{ChangeId, Event, Rejection, RingState, TargetFault},
-    rules::exclusive::may_inherit,
+    model::{ChangeId, Event, Rejection, RingState},
+    rules::exclusive::check_heirs,
 };
 
 /// Decides [`crate::RingCommand::WindowRanOut`]. Only the leader can time the window, so this checks just that
@@ -28,6 +28,7 @@ pub(super) fn reassign(
     ring: &RingState,
     change: ChangeId,
     lists: &[SlotChange],
+    loses_state: bool,
 ) -> Result<Decision, Rejection> {
     let record = ring.changes.get(&change).filter(|_| ring.config.exclusive);
     let expired = record.filter(|record| record.ran_out);
@@ -38,19 +39,11 @@ pub(super) fn reassign(
     if !owned.eq(lists.iter().map(|one| one.slot)) {
         return Err(Rejection::StaleTarget);
     }
-    for SlotChange { slot, to } in lists {
-        let reason = match to[..] {
-            [heir] if may_inherit(ring, heir) => continue,
-            [heir] => TargetFault::NotEligible(heir.0),
-            _ => TargetFault::Length {
-                found: to.len(),
-                expected: 1,
-            },
-        };
-        let slot = *slot;
-        return Err(Rejection::BadTarget { slot, reason });
-    }
+    check_heirs(ring, lists, |_| true)?;
     let mut events = abort_all(ring);
+    if loses_state {
+        events.extend(state_lost(ring, dead, true));
+    }
     events.extend([
         Event::BegunEmpty {
             lists: lists.to_vec(),

@@ -142,7 +142,17 @@ fn begin(
         super::suspension::moves(ring)?;
     }
     let (old, new) = (ring.member(owner)?.handle, ring.member(successor)?.handle);
-    in_order(ring, slots, MAX_HANDOVER_SLOTS)?;
+    let is_large =
+        ring.config.exclusive && concurrent.is_some_and(|rules| rules.hands_over_at_exit);
+    in_order(
+        ring,
+        slots,
+        if is_large {
+            MAX_SEALED
+        } else {
+            MAX_HANDOVER_SLOTS
+        },
+    )?;
     for slot in slots {
         let fault = |reason: BatchFault| Err(reason.at(*slot));
         let sets = ring.sets(*slot);

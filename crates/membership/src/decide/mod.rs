@@ -23,6 +23,7 @@ pub(crate) mod recovery;
 mod register;
 mod repartition;
 mod replan;
+mod sidecars;
 mod start;
 mod suspension;
 
@@ -252,6 +253,21 @@ fn decide_ring(
         RingCommand::BeginCutover { session } => repartition::stop(ring, *session),
         RingCommand::AbortRepartition => repartition::abort(ring),
         RingCommand::Requeue { transition } => abort::requeue(ring, *transition),
+        RingCommand::Requested {
+            by,
+            change,
+            expected_layout_epoch,
+        } => sidecars::requested(ring, *by, change, *expected_layout_epoch),
+        RingCommand::SetSelfService { allowed } => Ok(vec![Event::SelfServiceSet(*allowed)].into()),
+        RingCommand::RenewTerms {
+            node,
+            incarnation,
+            instance,
+            loses_state,
+        } => sidecars::renew_terms(ring, node, *incarnation, instance, *loses_state),
+        RingCommand::Evacuate { changes, target } => {
+            sidecars::evacuate(name, ring, changes, target)
+        }
         RingCommand::PromoteIncoming { successor, slots } => {
             failover::promote_incoming(ring, successor, slots)
         }
@@ -321,7 +337,14 @@ fn decide_ring(
             lists,
             evidence,
         } => begin::decide(name, ring, *base_layout_epoch, lists, evidence),
-        RingCommand::Reassign { change, lists } => expiry::reassign(ring, *change, lists),
+        RingCommand::Reassign {
+            change,
+            lists,
+            is_stateless,
+        } => {
+            let loses_state = state.rules().hands_over_at_exit && !is_stateless;
+            expiry::reassign(ring, *change, lists, loses_state)
+        }
         RingCommand::StorePlan {
             changes,
             base_layout_epoch,
@@ -362,6 +385,9 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::HandOver(_)
         | RingCommand::HandOvers(_)
         | RingCommand::PromoteIncoming { .. }
+        | RingCommand::Requested { .. }
+        | RingCommand::RenewTerms { .. }
+        | RingCommand::Evacuate { .. }
         | RingCommand::Permit { .. }
         | RingCommand::Released { .. }
         | RingCommand::BeginEmpty { .. }
@@ -380,6 +406,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::Abort { .. }
         | RingCommand::Replan { .. }
         | RingCommand::RefuseJoin { .. }
+        | RingCommand::SetSelfService { .. }
         | RingCommand::Settle
         | RingCommand::SetTimes { .. }
         | RingCommand::Forget { .. }

@@ -62,7 +62,7 @@ fn check_endpoint_free(
     }
 }
 
-fn registered<'a>(
+pub(super) fn registered<'a>(
     ring: &'a RingState,
     node: &NodeId,
     incarnation: Incarnation,

@@ -1,7 +1,8 @@
 //! The queue of changes, and stored plans.
 
 use crate::model::{
-    Change, ChangeId, ChangePhase, ChangeRecord, MAX_ENDED_CHANGES, Plan, PlanId, RingState,
+    Change, ChangeId, ChangePhase, ChangeRecord, MAX_ENDED_CHANGES, Plan, PlanId, Requester,
+    RingState,
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
 };
 
@@ -14,6 +15,7 @@ impl RingState {
             transition: None,
             ran_out: false,
             undo: None,
+            by: Requester::Operator,
         };
         self.changes.insert(id, record);
         self.next_change = ChangeId(id.0 + 1);

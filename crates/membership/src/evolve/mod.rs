@@ -4,6 +4,7 @@ mod changes;
 mod nodes;
 mod retained;
 mod ring;
+mod sidecars;
 mod slots;
 mod transition;
 

@@ -89,6 +89,7 @@ impl RingState {
 
     /// Ends a node's incarnation, because the node was removed or its join was aborted.
     pub(super) fn end_registration(&mut self, node: &NodeId, aborted: bool) {
+        self.sidecars.instances.remove(node);
         let Some(entry) = self.roster.get_mut(node) else {
             return;
         };

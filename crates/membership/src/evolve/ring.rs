@@ -2,7 +2,7 @@
 
 use annulus_ring::{Step, TransitionId};
 
-use crate::model::{ChangePhase, Conversion, Event, Recovery, RingState, Suspension};
+use crate::model::{ChangePhase, Conversion, Event, Recovery, RingState, StateLoss, Suspension};
 
 impl RingState {
     /// Applies one event. If the entry publishes a snapshot, `self.epoch` is already the new epoch.
@@ -53,6 +53,28 @@ impl RingState {
             Event::ChangeAccepted { id, change, after } => self.accept(*id, change, *after),
             Event::ChangeRefused { id, rejection } => {
                 self.set_phase(*id, ChangePhase::Refused(rejection.clone()));
+            }
+            Event::ChangeAttributed { id, by } => {
+                if let Some(record) = self.changes.get_mut(id) {
+                    record.by = *by;
+                }
+            }
+            Event::SelfServiceSet(allowed) => self.sidecars.self_service = *allowed,
+            Event::TermsRenewed { node, instance } => self.renew_terms(node, instance),
+            &Event::StateLost {
+                ref node,
+                slots,
+                is_removal,
+            } => {
+                let at_ms = wall_ms;
+                self.note_loss(
+                    node,
+                    StateLoss {
+                        slots,
+                        is_removal,
+                        at_ms,
+                    },
+                );
             }
             Event::ChangeDone { id } => self.set_phase(*id, ChangePhase::Done),
             Event::ChangeWithdrawn { id } => self.set_phase(*id, ChangePhase::Aborted),

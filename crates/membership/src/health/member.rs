@@ -164,6 +164,11 @@ impl Health<'_> {
         !self.allows(Purpose::Storing) || self.reports.problem(&self.member.node_id).is_some()
     }
 
+    /// Whether it can acquire an exclusive ring's slots at once, and none of its hooks is failing.
+    pub(crate) fn can_take_slots_now(self) -> bool {
+        self.allows(Purpose::Switching) && !self.holds_up_its_join()
+    }
+
     /// Whether it is marked down and shows no sign of life.
     pub(crate) fn is_lifeless(self) -> bool {
         self.has(Fault::Gone) && !self.allows(Purpose::Running)

@@ -21,7 +21,7 @@ pub use self::{
     proof::{CopyEvidence, Evidence, NodeEvidence, Root, SlotEvidence},
 };
 use crate::model::{
-    Part, PlanId,
+    Part, PlanId, Requester,
     audit::{Action, Verdict},
 };
 
@@ -235,6 +235,41 @@ pub enum RingCommand {
         /// The transition.
         transition: TransitionId,
     },
+    /// As [`Self::Change`], for a change that no operator asked for.
+    Requested {
+        /// Who did.
+        by: Requester,
+        /// The change.
+        change: Change,
+        /// As in [`Self::Change`].
+        expected_layout_epoch: Option<Epoch>,
+    },
+    /// Sets whether a node's own certificate may join and drain it.
+    SetSelfService {
+        /// Whether it may.
+        allowed: bool,
+    },
+    /// Starts a new term in every slot of an exclusive ring's node whose service has restarted, so that the new
+    /// process gets higher fencing tokens than the old one had.
+    RenewTerms {
+        /// The node.
+        node: NodeId,
+        /// Its incarnation.
+        incarnation: Incarnation,
+        /// The new process. Repeating it changes nothing.
+        instance: String,
+        /// Whether the service keeps state in memory.
+        loses_state: bool,
+    },
+    /// Starts the drains of an exclusive ring's stopping members, without the members that cannot take slots now.
+    /// The next change evens out the shares.
+    Evacuate {
+        /// The queued drains.
+        changes: Vec<ChangeId>,
+        /// The next owner of each of their slots.
+        #[serde(with = "crate::model::packed")]
+        target: Vec<SlotChange>,
+    },
     /// Gives switched slots of a plain cache ring, whose owners are down, to another of their new replicas.
     /// A handover cannot, because it reorders the old replica set.
     PromoteIncoming {
@@ -431,6 +466,9 @@ pub enum RingCommand {
         /// All its slots in order, each with its new owner.
         #[serde(with = "crate::model::packed")]
         lists: Vec<SlotChange>,
+        /// Whether its service kept no state in memory. Set only from feature level 4.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_stateless: bool,
     },
     /// Records that a node has deleted retained replicas under a permit.
     Released {

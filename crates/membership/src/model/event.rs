@@ -153,6 +153,31 @@ pub enum Event {
         /// The reordered replica sets, successor first.
         lists: Vec<(Slot, List)>,
     },
+    /// No operator asked for the change that was just accepted.
+    ChangeAttributed {
+        /// The change.
+        id: ChangeId,
+        /// Who asked for it.
+        by: super::Requester,
+    },
+    /// Nodes were allowed or forbidden to join and drain themselves.
+    SelfServiceSet(bool),
+    /// A node's slots began new terms, for a new process of its service.
+    TermsRenewed {
+        /// The node.
+        node: NodeId,
+        /// The process.
+        instance: String,
+    },
+    /// A node's slots lost their state.
+    StateLost {
+        /// The node.
+        node: NodeId,
+        /// How many slots.
+        slots: u32,
+        /// Whether the node was removed. Otherwise its service restarted.
+        is_removal: bool,
+    },
     /// A new replica became the owner of switched slots.
     IncomingPromoted {
         /// The new owner.
@@ -366,6 +391,7 @@ impl Event {
             | Self::FailoverBegun { .. }
             | Self::BatchCommitted { .. }
             | Self::IncomingPromoted { .. }
+            | Self::TermsRenewed { .. }
             | Self::BegunEmpty { .. }
             | Self::TransitionInterrupted { .. }
             | Self::AvailabilityChanged { .. }
@@ -383,6 +409,9 @@ impl Event {
             Self::Initialised { .. }
             | Self::Ticked { .. }
             | Self::LevelRaised { .. }
+            | Self::ChangeAttributed { .. }
+            | Self::SelfServiceSet(_)
+            | Self::StateLost { .. }
             | Self::ServerRetired { .. }
             | Self::Recorded { .. }
             | Self::IdentityRevoked { .. }

@@ -23,6 +23,7 @@ mod queue;
 pub mod rejection;
 pub(crate) mod rings;
 pub(crate) mod roots;
+mod sidecars;
 pub mod spans;
 pub mod state;
 
@@ -43,6 +44,7 @@ pub use self::{
     plan::{Plan, PlanId},
     rejection::{BatchFault, EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault},
     rings::Rings,
+    sidecars::{MAX_INSTANCE_BYTES, Requester, STATE_LOSS_MS, Sidecars, StateLoss},
     spans::Spans,
     state::{
         ChangePhase, ChangeRecord, HandoverBatch, KnownDirectory, Maintenance, PendingSettings,

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::model::{
     Answers, BatchId, Birth, Chain, Change, ChangeId, Conversion, CopySet, Cutover, DeletedRings,
     ForcedRemoval, Members, Pins, Plan, PlanId, Recovery, Registration, Rejection, Repartition,
-    RingConfig, Rings, RunningBatches, access::Revocations, audit::Trail, balance::Balance,
+    Requester, RingConfig, Rings, RunningBatches, Sidecars, access::Revocations, audit::Trail,
+    balance::Balance,
 };
 
 /// Everything the control plane has decided.
@@ -162,6 +163,9 @@ pub struct RingState {
     /// The load balancer's settings and recent rounds.
     #[serde(default, skip_serializing_if = "Balance::is_unused")]
     pub balance: Balance,
+    /// What nodes may do by themselves, and what has happened to their services.
+    #[serde(default, skip_serializing_if = "Sidecars::is_unused")]
+    pub sidecars: Sidecars,
 }
 
 /// A period in which a member is expected to be stopped.
@@ -275,6 +279,9 @@ pub struct ChangeRecord {
     /// The inverse change. It is set once this change has taken effect in a chain that is still running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo: Option<Change>,
+    /// Who asked for it.
+    #[serde(default, skip_serializing_if = "Requester::is_operator")]
+    pub by: Requester,
 }
 
 impl ChangeRecord {
@@ -428,7 +435,8 @@ pub struct HandoverBatch {
     pub owner: NodeId,
     /// The next owner of the slots.
     pub successor: NodeId,
-    /// The slots, sorted; at most [`crate::MAX_HANDOVER_SLOTS`], or [`crate::MAX_FAILOVER`] in a failover.
+    /// The slots, sorted; at most [`crate::MAX_HANDOVER_SLOTS`], or [`crate::MAX_FAILOVER`] in a failover, or from
+    /// feature level 4 [`crate::MAX_SEALED`] on an exclusive ring.
     pub slots: Vec<Slot>,
     /// For a failover, the epoch from which replicas seal the owner's term; `None` for a planned
     /// handover.
@@ -528,6 +536,7 @@ impl RingState {
             cutover: None,
             moves_single_replicas: false,
             balance: Balance::default(),
+            sidecars: Sidecars::default(),
         }
     }
 
@@ -548,6 +557,12 @@ impl RingState {
     pub(crate) fn owned_by(&self, owner: Handle) -> impl Iterator<Item = Slot> {
         let owns = move |slot: &Slot| self.slots.list(*slot).first() == Some(&owner);
         self.slots.slots().filter(owns)
+    }
+
+    /// How many slots have `node` first in their old replica set. O(slots).
+    #[must_use]
+    pub fn owned_count(&self, node: &NodeId) -> u32 {
+        (self.handle(node)).map_or(0, |own| self.owned_by(own).count() as u32)
     }
 
     /// The replication settings of the old and the new replica sets.

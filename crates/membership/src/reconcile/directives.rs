@@ -38,6 +38,9 @@ pub struct Directive {
     pub ready: bool,
     /// See [`crate::NodeReport::may_exit`].
     pub may_exit: bool,
+    /// The process of its service for which its terms were renewed, or an empty string. `None` if the ring
+    /// renews no terms.
+    pub service_instance: Option<String>,
 }
 
 /// One node's part in a running batch.
@@ -106,6 +109,13 @@ pub fn directive(
         dead: ring.dead_handles(),
         ready: reports.node(node).is_some_and(|report| report.ready),
         may_exit: reports.node(node).is_some_and(|report| report.may_exit),
+        service_instance: (ring.config.exclusive && state.rules().hands_over_at_exit).then(|| {
+            ring.sidecars
+                .instances
+                .get(node)
+                .cloned()
+                .unwrap_or_default()
+        }),
         everyone_adopted: reports.everyone_adopted,
         batches: batches.collect(),
         last_batch: if concurrent {

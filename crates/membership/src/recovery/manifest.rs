@@ -61,6 +61,8 @@ struct Manifest {
     cutover: Option<Cutover>,
     #[serde(default, skip_serializing_if = "balance::Settings::is_default")]
     balance: balance::Settings,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    self_service: bool,
 }
 
 /// Node, incarnation, session, the epoch that ended it, and the gaps between successive slots.
@@ -141,6 +143,7 @@ impl RingState {
             last_transition: self.last_transition,
             retained: self.retained.iter().map(Retained::from).collect(),
             auto_remove_ms: self.auto_remove_ms,
+            self_service: self.sidecars.self_service,
             pins: self.pins.clone(),
             last_plan: self.last_plan,
             conversion: self.conversion.clone(),
@@ -209,6 +212,10 @@ impl HeldView {
             retained: manifest.retained.into_iter().map(Into::into).collect(),
             paused: None,
             auto_remove_ms: manifest.auto_remove_ms,
+            sidecars: crate::model::Sidecars {
+                self_service: manifest.self_service,
+                ..Default::default()
+            },
             held: None,
             pins: manifest.pins,
             maintenance: BTreeMap::new(),

@@ -62,6 +62,7 @@ impl Reports {
         if report.stalled_ms.is_some() {
             self.last_stall_ms.insert(node.clone(), now_ms);
         }
+        known.service = report.service;
         known.stopping_ms = known.stopping_ms.or(report.stopping_ms);
         if report.adopted < self.converted {
             // The node reconnects and sends a full report once it has adopted the conversion.

@@ -26,7 +26,10 @@ use self::{
     history::{DownRecord, Restarts},
 };
 pub use self::{
-    node::{Digest, Held, MoveProgress, NodeReport, Progress, ReplicaProgress, Report, SlotReport},
+    node::{
+        Digest, Held, MoveProgress, NodeReport, Progress, ReplicaProgress, Report, ServiceReport,
+        SlotReport,
+    },
     probes::{Address, Probe, ProbeFailure, Probes},
     problems::{Problem, Severity},
 };
@@ -41,6 +44,7 @@ pub struct Reports {
     pub(crate) refreshed_ms: u64,
     pub(crate) batches: Batches,
     pub(crate) pace: pace::Pace,
+    pub(crate) exits: Exits,
     /// The ring's failure-detection times, as of the last refresh.
     pub(crate) liveness: Liveness,
     /// When rebalancing last found nothing to do.
@@ -95,6 +99,24 @@ pub struct Reports {
     /// When each member last reported a stalled disk.
     pub(crate) last_stall_ms: BTreeMap<NodeId, u64>,
     pub(crate) preferred_owners: crate::rules::strategy::PreferredOwners,
+}
+
+/// What the leader remembers about the drains of stopping members.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Exits {
+    /// Since when the running transition has held one up.
+    pub held_since_ms: Option<u64>,
+    /// The members that did so, which they give no slots before this time.
+    pub avoided: BTreeMap<NodeId, u64>,
+    /// When this leader first saw each stopping member's drain.
+    pub seen_ms: BTreeMap<NodeId, u64>,
+}
+
+impl Exits {
+    /// How long `node` has been stopping, or 0 if it is not.
+    pub(crate) fn age_ms(&self, node: &NodeId, now_ms: u64) -> u64 {
+        (self.seen_ms.get(node)).map_or(0, |seen_ms| now_ms.saturating_sub(*seen_ms))
+    }
 }
 
 impl Reports {

@@ -87,6 +87,19 @@ pub struct NodeReport {
     pub ready: bool,
     /// The leader's decision that a stopping process has nothing left to wait for.
     pub may_exit: bool,
+    /// On an exclusive ring: what its sidecar knows about the service.
+    pub service: ServiceReport,
+}
+
+/// The service beside a sidecar.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceReport {
+    /// A process that has replaced the lease holder, and waits for new terms.
+    pub restarted_as: Option<String>,
+    /// Whether it keeps no state in memory.
+    pub is_stateless: bool,
+    /// Whether its hooks need no secret.
+    pub has_open_hooks: bool,
 }
 
 /// The result of a service's hook for one batch of an exclusive ring.
@@ -213,6 +226,8 @@ pub struct Report {
     pub repartition: Option<Progress>,
     /// See [`NodeReport::stopping_ms`].
     pub stopping_ms: Option<u64>,
+    /// See [`NodeReport::service`].
+    pub service: ServiceReport,
     /// See [`NodeReport::catching_up`].
     pub catching_up: u32,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{NodeId, TransitionId};
 
 use crate::{
-    model::{HandoverBatch, MAX_HANDOVER_SLOTS, RingState},
+    model::{HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, RingState},
     reports::batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
 };
 
@@ -13,6 +13,11 @@ use crate::{
 const FIRST_SLOTS: usize = 4;
 /// How long a catch-up should take beyond the quickest one, in ms.
 const CATCH_UP_MS: u64 = 50;
+/// After a stopping member has drained for this long, its catch-ups may take longer and longer, in ms. A longer
+/// pause is better than losing the state when its grace period ends.
+const HURRY_AFTER_MS: u64 = 5_000;
+/// The most that they may take in addition, in ms.
+const MAX_HURRY_MS: u64 = 750;
 /// The most time that counts as the fixed cost of a catch-up, in ms.
 const MAX_OVERHEAD_MS: u64 = 200;
 /// The longest timeout, in ms. It exceeds the default timeout of a hook.
@@ -72,22 +77,41 @@ impl Pace {
             .unwrap_or(0)
     }
 
-    /// Scales the next batch by how long this one's catch-up took.
-    pub(crate) fn succeeded(&mut self, batch: &HandoverBatch, took_ms: u64) {
+    /// Scales the next batch by how long this one's catch-up took. `is_large` is whether the feature level
+    /// allows more than [`MAX_HANDOVER_SLOTS`], and `stopping_ms` how long the owner has been stopping.
+    pub(crate) fn succeeded(
+        &mut self,
+        batch: &HandoverBatch,
+        took_ms: u64,
+        is_large: bool,
+        stopping_ms: u64,
+    ) {
+        let (growth, most) = match is_large {
+            true => (8, MAX_SEALED),
+            false => (2, MAX_HANDOVER_SLOTS),
+        };
         let slots = batch.slots.len();
         let overhead_ms = self.of(&batch.owner).overhead_ms.min(took_ms);
-        let goal_ms = overhead_ms + CATCH_UP_MS;
+        let hurry_ms = (stopping_ms.saturating_sub(HURRY_AFTER_MS) / 8).min(MAX_HURRY_MS);
+        let goal_ms = overhead_ms + CATCH_UP_MS + hurry_ms;
         let fitting = (slots as u64 * goal_ms).div_ceil(took_ms.max(1)) as usize;
         let next = if took_ms <= goal_ms {
-            fitting.min(2 * slots)
+            fitting.min(growth * slots)
         } else if took_ms <= 2 * goal_ms {
             // A busy machine varies this much at any size.
             slots
         } else {
             fitting.min(slots / 2)
         };
+        // The last batch of a pair is short, which says nothing against the size.
+        let known = self.of(&batch.owner).slots;
+        let next = if took_ms <= goal_ms {
+            next.max(known.min(fitting))
+        } else {
+            next
+        };
         let limits = Limits {
-            slots: next.clamp(1, MAX_HANDOVER_SLOTS),
+            slots: next.clamp(1, most),
             overhead_ms,
             budget_ms: took_ms
                 .saturating_mul(2)
@@ -132,13 +156,30 @@ mod tests {
     }
 
     #[test]
+    fn batches_of_a_member_grow_as_its_grace_period_runs_out() {
+        let sizes = [0, 5_000, 9_000, 60_000].map(|stopping_ms| {
+            let mut pace = Pace::default();
+            for _ in 0..20 {
+                let batch = next_batch(&pace);
+                pace.succeeded(&batch, batch.slots.len() as u64, true, stopping_ms);
+            }
+            next_batch(&pace).slots.len()
+        });
+        assert_eq!(sizes, [54, 54, 554, 804]);
+    }
+
+    #[test]
     fn batches_shrink_as_slots_grow_but_not_as_latency_does() {
-        for (latency_ms, slot_us, expected) in [
-            (0, 100, 64),
-            (150, 100, 64),
-            (0, 1_000, 54),
-            (0, 10_000, 9),
-            (0, 1_000_000, 1),
+        for (is_large, latency_ms, slot_us, expected) in [
+            (false, 0, 100, 64),
+            (false, 150, 100, 64),
+            (false, 0, 1_000, 54),
+            (false, 0, 10_000, 9),
+            (false, 0, 1_000_000, 1),
+            (true, 0, 10, 1_024),
+            (true, 0, 100, 512),
+            (true, 0, 1_000, 54),
+            (true, 0, 1_000_000, 1),
         ] {
             let mut pace = Pace::default();
             for _ in 0..20 {
@@ -146,6 +187,8 @@ mod tests {
                 pace.succeeded(
                     &batch,
                     latency_ms + batch.slots.len() as u64 * slot_us / 1_000,
+                    is_large,
+                    0,
                 );
             }
             assert_eq!(

@@ -4,10 +4,13 @@
 //! slot table and shrinks the target, so the table always names the only owner. A rollback sets the target
 //! to the switched slots' earlier owners, and runs the same batches.
 
-use annulus_ring::{Availability, Handle, List, MemberState, NodeId, Slot, Step, Strategy};
+use annulus_ring::{
+    Availability, Handle, List, Member, MemberState, NodeId, Slot, SlotChange, Step, Strategy,
+};
 
 use crate::model::{
-    Change, ChangePhase, Rejection, RingCommand, RingConfig, RingState, State, TransitionState,
+    Change, ChangeId, ChangePhase, ChangeRecord, Rejection, Requester, RingCommand, RingConfig,
+    RingState, State, TargetFault, TransitionState,
 };
 
 const ONE_REPLICA: &str = "more than one replica, because sidecars do not replicate state";
@@ -85,6 +88,27 @@ impl RingState {
         origins
             .filter(|(slot, origin)| self.slots.list(**slot) != [**origin])
             .map(|(slot, origin)| (*slot, *origin))
+    }
+
+    /// The member of an exclusive ring that asked for this drain, because its process is stopping.
+    pub(crate) fn exiting(&self, record: &ChangeRecord) -> Option<&Member> {
+        match (&record.change, record.by) {
+            (Change::Drain { node }, Requester::Node) if self.config.exclusive => {
+                self.members.get(node)
+            }
+            _ => None,
+        }
+    }
+
+    /// The open automatic removal of an exclusive ring's member. Aborting it is safe, because the entry that gives
+    /// the member's slots away also ends it.
+    #[must_use]
+    pub fn automatic_removal(&self, node: &NodeId) -> Option<ChangeId> {
+        let mut open = self.open_changes().filter(|_| self.config.exclusive);
+        let found = open.find(|(_, one)| one.removal().is_some_and(|(dead, _)| dead == node));
+        found
+            .filter(|(_, one)| one.by == Requester::Leader)
+            .map(|(id, _)| *id)
     }
 
     pub(crate) fn has_switched_slots(&self) -> bool {
@@ -190,4 +214,25 @@ pub(crate) fn may_inherit(ring: &RingState, handle: Handle) -> bool {
             && member.weight.get() > 0
             && !ring.is_force_removed(&member.node_id)
     })
+}
+
+/// Checks that each of `lists` gives its slot to one member that may inherit it, and that `is_allowed`.
+pub(crate) fn check_heirs(
+    ring: &RingState,
+    lists: &[SlotChange],
+    is_allowed: impl Fn(Handle) -> bool,
+) -> Result<(), Rejection> {
+    for SlotChange { slot, to } in lists {
+        let reason = match to[..] {
+            [heir] if may_inherit(ring, heir) && is_allowed(heir) => continue,
+            [heir] => TargetFault::NotEligible(heir.0),
+            _ => TargetFault::Length {
+                found: to.len(),
+                expected: 1,
+            },
+        };
+        let slot = *slot;
+        return Err(Rejection::BadTarget { slot, reason });
+    }
+    Ok(())
 }

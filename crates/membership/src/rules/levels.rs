@@ -48,6 +48,9 @@ pub(crate) struct Rules {
     pub(crate) yields_to_later_changes: bool,
     /// Whether [`RingCommand::HandOvers`] may fail a slot over to an outgoing replica before the joint step.
     pub(crate) fails_over_to_outgoing: bool,
+    /// Whether changes record who asked for them, and an exclusive ring renews terms, records lost state and moves
+    /// up to [`crate::MAX_SEALED`] slots in a batch.
+    pub(crate) hands_over_at_exit: bool,
     /// Whether the leader proposes [`RingCommand::PromoteIncoming`].
     pub(crate) promotes_incoming: bool,
     /// Whether the leader proposes [`RingCommand::RefuseJoin`].
@@ -71,6 +74,7 @@ const LEVEL_1: Rules = Rules {
     yields_to_later_changes: false,
     fails_over_to_outgoing: false,
     promotes_incoming: false,
+    hands_over_at_exit: false,
     rechecks_foreign_keys: false,
 };
 /// Released in 0.1.1. Do not edit.
@@ -96,6 +100,7 @@ const LEVEL_4: Rules = Rules {
     yields_to_later_changes: true,
     fails_over_to_outgoing: true,
     promotes_incoming: true,
+    hands_over_at_exit: true,
     rechecks_foreign_keys: true,
     ..LEVEL_3
 };
@@ -180,7 +185,12 @@ impl RingCommand {
             | Self::Rebuild { .. }
             | Self::CancelRebuild { .. }
             | Self::FinishRebuild { .. } => FeatureLevel(3),
-            Self::RefuseJoin { .. } | Self::PromoteIncoming { .. } => FeatureLevel(4),
+            Self::RefuseJoin { .. }
+            | Self::PromoteIncoming { .. }
+            | Self::Requested { .. }
+            | Self::SetSelfService { .. }
+            | Self::RenewTerms { .. }
+            | Self::Evacuate { .. } => FeatureLevel(4),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }

@@ -1,13 +1,14 @@
 //! Exclusive rings: what a dead member does to the running changes, and what such a ring refuses.
 
 mod balance;
+mod deploys;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
     Birth, Change, ChangeId, ChangePhase, Command, Entry, ForcedRemoval, HandOver, Outcome,
-    Registration, Rejection, Report, Reports, RingCommand, RingConfig, RingState, SlotReport,
-    State, WarmUp, bootstrap_command, directive, founders, next_step, outages,
+    Registration, Rejection, Report, Reports, RingCommand, RingConfig, RingState, ServiceReport,
+    SlotReport, State, WarmUp, bootstrap_command, directive, founders, next_step, outages,
     reports::{Problem, Severity},
     tick_due,
 };
@@ -39,6 +40,7 @@ struct Ring {
     name: RingName,
     reports: Reports,
     silent: BTreeSet<NodeId>,
+    services: BTreeMap<NodeId, ServiceReport>,
     /// Whether the services release slots when asked.
     releases: bool,
     now_ms: u64,
@@ -51,6 +53,7 @@ impl Ring {
             name: RingName::new("test").unwrap(),
             reports: Reports::default(),
             silent: BTreeSet::new(),
+            services: BTreeMap::new(),
             releases: true,
             now_ms: 0,
         };
@@ -143,6 +146,7 @@ impl Ring {
         {
             let mut report = Report {
                 adopted: ring.epoch,
+                service: self.services.get(node).cloned().unwrap_or_default(),
                 ..Report::default()
             };
             if let Some(transition) = &ring.transition {
@@ -274,6 +278,7 @@ impl Ring {
         RingCommand::Reassign {
             change,
             lists: lists.collect(),
+            is_stateless: false,
         }
     }
 }
@@ -428,6 +433,7 @@ fn a_reassignment_must_give_all_slots_to_live_members() {
     let partial = ring.propose(RingCommand::Reassign {
         change,
         lists: Vec::new(),
+        is_stateless: false,
     });
     assert_eq!(partial, Err(Rejection::StaleTarget));
     ring.propose(ring.reassign(change, "a")).unwrap();

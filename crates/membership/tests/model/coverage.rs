@@ -36,7 +36,8 @@ const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecover
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
     NotRevoked Reassign NotForExclusive ExclusiveUnsupported SetBalance Balance CannotBalance \
-    BadRoundLength RefuseJoin ForeignKeys PromoteIncoming";
+    BadRoundLength RefuseJoin ForeignKeys PromoteIncoming \
+    Requested SetSelfService RenewTerms Evacuate";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

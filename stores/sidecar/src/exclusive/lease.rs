@@ -7,10 +7,12 @@ use std::{
 };
 
 use annulus_agent::{exclusive::now, simulated};
+use futures::future::join_all;
+use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::Driver;
+use super::{Driver, workers::Workers};
 use crate::{
     Error, Service,
     protocol::{Call, Lease, Load},
@@ -19,6 +21,8 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Concurrent calls that look for other workers, while an instance waits to become the holder.
+const WORKER_PROBES: usize = 4;
 /// Names the last instance that was granted a lease.
 const FILE: &str = "lease-holder";
 
@@ -56,13 +60,16 @@ impl Holder {
         self.until = self.until.max(now() + lease + lease / 10);
     }
 
-    /// Makes `instance` the holder, or says why it must wait.
-    async fn admit(&mut self, instance: &str) -> Result<(), String> {
+    /// Makes `instance` the holder, or says why it must wait. A successor first needs `renew` to return true.
+    async fn admit(&mut self, instance: &str, renew: impl FnOnce() -> bool) -> Result<(), String> {
         if self.instance.as_deref() == Some(instance) {
             return Ok(());
         }
         if now() < self.until {
             return Err("the service has restarted, and serves once its previous process's lease has expired".to_owned());
+        }
+        if self.instance.is_some() && !renew() {
+            return Err("the service has restarted, and serves once the leader has raised its fencing tokens".to_owned());
         }
         let (path, text) = (self.path.clone(), instance.to_owned());
         let write = move || {
@@ -86,6 +93,9 @@ struct Ask {
     session: String,
     now_ms: u64,
     load: Option<Load>,
+    is_stopping: bool,
+    is_stateless: bool,
+    is_guarded: bool,
 }
 
 async fn call(service: &impl Service, lease: Lease) -> Result<Ask, Error> {
@@ -97,37 +107,77 @@ async fn call(service: &impl Service, lease: Lease) -> Result<Ask, Error> {
             session: reply.session.unwrap_or_default(),
             now_ms,
             load: reply.load,
+            is_stopping: reply.stopping,
+            is_stateless: reply.stateless,
+            is_guarded: reply.guarded,
         }),
         _ => Err("the response has no instance or now_ms; the service needs the middleware for exclusive rings".into()),
     }
 }
 
+/// Grants the lease that `ask` asks for, or says why not.
+async fn grant(
+    driver: &Driver<impl Service>,
+    holder: &mut Holder,
+    ask: Ask,
+) -> Result<Lease, Fault> {
+    // The service chooses its instance, of any length.
+    let name = hex::encode(&Sha256::digest(&ask.instance)[..16]);
+    let mut restarted_as = None;
+    let renew = || {
+        restarted_as = Some(name.as_str());
+        driver
+            .assignment()
+            .is_some_and(|one| one.has_terms_for(&name))
+    };
+    let admitted = holder.admit(&ask.instance, renew).await;
+    (driver.agent).report_service(restarted_as, ask.is_stateless, !ask.is_guarded);
+    admitted.map_err(Fault::Blocked)?;
+    // This is read after the service asked, so the lease ends before the window does.
+    let left = driver.agent.lease_left();
+    holder.granted(left);
+    let instance = Some(ask.instance.clone());
+    (driver.holder)
+        .send_if_modified(|known| std::mem::replace(known, instance.clone()) != instance);
+    Ok(Lease {
+        instance: ask.instance,
+        asked_ms: ask.now_ms,
+        lease_ms: u64::try_from(left.as_millis()).unwrap_or(0),
+        drain: None,
+    })
+}
+
 pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
-    let mut holder = Holder::load(dir, driver.agent.safety_window());
-    let mut sessions = driver.session.subscribe();
+    let window = driver.agent.safety_window();
+    let mut holder = Holder::load(dir, window);
+    let (mut sessions, mut stops) = (driver.session.subscribe(), driver.shared.stop.subscribe());
+    let mut workers = Workers::default();
     let mut asked: Option<Ask> = None;
     loop {
         let session = sessions.borrow_and_update().clone();
         let attached = session.as_ref().map(|one| &one.instance);
         let (mut lease, mut fault) = (Lease::default(), None);
-        if let Some(ask) = asked.take().filter(|ask| Some(&ask.instance) == attached)
+        if workers.are_several(window, now()) {
+            fault = Some(Fault::Down(format!(
+                "several processes answer at {}, so none may serve; run one worker per address",
+                driver.service.address()
+            )));
+        } else if let Some(ask) = asked.take().filter(|ask| Some(&ask.instance) == attached)
             && driver.assignment().is_some()
         {
-            match holder.admit(&ask.instance).await {
-                Err(reason) => fault = Some(Fault::Blocked(reason)),
-                Ok(()) => {
-                    // This is read after the service asked, so the lease ends before the window does.
-                    let left = driver.agent.lease_left();
-                    holder.granted(left);
-                    driver.holder.send_replace(Some(ask.instance.clone()));
-                    lease = Lease {
-                        instance: ask.instance,
-                        asked_ms: ask.now_ms,
-                        lease_ms: u64::try_from(left.as_millis()).unwrap_or(0),
-                    };
-                }
+            match grant(driver, &mut holder, ask).await {
+                Ok(granted) => lease = granted,
+                Err(reason) => fault = Some(reason),
             }
         }
+        // Workers rarely take turns, so a series of single calls could meet only one of them.
+        let probes = (0..WORKER_PROBES).filter(|_| fault.is_some());
+        let probes = probes.map(|_| call(&*driver.service, Lease::default()));
+        for ask in join_all(Vec::from_iter(probes)).await.into_iter().flatten() {
+            workers.see(&ask.instance, now());
+        }
+        lease.drain = stops.borrow_and_update().answer();
+        let is_answer = lease.drain.is_some();
         let result = call(&*driver.service, lease).await;
         let load = result.as_ref().ok().and_then(|ask| ask.load.as_ref());
         let meter = &driver.shared.lease_load;
@@ -139,9 +189,15 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
                 if is_current && session.as_ref().is_some_and(|one| one.id != ask.session) {
                     driver.end_session();
                 }
+                workers.see(&ask.instance, now());
+                let stopping = ask.is_stopping.then(|| ask.instance.clone());
+                (driver.shared.stop).send_if_modified(|stop| stop.note(stopping, is_answer));
                 asked = Some(ask);
             }
-            Err(error) => fault = Some(Fault::Down(format!("the lease hook failed: {error}"))),
+            Err(error) => {
+                asked = None;
+                fault = Some(Fault::Down(format!("the lease hook failed: {error}")));
+            }
         }
         if let (Some(fault), None) = (
             &fault,
@@ -159,7 +215,19 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
                     .as_ref()
                     .is_some_and(|one| Some(&one.instance) == instance.as_ref())
         });
-        drop(timeout(INTERVAL, attaches).await);
+        // Among several workers, every attach would end the wait.
+        let is_alone = !workers.are_several(window, now());
+        let changed = async {
+            if !is_alone {
+                return std::future::pending().await;
+            }
+            tokio::select! {
+                biased;
+                _ = attaches => {}
+                _ = stops.changed() => {}
+            }
+        };
+        drop(timeout(INTERVAL, changed).await);
     }
 }
 
@@ -171,16 +239,17 @@ mod tests {
     async fn another_instance_waits_for_the_holders_lease_even_after_a_restart_of_the_sidecar() {
         let (dir, window) = (tempfile::tempdir().unwrap(), Duration::from_secs(3_600));
         let mut holder = Holder::load(dir.path(), window);
-        holder.admit("a").await.unwrap();
+        holder.admit("a", || true).await.unwrap();
         holder.granted(window);
-        assert!(holder.admit("b").await.is_err());
+        assert!(holder.admit("b", || true).await.is_err());
 
         let mut restarted = Holder::load(dir.path(), window);
-        assert!(restarted.admit("b").await.is_err());
-        restarted.admit("a").await.unwrap();
+        assert!(restarted.admit("b", || true).await.is_err());
+        restarted.admit("a", || true).await.unwrap();
 
         let mut expired = Holder::load(dir.path(), Duration::ZERO);
-        expired.admit("b").await.unwrap();
+        assert!(expired.admit("b", || false).await.is_err());
+        expired.admit("b", || true).await.unwrap();
         assert_eq!(Holder::load(dir.path(), window).instance.unwrap(), "b");
     }
 }

@@ -6,6 +6,7 @@ mod lease;
 mod plan;
 mod routes;
 mod slots;
+mod workers;
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -29,7 +30,7 @@ struct Driver<S> {
     shared: Arc<Shared>,
     agent: Exclusive,
     session: watch::Sender<Option<Session>>,
-    /// The only instance that may hold a lease, once it has asked this process for one.
+    /// The only instance that may hold a lease, once it has asked this process for one. No other is told of slots.
     holder: watch::Sender<Option<String>>,
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
         generation: Generation::default(),
     };
     let (mut assignments, mut sessions) = (driver.agent.assignments(), driver.session.subscribe());
-    let mut inputs = driver.shared.input.subscribe();
+    let (mut inputs, mut holders) = (driver.shared.input.subscribe(), driver.holder.subscribe());
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
     let mut has_failed = false;
     // The transition in which a hook last failed.
@@ -43,6 +43,7 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
         let assignment = assignments.borrow_and_update().clone();
         let left = inputs.borrow_and_update().left;
         sessions.mark_unchanged();
+        holders.mark_unchanged();
         // Without an open window the assignment may be outdated, and another sidecar may be in charge.
         let Some(assignment) = assignment.filter(|_| !driver.agent.lease_left().is_zero()) else {
             driver.shared.released.send_replace(left);
@@ -93,6 +94,7 @@ pub(super) async fn run(driver: &Driver<impl Service>) {
                 _ = assignments.changed() => {}
                 _ = sessions.changed() => {}
                 _ = inputs.changed() => {}
+                _ = holders.changed() => {}
             }
         };
         drop(timeout(pause, changed).await);
@@ -117,6 +119,10 @@ impl<S: Service> Hooks<'_, S> {
             self.attach(assignment).await.map_err(Fault::Down)?;
             return Ok(true);
         };
+        // After a restart of the service, its previous process may still serve the slots, in the same terms.
+        if driver.holder.borrow().as_ref() != Some(&session.instance) {
+            return Ok(false);
+        }
         // A batch's directive can lag its view, so keep an ID until a later batch has begun.
         if let Some(oldest) = assignment.moves.first() {
             self.progress.called.retain(|id| *id >= oldest.id);
@@ -143,7 +149,7 @@ impl<S: Service> Hooks<'_, S> {
             }
             Step::Move(batch) => {
                 self.progress.called.insert(batch.id);
-                if batch.role == Role::Release && !self.may_release(assignment, &session, &batch) {
+                if batch.role == Role::Release && !self.may_release(assignment, &batch) {
                     driver.agent.failed(batch.id);
                     return Ok(true);
                 }
@@ -230,16 +236,14 @@ impl<S: Service> Hooks<'_, S> {
         Ok(())
     }
 
-    /// Whether a release would stop the slots. After a restart of the service, its previous process may
-    /// still serve them. And a reassigned slot may hold an outdated copy until `gained` has deleted it.
-    fn may_release(&self, assignment: &Assignment, session: &Session, batch: &Move) -> bool {
+    /// A reassigned slot may hold an outdated copy until `gained` has deleted it.
+    fn may_release(&self, assignment: &Assignment, batch: &Move) -> bool {
         let is_ready = |slot: &Slot| {
             let term = assignment.view.reign(*slot);
             assignment.reassigned.get(slot) != Some(&term)
                 || self.progress.slots[slot.index()] == Known::Served(term)
         };
-        self.driver.holder.borrow().as_ref() == Some(&session.instance)
-            && batch.slots.iter().all(is_ready)
+        batch.slots.iter().all(is_ready)
     }
 
     /// Runs this node's part in a batch, and reports its success.

@@ -14,7 +14,7 @@ use annulus_ring::{Endpoint, Slot};
 use tokio::time::timeout;
 
 use super::{
-    Ownership, State,
+    Ownership, State, line,
     table::{SharedTable, Table},
 };
 
@@ -69,6 +69,8 @@ pub struct Permit {
     lapses: u64,
     admitted: Duration,
     cost: AtomicU32,
+    /// Dropping it lets the next held request for the key run.
+    turn: Option<tokio::sync::oneshot::Sender<()>>,
 }
 
 impl Permit {
@@ -84,7 +86,7 @@ impl Permit {
         self.generation
     }
 
-    /// The slot's ownership term, which rises with each new owner.
+    /// The slot's ownership term, which rises with each new owner and each restart of the service.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.term
@@ -134,15 +136,47 @@ impl fmt::Debug for Permit {
 }
 
 impl<S: State> Ownership<S> {
-    /// Decides where the request for `key` runs. Waits for at most [`Options::hold`](super::Options::hold).
+    /// Decides where the request for `key` runs. Waits for at most [`Options::hold`](super::Options::hold). Held
+    /// requests for a key are decided in order.
     pub async fn admit(&self, key: &[u8], origin: Origin) -> Admission {
-        let (table, hold) = (&self.inner.table, self.inner.hold);
-        let decided = table.wait(|table| self.decide(table, key, origin).ok());
-        if let Ok(admission) = timeout(hold, decided).await {
-            return admission;
+        match self.admit_now(key, origin) {
+            Some(admission) => admission,
+            None => self.hold(key, origin).await,
         }
-        let last = self.decide(&mut table.lock(), key, origin);
-        last.unwrap_or_else(|reason| Admission::Refused(format!("{reason} (waited {hold:?})")))
+    }
+
+    /// `None` if the request must wait.
+    pub(super) fn admit_now(&self, key: &[u8], origin: Origin) -> Option<Admission> {
+        if self.inner.lines.has(key) {
+            return None;
+        }
+        self.decide(&mut self.inner.table.lock(), key, origin).ok()
+    }
+
+    pub(super) async fn hold(&self, key: &[u8], origin: Origin) -> Admission {
+        let (table, hold) = (&self.inner.table, self.inner.hold);
+        let mut ticket = self.inner.lines.join(key);
+        let mut reason = "earlier requests for the key are held";
+        let decided = async {
+            ticket.turn().await;
+            let decide = |table: &mut Table| {
+                let decided = self.decide(table, key, origin);
+                if let Err(why) = decided {
+                    reason = why;
+                    ticket.block();
+                }
+                decided.ok()
+            };
+            table.wait(decide).await
+        };
+        let Ok(mut admission) = timeout(hold, decided).await else {
+            return Admission::Refused(format!("{reason} (waited {hold:?})"));
+        };
+        match (&mut admission, ticket.begin()) {
+            (Admission::Local(permit), turn) => permit.turn = turn,
+            (_, turn) => turn.into_iter().for_each(line::keep_turn),
+        }
+        admission
     }
 
     /// Returns the decision, or why the request must wait.
@@ -170,6 +204,7 @@ impl<S: State> Ownership<S> {
                 lapses: table.lapses,
                 admitted: now(),
                 cost: AtomicU32::new(1),
+                turn: None,
             }));
         }
         let routes = &table.routes;

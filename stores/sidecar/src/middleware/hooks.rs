@@ -40,7 +40,16 @@ impl<S: State> Ownership<S> {
             }
             table.lease = until;
         }
+        table.last_lease_call = Some(now());
+        if let Some(drained) =
+            (lease.drain.as_ref()).filter(|one| one.instance == self.inner.instance)
+        {
+            table.drained = Some(drained.clone());
+        }
         Reply {
+            stopping: table.is_stopping,
+            stateless: self.inner.state.is_stateless(),
+            guarded: self.inner.secrets.is_set(),
             instance: Some(self.inner.instance.clone()),
             session: Some(table.session.clone()),
             now_ms: u64::try_from(now().as_millis()).ok(),

@@ -20,14 +20,16 @@ use tower::{Layer, ServiceExt};
 use tracing::Instrument;
 
 use super::{
-    Admission, Ownership, Permit, State,
+    Admission, Ownership, State,
+    body::{Checked, ReadAhead},
     error::{invalid, rejection, status_of},
     forward::{Forwarder, Protocol, origin_of, response, text},
     peers::MAX_REASON_BYTES,
 };
-use crate::{Error, Service as _, protocol::Call};
+use crate::{Error, protocol::Call, secret};
 
 const MAX_HOOK_BYTES: usize = 8 << 20;
+const WRONG_SECRET: &str = "the hook secret is missing or wrong; give the sidecars and the services the same ANNULUS_HOOK_SECRET";
 
 type KeyFn = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
@@ -46,10 +48,10 @@ pub struct OwnershipService<S, I> {
 
 impl<S: State> Ownership<S> {
     /// A layer for an axum router or a tonic server, which must accept HTTP/1.1 for the hooks.
-    /// A request for which `key` returns `None` bypasses it. Any caller that reaches the server can
-    /// call the hooks, so block their prefix at the proxy.
+    /// A request for which `key` returns `None` bypasses it. The hooks require `ANNULUS_HOOK_SECRET` if
+    /// that is set. Otherwise any caller can use them.
     ///
-    /// A handler finds its slot and fencing token in the request extension `Arc<Permit>`; see [`Permit`].
+    /// A handler finds its slot and fencing token in the request extension `Arc<Permit>`; see [`Permit`](super::Permit).
     /// It runs to its end even if the client leaves. A handover waits for the handler, for a streamed
     /// response, and for every clone of the permit.
     pub fn layer(
@@ -75,10 +77,14 @@ impl<S: State> Ownership<S> {
     async fn serve_hook(
         &self,
         name: &str,
-        method: &Method,
+        head: &Parts,
         body: Body,
     ) -> Result<Response<Body>, Error> {
-        if *method != Method::POST {
+        let secret = head.headers.get(secret::HEADER);
+        if !self.inner.secrets.accepts(secret) {
+            return Err(rejection(StatusCode::FORBIDDEN, WRONG_SECRET));
+        }
+        if head.method != Method::POST {
             return Err(rejection(StatusCode::METHOD_NOT_ALLOWED, "hooks need POST"));
         }
         let body = BodyExt::collect(Limited::new(body, MAX_HOOK_BYTES)).await;
@@ -92,7 +98,7 @@ impl<S: State> Ownership<S> {
         let call = Call::decode(name, &body)
             .ok_or_else(|| rejection(StatusCode::NOT_FOUND, format!("no hook is named {name}")))?
             .map_err(|error| invalid(error.to_string()))?;
-        let reply = self.exclusive(call).await?;
+        let reply = self.hook(call, secret.cloned()).await?;
         let json = Bytes::from(serde_json::to_vec(&reply)?);
         Ok(response("application/json", Body::new(Full::new(json))))
     }
@@ -114,17 +120,6 @@ fn error_response(error: &Error) -> Response<Body> {
     text(status_of(error), reason)
 }
 
-/// Keeps a request in flight while its response is streamed, because that runs the handler's code.
-fn hold_while_streaming(body: Body, permit: Arc<Permit>) -> Body {
-    if http_body::Body::size_hint(&body).exact().is_some() {
-        return body;
-    }
-    Body::new(body.map_frame(move |frame| {
-        let _held = &permit;
-        frame
-    }))
-}
-
 impl<S: State> OwnershipLayer<S> {
     async fn handle<I, B, R>(
         self,
@@ -140,10 +135,10 @@ impl<S: State> OwnershipLayer<S> {
         R: http_body::Body<Data = Bytes> + Send + 'static,
         R::Error: Into<Error>,
     {
-        let (mut head, body) = request.into_parts();
+        let (mut head, mut body) = request.into_parts();
         let ownership = &self.ownership;
         if let Some(name) = ownership.hook_name(head.uri.path()) {
-            let served = ownership.serve_hook(name, &head.method, Body::new(body));
+            let served = ownership.serve_hook(name, &head, Body::new(body));
             return Ok(served.await.unwrap_or_else(|error| error_response(&error)));
         }
         let Some(key) = (self.key)(&head) else {
@@ -151,7 +146,22 @@ impl<S: State> OwnershipLayer<S> {
             return Ok(response.map(Body::new));
         };
         let protocol = Protocol::of(&head);
-        let admission = ownership.admit(&key, origin_of(&head.headers)).await;
+        let origin = origin_of(&head.headers);
+        let admission = match ownership.admit_now(&key, origin) {
+            Some(admission) => admission,
+            None => match ReadAhead::take(&mut body) {
+                None => ownership.hold(&key, origin).await,
+                Some(mut ahead) => {
+                    let admission = tokio::select! {
+                        biased;
+                        () = ahead.until_broken() => Admission::Refused("the request broke off".to_owned()),
+                        admission = ownership.hold(&key, origin) => admission,
+                    };
+                    ahead.give_back(&mut body);
+                    admission
+                }
+            },
+        };
         let permit = match admission {
             Admission::Local(permit) => Arc::new(permit),
             Admission::Refused(reason) => return Ok(protocol.refused(reason)),
@@ -176,7 +186,7 @@ impl<S: State> OwnershipLayer<S> {
             let reason = format!("this node may no longer own slot {}", permit.slot());
             return Ok(protocol.unknown(&reason));
         }
-        Ok(result?.map(|body| hold_while_streaming(Body::new(body), permit)))
+        Ok(result?.map(|body| Body::new(Checked::new(Body::new(body), permit))))
     }
 }
 

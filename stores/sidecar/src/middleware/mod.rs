@@ -5,11 +5,14 @@
 //! server, and other protocols call [`Ownership::admit`]. `docs/reference/hooks.md` specifies the rules.
 
 mod admission;
+mod body;
 mod error;
 mod forward;
 mod hooks;
 mod layer;
+mod line;
 mod peers;
+mod shutdown;
 mod table;
 mod tally;
 mod transfer;
@@ -26,6 +29,7 @@ pub use peers::Peers;
 use crate::{
     Error, Service,
     protocol::{Call, Reply, Term},
+    secret,
 };
 use peers::HttpPeers;
 use table::SharedTable;
@@ -47,6 +51,11 @@ pub trait State: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Whether all state is in a database, so that a restart loses none. A loss is reported otherwise.
+    fn is_stateless(&self) -> bool {
+        false
+    }
+
     /// Deletes a slot's state, which may already be empty.
     fn delete(&self, slot: Slot) -> impl Future<Output = Result<(), Error>> + Send {
         let _ = slot;
@@ -55,7 +64,11 @@ pub trait State: Send + Sync + 'static {
 }
 
 /// No state to hand over.
-impl State for () {}
+impl State for () {
+    fn is_stateless(&self) -> bool {
+        true
+    }
+}
 
 /// Settings of an [`Ownership`].
 #[derive(Clone)]
@@ -110,6 +123,8 @@ struct Inner<S> {
     /// Whether other nodes are known to reach `address` over TCP.
     uses_tcp: bool,
     table: Arc<SharedTable>,
+    lines: Arc<line::Lines>,
+    secrets: secret::Required,
     /// Held during every import and deletion, so that `attach` can wait for them.
     writing: tokio::sync::Mutex<()>,
 }
@@ -157,6 +172,8 @@ impl<S: State> Ownership<S> {
             peers,
             uses_tcp,
             table: Arc::default(),
+            lines: Arc::default(),
+            secrets: secret::Required::from_environment(),
             writing: tokio::sync::Mutex::new(()),
         });
         Self { inner }
@@ -183,6 +200,17 @@ impl<S: State> Ownership<S> {
     }
 }
 
+impl<S: State> Ownership<S> {
+    /// Runs a hook. Its transfers carry `secret`.
+    async fn hook(&self, call: Call, secret: Option<http::HeaderValue>) -> Result<Reply, Error> {
+        match call {
+            Call::Lease(_) | Call::Routes(_) => self.clone().run_hook(call).await,
+            // The caller may drop this future, which must not interrupt an import or a deletion.
+            _ => tokio::spawn(peers::SECRET.scope(secret, self.clone().run_hook(call))).await?,
+        }
+    }
+}
+
 impl<S: State> Service for Ownership<S> {
     fn address(&self) -> Endpoint {
         self.inner.address.clone()
@@ -201,11 +229,7 @@ impl<S: State> Service for Ownership<S> {
     }
 
     async fn exclusive(&self, call: Call) -> Result<Reply, Error> {
-        match call {
-            Call::Lease(_) | Call::Routes(_) => self.clone().run_hook(call).await,
-            // The caller may drop this future, which must not interrupt an import or a deletion.
-            _ => tokio::spawn(self.clone().run_hook(call)).await?,
-        }
+        self.hook(call, secret::sent()?).await
     }
 }
 

@@ -5,20 +5,26 @@ use std::time::Duration;
 use annulus_ring::Endpoint;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream::BoxStream};
-use http::{Request, StatusCode, header::CONTENT_TYPE};
+use http::{HeaderValue, Request, StatusCode, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::{
     client::legacy::{Builder, Client, connect::HttpConnector},
     rt::{TokioExecutor, TokioTimer},
 };
 
-use crate::{Error, remote::explain};
+use crate::{Error, remote::explain, secret};
 
 /// The sidecar quotes error responses up to this size.
 pub(super) const MAX_REASON_BYTES: usize = 200;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shorter than servers keep a connection, so that no request is sent on one that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// The secret that came with the running hook. Transfers pass it on, so that a caller cannot make this service
+    /// send a secret that the caller lacks.
+    pub(super) static SECRET: Option<HeaderValue>;
+}
 
 /// Reaches the services of other nodes.
 pub trait Peers: Send + Sync + 'static {
@@ -66,9 +72,12 @@ impl HttpPeers {
         source: Endpoint,
         request: Bytes,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        let request = Request::post(format!("http://{source}{}", self.path))
-            .header(CONTENT_TYPE, "application/json")
-            .body(Full::new(request))?;
+        let mut head = Request::post(format!("http://{source}{}", self.path))
+            .header(CONTENT_TYPE, "application/json");
+        if let Ok(Some(secret)) = SECRET.try_with(Clone::clone) {
+            head = head.header(secret::HEADER, secret);
+        }
+        let request = head.body(Full::new(request))?;
         let response = self.client.request(request).await;
         let response = response.map_err(|error| explain(&self.path, &error))?;
         let (head, body) = response.into_parts();

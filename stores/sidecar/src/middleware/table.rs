@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     Error,
-    protocol::{Routes, Slots, Term},
+    protocol::{Drained, Routes, Slots, Term},
 };
 
 /// The settings that the first `attach` fixes.
@@ -122,6 +122,10 @@ pub(super) struct Table {
     pub(super) routes: Routes,
     pub(super) slots: BTreeMap<Slot, Record>,
     pub(super) tally: Tally,
+    pub(super) is_stopping: bool,
+    pub(super) drained: Option<Drained>,
+    /// On the clock of [`now`].
+    pub(super) last_lease_call: Option<Duration>,
 }
 
 impl Table {

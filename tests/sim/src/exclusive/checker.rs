@@ -52,8 +52,7 @@ impl Checker {
         let Some((last_term, last)) = self.owners.insert(slot, (term, by.clone())) else {
             return;
         };
-        let is_successor = by.node == last.node && by.number >= last.number;
-        if term < last_term || (term == last_term && !is_successor) {
+        if term < last_term || (term == last_term && *by != last) {
             let (by, last) = (by.id(), last.id());
             self.fail(format!(
                 "ONE-OWNER: {by} serves slot {slot} in term {term}, after {last} in term {last_term}"

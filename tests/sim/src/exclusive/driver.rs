@@ -58,6 +58,10 @@ impl Driver<'_> {
     pub(super) fn play(&mut self, mut balancing: Option<fastrand::Rng>) -> Result<(), String> {
         self.start();
         self.settle()?;
+        let mut backup = match self.mode {
+            Mode::Faults => Some(self.save_backup()?),
+            _ => None,
+        };
         let mut may_remove = matches!(self.mode, Mode::ForcedRemoval | Mode::AutoRemoval);
         for round in 0..CHANGES {
             match &mut balancing {
@@ -82,7 +86,10 @@ impl Driver<'_> {
                 steps = &STEPS[1..4];
             }
             let at = self.random.usize(..steps.len());
-            if self.reach(steps[at])? {
+            let is_reached = self.reach(steps[at])?;
+            if let Some(backup) = backup.take_if(|_| round + 1 == CHANGES) {
+                self.restore(backup)?;
+            } else if is_reached {
                 self.drew(steps[at]);
                 self.inject(removes)?;
             }
@@ -156,6 +163,19 @@ impl Driver<'_> {
         node
     }
 
+    /// Gives a node that has left the ring a new identity beside its old service, as `--join` does.
+    fn start_over(&mut self) -> Option<String> {
+        let status = self.shared.with(|state| state.status.clone())?;
+        let has_left = |node: &&String| status.nodes.iter().all(|one| one.node_id != **node);
+        let node = self.nodes.iter().find(has_left)?.clone();
+        self.drew("rejoin");
+        self.world.say(&format!("{node} starts over"));
+        self.world.crash(&node);
+        std::fs::remove_dir_all(self.world.dir().join(&node)).expect("the sidecar's directory");
+        self.world.bounce(&node);
+        Some(node)
+    }
+
     pub(super) fn drew(&self, name: &'static str) {
         self.shared.with(|state| state.drawn.insert(name));
     }
@@ -217,7 +237,7 @@ impl Driver<'_> {
             let node = members[self.random.usize(..members.len())].clone();
             ("drain", AdminRequest::Drain(node))
         } else {
-            let node = self.add_node();
+            let node = self.start_over().unwrap_or_else(|| self.add_node());
             self.wait(RESPOND_WITHIN, "a new node to register", |_, state| {
                 let mut nodes = state.status.iter().flat_map(|status| &status.nodes);
                 nodes.any(|one| {

@@ -6,6 +6,7 @@ mod client;
 mod contained;
 mod driver;
 mod operator;
+mod recovery;
 mod service;
 mod sidecar;
 mod wire;
@@ -47,6 +48,8 @@ pub fn everything() -> impl Iterator<Item = &'static str> {
         "abort",
         "forced removal",
         "automatic removal",
+        "rejoin",
+        "recovery",
     ];
     let faults = ["leader kill", "kill", "freeze", "partition", "replacement"];
     let all = operations.into_iter().chain(faults).chain(STEPS);

@@ -228,7 +228,8 @@ requests! {
     PinRequest in ring { node, owner, slots }
     UnpinRequest in ring { node, slots or "all" }
     JoinNodeRequest in ring { node, zone, weight, accept }
-    DrainNodeRequest in ring { node, steps }
+    DrainNodeRequest in ring { node, steps, on_exit }
+    SetSelfServiceRequest in ring { allowed or "false" }
     ReplaceNodeRequest in ring { node, by, burial, accept }
     RemoveNodeRequest in ring { node, burial }
     ForgetNodeRequest in ring { node }

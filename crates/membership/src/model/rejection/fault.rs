@@ -93,7 +93,9 @@ pub enum BatchFault {
     #[error("too many batches are running or too many slots are sealed")]
     TooMany,
     /// The slots are unsorted, repeated or outside the ring, or there are none or too many.
-    #[error("expected 1 to 64 sorted, unique slots within the ring (1 to 1,024 in a failover)")]
+    #[error(
+        "expected 1 to 64 sorted, unique slots within the ring (1 to 1,024 in a failover or on an exclusive ring)"
+    )]
     Order,
     /// The named node does not own the slot.
     #[error("the given node is not the owner")]

@@ -12,7 +12,7 @@ use crate::{
         risk::at_risk_from_old_replicas,
         space::{Disks, Shortage},
     },
-    model::{Change, ChangeRecord, ForcedRemoval, RingCommand, RingState},
+    model::{Change, ChangeRecord, ForcedRemoval, Requester, RingCommand, RingState, State},
     reports::Reports,
 };
 
@@ -24,7 +24,12 @@ const MEMBERS_PER_DOWN_NODE: usize = 4;
 const RECONNECT_MS: u64 = 30_000;
 
 /// The removal of the member that has been down longest, if its delay has passed and the removal is safe.
-pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+pub(super) fn next_step(
+    state: &State,
+    ring: &RingState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Option<RingCommand> {
     let member = overdue(ring, reports, now_ms)?;
     if !at_risk_from_old_replicas(ring, reports, member).is_empty() {
         return None;
@@ -36,9 +41,16 @@ pub(super) fn next_step(ring: &RingState, reports: &Reports, now_ms: u64) -> Opt
     };
     let expected_layout_epoch = Some(ring.layout_epoch);
     decide::change(ring, &change, expected_layout_epoch).ok()?;
-    let command = RingCommand::Change {
-        change,
-        expected_layout_epoch,
+    let command = match state.rules().hands_over_at_exit {
+        true => RingCommand::Requested {
+            by: Requester::Leader,
+            change,
+            expected_layout_epoch,
+        },
+        false => RingCommand::Change {
+            change,
+            expected_layout_epoch,
+        },
     };
     shortage(ring, reports, member).is_none().then_some(command)
 }

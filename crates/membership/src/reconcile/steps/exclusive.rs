@@ -86,7 +86,13 @@ pub(super) fn finish(
         if let Some(commit) = commit.filter(|step| !failed && hand_over_passes(state, ring, step)) {
             let caught_up = progress(ring, reports, &running.successor, running);
             let took_ms = caught_up.map_or(0, |one| one.took_ms);
-            reports.pace.succeeded(running, took_ms);
+            let stopping_ms = reports.exits.age_ms(&running.owner, now_ms);
+            (reports.pace).succeeded(
+                running,
+                took_ms,
+                state.rules().hands_over_at_exit,
+                stopping_ms,
+            );
             steps.push(commit);
         } else if failed || reports.batches.age_ms(running.id, now_ms) > budget_ms {
             reports.pace.failed(running, !failed, now_ms);
@@ -97,7 +103,7 @@ pub(super) fn finish(
 }
 
 /// The reassignment of a dead member's slots, once its safety window has expired and another member is up.
-pub(super) fn reassign(ring: &RingState) -> Option<RingCommand> {
+pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     let mut expired = ring
         .changes
         .iter()
@@ -120,5 +126,34 @@ pub(super) fn reassign(ring: &RingState) -> Option<RingCommand> {
         to: List::from_slice(table.list(slot)),
     });
     let lists = lists.collect();
-    Some(RingCommand::Reassign { change, lists })
+    let report = (ring.by_handle(dead)).and_then(|member| reports.node(&member.node_id));
+    let is_stateless =
+        state.rules().hands_over_at_exit && report.is_some_and(|one| one.service.is_stateless);
+    Some(RingCommand::Reassign {
+        change,
+        lists,
+        is_stateless,
+    })
+}
+
+/// New terms for the first node whose restarted service waits for them.
+pub(super) fn renew_terms(
+    state: &State,
+    ring: &RingState,
+    reports: &Reports,
+) -> Option<RingCommand> {
+    if !ring.config.exclusive || !state.rules().hands_over_at_exit {
+        return None;
+    }
+    reports.nodes.iter().find_map(|(node, report)| {
+        let instance = report.service.restarted_as.as_ref()?;
+        let incarnation = ring.registered(node)?.incarnation;
+        let is_new = ring.sidecars.instances.get(node) != Some(instance);
+        (is_new && report.incarnation == incarnation).then(|| RingCommand::RenewTerms {
+            node: node.clone(),
+            incarnation,
+            instance: instance.clone(),
+            loses_state: !report.service.is_stateless,
+        })
+    })
 }

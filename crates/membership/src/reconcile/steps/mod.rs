@@ -6,6 +6,7 @@ pub(crate) mod balance;
 mod batch;
 mod delete;
 pub(crate) mod exclusive;
+mod exits;
 mod expire;
 pub(crate) mod failover;
 mod finish;
@@ -121,7 +122,7 @@ fn ordered_work(
     // The deletions of an earlier repartition can take minutes, so the cutover goes first.
     repartition::next_step(ring, reports, now_ms)
         .or_else(|| delete::released(ring, reports))
-        .or_else(|| auto_remove::next_step(ring, reports, now_ms))
+        .or_else(|| auto_remove::next_step(state, ring, reports, now_ms))
         .or_else(|| delete::permit(state, ring, reports, now_ms))
         .or_else(|| match ring.repartition {
             // Skip rebalancing during a repartition, because each new owner's slots would need verifying
@@ -160,8 +161,9 @@ fn priority_work(
     }
     // A pause must not leave slots without an owner either, or a transition unable to end.
     if let Some(command) = window::next_step(ring, reports, now_ms)
-        .or_else(|| exclusive::reassign(ring))
+        .or_else(|| exclusive::reassign(state, ring, reports))
         .or_else(|| balance::give_way(ring, reports, now_ms))
+        .or_else(|| exclusive::renew_terms(state, ring, reports))
         .or_else(|| {
             let failovers = failover::next_step(state, ring, reports, now_ms);
             start_batches(state, ring, failovers)
@@ -170,6 +172,7 @@ fn priority_work(
         .or_else(|| replan(ring, reports, now_ms))
         .or_else(|| failover::requeue(ring, reports, now_ms))
         .or_else(|| overtaken::requeue(state, ring, reports))
+        .or_else(|| exits::next_step(state, ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
         .or_else(|| restart::finish_rebuild(ring, reports))
         .or_else(|| restart::maintenance(state, ring, reports))
@@ -188,7 +191,7 @@ fn priority_work(
     // The transition of an exclusive ring may be waiting for the dead member.
     if ring.config.exclusive
         && ring.paused.is_none()
-        && let Some(command) = auto_remove::next_step(ring, reports, now_ms)
+        && let Some(command) = auto_remove::next_step(state, ring, reports, now_ms)
     {
         return ControlFlow::Break(Some(command));
     }

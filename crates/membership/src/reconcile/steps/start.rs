@@ -35,6 +35,15 @@ pub fn starting(ring: &RingState) -> Option<RingCommand> {
     if ring.chain.is_some() && fold.accepted.is_empty() && fold.refused.is_empty() {
         return realign(ring);
     }
+    // Stopping members do not wait for the other changes, unless they need them.
+    let exits = super::exits::queued(ring, &fold.accepted);
+    let alone = fold::fold_only(ring, &exits);
+    if !exits.is_empty()
+        && alone.accepted == exits
+        && let Some(command) = start(ring, &alone)
+    {
+        return Some(command);
+    }
     // A change that cannot start in the middle of a chain can start after it, so continue the chain.
     start(ring, &fold).or_else(|| realign(ring))
 }

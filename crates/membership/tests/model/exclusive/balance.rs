@@ -211,7 +211,8 @@ pub fn after_entry(world: &mut World, before: &RingState, command: &RingCommand)
         assert!(
             matches!(command, RingCommand::HandOvers(_))
                 && planned == Some(ring.slots.list(*slot)[0])
-                && ring.balance.cause(*slot, ring.epoch).is_some(),
+                // A recovery keeps the transition, but not the record of its round.
+                && (ring.balance.last_round == 0 || ring.balance.cause(*slot, ring.epoch).is_some()),
             "BALANCE: slot {slot} moved outside the round"
         );
     }

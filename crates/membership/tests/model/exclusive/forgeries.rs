@@ -52,6 +52,7 @@ fn early_reassign(ring: &RingState) -> Option<RingCommand> {
     Some(RingCommand::Reassign {
         change,
         lists: lists.collect(),
+        is_stateless: false,
     })
 }
 

@@ -14,7 +14,10 @@ pub struct History {
     acknowledged: BTreeMap<Slot, (u64, Epoch)>,
     /// The slots whose holder has restarted or was removed since their last increment.
     pub at_risk: BTreeSet<Slot>,
-    before_transition: Option<SlotTable>,
+    /// The instance that acknowledged each slot's last increment.
+    acknowledged_by: BTreeMap<Slot, u64>,
+    /// Unknown after a recovery.
+    pub before_transition: Option<SlotTable>,
 }
 
 /// Whether the running transition has given a slot to another owner.
@@ -68,6 +71,12 @@ pub fn increment(world: &mut World, at: usize, slot: Slot, term: Epoch) {
         term >= last_term,
         "ONE-OWNER: {id} serves slot {slot} in an earlier term"
     );
+    let instance = world.nodes[at].service.session.instance;
+    let last_instance = world.history.acknowledged_by.insert(slot, instance);
+    assert!(
+        term > last_term || last_instance == Some(instance) || world.state.feature_level.0 < 4,
+        "FENCING-TOKEN: two processes of {id} have served slot {slot} in term {term}"
+    );
     let is_excused = world.history.at_risk.remove(&slot);
     let is_lost = count != last_count + 1;
     assert!(
@@ -81,7 +90,11 @@ pub fn increment(world: &mut World, at: usize, slot: Slot, term: Epoch) {
 pub fn after_entry(world: &mut World, before: &RingState, command: &RingCommand) {
     let ring = &world.state.rings[&world.name];
     world.state.snapshot(&world.name).unwrap().check().unwrap();
-    terms_rise(before, ring);
+    let renewed = match command {
+        RingCommand::RenewTerms { node, .. } => Some(node),
+        _ => None,
+    };
+    terms_rise(before, ring, renewed);
     abort_restores_the_table(&mut world.history, before, ring, command);
     if let RingCommand::Reassign { lists, .. } = command {
         world
@@ -97,10 +110,10 @@ pub fn after_entry(world: &mut World, before: &RingState, command: &RingCommand)
     }
 }
 
-fn terms_rise(before: &RingState, ring: &RingState) {
+fn terms_rise(before: &RingState, ring: &RingState, renewed: Option<&NodeId>) {
     for slot in ring.slots.slots() {
         let has_moved = owner(before, slot) != owner(ring, slot);
-        let expected = if has_moved {
+        let expected = if has_moved || renewed == Some(owner(ring, slot)) {
             ring.epoch
         } else {
             before.reigns[slot.index()]
@@ -134,7 +147,9 @@ fn abort_restores_the_table(
     match (&before.transition, &ring.transition) {
         (None, Some(_)) => history.before_transition = Some(before.slots.clone()),
         // The balancer's transition ends where it stands.
-        (Some(ended), None) if !keeps_moves && !ended.balances => {
+        (Some(ended), None)
+            if !keeps_moves && !ended.balances && history.before_transition.is_some() =>
+        {
             assert_eq!(
                 history.before_transition.as_ref(),
                 Some(&ring.slots),

@@ -8,6 +8,7 @@ mod forgeries;
 mod invariants;
 mod moves;
 mod node;
+mod recovery;
 mod service;
 mod sidecar;
 mod world;
@@ -26,11 +27,12 @@ const COMMON: &str = "Start, Advance, Abort, Pause, Realign, Reassign, WindowRan
     batch abort, increment, finished rollback, reassignment in a transition, late call refused, \
     leader change, sidecar crash, service restart, lost stream, timeout, sidecar freeze, \
     service freeze, partition, forged Reassign, forged Begin, forged Commit, forged Requeue, \
-    forged Replan, stop after a switch";
+    forged Replan, stop after a switch, RenewTerms, Requested, Evacuate, new directory, \
+    recovery, recovery in a batch";
 /// What a long run must reach too.
 const RARE: &str = "Replan, excused loss, reassignment after a switch, reassignment in a rollback, \
     reassignment of a joiner, reassignment of a drainer, reassignment beside another removal, \
-    aborted removal, automatic removal";
+    aborted removal, automatic removal, spared node";
 
 /// The steps of an ordinary run with the balancer on. A long run takes a fifth of `ANNULUS_MODEL_STEPS`.
 const BALANCER_STEPS: u64 = 12_000;

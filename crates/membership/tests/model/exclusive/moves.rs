@@ -1,9 +1,9 @@
 //! Faults, and what operators do.
 
-use annulus_membership::{Change, ForcedRemoval, PinKind, RingCommand, Spans};
+use annulus_membership::{Change, ForcedRemoval, PinKind, Requester, RingCommand, Spans};
 use annulus_ring::{Availability, NodeId, Slot, Weight};
 
-use super::{invariants::has_switched, world::World};
+use super::{invariants::has_switched, recovery, world::World};
 
 /// Perhaps injects a fault, and perhaps lets an operator act.
 pub fn disturb(world: &mut World) {
@@ -15,6 +15,9 @@ pub fn disturb(world: &mut World) {
         2 * world.calm
     }) {
         fault(world);
+    }
+    if world.one_in(if is_moving { 200 } else { 1_000 }) {
+        recovery::restore(world);
     }
     if world.one_in(if is_moving { 40 } else { 150 }) {
         abort(world);
@@ -110,9 +113,20 @@ pub fn any_node(world: &mut World) -> NodeId {
 
 /// Many random requests are rejected, which changes nothing.
 pub fn request(world: &mut World, change: Change) {
-    let _ = world.propose(RingCommand::Change {
-        change,
-        expected_layout_epoch: None,
+    let is_exit = matches!(change, Change::Drain { .. })
+        && world.state.feature_level.0 >= 4
+        && world.one_in(2);
+    let (by, expected_layout_epoch) = (Requester::Node, None);
+    let _ = world.propose(match is_exit {
+        true => RingCommand::Requested {
+            by,
+            change,
+            expected_layout_epoch,
+        },
+        false => RingCommand::Change {
+            change,
+            expected_layout_epoch,
+        },
     });
 }
 

@@ -20,7 +20,7 @@ pub struct Disk {
     pub incarnation: Incarnation,
     pub view: Option<Rc<RingState>>,
     seals: BTreeMap<BatchId, Terms>,
-    horizon: BatchId,
+    pub horizon: BatchId,
     /// The last instance that was granted a lease.
     holder: Option<u64>,
 }
@@ -59,6 +59,8 @@ pub struct Sidecar {
     called: BTreeSet<BatchId>,
     pending: Option<Pending>,
     board: Report,
+    /// The instance for which the terms were renewed, as the last directive said. `None` before the first.
+    renewed: Option<Option<String>>,
 }
 
 impl Sidecar {
@@ -80,6 +82,7 @@ impl Sidecar {
             called: BTreeSet::new(),
             pending: None,
             board: Report::default(),
+            renewed: None,
         }
     }
 
@@ -137,6 +140,7 @@ impl Sidecar {
         }
         self.inherited = self.inherited.or(Some(horizon));
         self.orders = directive.batches;
+        self.renewed = Some(directive.service_instance);
     }
 
     fn fail(&mut self, batch: BatchId) {
@@ -186,14 +190,11 @@ impl Sidecar {
         }
         let (hook, batch) = self.plan(&view)?;
         let session = self.session.unwrap_or_default();
-        if let Some((batch, _)) = &batch {
-            self.called.insert(*batch);
-            // An earlier instance may still serve the slots under its own lease.
-            if matches!(hook, Hook::Release(_)) && self.disk.holder != Some(session.instance) {
-                self.fail(*batch);
-                return None;
-            }
+        // An earlier instance may still serve the slots under its own lease, in the same terms.
+        if !matches!(hook, Hook::Attach(_)) && self.disk.holder != Some(session.instance) {
+            return None;
         }
+        self.called.extend(batch.as_ref().map(|(batch, _)| *batch));
         if let Hook::Release(slots) | Hook::Import { slots, .. } = &hook {
             self.known.retain(|slot, _| !slots.contains(slot));
         }
@@ -345,7 +346,13 @@ impl Sidecar {
     pub fn grant(&mut self, now_ms: u64) -> Option<Grant> {
         let (instance, asked_ms) = self.asked.take()?;
         self.session.filter(|one| one.instance == instance)?;
-        self.is_blocked = self.disk.holder != Some(instance) && now_ms < self.holder_until_ms;
+        let is_successor = self.disk.holder.is_some_and(|holder| holder != instance);
+        self.is_blocked = is_successor && now_ms < self.holder_until_ms;
+        let name = (is_successor && !self.is_blocked).then(|| instance.to_string());
+        let is_renewed =
+            (self.renewed.as_ref()).is_some_and(|known| known.is_none() || *known == name);
+        self.is_blocked |= name.is_some() && !is_renewed;
+        self.board.service.restarted_as = name;
         if self.is_blocked {
             return None;
         }

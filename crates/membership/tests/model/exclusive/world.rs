@@ -26,6 +26,8 @@ use crate::{
 pub struct World {
     pub rng: fastrand::Rng,
     pub state: State,
+    /// The state at the bootstrap.
+    pub backup: State,
     pub name: RingName,
     pub reports: Reports,
     pub nodes: Vec<Node>,
@@ -64,6 +66,7 @@ impl World {
         let mut world = Self {
             rng: fastrand::Rng::with_seed(seed.rotate_left(32) ^ episode),
             state: State::new(),
+            backup: State::new(),
             name: RingName::new("test").unwrap(),
             reports: Reports::default(),
             nodes: Vec::new(),
@@ -133,6 +136,7 @@ impl World {
                 })
                 .unwrap();
         }
+        world.backup = world.state.clone();
         world
     }
 
@@ -180,7 +184,7 @@ impl World {
             .push(format!("{} {row}: {detail:?}", self.now_ms));
     }
 
-    fn apply(&mut self, command: Command) -> Result<(), Rejection> {
+    pub fn apply(&mut self, command: Command) -> Result<(), Rejection> {
         let effect = self.state.apply(&Entry {
             wall_ms: self.now_ms,
             request_id: None,
@@ -296,7 +300,14 @@ impl World {
                 }
             }
             HandshakeAction::Refuse(Rejection::TakenForDead { .. }) => {
-                self.nodes[at].restart_sidecar(now_ms);
+                let is_healthy = now_ms >= self.nodes[at].faults.service_ms;
+                match self.ring().automatic_removal(&id).filter(|_| is_healthy) {
+                    Some(change) => {
+                        self.propose(RingCommand::Abort { change }).unwrap();
+                        self.count("spared node");
+                    }
+                    None => self.nodes[at].restart_sidecar(now_ms),
+                }
             }
             HandshakeAction::Refuse(_) | HandshakeAction::Welcome { discard: true, .. } => {
                 assert!(
@@ -445,7 +456,10 @@ impl World {
         let Some(command) = command else {
             return;
         };
-        if matches!(command, RingCommand::Change { .. }) {
+        if matches!(
+            command,
+            RingCommand::Change { .. } | RingCommand::Requested { .. }
+        ) {
             self.count("automatic removal");
         }
         if let Err(rejection) = self.propose(command.clone()) {

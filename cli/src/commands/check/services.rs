@@ -1,0 +1,74 @@
+//! Findings about the services of an exclusive ring.
+
+use super::{Check, Status};
+use crate::output::{render, views::RingView};
+
+pub(super) fn findings(check: &mut Check, ring: &RingView) {
+    let name = Some(ring.ring.as_str());
+    for loss in &ring.state_losses {
+        let cause = match loss.removed {
+            true => "was removed",
+            false => "restarted without a drain",
+        };
+        let (node, slots, when) = (&loss.node, loss.slots, render::ago(loss.at_ms.0));
+        let message = format!("{slots} slot(s) started empty, because {node} {cause} {when}");
+        let remedy = "restore any state that was only in its memory; to keep it next time, call the \
+                      middleware's shutdown on SIGTERM and run the sidecar with --drain-on-exit. This \
+                      finding ends after 15 minutes, and `annulus audit` keeps it";
+        check.warn("state_lost", name, message, remedy);
+    }
+    let is_remote = |node: &&String| {
+        let service = ring.nodes.iter().find(|one| one.node == **node);
+        service.is_some_and(|one| one.service.as_deref().is_some_and(|it| !is_loopback(it)))
+    };
+    let open = Vec::from_iter(ring.open_hooks.iter().filter(is_remote));
+    if let Some(first) = open.first() {
+        let message = format!(
+            "{} service(s), such as {first}, take hooks from any caller, who can read and delete their state",
+            open.len()
+        );
+        let remedy = "set ANNULUS_HOOK_SECRET for the sidecars, and then for the services";
+        check.add(Status::Notice, "hook_secret_missing", name, message, remedy);
+    }
+}
+
+fn is_loopback(address: &str) -> bool {
+    let socket = address.parse::<std::net::SocketAddr>();
+    socket.is_ok_and(|socket| socket.ip().is_loopback()) || address.starts_with("localhost:")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::views::NodeView;
+
+    #[test]
+    fn open_hooks_are_a_notice_only_beyond_loopback() {
+        for (address, is_noticed) in [
+            ("127.0.0.2:80", false),
+            ("[::1]:80", false),
+            ("localhost:80", false),
+            ("10.0.0.1:80", true),
+            ("localhost.example:80", true),
+        ] {
+            let node = NodeView {
+                node: "n1".to_owned(),
+                service: Some(address.to_owned()),
+                ..NodeView::default()
+            };
+            let ring = RingView {
+                nodes: vec![node],
+                open_hooks: vec!["n1".to_owned()],
+                ..RingView::default()
+            };
+            let mut check = Check::new("test", "");
+            findings(&mut check, &ring);
+            let text = serde_json::to_string(&super::super::Report::new([check])).expect("JSON");
+            assert_eq!(
+                text.contains("hook_secret_missing"),
+                is_noticed,
+                "{address}"
+            );
+        }
+    }
+}

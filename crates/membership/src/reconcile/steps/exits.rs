@@ -1,0 +1,117 @@
+//! Drains of an exclusive ring's members whose processes are stopping. Their state is lost unless it moves
+//! within a grace period, so they go before other changes, and around members that cannot take slots.
+
+use annulus_ring::{Candidate, Handle, List, Member, MemberState, SlotChange, Step, place};
+
+use super::start;
+use crate::{
+    health::Purpose,
+    model::{ChangeId, ChangePhase, RingCommand, RingState, State, TransitionState},
+    reports::Reports,
+    rules::{balancing, exclusive::may_inherit, fold, transition::soak_left_ms},
+};
+
+/// How long a transition may hold up such a drain before it is stopped, in ms.
+const OVERTAKE_AFTER_MS: u64 = 3_000;
+/// How long a member that held one up is given no slots by them, in ms.
+const AVOID_MS: u64 = 30_000;
+
+/// The queued drains of stopping members, among the changes that may start.
+pub(super) fn queued(ring: &RingState, accepted: &[ChangeId]) -> Vec<ChangeId> {
+    let is_exit = |id: &ChangeId| ring.exiting(&ring.changes[id]).is_some();
+    accepted.iter().copied().filter(is_exit).collect()
+}
+
+/// Stops a transition that holds up a stopping member, or starts its drain without the faulty members. The
+/// ordinary plan serves while no member is faulty.
+pub(super) fn next_step(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Option<RingCommand> {
+    let held_since_ms = reports.exits.held_since_ms.take();
+    let open = ring.open_changes().map(|(_, record)| record);
+    let exits = Vec::from_iter(open.filter_map(|one| Some((&one.phase, ring.exiting(one)?))));
+    let seen = |(_, one): &(_, &Member)| {
+        let age_ms = reports.exits.age_ms(&one.node_id, now_ms);
+        (one.node_id.clone(), now_ms - age_ms)
+    };
+    reports.exits.seen_ms = exits.iter().map(seen).collect();
+    if exits.is_empty() || ring.paused.is_some() {
+        return None;
+    }
+    (reports.exits.avoided).retain(|_, until_ms| now_ms < *until_ms);
+    let stays = |one: &&Member| {
+        one.state != MemberState::Draining && exits.iter().all(|(_, it)| it.handle != one.handle)
+    };
+    let is_fit = |one: &Member| {
+        !reports.exits.avoided.contains_key(&one.node_id)
+            && reports.health(ring, one).can_take_slots_now()
+    };
+    let (fit, unfit): (Vec<&Member>, Vec<&Member>) =
+        (ring.members.values().filter(stays)).partition(|one| is_fit(one));
+    let is_heir = |one: &&Member| one.state == MemberState::Active && may_inherit(ring, one.handle);
+    let heirs = Vec::from_iter(fit.into_iter().filter(is_heir).map(Candidate::from));
+    let can_move = |member: &Member| {
+        reports.allows(ring, &member.node_id, Purpose::Switching)
+            && ring.owned_by(member.handle).next().is_some()
+    };
+    let urgent = Vec::from_iter(exits.iter().filter(|(_, member)| can_move(member)));
+    if heirs.is_empty() || urgent.is_empty() {
+        return None;
+    }
+    let Some(transition) = &ring.transition else {
+        let is_plain = unfit.is_empty() && exits.iter().all(|(_, one)| can_move(one));
+        let mut changes = queued(ring, &start::waiting(ring).accepted);
+        changes.retain(|id| ring.exiting(&ring.changes[id]).is_some_and(can_move));
+        return evacuate(ring, changes, &heirs).filter(|_| !is_plain);
+    };
+    let blockers = Vec::from_iter(unfit.iter().filter(|one| transition.lists(one.handle)));
+    let waits = urgent
+        .iter()
+        .any(|(phase, _)| **phase == ChangePhase::Queued);
+    // A source that has stopped keeps the transition from reaching its batches.
+    let is_stuck = !blockers.is_empty()
+        || (exits.iter()).any(|(_, one)| !can_move(one) && is_source(ring, transition, one.handle));
+    if !(waits || is_stuck) || !may_stop(state, ring, transition) {
+        return None;
+    }
+    let since_ms = held_since_ms.unwrap_or(now_ms);
+    if now_ms - since_ms < OVERTAKE_AFTER_MS {
+        reports.exits.held_since_ms = Some(since_ms);
+        return None;
+    }
+    // A failing hook shows only while a transition calls it.
+    let avoided = (blockers.iter()).map(|one| (one.node_id.clone(), now_ms + AVOID_MS));
+    reports.exits.avoided.extend(Vec::from_iter(avoided));
+    let transition = transition.id;
+    Some(RingCommand::Requeue { transition })
+}
+
+fn is_source(ring: &RingState, transition: &TransitionState, member: Handle) -> bool {
+    (transition.target.keys()).any(|slot| ring.slots.list(*slot) == [member])
+}
+
+/// Whether the transition can end where it stands. A soak is kept.
+fn may_stop(state: &State, ring: &RingState, transition: &TransitionState) -> bool {
+    soak_left_ms(ring, transition, state.ring_time_ms) == 0
+        && (transition.step < Step::Switched || ring.has_switched_slots())
+}
+
+fn evacuate(ring: &RingState, changes: Vec<ChangeId>, heirs: &[Candidate]) -> Option<RingCommand> {
+    let fold = fold::fold_only(ring, &changes);
+    if changes.is_empty() || fold.accepted != changes || !ring.batches.is_empty() {
+        return None;
+    }
+    let leavers = Vec::from_iter(fold.leavers.iter().filter_map(|node| ring.handle(node)));
+    let placed = balancing::assign(ring, &ring.slots, heirs, &place::Rules::default());
+    let table = placed.ok()?.table;
+    let owned = (ring.slots.slots()).filter(|slot| leavers.contains(&ring.slots.list(*slot)[0]));
+    let target = owned.map(|slot| SlotChange {
+        slot,
+        to: List::from_slice(table.list(slot)),
+    });
+    let target = target.collect();
+    Some(RingCommand::Evacuate { changes, target })
+}

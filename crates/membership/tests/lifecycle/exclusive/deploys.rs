@@ -1,0 +1,191 @@
+//! Services that stop and restart.
+
+use annulus_membership::Requester;
+
+use super::*;
+
+impl Ring {
+    fn exits(&mut self, node: &str) -> ChangeId {
+        let next = self.get().next_change;
+        self.propose(RingCommand::Requested {
+            by: Requester::Node,
+            change: drain(node),
+            expected_layout_epoch: None,
+        })
+        .unwrap();
+        next
+    }
+
+    fn restarts(&mut self, node: &str, instance: &str, is_stateless: bool) {
+        let report = ServiceReport {
+            restarted_as: Some(instance.to_owned()),
+            is_stateless,
+            has_open_hooks: false,
+        };
+        self.services.insert(id(node), report);
+        self.round();
+        self.round();
+    }
+
+    /// Runs until `node` has no slots, which must fit a grace period.
+    fn hands_over(&mut self, node: &str) {
+        let began_ms = self.now_ms;
+        self.until(|ring| ring.owned_count(&id(node)) == 0);
+        assert!(
+            self.now_ms - began_ms < 15_000,
+            "{}",
+            self.now_ms - began_ms
+        );
+    }
+}
+
+#[test]
+fn a_restarted_service_gets_higher_terms_once_in_its_own_slots() {
+    for is_stateless in [false, true] {
+        let mut ring = Ring::new();
+        for instance in ["second", "third"] {
+            let before = ring.get().clone();
+            ring.restarts("a", instance, is_stateless);
+            let handle = before.members[&id("a")].handle;
+            let is_own = |slot| before.slots.list(slot) == [handle];
+            for slot in before.slots.slots() {
+                let has_risen = ring.get().reigns[slot.index()] > before.reigns[slot.index()];
+                assert_eq!(has_risen, is_own(slot), "{slot}");
+            }
+            let epoch = ring.get().epoch;
+            ring.restarts("a", instance, is_stateless);
+            assert_eq!(ring.get().epoch, epoch);
+            let loss = ring.get().sidecars.losses.get(&id("a"));
+            assert_eq!(
+                loss.map(|loss| (loss.slots, loss.is_removal)),
+                (!is_stateless).then_some((before.owned_count(&id("a")), false))
+            );
+        }
+    }
+}
+
+#[test]
+fn terms_are_not_renewed_below_feature_level_4() {
+    let mut ring = Ring::at_level(FeatureLevel(3));
+    let before = ring.get().clone();
+    ring.restarts("a", "second", false);
+    assert_eq!(ring.get().reigns, before.reigns);
+    let told = directive(&ring.state, &before, &mut ring.reports, &id("a"));
+    assert_eq!(told.service_instance, None);
+}
+
+#[test]
+fn a_restart_ends_the_batches_that_the_earlier_process_took_part_in() {
+    for is_source in [true, false] {
+        let mut ring = Ring::new();
+        ring.releases = false;
+        ring.change(join());
+        ring.until(|ring| !ring.batches.is_empty());
+        let batch = ring.get().batches.values().next().unwrap().clone();
+        let node = if is_source {
+            &batch.owner
+        } else {
+            &batch.successor
+        };
+        ring.propose(RingCommand::RenewTerms {
+            node: node.clone(),
+            incarnation: ring.get().registered(node).unwrap().incarnation,
+            instance: "second".to_owned(),
+            loses_state: true,
+        })
+        .unwrap();
+        assert!(ring.get().batches.values().all(|one| one.id != batch.id));
+        ring.releases = true;
+        ring.ends_with(&["a", "b", "c", "d"]);
+    }
+}
+
+#[test]
+fn a_removal_records_how_many_slots_started_empty() {
+    let mut ring = Ring::new();
+    let owned = ring.get().owned_count(&id("c"));
+    ring.dies("c");
+    let loss = ring.get().sidecars.losses[&id("c")];
+    assert_eq!((loss.slots, loss.is_removal), (owned, true));
+    assert!(loss.is_recent(ring.now_ms) && !loss.is_recent(ring.now_ms + 15 * 60_000));
+    ring.restarts("b", "stateless", true);
+    ring.dies("b");
+    assert!(!ring.get().sidecars.losses.contains_key(&id("b")));
+}
+
+#[test]
+fn a_returning_node_may_cancel_an_automatic_removal_but_not_an_operators() {
+    let mut ring = Ring::new();
+    ring.declare_dead("c");
+    assert_eq!(ring.get().automatic_removal(&id("c")), None);
+
+    let mut ring = Ring::new();
+    let before = ring.get().slots.clone();
+    let after_ms = Some(1_000);
+    ring.propose(RingCommand::AutoRemove { after_ms }).unwrap();
+    ring.falls_silent("c");
+    ring.until(|ring| ring.is_force_removed(&id("c")));
+    let change = ring.get().automatic_removal(&id("c")).unwrap();
+    ring.propose(RingCommand::Abort { change }).unwrap();
+    assert_eq!(ring.get().slots, before);
+    assert!(!ring.get().is_force_removed(&id("c")));
+}
+
+#[test]
+fn a_stopping_member_hands_over_while_a_join_is_stuck() {
+    let mut ring = Ring::new();
+    ring.half_done(join());
+    ring.silent.insert(id("d"));
+    ring.reports.unlink(&id("d"));
+    ring.exits("c");
+    ring.hands_over("c");
+}
+
+#[test]
+fn a_stopping_member_hands_over_while_another_is_down() {
+    let mut ring = Ring::new();
+    ring.falls_silent("b");
+    let owned = ring.get().owned_count(&id("b"));
+    ring.exits("c");
+    ring.hands_over("c");
+    assert_eq!(ring.get().owned_count(&id("b")), owned);
+}
+
+#[test]
+fn members_that_stop_together_hand_over_to_the_one_that_stays() {
+    let mut ring = Ring::new();
+    let before = ring.get().slots.clone();
+    ring.exits("c");
+    ring.until(|ring| ring.slots != before);
+    ring.exits("b");
+    ring.hands_over("b");
+    ring.hands_over("c");
+    ring.ends_with(&["a"]);
+}
+
+#[test]
+fn an_evacuation_moves_all_slots_of_stopping_members_and_no_others() {
+    let evacuate = |ring: &Ring, change, heir| {
+        let RingCommand::Reassign { lists, .. } = ring.reassign(change, heir) else {
+            unreachable!()
+        };
+        (vec![change], lists)
+    };
+    let propose = |ring: &mut Ring, (changes, target)| {
+        ring.propose(RingCommand::Evacuate { changes, target })
+    };
+    let mut ring = Ring::new();
+    let operators = ring.change(drain("c"));
+    let plan = evacuate(&ring, operators, "a");
+    assert_eq!(propose(&mut ring, plan), Err(Rejection::StaleTarget));
+
+    let mut ring = Ring::new();
+    let exit = ring.exits("c");
+    let to_itself = evacuate(&ring, exit, "c");
+    assert!(propose(&mut ring, to_itself).is_err());
+    let (changes, target) = evacuate(&ring, exit, "a");
+    let partial = (changes.clone(), target[1..].to_vec());
+    assert_eq!(propose(&mut ring, partial), Err(Rejection::StaleTarget));
+    propose(&mut ring, (changes, target)).unwrap();
+    ring.hands_over("c");
+}

@@ -1,0 +1,62 @@
+//! Hands the slots over before the process stops.
+
+use std::time::Duration;
+
+use annulus_agent::exclusive::now;
+use annulus_ring::Slot;
+
+use super::{Ownership, State, table::Table};
+use crate::Error;
+
+/// A sidecar that has not called for this long has stopped.
+const SIDECAR_SILENCE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl<S: State> Ownership<S> {
+    /// Asks the sidecar to drain this node, and waits for that and the ring's soak, for at most `timeout`.
+    /// Call it on SIGTERM, keep serving until it returns, and then stop the server. 25 s fit a grace period of 30 s.
+    ///
+    /// # Errors
+    /// Slots are left at the timeout, or the sidecar cannot drain, as without `--drain-on-exit`.
+    pub async fn shutdown(&self, timeout: Duration) -> Result<(), Error> {
+        let deadline = now().saturating_add(timeout);
+        self.inner.table.lock().is_stopping = true;
+        loop {
+            if let Some(result) = outcome(&self.inner.table.lock(), now() >= deadline) {
+                return result;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn outcome(table: &Table, is_late: bool) -> Option<Result<(), Error>> {
+    let error = match table.drained.as_ref().map(|one| one.error.as_deref()) {
+        Some(None) => return Some(Ok(())),
+        Some(error) => error,
+        None => is_late.then_some("the time is up"),
+    };
+    let is_silent = (table.last_lease_call).is_none_or(|at| now() >= at + SIDECAR_SILENCE);
+    if error.is_none() && !is_silent {
+        return None;
+    }
+    match slots_left(table) {
+        0 => Some(Ok(())),
+        left => error.map(|why| Err(format!("{left} slot(s) were not handed over: {why}").into())),
+    }
+}
+
+/// Counts the slots that are served or routed here. A released slot is routed here until it has switched.
+fn slots_left(table: &Table) -> usize {
+    let Some(settings) = &table.settings else {
+        return 0;
+    };
+    let is_here = |slot: &Slot| {
+        table.slots.get(slot).is_some_and(|record| record.is_served)
+            || (table.routes.owner(*slot)).is_some_and(|(node, _)| *node == settings.node)
+    };
+    (0..1 << settings.slot_bits)
+        .map(Slot)
+        .filter(is_here)
+        .count()
+}

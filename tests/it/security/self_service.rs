@@ -1,0 +1,81 @@
+//! What a node's own certificate may change.
+
+use annulus_proto::v1::{self, admin_client::AdminClient};
+use tonic::{Code, Status};
+
+use super::{RING, deployment::Deployment};
+
+fn is_denied<T>(outcome: Result<T, Status>) -> bool {
+    outcome.is_err_and(|status| status.code() == Code::PermissionDenied)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts real processes"]
+async fn a_node_joins_and_drains_only_itself_and_only_if_its_ring_allows_it() {
+    let deployment = Deployment::secure().await;
+    let cluster = &deployment.cluster;
+    let ring = || RING.to_owned();
+    let request_id = || fastrand::u128(..).to_be_bytes().to_vec().into();
+    let join = |node: &str, accept| v1::JoinNodeRequest {
+        request_id: request_id(),
+        ring: ring(),
+        node: node.to_owned(),
+        accept,
+        ..Default::default()
+    };
+    let drain = |node: &str, steps| v1::DrainNodeRequest {
+        request_id: request_id(),
+        ring: ring(),
+        node: node.to_owned(),
+        steps,
+        ..Default::default()
+    };
+    let _ = cluster
+        .annulus(&["ring", "pause", RING, "--reason", "test"])
+        .await
+        .done();
+    let weight = ["node", "weight", RING, "n1", "50", "--detach", "-o", "json"];
+    let operators = cluster.annulus(&weight).await.json()["change_id"].take();
+    let change_id = operators.as_str().and_then(|id| id.parse().ok());
+    let abort = || v1::AbortChangeRequest {
+        request_id: request_id(),
+        ring: ring(),
+        change_id: change_id.expect("an ID"),
+        ..Default::default()
+    };
+    let read = || v1::GetRingRequest {
+        ring: ring(),
+        ..Default::default()
+    };
+    for mode in ["off", "on", "off"] {
+        let set = ["ring", "self-service", RING, mode];
+        let _ = cluster.annulus(&set).await.done();
+        // Followers forward the calls.
+        for server in deployment.servers() {
+            let as_node = |identity: &str| AdminClient::new(deployment.channel(identity, server));
+            let mut own = as_node(&format!("node/n1?ring={RING}"));
+            let allowed = [
+                is_denied(own.join_node(join("n1", false)).await),
+                is_denied(own.drain_node(drain("n1", None)).await),
+                is_denied(own.get_ring(read()).await),
+            ];
+            assert_eq!(allowed, [mode == "off"; 3], "{mode} at {}", server.identity);
+            let allow = v1::SetSelfServiceRequest {
+                request_id: request_id(),
+                ring: ring(),
+                allowed: true,
+            };
+            let mut foreign = as_node("node/n1?ring=other");
+            let never = [
+                is_denied(own.join_node(join("n2", false)).await),
+                is_denied(own.join_node(join("n1", true)).await),
+                is_denied(own.drain_node(drain("n2", None)).await),
+                is_denied(own.drain_node(drain("n1", Some(2))).await),
+                is_denied(own.abort_change(abort()).await),
+                is_denied(own.set_self_service(allow).await),
+                is_denied(foreign.drain_node(drain("n1", None)).await),
+            ];
+            assert_eq!(never, [true; 7], "{mode} at {}", server.identity);
+        }
+    }
+}
