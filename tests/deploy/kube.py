@@ -77,24 +77,37 @@ class Pod(Sandbox):
     def launch(self) -> None:
         until(self.name, partial(get, f"pod/{self.name}"))
         self.spec = get(f"pod/{self.name}")["spec"]
-        (self.container,) = self.spec["containers"]
+        # Any other container is a user's service, which a subclass runs.
+        self.container = self.spec["containers"][-1]
         user = self.spec["securityContext"]
         self.test.assertEqual((user["runAsUser"], user["runAsGroup"]), (UID, GID))
         binding = {"metadata": {"name": self.name}, "target": {"name": "node"}}
         self._post("binding", {"apiVersion": "v1", "kind": "Binding", **binding})
 
-        fields = {"metadata.name": self.name}
-        for variable in self.container["env"]:
-            source = variable.get("valueFrom")
-            self.env[variable["name"]] = (
-                fields[source["fieldRef"]["fieldPath"]]
-                if source
-                else self._expand(variable.get("value", ""))
-            )
+        self.set_variables(self.container)
         self._mount_volumes()
         self.start(*map(self._expand, self.container["args"]))
         until(f"{self.name} to start", lambda: self.probe("startup"))
         self.report(ready=False)
+
+    def set_variables(self, container: Any) -> None:
+        fields = {"metadata.name": self.name, "status.podIP": self.ip}
+        for variable in container["env"]:
+            source = variable.get("valueFrom", {})
+            if field := source.get("fieldRef"):
+                value = fields[field["fieldPath"]]
+            elif key := source.get("secretKeyRef"):
+                data = get(f"secret/{key['name']}")["data"]
+                value = base64.b64decode(data[key["key"]]).decode()
+            else:
+                value = self._expand(variable.get("value", ""))
+            self.env[variable["name"]] = value
+
+    def terminate(self) -> None:
+        self.process.terminate()
+
+    def has_exited(self) -> bool:
+        return self.process.poll() is not None
 
     def probe(self, kind: str) -> bool:
         request = self.container[f"{kind}Probe"]["httpGet"]
@@ -159,6 +172,7 @@ class Kubelet:
 
     def __init__(self, network: Network) -> None:
         self.network = network
+        self.pod_type: type[Pod] = Pod
         self.running: dict[str, Pod] = {}
         # The pods that were stopped, in order.
         self.stops: list[str] = []
@@ -180,7 +194,7 @@ class Kubelet:
                 self._start(name)
             elif "deletionTimestamp" in metadata:
                 pod = self.running.pop(name)
-                pod.process.terminate()
+                pod.terminate()
                 grace_period = metadata["deletionGracePeriodSeconds"]
                 self._terminating[name] = pod, time.monotonic() + grace_period
                 self.stops.append(name)
@@ -194,7 +208,7 @@ class Kubelet:
 
     def _reap(self, name: str) -> None:
         pod, deadline = self._terminating[name]
-        if pod.process.poll() is None:
+        if not pod.has_exited():
             pod.test.assertLess(time.monotonic(), deadline, f"{name} did not exit")
             return
         del self._terminating[name]
@@ -205,7 +219,7 @@ class Kubelet:
 
     def _start(self, name: str) -> None:
         if name not in self._exited:
-            self.running[name] = Pod(self.network, name)
+            self.running[name] = self.pod_type(self.network, name)
         elif time.monotonic() >= self._exited[name][1]:
             self.running[name] = pod = self._exited.pop(name)[0]
             pod.renew_address()

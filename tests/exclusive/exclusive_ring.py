@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import subprocess
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
@@ -48,11 +49,18 @@ class Daemon:
 class Node:
     def __init__(self, processes: Processes, name: str, linked: bool) -> None:
         self.name = name
+        self.probes = free_port()
         self.service = Daemon(processes, f"{name}-service", linked)
         self.sidecar = Daemon(processes, f"{name}-sidecar", linked)
         log = processes.directory / f"{name}-hooks.log"
         proxy = HookProxy(self.service.public_port, log)
         self.hooks = processes.enter_context(closing(proxy))
+
+    def is_ready(self) -> bool:
+        # A sidecar closes its listeners for a moment when it takes a new identity.
+        with suppress(ConnectionError):
+            return Call(self.probes, "GET", "/readyz").response().status == 200
+        return False
 
 
 class Ring:
@@ -61,6 +69,7 @@ class Ring:
     def __init__(
         self, processes: Processes, servers: int, flags: str, linked: bool = False
     ) -> None:
+        os.environ.setdefault("ANNULUS_HOOK_SECRET", secrets.token_hex())
         self.directory = processes.directory
         self.nodes: dict[str, Node] = {}
         self.servers = {
@@ -106,15 +115,16 @@ class Ring:
             raise AssertionError(f"annulus {line} exited {result.returncode}: {output}")
         return json.loads(result.stdout or "null")
 
-    def add(self, name: str, counter: str, weight: int = 100) -> Node:
-        """Starts a service and its sidecar, which does not join."""
+    def add(self, name: str, counter: str, weight: int = 100, flags: str = "") -> Node:
+        """Starts a service, and its sidecar with the additional `flags`."""
         node = self.nodes[name] = Node(self._processes, name, self._linked)
         node.service.start(counter_command(counter, node.service.port))
         self._start(
             node.sidecar,
             f"agent --ring {RING} --node {name} --zone z1 --weight {weight}"
             f" --data-dir {name} --service {node.service.address}"
-            f" --hooks http://{HOST}:{node.hooks.port}/annulus",
+            f" --hooks http://{HOST}:{node.hooks.port}/annulus"
+            f" --metrics {HOST}:{node.probes} {flags}",
         )
         return node
 
@@ -192,6 +202,10 @@ class Ring:
         """Waits for a change and any rollback. Code 0 is completed, and 1 is aborted."""
         self.run(f"change wait {RING} {change} --max-wait {TIMEOUT - 10}s", codes)
         wait_until("the transition to end", lambda: not self.show()["transition"])
+
+    def findings(self) -> list[Any]:
+        """What `annulus check` reports."""
+        return list(self.run("check", range(4))["findings"])
 
     def check(self) -> None:
         """Waits for `annulus check` to pass, and fails with its findings otherwise."""

@@ -9,7 +9,7 @@ from http.client import HTTPException
 from pathlib import Path
 
 from fleet import TIMEOUT
-from loopback_http import Request, Response, Server, post_json
+from loopback_http import SECRET_HEADER, Request, Response, Server, post_json
 
 
 @dataclass
@@ -78,8 +78,10 @@ class HookProxy:
         self._write(f"> {hook.name} {request.body[:600]!r}")
         if self._gate:
             self._gate.enter(hook)
+        secret = request.headers.get(SECRET_HEADER)
         try:
-            reply = post_json(self._service_port, request.path, request.body).response()
+            call = post_json(self._service_port, request.path, request.body, secret)
+            reply = call.response()
         except (OSError, HTTPException) as error:
             self._write(f"< {hook.name} {error!r}")
             return None

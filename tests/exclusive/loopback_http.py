@@ -2,6 +2,7 @@
 
 import json
 import select
+import socket
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
@@ -13,6 +14,7 @@ from typing import Any
 from fleet import HOST, free_port
 
 REQUEST_TIMEOUT = 60
+SECRET_HEADER = "annulus-hook-secret"
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,10 @@ class Call:
         poll.register(self._connection.sock, select.POLLIN)
         return bool(poll.poll(seconds * 1000))
 
+    def peek(self) -> bytes:
+        """The part of the response that has arrived."""
+        return bytes(self._connection.sock.recv(1 << 16, socket.MSG_PEEK))
+
     def response(self) -> Response:
         with closing(self), self._connection.getresponse() as response:
             headers = {name.lower(): value for name, value in response.getheaders()}
@@ -69,9 +75,12 @@ class Call:
         self._connection.close()
 
 
-def post_json(port: int, path: str, body: object) -> Call:
+def post_json(port: int, path: str, body: object, secret: str | None = None) -> Call:
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return Call(port, "POST", path, {"Content-Type": "application/json"}, data)
+    headers = {"Content-Type": "application/json"}
+    if secret is not None:
+        headers[SECRET_HEADER] = secret
+    return Call(port, "POST", path, headers, data)
 
 
 class _Handler(BaseHTTPRequestHandler):

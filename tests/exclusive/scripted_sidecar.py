@@ -22,9 +22,17 @@ def frame(state: bytes) -> bytes:
 
 class Service:
     def __init__(
-        self, processes: Processes, counter: str, node: str, **settings: object
+        self,
+        processes: Processes,
+        counter: str,
+        node: str,
+        variables: Sequence[str] = (),
+        /,
+        **settings: object,
     ) -> None:
+        """`variables` are NAME=VALUE, for the service's environment."""
         self.node = node
+        self.secret: str | None = None
         self.port = free_port()
         self.address = {"node": node, "service": f"{HOST}:{self.port}"}
         self.generation = 1
@@ -37,10 +45,11 @@ class Service:
             "hash_tags": False,
             "slot_bits": SLOT_BITS,
         } | settings
-        processes.spawn(node, self.port, counter_command(counter, self.port))
+        command = ["env", *variables, *counter_command(counter, self.port)]
+        self.process = processes.spawn(node, self.port, command)
 
     def post(self, hook: str, body: object) -> Call:
-        return post_json(self.port, f"/annulus/{hook}", body)
+        return post_json(self.port, f"/annulus/{hook}", body, self.secret)
 
     def start(
         self, hook: str, slots: Sequence[int], term: int = 5, **fields: object
@@ -108,11 +117,14 @@ class Service:
         return slot_keys(ring["slot_bits"], ring["hash"], int(ring["seed"]))[slot]
 
     def send(
-        self, slot: int, headers: Mapping[str, str] | None = None, method: str = "POST"
+        self,
+        slot: int,
+        headers: Mapping[str, str] | None = None,
+        method: str = "POST",
+        body: bytes | None = None,
     ) -> Call:
-        return Call(
-            self.port, method, "/", {"X-Key": self.key(slot), **(headers or {})}
-        )
+        headers = {"X-Key": self.key(slot), **(headers or {})}
+        return Call(self.port, method, "/", headers, body)
 
     def increment(self, slot: int) -> Any:
         return self.send(slot).response().json()

@@ -23,6 +23,18 @@ CI_FAULTS = [
     "frozen_service_cannot_acknowledge_after_reassignment",
 ]
 
+CONFORMANCE = "test_conformance test_safeguards"
+DEPLOY = "test_deploy.DeployTest.test_"
+DEPLOYS = {
+    "short": "short_release_keeps_every_increment",
+    "workers": "several_workers_at_one_address_are_named_as_the_cause",
+}
+LONG_DEPLOYS = {
+    "default": "six_services_are_replaced_in_turn_and_two_at_a_time",
+    "rollback": "release_whose_import_fails_is_rolled_back",
+    "signals": "either_process_may_get_the_signal_first",
+}
+
 BALANCE = "test_balance.BalanceTest.test_"
 SHORT_BALANCE = f"{BALANCE}load_that_each_language_reports_is_evened_out"
 LONG_BALANCE = (
@@ -40,8 +52,10 @@ The command of --counter gets a port as its last argument, and must listen on
 127.0.0.1 in that same process. POST / increments the counter that the header X-Key
 names, and GET / reads it. Both respond with
 {"count": 1, "port": 9001, "generation": "1", "term": "5"}. The header X-Sleep-Ms
-delays the handler before it counts. A slot's export is the JSON object {key: count},
-or no bytes if it is empty. The hook prefix is /annulus, and the hold time is 10 s.
+delays the handler before it counts, and the optional X-Stream-Ms delays the body after
+the headers are sent. A slot's export is the JSON object {key: count}, or no bytes if
+it is empty. The hook prefix is /annulus, and the hold time is 10 s. On SIGTERM, it
+makes its middleware's shutdown call.
 If your middleware copies state in its own way, pass `conformance -k Hook`.
 """
 
@@ -49,7 +63,8 @@ If your middleware copies state in its own way, pass `conformance -k Hook`.
 @dataclass(frozen=True)
 class Case:
     name: str
-    test: str
+    tests: str
+    """Separated by spaces."""
     environment: dict[str, str] = field(default_factory=dict)
 
 
@@ -62,7 +77,7 @@ def cases(full: bool, counter: str | None) -> list[Case]:
         )
         peers = {"ANNULUS_COUNTER": command, "ANNULUS_PEERS": "go"}
         return [
-            Case("conformance", "test_conformance", peers),
+            Case("conformance", CONFORMANCE, peers),
             Case("interoperation", "test_interoperation", peers),
         ]
     methods = unittest.TestLoader().getTestCaseNames(FaultTest)
@@ -72,7 +87,13 @@ def cases(full: bool, counter: str | None) -> list[Case]:
         *([Case("balance/long", LONG_BALANCE)] if full else []),
         Case("balance/short", SHORT_BALANCE),
         *(
-            Case(f"conformance/{name}", "test_conformance", {"ANNULUS_COUNTER": name})
+            Case(f"deploy/{name}", DEPLOY + test)
+            for name, test in (DEPLOYS | (LONG_DEPLOYS if full else {})).items()
+        ),
+        Case("database", "test_database"),
+        Case("guide", "test_guide"),
+        *(
+            Case(f"conformance/{name}", CONFORMANCE, {"ANNULUS_COUNTER": name})
             for name in LANGUAGES
         ),
         *(
@@ -90,7 +111,7 @@ def run(case: Case, options: list[str]) -> bool:
     logs = tempfile.mkdtemp(prefix="annulus-exclusive-")
     start = time.monotonic()
     result = subprocess.run(
-        [sys.executable, "-m", "unittest", *options, case.test],
+        [sys.executable, "-m", "unittest", *options, *case.tests.split()],
         env=os.environ | case.environment | {"TMPDIR": logs},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -31,6 +31,7 @@ SLOT_HOOKS = ["prepare", "release", "catch_up", "gained", "lost"]
 
 def start(node: str, **settings: object) -> Service:
     processes = unittest.enterModuleContext(LoggedProcesses(node))
+    unittest.addModuleCleanup(shared_service.cache_clear)
     return Service(processes, os.environ["ANNULUS_COUNTER"], node, **settings)
 
 

@@ -19,9 +19,21 @@ from annulus import Client
 HOST = "127.0.0.1"
 RING = "cache"
 TIMEOUT = 120
+PORT_BLOCK = 100
 
-# Below the ephemeral range, so that an outgoing connection cannot take a chosen port.
-_ports = iter(random.sample(range(12_000, 32_000), 2_000))
+
+def _reserved_ports() -> Iterator[int]:
+    """Holds the first port of each block, so that no other test process uses the rest."""
+    # Below the ephemeral range, so that an outgoing connection cannot take a chosen port.
+    blocks = range(12_000, 32_000, PORT_BLOCK)
+    with ExitStack() as held:
+        for first in random.sample(blocks, len(blocks)):
+            with suppress(OSError):
+                held.enter_context(socket.create_server((HOST, first)))
+                yield from range(first + 1, first + PORT_BLOCK)
+
+
+_ports = _reserved_ports()
 
 
 def free_port() -> int:
@@ -86,6 +98,7 @@ class Fleet:
         self._processes, self._rf = processes, rf
         self._binary = os.path.abspath(os.environ["ANNULUS_BIN"])
         self.servers: dict[str, redis.Redis] = {}
+        self.agents: dict[str, subprocess.Popen[bytes]] = {}
         port = free_port()
         self.endpoint = f"{HOST}:{port}"
         self._start("annulus-server", port, "serve --id 1")
@@ -97,9 +110,9 @@ class Fleet:
     def _command(self, line: str) -> list[str]:
         return [self._binary, *line.split(), "--endpoints", self.endpoint]
 
-    def _start(self, name: str, port: int, line: str) -> None:
+    def _start(self, name: str, port: int, line: str) -> subprocess.Popen[bytes]:
         line += f" --listen {HOST}:{port} --data-dir {name} --until-stdin-closes"
-        self._processes.spawn(name, port, self._command(line))
+        return self._processes.spawn(name, port, self._command(line))
 
     def run(self, line: str) -> Any:
         """Runs a command and returns its JSON output."""
@@ -123,7 +136,7 @@ class Fleet:
             self._processes.callback(self.servers[name].close)
             zone = f"z{len(self.servers) % self._rf + 1}"
             line = f"redis serve --ring {RING} --node {name} --zone {zone} {flags}"
-            self._start(
+            self.agents[name] = self._start(
                 f"annulus-{name}", free_port(), f"{line} --server {HOST}:{port}"
             )
 
