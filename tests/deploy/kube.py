@@ -232,7 +232,7 @@ def dns_records() -> dict[str, str]:
     for item in get("endpointslices")["items"]:
         service = item["metadata"]["labels"]["kubernetes.io/service-name"]
         for endpoint in item["endpoints"] or []:
-            if endpoint["conditions"]["ready"]:
+            if endpoint["conditions"]["ready"] and "hostname" in endpoint:
                 name = f"{endpoint['hostname']}.{service}.annulus.svc.cluster.local"
                 records[name] = endpoint["addresses"][0]
     return records

@@ -22,6 +22,7 @@ class ServicePod(Pod):
     """Runs the Python counter in place of the service's image."""
 
     def launch(self) -> None:
+        self.env["ANNULUS_LOG"] = "error"
         super().launch()
         self.services = []
         for container in self.spec["containers"][:-1]:
@@ -36,6 +37,7 @@ class ServicePod(Pod):
             self.services.append(spawn(self.test, *command))
 
     def terminate(self) -> None:
+        self.ready = False
         for process in [*self.services, self.process]:
             process.terminate()
 
@@ -91,7 +93,7 @@ class Service(ReleaseTest):
         self.kubelet = Kubelet(self.network)
         self.kubelet.pod_type = ServicePod
         until("the servers", lambda: self.has_ready(3))
-        self.ask("ring create counters --exclusive --soak=2s")
+        self.ask("ring create counters --exclusive --slot-bits=8 --soak=2s")
         self.ask("ring self-service counters on")
 
         files = [f"--from-file={self.certs}/ca.crt"]
