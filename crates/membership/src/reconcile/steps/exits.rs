@@ -13,6 +13,8 @@ use crate::{
 
 /// How long a transition may hold up such a drain before it is stopped, in ms.
 const OVERTAKE_AFTER_MS: u64 = 3_000;
+/// How much of its soak a leaving member keeps while such a drain waits, in ms. It forwards requests meanwhile.
+const KEPT_SOAK_MS: u64 = 10_000;
 /// How long a member that held one up is given no slots by them, in ms.
 const AVOID_MS: u64 = 30_000;
 
@@ -74,13 +76,20 @@ pub(super) fn next_step(
     // A source that has stopped keeps the transition from reaching its batches.
     let is_stuck = !blockers.is_empty()
         || (exits.iter()).any(|(_, one)| !can_move(one) && is_source(ring, transition, one.handle));
-    if !(waits || is_stuck) || !may_stop(state, ring, transition) {
+    let is_soaking = soak_left_ms(ring, transition, state.ring_time_ms) > 0;
+    let may_stop = transition.step < Step::Switched || ring.has_switched_slots();
+    if !(waits || (is_stuck && !is_soaking)) || !(is_soaking || may_stop) {
         return None;
     }
     let since_ms = held_since_ms.unwrap_or(now_ms);
-    if now_ms - since_ms < OVERTAKE_AFTER_MS {
+    let soaked_ms = state.ring_time_ms.saturating_sub(transition.step_since_ms);
+    let keeps_soak = is_soaking && !transition.draining.is_empty() && soaked_ms < KEPT_SOAK_MS;
+    if now_ms - since_ms < OVERTAKE_AFTER_MS || keeps_soak {
         reports.exits.held_since_ms = Some(since_ms);
         return None;
+    }
+    if is_soaking {
+        return Some(RingCommand::Settle);
     }
     // A failing hook shows only while a transition calls it.
     let avoided = (blockers.iter()).map(|one| (one.node_id.clone(), now_ms + AVOID_MS));
@@ -91,12 +100,6 @@ pub(super) fn next_step(
 
 fn is_source(ring: &RingState, transition: &TransitionState, member: Handle) -> bool {
     (transition.target.keys()).any(|slot| ring.slots.list(*slot) == [member])
-}
-
-/// Whether the transition can end where it stands. A soak is kept.
-fn may_stop(state: &State, ring: &RingState, transition: &TransitionState) -> bool {
-    soak_left_ms(ring, transition, state.ring_time_ms) == 0
-        && (transition.step < Step::Switched || ring.has_switched_slots())
 }
 
 fn evacuate(ring: &RingState, changes: Vec<ChangeId>, heirs: &[Candidate]) -> Option<RingCommand> {

@@ -142,6 +142,28 @@ fn a_stopping_member_hands_over_while_a_join_is_stuck() {
 }
 
 #[test]
+fn a_stopping_member_shortens_another_changes_soak_but_keeps_its_own() {
+    for (change, least_ms) in [(join(), 0), (drain("b"), 10_000)] {
+        let mut ring = Ring::new();
+        let soak = RingCommand::SetTimes {
+            soak_ms: Some(600_000),
+            grace_ms: None,
+        };
+        ring.propose(soak).unwrap();
+        ring.change(change);
+        let soaks =
+            |ring: &RingState| ring.transition.as_ref().map(|one| one.step) == Some(Step::Switched);
+        ring.until(soaks);
+        let (began_ms, exit) = (ring.now_ms, ring.exits("c"));
+        ring.until(|ring| !soaks(ring));
+        assert!((least_ms..12_000).contains(&(ring.now_ms - began_ms)));
+        ring.hands_over("c");
+        (0..300).for_each(|_| ring.round());
+        assert!(!ring.phase(exit).ended());
+    }
+}
+
+#[test]
 fn a_stopping_member_hands_over_while_another_is_down() {
     let mut ring = Ring::new();
     ring.falls_silent("b");
