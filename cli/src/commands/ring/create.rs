@@ -20,7 +20,7 @@ use crate::{
 /// not know the mode refuses them instead of creating a plain cache ring.
 pub const EXCLUSIVE_WINDOW_MS: u64 = 10_000;
 
-const INITIALIZATION_WAIT: Duration = Duration::from_secs(5);
+const INITIALIZATION_WAIT: Duration = Duration::from_secs(2);
 
 /// `annulus ring create`.
 #[derive(Clone, Debug, Args)]
@@ -186,7 +186,7 @@ fn check_exclusive(args: &CreateArgs) -> Result {
     ))
 }
 
-/// Repeats `call` for a few seconds while the cluster is not initialized. A script's first command follows the
+/// Repeats `call` for a moment while the cluster is not initialized. A script's first command follows the
 /// start of the servers at once.
 pub async fn once_initialized<T, F>(
     mut call: impl FnMut() -> F,
