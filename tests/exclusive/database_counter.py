@@ -49,7 +49,9 @@ async def count(
     async with locks[x_key]:
         # A write that fails has an unknown outcome, so the value leaves the cache first.
         value = cache.pop((x_key, *token), None)
-        await asyncio.sleep(x_sleep_ms / 1000)
+        if x_sleep_ms:
+            print(f"stalled {x_key}", flush=True)
+            await asyncio.sleep(x_sleep_ms / 1000)
         async with app.state.pool.acquire() as database, database.transaction():
             if await database.fetchval(FENCE, owned.slot, *token) is None:
                 print(f"fenced {x_key}", flush=True)

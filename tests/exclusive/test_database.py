@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -124,7 +123,9 @@ class DatabaseTest(unittest.TestCase):
         pool = ThreadPoolExecutor()
         self.addCleanup(pool.shutdown, wait=False)
         self.stalled = pool.submit(self.traffic.send, node.service.port, slot, STALL)
-        time.sleep(1)
+        wait_until(
+            "the write to stall", partial(self.has_logged, node, "stalled", slot)
+        )
         return slot
 
     def overtake(self, node: Node, frozen: subprocess.Popen[bytes], slot: int) -> None:
@@ -133,8 +134,11 @@ class DatabaseTest(unittest.TestCase):
             wait_until("the next owner", partial(self.write, slot))
         frozen.send_signal(signal.SIGCONT)
         self.assertIsNot(self.stalled.result().outcome, Outcome.ACKNOWLEDGED)
+        self.assertTrue(self.has_logged(node, "fenced", slot))
+
+    def has_logged(self, node: Node, event: str, slot: int) -> bool:
         log = self.ring.directory / f"{node.name}-service.log"
-        self.assertIn(f"fenced {slot_keys(SLOT_BITS)[slot]}\n", log.read_text())
+        return f"{event} {slot_keys(SLOT_BITS)[slot]}\n" in log.read_text()
 
     def restart_beside_a_stalled_process(self, node: Node) -> None:
         slot, old = self.stall(node), node.service.process
