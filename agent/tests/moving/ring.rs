@@ -2,11 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use annulus_agent::Stamp;
+use annulus_agent::{Copy, RangeStore, Stamp};
 use annulus_proto::v1;
 use annulus_ring::{Endpoint, Generation, Step};
 
 use crate::{
+    SLOT,
     leader::{Leader, Reported, position},
     node::{Node, Nodes, epoch},
 };
@@ -79,10 +80,21 @@ impl Ring {
             script.last_changes = vec![script.epoch; ranges];
         });
         leader.adopted(initial_members, epoch).await;
+        let nodes = Nodes(nodes);
+        // A new replica catches up with its owner once. If it did so during a scenario, it would fetch
+        // the writes that the scenario keeps from it.
+        let has_caught_up = |name: &&str| {
+            let mark = nodes.get(name).store.watermark(SLOT, Copy::Live);
+            mark.is_ok_and(|mark| mark.held.is_some())
+        };
+        eventually("the replicas' first catch-up", || {
+            initial_members.iter().all(has_caught_up)
+        })
+        .await;
         Self {
             leader,
             control,
-            nodes: Nodes(nodes),
+            nodes,
             task,
         }
     }
