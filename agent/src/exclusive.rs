@@ -3,9 +3,10 @@
 //! The agent persists seals and talks to the leader. It publishes an [`Assignment`], and its owner calls
 //! the service until that matches. `annulus-sidecar` is such an owner.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use annulus_proto::v1::{MoveReport, ServiceReport};
+use annulus_ring::Slot;
 use tokio::sync::watch;
 
 pub use crate::context::assignment::{Assignment, Move, Role};
@@ -55,6 +56,22 @@ impl Exclusive {
                 cursor,
                 ..MoveReport::default()
             };
+            progress.moves.insert(batch.id, report);
+        });
+    }
+
+    /// Asks the leader to abort a batch, and to retry it without the `busy` slots, whose requests have outlasted
+    /// [`Move::hold`]. `grace_ms` is the time after which the service closes such requests, or 0 if it never does.
+    pub fn busy(&self, batch: &Move, busy: &BTreeSet<Slot>, grace_ms: u64) {
+        let busy = batch.slots.iter().filter(|slot| busy.contains(slot));
+        let report = MoveReport {
+            wave: batch.id,
+            failed: true,
+            busy: busy.map(|slot| slot.0).collect(),
+            grace_ms,
+            ..MoveReport::default()
+        };
+        self.0.board.progress(|progress| {
             progress.moves.insert(batch.id, report);
         });
     }

@@ -1,6 +1,6 @@
 //! What the service of an exclusive ring must do.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_ring::{Epoch, NodeId, Position, Slot};
 
@@ -57,6 +57,8 @@ pub struct Move {
     pub slots: Vec<Slot>,
     /// What the service must do.
     pub role: Role,
+    /// How long a release may wait for requests before it names the busy slots. `None` if the leader sets no limit.
+    pub hold: Option<Duration>,
     pub(crate) positions: Vec<Position>,
 }
 

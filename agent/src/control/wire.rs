@@ -372,6 +372,7 @@ impl TryFrom<v1::Wave> for HandoverBatch {
         };
         Ok(Self {
             cursor: message.cursor,
+            hold_ms: message.hold_ms,
             is_failover: message.silent_owner,
             tails: message.tails.map(names).transpose()?,
             id: message.id,

@@ -20,6 +20,8 @@ pub(crate) struct HandoverBatch {
     pub sealed: Vec<Position>,
     /// On an exclusive ring: what the owner's service returned when it released the slots.
     pub cursor: Option<String>,
+    /// On an exclusive ring: how long the release may wait for requests. 0 if the leader sets no limit.
+    pub hold_ms: u64,
     /// Whether this is a failover. This node then seals every slot of the batch that it replicates.
     pub is_failover: bool,
     /// For a failover's successor, once enough replicas have sealed: the nodes whose tails it must store.

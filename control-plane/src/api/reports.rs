@@ -106,7 +106,13 @@ fn move_progress(message: v1::MoveReport) -> Result<(BatchId, MoveProgress), Api
         );
         return Err(ApiError::field("moves.cursor", reason));
     }
+    if message.busy.len() > MAX_SEALED {
+        let found = message.busy.len();
+        return Err(ApiError::over_limit("moves.busy", found, MAX_SEALED));
+    }
     let progress = MoveProgress {
+        busy: message.busy.into_iter().map(Slot).collect(),
+        grace_ms: message.grace_ms,
         cursor: message.cursor,
         took_ms: message.took_ms,
         failed: message.failed,
@@ -263,6 +269,7 @@ fn batch(order: BatchOrder) -> v1::Wave {
         slots: numbers(&batch.slots),
         sealed: order.sealed.into_iter().map(v1::Position::from).collect(),
         cursor: order.cursor,
+        hold_ms: order.hold_ms,
         silent_owner: batch.intent.is_some(),
         tails: order.tails.map(|of| v1::Tails {
             of: of.into_iter().map(Into::into).collect(),

@@ -110,6 +110,9 @@ pub struct Slots {
     /// For `catch_up`: what the owner's `release` returned.
     #[serde(default)]
     pub cursor: Option<String>,
+    /// For `release`: how long the service may wait for requests before it responds with [`Reply::busy`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_ms: Option<u64>,
 }
 
 /// An ownership term: the epoch in which a slot's owner took over, or its service restarted.
@@ -152,6 +155,9 @@ pub struct Routes {
     pub owners: Vec<u16>,
     /// The members.
     pub nodes: Vec<Source>,
+    /// The members that are marked down, as indexes into `nodes`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub down: Vec<u16>,
 }
 
 impl Routes {
@@ -168,6 +174,20 @@ impl Routes {
             .nodes
             .get(usize::from(*self.owners.get(slot.index())?))?;
         Some((&owner.node, &owner.service))
+    }
+
+    pub(crate) fn down_services(&self) -> impl Iterator<Item = &Endpoint> {
+        let nodes = self
+            .down
+            .iter()
+            .filter_map(|at| self.nodes.get(usize::from(*at)));
+        nodes.map(|node| &node.service)
+    }
+
+    /// Whether the member at this address is marked down. `None` if there is no such member.
+    pub(crate) fn is_down(&self, service: &Endpoint) -> Option<bool> {
+        let index = self.nodes.iter().position(|one| one.service == *service)?;
+        Some(self.down.iter().any(|down| usize::from(*down) == index))
     }
 }
 
@@ -188,6 +208,12 @@ pub struct Reply {
     /// `release`: an opaque value for the next owner's `catch_up`, of at most [`MAX_CURSOR_BYTES`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
+    /// `release` with a [`Slots::wait_ms`]: the slots that still have requests. The batch is then not released.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub busy: Vec<Slot>,
+    /// With `busy`: the time after which the service closes the requests of a slot that is leaving.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grace_ms: Option<u64>,
     /// `lease`: the load since the previous response. A malformed one is decoded as `None`.
     #[serde(
         skip_serializing_if = "Option::is_none",

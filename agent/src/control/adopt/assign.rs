@@ -1,6 +1,6 @@
 //! Derives the assignment of an exclusive ring's service from the adopted view and directive.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use annulus_ring::{Position, Slot};
 
@@ -81,6 +81,7 @@ fn part_in(batch: &HandoverBatch, view: &NodeView) -> Option<Move> {
         id: batch.id,
         slots: batch.slots.clone(),
         role,
+        hold: (batch.hold_ms > 0).then(|| Duration::from_millis(batch.hold_ms)),
         positions,
     })
 }

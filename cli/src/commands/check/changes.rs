@@ -29,6 +29,11 @@ pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Duration) 
             let message = format!("deletion is on hold: {reason}");
             check.warn("deletion_held", name, message, remedy);
         }
+        for (_, busy) in conditions(ring).filter(|(code, _)| *code == Code::SlotsBusy) {
+            let remedy = "make handlers end when their slot is leaving, or give the middleware a grace, \
+                          after which it closes them";
+            check.warn("slots_busy", name, busy.message.clone(), remedy);
+        }
         if let Some(reason) = &ring.paused {
             let remedy = "when data may move again, run `annulus ring resume RING`";
             let message = format!("movement is paused: {reason}");

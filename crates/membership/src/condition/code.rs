@@ -64,6 +64,7 @@ codes! {
     AwaitingNode = "awaiting_node", "The transition waits for a node to connect, report or finish work.";
     AwaitingSpace = "awaiting_space", "The transition waits for disk space on a node.";
     AwaitingHandover = "awaiting_handover", "An outgoing owner has not handed over its slots yet.";
+    SlotsBusy = "slots_busy", "Slots of an exclusive ring cannot move, because their requests or tasks do not end.";
     JointBlocked = "joint_blocked", "The new replica sets lack a write quorum without a node.";
     SwitchDelayed = "switch_delayed", "The switch of single replicas is postponed.";
     OnlyReplicaDown = "only_replica_down", "The only new replica of moved slots is down.";

@@ -147,6 +147,9 @@ pub(super) enum Detail {
         successor: NodeId,
         delay: Option<HandoverDelay>,
     },
+    SlotsBusy {
+        change: Option<ChangeId>,
+    },
     JointBlocked {
         stopped: bool,
     },
@@ -240,6 +243,7 @@ impl Detail {
             | Self::AwaitingRemoval { .. } => Code::AwaitingNode,
             Self::AwaitingSpace { .. } => Code::AwaitingSpace,
             Self::AwaitingHandover { .. } => Code::AwaitingHandover,
+            Self::SlotsBusy { .. } => Code::SlotsBusy,
             Self::JointBlocked { .. } => Code::JointBlocked,
             Self::SwitchDelayed { .. } => Code::SwitchDelayed,
             Self::OnlyReplicaDown { .. } => Code::OnlyReplicaDown,

@@ -252,6 +252,12 @@ impl Display for Condition {
                     }
                 }
             }
+            Detail::SlotsBusy { change } => write!(
+                f,
+                "waiting for requests or tasks on {node} to end, in {slots} busy slot(s): {}; end them, or run {}",
+                self.slots,
+                abort(*change)
+            ),
             Detail::JointBlocked { stopped } => {
                 write!(
                     f,

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
 
-use super::{Code, Condition, Detail, Observed, detail::HandoverDelay};
+use super::{Code, Condition, Detail, Observed, Since, detail::HandoverDelay};
 use crate::{
-    health::{Health, LivenessState, fleet::joint_blocker},
+    health::{Health, LivenessState, Purpose, fleet::joint_blocker},
     model::{ChangeId, State, TransitionState},
     reconcile::{
         single,
@@ -45,7 +45,8 @@ impl Observed<'_> {
             }
         }
         if leaving_owners(ring, transition) > 0 {
-            return self.outgoing_owners(transition, found);
+            self.outgoing_owners(transition, found);
+            return self.busy_slots(transition, found);
         }
         if transition.step >= Step::Verified
             && let Some((node, slots)) = joint_blocker(ring, reports, self.now_ms)
@@ -192,6 +193,26 @@ impl Observed<'_> {
                 }
             };
             found.push(condition.with_slots(slots));
+        }
+    }
+
+    /// One condition for each owner whose requests keep slots from moving.
+    fn busy_slots(self, transition: &TransitionState, found: &mut Vec<Condition>) {
+        let mut by_owner: BTreeMap<&NodeId, (Vec<Slot>, u64)> = BTreeMap::new();
+        let busy = self.reports.pace.retries.busy_slots();
+        for (slot, since_ms) in busy.filter(|(slot, _)| transition.target.contains_key(slot)) {
+            let owner = self.ring.by_handle(self.ring.slots.list(slot)[0]);
+            // A stopped node answers no release either, and has its own condition.
+            if let Some(owner) = owner.filter(|one| self.allows(&one.node_id, Purpose::Running)) {
+                let (slots, age_ms) = by_owner.entry(&owner.node_id).or_default();
+                slots.push(slot);
+                *age_ms = self.now_ms.saturating_sub(since_ms).max(*age_ms);
+            }
+        }
+        for (owner, (slots, age_ms)) in by_owner {
+            let change = transition.changes.first().copied();
+            let busy = Condition::at(owner, Detail::SlotsBusy { change }).with_slots(slots);
+            found.push(busy.with_since(Some(Since::AgoMs(age_ms))));
         }
     }
 

@@ -52,6 +52,8 @@ pub struct BatchOrder {
     pub sealed: Vec<Position>,
     /// For the successor on an exclusive ring: what the owner's service returned when it released the slots.
     pub cursor: Option<String>,
+    /// On an exclusive ring: how long the owner's release may wait for requests, in ms. Otherwise 0.
+    pub hold_ms: u64,
     /// For the successor of a failover, once enough replicas have fenced the owner: the other nodes
     /// whose tails it must store. Empty if the successor alone is enough.
     pub tails: Option<Vec<NodeId>>,
@@ -88,6 +90,10 @@ pub fn directive(
             cursor: exclusive::progress(ring, reports, &batch.owner, batch)
                 .filter(|_| succeeds)
                 .and_then(|released| released.cursor.clone()),
+            hold_ms: match ring.config.exclusive {
+                true => reports.pace.retries.hold_ms(batch),
+                false => 0,
+            },
             tails: batch
                 .intent
                 .filter(|_| succeeds)

@@ -14,6 +14,7 @@ mod pace;
 mod probes;
 mod problems;
 mod refusals;
+mod retries;
 mod stops;
 
 use std::collections::BTreeMap;

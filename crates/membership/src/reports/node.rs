@@ -111,6 +111,10 @@ pub struct MoveProgress {
     pub took_ms: u64,
     /// Whether the batch must be aborted.
     pub failed: bool,
+    /// From the owner: the slots whose requests outlasted the release.
+    pub busy: Vec<Slot>,
+    /// With `busy`: the time after which its service closes such requests, in ms. 0 if it never does.
+    pub grace_ms: u64,
 }
 
 /// One node's progress in a repartition. Slots are numbered under the old hash, and every node receives

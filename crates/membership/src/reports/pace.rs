@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{NodeId, TransitionId};
+use annulus_ring::{NodeId, Slot, TransitionId};
 
 use crate::{
     model::{HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, RingState},
-    reports::batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
+    reports::{
+        batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
+        retries::{FIRST_HOLD_MS, Retries},
+    },
 };
 
 /// The slots of an owner's first batch.
@@ -28,13 +31,14 @@ const MAX_BUDGET_MS: u64 = 64_000;
 pub(crate) struct Pace {
     of: TransitionId,
     owners: BTreeMap<NodeId, Limits>,
+    pub retries: Retries,
 }
 
 /// The limits of an owner's next batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub slots: usize,
-    pub budget_ms: u64,
+    budget_ms: u64,
     pub not_before_ms: u64,
     /// How long to wait after the next failure.
     delay_ms: u64,
@@ -61,11 +65,17 @@ impl Pace {
     pub(crate) fn see(&mut self, ring: &RingState) {
         if std::mem::replace(&mut self.of, ring.last_transition) != ring.last_transition {
             self.owners.clear();
+            self.retries = Retries::default();
         }
     }
 
     pub(crate) fn of(&self, owner: &NodeId) -> Limits {
         self.owners.get(owner).copied().unwrap_or_default()
+    }
+
+    /// How long a batch may run before it is aborted, in ms.
+    pub(crate) fn budget_ms(&self, batch: &HandoverBatch) -> u64 {
+        self.of(&batch.owner).budget_ms + self.retries.hold_ms(batch) - FIRST_HOLD_MS
     }
 
     /// The most batches of one owner that have failed in a row.
@@ -119,11 +129,30 @@ impl Pace {
             ..Limits::default()
         };
         self.owners.insert(batch.owner.clone(), limits);
+        self.retries.succeeded(batch);
+    }
+
+    /// Postpones the slots that kept the owner from releasing a batch: those that are `busy`, or any of them if
+    /// it named none. Its other slots go on at full pace.
+    pub(crate) fn unreleased(
+        &mut self,
+        batch: &HandoverBatch,
+        busy: &[Slot],
+        grace_ms: u64,
+        paused_ms: u64,
+        now_ms: u64,
+    ) {
+        self.owners.entry(batch.owner.clone()).or_default().failures += 1;
+        match busy {
+            [] => self.retries.unanswered(batch, paused_ms, now_ms),
+            _ => self.retries.busy(busy, grace_ms, paused_ms, now_ms),
+        }
     }
 
     /// Shrinks and delays the next batch. A single slot that `timed_out` gets twice the time instead, or
     /// it could never move. The delay is at least as long as the pause, so the slot still serves.
     pub(crate) fn failed(&mut self, batch: &HandoverBatch, timed_out: bool, now_ms: u64) {
+        self.retries.split(batch);
         let limits = self.owners.entry(batch.owner.clone()).or_default();
         let mut delay_ms = limits.delay_ms;
         if timed_out && batch.slots.len() == 1 {
@@ -139,8 +168,6 @@ impl Pace {
 
 #[cfg(test)]
 mod tests {
-    use annulus_ring::Slot;
-
     use super::*;
     use crate::model::BatchId;
 

@@ -1,6 +1,7 @@
 //! Exclusive rings: what a dead member does to the running changes, and what such a ring refuses.
 
 mod balance;
+mod busy;
 mod deploys;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,7 @@ use annulus_membership::{
 };
 use annulus_ring::{
     Availability, ClusterId, Endpoint, FeatureLevel, List, MemberState, NodeId, Position,
-    Replication, RingKind, RingName, SlotChange, Step, Strategy, Weight, Zone,
+    Replication, RingKind, RingName, Slot, SlotChange, Step, Strategy, Weight, Zone,
 };
 
 use crate::support::World;
@@ -43,6 +44,9 @@ struct Ring {
     services: BTreeMap<NodeId, ServiceReport>,
     /// Whether the services release slots when asked.
     releases: bool,
+    /// The slots that keep a release from ending, and what the services then do.
+    stuck: BTreeSet<Slot>,
+    answer: busy::Answer,
     now_ms: u64,
 }
 
@@ -55,6 +59,8 @@ impl Ring {
             silent: BTreeSet::new(),
             services: BTreeMap::new(),
             releases: true,
+            stuck: BTreeSet::new(),
+            answer: busy::Answer::Nothing,
             now_ms: 0,
         };
         ring.apply(Command::Init {
@@ -160,7 +166,12 @@ impl Ring {
                     }));
             }
             for order in directive(&self.state, ring, &mut self.reports, node).batches {
-                if order.batch.owner == *node && self.releases {
+                let slots = order.batch.slots.iter().copied();
+                let stuck = Vec::from_iter(slots.filter(|slot| self.stuck.contains(slot)));
+                if !stuck.is_empty() {
+                    let answer = self.answer.progress(stuck);
+                    report.moves.extend(answer.map(|one| (order.batch.id, one)));
+                } else if order.batch.owner == *node && self.releases {
                     let terms = order
                         .batch
                         .slots

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use annulus_agent::NodeView;
+use annulus_ring::Availability;
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -18,9 +19,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 fn routes(view: &NodeView) -> Option<Routes> {
     let lookup = view.lookup.as_ref()?;
-    let (mut nodes, mut index) = (Vec::new(), BTreeMap::new());
+    let (mut nodes, mut index, mut down) = (Vec::new(), BTreeMap::new(), Vec::new());
     for member in &lookup.snapshot().members {
-        index.insert(member.handle, u16::try_from(nodes.len()).ok()?);
+        let position = u16::try_from(nodes.len()).ok()?;
+        index.insert(member.handle, position);
+        if member.availability != Availability::Up {
+            down.push(position);
+        }
         nodes.push(Source {
             node: member.node_id.clone(),
             service: lookup.service(&member.node_id)?.clone(),
@@ -33,6 +38,7 @@ fn routes(view: &NodeView) -> Option<Routes> {
         epoch: view.epoch().0,
         owners: owners.collect::<Option<_>>().unwrap_or_default(),
         nodes,
+        down,
     })
 }
 

@@ -246,7 +246,7 @@ impl<S: Service> Hooks<'_, S> {
         batch.slots.iter().all(is_ready)
     }
 
-    /// Runs this node's part in a batch, and reports its success.
+    /// Runs this node's part in a batch, and reports its result.
     async fn hand_over(
         &self,
         batch: &Move,
@@ -266,7 +266,15 @@ impl<S: Service> Hooks<'_, S> {
         };
         match &batch.role {
             Role::Release => {
-                let cursor = self.call(Call::Release(args), aborted).await?.cursor;
+                args.wait_ms = batch.hold.and_then(|hold| hold.as_millis().try_into().ok());
+                let reply = self.call(Call::Release(args), aborted).await?;
+                if !reply.busy.is_empty() {
+                    debug!(slots = ?reply.busy, "slots are busy, retrying them later");
+                    let grace_ms = reply.grace_ms.unwrap_or(0);
+                    agent.busy(batch, &reply.busy.into_iter().collect(), grace_ms);
+                    return Ok(());
+                }
+                let cursor = reply.cursor;
                 if let Some(cursor) = cursor.as_ref().filter(|one| one.len() > MAX_CURSOR_BYTES) {
                     return Err(format!(
                         "the release hook returned a cursor of {} bytes, expected at most {MAX_CURSOR_BYTES}",
@@ -341,5 +349,6 @@ fn arguments(view: &NodeView, session: &str, slots: Vec<Slot>) -> Slots {
         reassigned: Vec::new(),
         source: None,
         cursor: None,
+        wait_ms: None,
     }
 }

@@ -29,11 +29,16 @@ pub(super) fn start(
         let pair = (ring.slots.list(*slot)[0], new[0]);
         by_pair.entry(pair).or_default().push(*slot);
     }
-    // The pairs with the most slots left go first, so that the shares stay even during the move.
-    let mut pairs = Vec::from_iter(by_pair);
-    pairs.sort_by_key(|(_, slots)| std::cmp::Reverse(slots.len()));
+    let next = |(pair, slots): (_, Vec<Slot>)| {
+        let left = slots.len();
+        let (failures, slots) = reports.pace.retries.next(slots, now_ms)?;
+        Some(((failures, std::cmp::Reverse(left)), pair, slots))
+    };
+    // Retries go last. Otherwise the pairs with the most slots left go first, so that the shares stay even.
+    let mut pairs = Vec::from_iter(by_pair.into_iter().filter_map(next));
+    pairs.sort_by_key(|(rank, ..)| *rank);
     let mut steps = Vec::new();
-    for ((owner, successor), mut slots) in pairs {
+    for (_, (owner, successor), mut slots) in pairs {
         let (Some(owner), Some(successor)) = (ring.by_handle(owner), ring.by_handle(successor))
         else {
             continue;
@@ -81,7 +86,7 @@ pub(super) fn finish(
                 ring.is_down(node)
                     || progress(ring, reports, node, running).is_some_and(|one| one.failed)
             });
-        let budget_ms = reports.pace.of(&running.owner).budget_ms;
+        let age_ms = reports.batches.age_ms(running.id, now_ms);
         let commit = batch::commit(ring, running, reports);
         if let Some(commit) = commit.filter(|step| !failed && hand_over_passes(state, ring, step)) {
             let caught_up = progress(ring, reports, &running.successor, running);
@@ -94,8 +99,19 @@ pub(super) fn finish(
                 stopping_ms,
             );
             steps.push(commit);
-        } else if failed || reports.batches.age_ms(running.id, now_ms) > budget_ms {
-            reports.pace.failed(running, !failed, now_ms);
+        } else if failed || age_ms > reports.pace.budget_ms(running) {
+            let release = progress(ring, reports, &running.owner, running);
+            let MoveProgress {
+                mut busy, grace_ms, ..
+            } = release.cloned().unwrap_or_default();
+            busy.retain(|slot| running.slots.binary_search(slot).is_ok());
+            let is_released = current(ring, reports, &running.owner)
+                .is_some_and(|owner| owner.sealed.contains_key(&running.id));
+            if busy.is_empty() && (failed || is_released) {
+                reports.pace.failed(running, !failed, now_ms);
+            } else {
+                (reports.pace).unreleased(running, &busy, grace_ms, age_ms, now_ms);
+            }
             steps.push(HandOver::Abort { batch: running.id });
         }
     }

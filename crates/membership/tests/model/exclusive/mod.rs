@@ -28,7 +28,7 @@ const COMMON: &str = "Start, Advance, Abort, Pause, Realign, Reassign, WindowRan
     leader change, sidecar crash, service restart, lost stream, timeout, sidecar freeze, \
     service freeze, partition, forged Reassign, forged Begin, forged Commit, forged Requeue, \
     forged Replan, stop after a switch, RenewTerms, Requested, Evacuate, new directory, \
-    recovery, recovery in a batch";
+    recovery, recovery in a batch, busy slot";
 /// What a long run must reach too.
 const RARE: &str = "Replan, excused loss, reassignment after a switch, reassignment in a rollback, \
     reassignment of a joiner, reassignment of a drainer, reassignment beside another removal, \

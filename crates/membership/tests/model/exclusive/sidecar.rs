@@ -279,6 +279,20 @@ impl Sidecar {
         }
     }
 
+    /// Takes a release's response that names a busy slot. The call has ended, so no attach is needed.
+    pub fn busy(&mut self, call: u64, slot: Slot, grace_ms: u64) {
+        let pending = self.pending.take_if(|one| one.call.id == call);
+        if let Some((batch, _)) = pending.and_then(|one| one.batch) {
+            let progress = MoveProgress {
+                failed: true,
+                busy: vec![slot],
+                grace_ms,
+                ..MoveProgress::default()
+            };
+            self.board.moves.insert(batch, progress);
+        }
+    }
+
     /// Takes the service's response to a call: its session, or `None` for a failure.
     pub fn replied(&mut self, call: u64, reply: Option<Session>) {
         if !self.awaits(call) {

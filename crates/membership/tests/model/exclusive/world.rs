@@ -8,14 +8,14 @@ use annulus_membership::{
     next_step, tick_due,
 };
 use annulus_ring::{
-    ClusterId, FeatureLevel, NodeId, Replication, RingKind, RingName, Step, Strategy,
+    ClusterId, FeatureLevel, NodeId, Replication, RingKind, RingName, Slot, Step, Strategy,
 };
 
 use super::{
     balance,
     invariants::{self, History},
     node::{Node, Stream, ToAgent},
-    service::{Clock, Hook, Service},
+    service::{Call, Clock, Hook, Service},
     sidecar::WINDOW_MS,
 };
 use crate::{
@@ -372,6 +372,22 @@ impl World {
         }
     }
 
+    /// A request outlasts the release, so the service can still acknowledge in the `busy` slot.
+    fn release_all_but(&mut self, at: usize, call: &Call, slots: &[Slot], busy: Slot) {
+        let idle = slots.iter().copied().filter(|slot| *slot != busy);
+        let partial = Call {
+            hook: Hook::Release(idle.collect()),
+            ..call.clone()
+        };
+        let grace_ms = [0, 3_000][self.rng.usize(..2)];
+        let node = &mut self.nodes[at];
+        match node.service.run(&partial, None) {
+            Some(_) => node.sidecar.busy(call.id, busy, grace_ms),
+            None => node.replies.push((call.id, None)),
+        }
+        self.count("busy slot");
+    }
+
     /// The service runs some of the calls and leases that are in flight, in any order.
     fn service_acts(&mut self, at: usize) {
         for call in std::mem::take(&mut self.nodes[at].calls) {
@@ -391,6 +407,14 @@ impl World {
                 if self.now_ms >= source.faults.service_ms {
                     exported = source.service.export(slots, cursor.as_deref());
                 }
+            }
+            if let Hook::Release(slots) = &call.hook
+                && !self.is_healed
+                && self.one_in(8)
+            {
+                let slot = slots[self.rng.usize(..slots.len())];
+                self.release_all_but(at, &call, slots, slot);
+                continue;
             }
             let reply = self.nodes[at].service.run(&call, exported);
             self.nodes[at].replies.push((call.id, reply));
