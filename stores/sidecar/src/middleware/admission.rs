@@ -1,21 +1,11 @@
 //! Decides whether a request runs here, is forwarded, waits or is refused.
 
-use std::{
-    fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-    time::Duration,
-};
-
-use annulus_agent::exclusive::now;
-use annulus_ring::{Endpoint, Slot};
+use annulus_ring::Endpoint;
 use tokio::time::timeout;
 
 use super::{
-    Ownership, State, line,
-    table::{SharedTable, Table},
+    Ownership, Permit, State, line,
+    table::{Record, Table},
 };
 
 /// A request that arrives with this many hops is not forwarded again.
@@ -57,82 +47,6 @@ pub enum Admission {
     },
     /// Refuse it for this reason. The client may safely retry.
     Refused(String),
-}
-
-/// A request in flight. A handover of its slot waits until the permit is dropped.
-pub struct Permit {
-    table: Arc<SharedTable>,
-    slot: Slot,
-    generation: u64,
-    term: u64,
-    revocations: u64,
-    lapses: u64,
-    admitted: Duration,
-    cost: AtomicU32,
-    /// Dropping it lets the next held request for the key run.
-    turn: Option<tokio::sync::oneshot::Sender<()>>,
-}
-
-impl Permit {
-    /// The slot of the request's key.
-    #[must_use]
-    pub fn slot(&self) -> Slot {
-        self.slot
-    }
-
-    /// The ring's generation. (Generation, term) is the slot's fencing token.
-    #[must_use]
-    pub fn generation(&self) -> u64 {
-        self.generation
-    }
-
-    /// The slot's ownership term, which rises with each new owner and each restart of the service.
-    #[must_use]
-    pub fn term(&self) -> u64 {
-        self.term
-    }
-
-    /// Sets the load that the balancer counts for this request, which is 1 by default. Use one unit on all
-    /// nodes, such as microseconds of CPU time. The last call counts.
-    pub fn set_cost(&self, cost: u32) {
-        self.cost.store(cost, Ordering::Relaxed);
-    }
-
-    /// Whether this node still owns the slot. If not, report that the request's outcome is unknown.
-    #[must_use]
-    pub fn may_respond(&self) -> bool {
-        let table = self.table.lock();
-        let is_owned = table.slots.get(&self.slot).is_some_and(|record| {
-            // An `attach` omits a released slot both while its handover waits for this request, and
-            // after the slot was reassigned. Only the second needs the lease to have run out.
-            let may_be_reassigned = record.is_unlisted && table.lapses != self.lapses;
-            record.revocations == self.revocations && !may_be_reassigned
-        });
-        is_owned && table.has_lease()
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        let (cost, busy) = (*self.cost.get_mut(), now().saturating_sub(self.admitted));
-        let mut table = self.table.lock();
-        table.tally.add(self.slot, cost, busy);
-        let record = table.record(self.slot);
-        record.in_flight -= 1;
-        if record.in_flight == 0 && !record.is_served {
-            self.table.notify();
-        }
-    }
-}
-
-impl fmt::Debug for Permit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Permit")
-            .field("slot", &self.slot)
-            .field("generation", &self.generation)
-            .field("term", &self.term)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<S: State> Ownership<S> {
@@ -190,22 +104,17 @@ impl<S: State> Ownership<S> {
         let settings = table.settings.as_ref();
         let settings = settings.ok_or("no sidecar has attached to this service")?;
         let slot = settings.slot_of(key);
-        if has_lease
-            && let Some(record) = table.slots.get_mut(&slot)
-            && let Some(term) = record.served_term()
+        if let Some(tenure) = table.tenure(slot)
+            && let record @ Record {
+                is_served: true, ..
+            } = &table.slots[&slot]
         {
-            record.in_flight += 1;
-            return Ok(Admission::Local(Permit {
-                table: Arc::clone(&self.inner.table),
-                slot,
-                generation: record.generation,
-                term: term.0,
-                revocations: record.revocations,
-                lapses: table.lapses,
-                admitted: now(),
-                cost: AtomicU32::new(1),
-                turn: None,
-            }));
+            let shared = &self.inner.table;
+            if shared.spawner.get().is_some() && record.gained != Some(tenure) {
+                return Err("the gained callback of the key's slot has not succeeded");
+            }
+            let permit = Permit::begin(shared, table, slot, tenure, self.inner.grace);
+            return Ok(Admission::Local(permit));
         }
         let routes = &table.routes;
         if (origin.generation, origin.epoch) > (routes.generation, routes.epoch) {

@@ -1,22 +1,39 @@
-//! The bodies of a held request and of a response.
+//! The bodies of requests and responses that the middleware holds, checks or cuts short.
 
 use std::{
     any::Any,
     collections::VecDeque,
     pin::Pin,
-    sync::Arc,
-    task::{Context, Poll, ready},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker, ready},
 };
 
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
+use tokio::sync::oneshot;
 use tonic::body::Body;
 
 use super::Permit;
 use crate::Error;
 
 const MAX_READ_AHEAD_BYTES: usize = 4 << 20;
+
+/// Takes a request's body if it has a type that [`give_back`] can build again: axum's or tonic's.
+pub(super) fn take(body: &mut dyn Any) -> Option<Body> {
+    match body.downcast_mut::<axum::body::Body>() {
+        Some(body) => Some(Body::new(std::mem::take(body))),
+        None => body.downcast_mut::<Body>().map(std::mem::take),
+    }
+}
+
+pub(super) fn give_back(taken: Body, body: &mut dyn Any) {
+    if let Some(body) = body.downcast_mut::<axum::body::Body>() {
+        *body = axum::body::Body::new(taken);
+    } else if let Some(body) = body.downcast_mut::<Body>() {
+        *body = taken;
+    }
+}
 
 /// Reads the body of a held request, because the server notices a closed connection only after the body.
 pub(super) struct ReadAhead {
@@ -26,24 +43,11 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Takes `body` if it has a type that [`Self::give_back`] can build again: axum's or tonic's.
-    pub(super) fn take(body: &mut dyn Any) -> Option<Self> {
-        let rest = match body.downcast_mut::<axum::body::Body>() {
-            Some(body) => Body::new(std::mem::take(body)),
-            None => std::mem::take(body.downcast_mut::<Body>()?),
-        };
-        Some(Self {
+    pub(super) fn new(body: Body) -> Self {
+        Self {
             frames: VecDeque::new(),
             bytes: 0,
-            rest: Some(rest),
-        })
-    }
-
-    pub(super) fn give_back(self, body: &mut dyn Any) {
-        if let Some(body) = body.downcast_mut::<axum::body::Body>() {
-            *body = axum::body::Body::new(self);
-        } else if let Some(body) = body.downcast_mut::<Body>() {
-            *body = Body::new(self);
+            rest: Some(body),
         }
     }
 
@@ -128,5 +132,76 @@ impl HttpBody for Checked {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+/// A body that can be dropped from outside, even while a peer that has stopped reading keeps it from being polled.
+pub(super) struct Cuttable {
+    shared: Arc<Mutex<Uncut>>,
+    /// Ends the task that waits for the cut.
+    _alive: oneshot::Sender<()>,
+}
+
+struct Uncut {
+    body: Option<Body>,
+    reader: Waker,
+}
+
+fn lock(shared: &Mutex<Uncut>) -> MutexGuard<'_, Uncut> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Cuttable {
+    /// When `cut` resolves, `body` is dropped and its reader gets an error.
+    pub(super) fn wrap(body: Body, cut: impl Future<Output = ()> + Send + 'static) -> Body {
+        if body.is_end_stream() {
+            return body;
+        }
+        let shared = Arc::new(Mutex::new(Uncut {
+            body: Some(body),
+            reader: Waker::noop().clone(),
+        }));
+        let (_alive, dropped) = oneshot::channel();
+        let watched = Arc::downgrade(&shared);
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = dropped => {}
+                () = cut => {
+                    if let Some(shared) = watched.upgrade() {
+                        let mut uncut = lock(&shared);
+                        uncut.body = None;
+                        uncut.reader.wake_by_ref();
+                    }
+                }
+            }
+        });
+        Body::new(Self { shared, _alive })
+    }
+}
+
+impl HttpBody for Cuttable {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let mut uncut = lock(&self.shared);
+        uncut.reader.clone_from(cx.waker());
+        let reason = "the stream was closed, because its slot has moved or its owner is down";
+        match &mut uncut.body {
+            Some(body) => Pin::new(body).poll_frame(cx),
+            None => Poll::Ready(Some(Err(tonic::Status::unknown(reason)))),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        (lock(&self.shared).body.as_ref()).is_some_and(HttpBody::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        (lock(&self.shared).body.as_ref()).map_or_else(SizeHint::new, HttpBody::size_hint)
     }
 }

@@ -1,36 +1,54 @@
-//! Forwards a request to its owner, and reports failures in the request's protocol.
+//! Forwards a request to its owner, so that neither the owner nor the caller sees a difference.
 
 use std::{
     collections::BTreeMap,
+    future::pending,
+    net::{IpAddr, SocketAddr},
     str::FromStr,
-    sync::{Mutex, PoisonError},
-    task::{Context, Poll},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use annulus_ring::{Endpoint, node::MAX_MEMBERS};
-use bytes::Bytes;
+use annulus_security::rustls::ClientConfig;
+use axum::extract::ConnectInfo;
+use futures::FutureExt;
 use http::{
     HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, Version,
-    header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER, TE, TRANSFER_ENCODING},
+    header::{CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, TE, TRANSFER_ENCODING, UPGRADE},
     request::Parts,
     uri::{Authority, PathAndQuery},
 };
 use http_body::Body as _;
-use http_body_util::Full;
-use hyper_util::client::legacy::{Client, ResponseFuture, connect::HttpConnector};
-use tonic::{Status, body::Body};
-use tower::Service;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::{
+    client::legacy::{Client, ResponseFuture},
+    rt::TokioIo,
+};
+use tokio::{
+    sync::{broadcast, watch},
+    time::{Instant, sleep},
+};
+use tonic::{body::Body, transport::server::TcpConnectInfo};
 
 use super::{
-    Origin,
-    peers::{client_builder, connector},
+    Options, Origin,
+    body::Cuttable,
+    connect::{self, Connector},
+    respond::Protocol,
+    upgrade,
 };
-use crate::remote::explain;
+use crate::{Error, protocol::Routes, remote::explain};
 
 const GENERATION: &str = "annulus-generation";
 const EPOCH: &str = "annulus-epoch";
 const HOPS: &str = "annulus-hops";
-const REFUSED: &str = "annulus-refused";
+const FORWARDED_FOR: &str = "x-forwarded-for";
+/// How long an owner that is marked down has to start its response. It may be back, and waiting to be marked up.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// New calls leave a shared connection that has answered none for this long. Pings would tell too, but gRPC
+/// servers close a connection that sends them often.
+const SILENCE: Duration = Duration::from_secs(3);
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
     "keep-alive",
@@ -41,62 +59,6 @@ const HOP_BY_HOP: [&str; 8] = [
     "transfer-encoding",
     "upgrade",
 ];
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Protocol {
-    Http,
-    Grpc,
-}
-
-impl Protocol {
-    pub(super) fn of(head: &Parts) -> Self {
-        let content_type = head.headers.get(CONTENT_TYPE);
-        let suffix = content_type.and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
-        match suffix {
-            Some([] | [b'+' | b';', ..]) => Self::Grpc,
-            _ => Self::Http,
-        }
-    }
-
-    /// The response to a request that was not applied.
-    pub(super) fn refused(self, reason: String) -> Response<Body> {
-        let mut response = match self {
-            Self::Grpc => Status::unavailable(reason).into_http(),
-            Self::Http => {
-                let mut response = text(StatusCode::SERVICE_UNAVAILABLE, reason);
-                let seconds = HeaderValue::from_static("1");
-                response.headers_mut().insert(RETRY_AFTER, seconds);
-                response
-            }
-        };
-        let kind = HeaderValue::from_static("unavailable");
-        response.headers_mut().insert(REFUSED, kind);
-        response
-    }
-
-    /// The response to a request that may have been applied.
-    pub(super) fn unknown(self, reason: &str) -> Response<Body> {
-        let reason = format!("{reason}; the request may have been applied");
-        match self {
-            Self::Grpc => Status::unknown(reason).into_http(),
-            Self::Http => text(StatusCode::BAD_GATEWAY, reason),
-        }
-    }
-}
-
-pub(super) fn response(content_type: &'static str, body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    let content_type = HeaderValue::from_static(content_type);
-    response.headers_mut().insert(CONTENT_TYPE, content_type);
-    response
-}
-
-pub(super) fn text(status: StatusCode, text: String) -> Response<Body> {
-    let body = Body::new(Full::new(Bytes::from(text)));
-    let mut response = response("text/plain; charset=utf-8", body);
-    *response.status_mut() = status;
-    response
-}
 
 pub(super) fn origin_of(headers: &HeaderMap) -> Origin {
     fn number<T: FromStr>(headers: &HeaderMap, name: &str) -> Option<T> {
@@ -109,7 +71,9 @@ pub(super) fn origin_of(headers: &HeaderMap) -> Origin {
     }
 }
 
-fn remove_hop_by_hop(headers: &mut HeaderMap) {
+/// Keeps the headers of an upgrade, which apply to the next connection too.
+fn remove_hop_by_hop(headers: &mut HeaderMap, is_upgrade: bool) {
+    let upgrade = headers.get(UPGRADE).filter(|_| is_upgrade).cloned();
     let lists = headers.get_all(CONNECTION).iter();
     let named: Vec<String> = lists
         .filter_map(|list| list.to_str().ok())
@@ -119,58 +83,151 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
     for name in named.iter().map(String::as_str).chain(HOP_BY_HOP) {
         headers.remove(name);
     }
-}
-
-/// Connects to one address whatever a request's URI says, so that gRPC calls keep their `:authority`.
-#[derive(Clone)]
-struct FixedConnector {
-    connector: HttpConnector,
-    address: Uri,
-}
-
-impl Service<Uri> for FixedConnector {
-    type Response = <HttpConnector as Service<Uri>>::Response;
-    type Error = <HttpConnector as Service<Uri>>::Error;
-    type Future = <HttpConnector as Service<Uri>>::Future;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.connector.poll_ready(context)
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        self.connector.call(self.address.clone())
+    if let Some(protocol) = upgrade {
+        headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        headers.insert(UPGRADE, protocol);
     }
 }
 
-/// Connection pools for other nodes. A pool resends only a request of which nothing was written.
-#[derive(Default)]
+/// Names the caller last, so that an owner that trusts its peers does not believe what the caller claimed.
+fn append_caller(head: &mut Parts) -> http::Result<()> {
+    let axum = head.extensions.get::<ConnectInfo<SocketAddr>>();
+    let tonic = || head.extensions.get::<TcpConnectInfo>()?.remote_addr();
+    let address = axum.map(|info| info.0).or_else(tonic);
+    let address = address.map(|one| one.ip().to_canonical());
+    let plain = address.map_or_else(|| "unknown".to_owned(), |one| one.to_string());
+    let node = match address {
+        Some(IpAddr::V6(_)) => format!("for=\"[{plain}]\""),
+        _ => format!("for={plain}"),
+    };
+    let node = head
+        .headers
+        .contains_key(FORWARDED)
+        .then_some(("forwarded", node));
+    for (name, last) in [(FORWARDED_FOR, plain)].into_iter().chain(node) {
+        let earlier = head.headers.get_all(name).iter().map(HeaderValue::as_bytes);
+        let list = Vec::from_iter(earlier.chain([last.as_bytes()])).join(&b", "[..]);
+        head.headers.insert(name, HeaderValue::from_bytes(&list)?);
+    }
+    Ok(())
+}
+
+struct Pool {
+    client: Client<Connector, Body>,
+    unanswered_since: Option<Instant>,
+}
+
 pub(super) struct Forwarder {
-    clients: Mutex<BTreeMap<(Endpoint, Protocol), Client<FixedConnector, Body>>>,
+    pools: Mutex<BTreeMap<(Endpoint, Protocol), Pool>>,
+    tls: Option<Arc<ClientConfig>>,
+    timeout: Option<Duration>,
+    grace: Option<Duration>,
+    /// The owners whose requests must fail.
+    failed: broadcast::Sender<Endpoint>,
+    /// Whether the shutdown call has returned.
+    stopped: watch::Sender<bool>,
 }
 
 impl Forwarder {
+    pub(super) fn new(options: &Options) -> Self {
+        Self {
+            pools: Mutex::default(),
+            tls: options.tls.clone(),
+            timeout: options.forward_timeout,
+            grace: options.grace,
+            failed: broadcast::Sender::new(256),
+            stopped: watch::Sender::new(false),
+        }
+    }
+
+    /// Fails the requests to each member that `next` marks down, or that was down and has now left.
+    pub(super) fn see_routes(&self, last: &Routes, next: &Routes) {
+        let marked = next
+            .down_services()
+            .filter(|one| last.is_down(one) != Some(true));
+        let removed = last
+            .down_services()
+            .filter(|one| next.is_down(one).is_none());
+        for owner in marked.chain(removed) {
+            drop(self.failed.send(owner.clone()));
+        }
+    }
+
+    /// With a grace, closes the forwarded connections, which would keep the server from stopping.
+    pub(super) fn stop(&self) {
+        self.stopped.send_replace(self.grace.is_some());
+    }
+
+    /// Resolves when a request to `to` must end.
+    fn cut(&self, to: &Endpoint, is_upgrade: bool) -> impl Future<Output = ()> + Send + use<> {
+        let (mut failed, mut stopped) = (self.failed.subscribe(), self.stopped.subscribe());
+        let (to, grace) = (to.clone(), self.grace.filter(|_| !is_upgrade));
+        let owner_failed = async move {
+            loop {
+                match failed.recv().await {
+                    Ok(owner) if owner == to => return,
+                    Err(broadcast::error::RecvError::Closed) => pending().await,
+                    _ => {}
+                }
+            }
+        };
+        let service_stopped = async move {
+            let is_gone = stopped.wait_for(|stopped| *stopped).await.is_err();
+            sleep_for((!is_gone).then(|| grace.unwrap_or_default())).await;
+        };
+        async move {
+            tokio::select! {
+                biased;
+                () = owner_failed => {}
+                () = service_stopped => {}
+            }
+        }
+    }
+
     pub(super) async fn forward(
         &self,
         to: &Endpoint,
+        is_down: bool,
         origin: Origin,
-        head: Parts,
+        mut head: Parts,
         body: Body,
     ) -> Response<Body> {
         let protocol = Protocol::of(&head);
-        let sending = match self.send(to, origin, head, body) {
+        let caller = self.grace.and_then(|_| upgrade::take(&mut head));
+        let mut cut = self.cut(to, caller.is_some()).boxed();
+        let sending = match self.send(to, origin, caller.is_some(), head, body) {
             Ok(sending) => sending,
             Err(error) => return protocol.refused(format!("cannot forward to {to}: {error}")),
         };
-        let mut response = match sending.await {
-            Ok(mut response) => {
-                remove_hop_by_hop(response.headers_mut());
+        let limit = (self.timeout.into_iter()).chain(is_down.then_some(DOWN_TIMEOUT));
+        let answer = tokio::select! {
+            biased;
+            answer = sending => Ok(answer),
+            () = &mut cut => Err("it was marked down, or this service is stopping"),
+            () = sleep_for(limit.min()) => Err("the time is up"),
+        };
+        let mut response = match answer {
+            Ok(Ok(mut response)) => {
+                if let Some(pool) = self.pools().get_mut(&(to.clone(), protocol)) {
+                    pool.unanswered_since = None;
+                }
+                let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                remove_hop_by_hop(response.headers_mut(), switches);
                 *response.version_mut() = Version::default();
-                response.map(Body::new)
+                match caller.filter(|_| switches) {
+                    Some(caller) => {
+                        let tunnel = tunnel(caller, hyper::upgrade::on(&mut response)).boxed();
+                        tokio::spawn(futures::future::select(cut, tunnel).map(drop));
+                        response.map(Body::new)
+                    }
+                    None => response.map(|body| Cuttable::wrap(Body::new(body), cut)),
+                }
             }
-            Err(error) if error.is_connect() => {
+            Ok(Err(error)) if error.is_connect() => {
                 protocol.refused(explain(&format!("cannot connect to {to}"), &error))
             }
-            Err(error) => protocol.unknown(&explain(&format!("no response from {to}"), &error)),
+            Ok(Err(error)) => protocol.unknown(&explain(&format!("no response from {to}"), &error)),
+            Err(reason) => protocol.unknown(&format!("no response from {to}: {reason}")),
         };
         response.headers_mut().insert(EPOCH, origin.epoch.into());
         response
@@ -180,13 +237,21 @@ impl Forwarder {
         &self,
         to: &Endpoint,
         origin: Origin,
+        is_upgrade: bool,
         mut head: Parts,
         body: Body,
     ) -> http::Result<ResponseFuture> {
         let protocol = Protocol::of(&head);
+        let lists = head
+            .headers
+            .get_all(TE)
+            .iter()
+            .filter_map(|list| list.to_str().ok());
+        let accepts_trailers = (lists.flat_map(|list| list.split(',')))
+            .any(|coding| coding.trim().eq_ignore_ascii_case("trailers"));
+        remove_hop_by_hop(&mut head.headers, is_upgrade);
+        append_caller(&mut head)?;
         let headers = &mut head.headers;
-        let accepts_trailers = headers.get(TE).is_some_and(|value| value == "trailers");
-        remove_hop_by_hop(headers);
         if accepts_trailers {
             headers.insert(TE, HeaderValue::from_static("trailers"));
         }
@@ -218,28 +283,43 @@ impl Forwarder {
         Ok(client.request(Request::from_parts(head, body)))
     }
 
-    fn client(
-        &self,
-        to: &Endpoint,
-        protocol: Protocol,
-    ) -> http::Result<Client<FixedConnector, Body>> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (to.clone(), protocol);
-        if let Some(client) = clients.get(&key) {
-            return Ok(client.clone());
+    fn pools(&self) -> MutexGuard<'_, BTreeMap<(Endpoint, Protocol), Pool>> {
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn client(&self, to: &Endpoint, protocol: Protocol) -> http::Result<Client<Connector, Body>> {
+        let (mut pools, key) = (self.pools(), (to.clone(), protocol));
+        if let Some(pool) = pools.get_mut(&key)
+            && (pool.unanswered_since.get_or_insert_with(Instant::now)).elapsed() < SILENCE
+        {
+            return Ok(pool.client.clone());
         }
         // The addresses of former members must not accumulate.
-        if clients.len() >= MAX_MEMBERS {
-            clients.clear();
+        if pools.len() >= MAX_MEMBERS {
+            pools.clear();
         }
-        let connector = FixedConnector {
-            connector: connector(),
-            address: format!("http://{to}").parse::<Uri>()?,
+        let address = format!("http://{to}").parse::<Uri>()?;
+        let is_http2 = protocol == Protocol::Grpc;
+        let client = connect::client(Some(address), self.tls.as_deref(), is_http2);
+        let pool = Pool {
+            client: client.clone(),
+            unanswered_since: Some(Instant::now()),
         };
-        let client = client_builder()
-            .http2_only(protocol == Protocol::Grpc)
-            .build(connector);
-        clients.insert(key, client.clone());
+        pools.insert(key, pool);
         Ok(client)
     }
+}
+
+/// Sleeps forever without a duration.
+async fn sleep_for(duration: Option<Duration>) {
+    match duration {
+        Some(duration) => sleep(duration).await,
+        None => pending().await,
+    }
+}
+
+async fn tunnel(caller: OnUpgrade, owner: OnUpgrade) -> Result<(), Error> {
+    let (mut caller, mut owner) = (TokioIo::new(caller.await?), TokioIo::new(owner.await?));
+    tokio::io::copy_bidirectional(&mut caller, &mut owner).await?;
+    Ok(())
 }

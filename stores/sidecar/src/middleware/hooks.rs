@@ -1,18 +1,18 @@
 //! Handles the sidecar's calls.
 
-use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
+use std::{collections::BTreeSet, sync::MutexGuard};
 
-use annulus_agent::exclusive::now;
 use annulus_ring::Slot;
 
 use super::{
     Ownership, State,
     error::invalid,
     table::{Contents, Settings, Table},
+    worker,
 };
 use crate::{
     Error,
-    protocol::{Call, Lease, Reply, Routes, Slots},
+    protocol::{Call, Reply, Routes, Slots},
 };
 
 impl<S: State> Ownership<S> {
@@ -30,34 +30,6 @@ impl<S: State> Ownership<S> {
         Ok(Reply::default())
     }
 
-    fn extend_lease(&self, lease: &Lease) -> Reply {
-        let mut table = self.inner.table.lock();
-        let until = Duration::from_millis(lease.asked_ms.saturating_add(lease.lease_ms));
-        if lease.instance == self.inner.instance && until > table.lease {
-            if !table.has_lease() {
-                table.lapses += 1;
-                self.inner.table.notify();
-            }
-            table.lease = until;
-        }
-        table.last_lease_call = Some(now());
-        if let Some(drained) =
-            (lease.drain.as_ref()).filter(|one| one.instance == self.inner.instance)
-        {
-            table.drained = Some(drained.clone());
-        }
-        Reply {
-            stopping: table.is_stopping,
-            stateless: self.inner.state.is_stateless(),
-            guarded: self.inner.secrets.is_set(),
-            instance: Some(self.inner.instance.clone()),
-            session: Some(table.session.clone()),
-            now_ms: u64::try_from(now().as_millis()).ok(),
-            cursor: None,
-            load: Some(table.tally.take()),
-        }
-    }
-
     fn set_routes(&self, routes: Routes) -> Result<(), Error> {
         let (owners, nodes) = (&routes.owners, routes.nodes.len());
         if let Some(owner) = owners.iter().find(|owner| usize::from(**owner) >= nodes) {
@@ -71,6 +43,7 @@ impl<S: State> Ownership<S> {
             }
         }
         if routes.version() >= table.routes.version() {
+            self.inner.forwarder.see_routes(&table.routes, &routes);
             table.routes = routes;
             self.inner.table.notify();
         }
@@ -106,19 +79,6 @@ impl<S: State> Ownership<S> {
         Ok(table.session.clone())
     }
 
-    async fn release(&self, call: &Slots) -> Result<Reply, Error> {
-        self.change_table(call, |table| {
-            for slot in &call.slots {
-                table.record(*slot).is_served = false;
-            }
-        })?;
-        self.wait_until_idle(&call.session, &call.slots).await?;
-        Ok(Reply {
-            cursor: Some(self.inner.instance.clone()),
-            ..Reply::default()
-        })
-    }
-
     async fn gain(&self, call: &Slots) -> Result<(), Error> {
         let reassigned = BTreeSet::from_iter(call.reassigned.iter().copied());
         let outdated = self.change_table(call, |table| {
@@ -143,10 +103,14 @@ impl<S: State> Ownership<S> {
                     record.revoke();
                 }
                 record.contents = Contents::Owned(*term);
-                record.generation = call.generation;
+                if std::mem::replace(&mut record.generation, call.generation) != call.generation {
+                    // What runs has an outdated token.
+                    record.flights.signal();
+                }
                 record.is_served = true;
                 record.is_unlisted = false;
             }
+            worker::start(&self.inner.table, table, &call.slots);
         })
     }
 

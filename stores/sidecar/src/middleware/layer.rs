@@ -20,11 +20,13 @@ use tower::{Layer, ServiceExt};
 use tracing::Instrument;
 
 use super::{
-    Admission, Ownership, State,
-    body::{Checked, ReadAhead},
+    Admission, Ownership, Permit, State,
+    body::{self, Checked, Cuttable, ReadAhead},
     error::{invalid, rejection, status_of},
-    forward::{Forwarder, Protocol, origin_of, response, text},
+    forward::origin_of,
     peers::MAX_REASON_BYTES,
+    respond::{Protocol, response, text},
+    upgrade::Upgrade,
 };
 use crate::{Error, protocol::Call, secret};
 
@@ -37,7 +39,6 @@ type KeyFn = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 pub struct OwnershipLayer<S> {
     ownership: Ownership<S>,
     key: Arc<KeyFn>,
-    forwarder: Arc<Forwarder>,
 }
 
 /// A service that an [`OwnershipLayer`] has wrapped.
@@ -51,9 +52,10 @@ impl<S: State> Ownership<S> {
     /// A request for which `key` returns `None` bypasses it. The hooks require `ANNULUS_HOOK_SECRET` if
     /// that is set. Otherwise any caller can use them.
     ///
-    /// A handler finds its slot and fencing token in the request extension `Arc<Permit>`; see [`Permit`](super::Permit).
+    /// A handler finds its slot and fencing token in the request extension `Arc<Permit>`; see [`Permit`].
     /// It runs to its end even if the client leaves. A handover waits for the handler, for a streamed
-    /// response, and for every clone of the permit.
+    /// response, and for every clone of the permit. Put the layer outermost, and serve an axum router with
+    /// `into_make_service_with_connect_info::<SocketAddr>`, so that a forwarded request names its caller.
     pub fn layer(
         &self,
         key: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
@@ -61,7 +63,6 @@ impl<S: State> Ownership<S> {
         OwnershipLayer {
             ownership: self.clone(),
             key: Arc::new(key),
-            forwarder: Arc::default(),
         }
     }
 
@@ -135,7 +136,7 @@ impl<S: State> OwnershipLayer<S> {
         R: http_body::Body<Data = Bytes> + Send + 'static,
         R::Error: Into<Error>,
     {
-        let (mut head, mut body) = request.into_parts();
+        let (head, mut body) = request.into_parts();
         let ownership = &self.ownership;
         if let Some(name) = ownership.hook_name(head.uri.path()) {
             let served = ownership.serve_hook(name, &head, Body::new(body));
@@ -149,7 +150,7 @@ impl<S: State> OwnershipLayer<S> {
         let origin = origin_of(&head.headers);
         let admission = match ownership.admit_now(&key, origin) {
             Some(admission) => admission,
-            None => match ReadAhead::take(&mut body) {
+            None => match body::take(&mut body).map(ReadAhead::new) {
                 None => ownership.hold(&key, origin).await,
                 Some(mut ahead) => {
                     let admission = tokio::select! {
@@ -157,37 +158,85 @@ impl<S: State> OwnershipLayer<S> {
                         () = ahead.until_broken() => Admission::Refused("the request broke off".to_owned()),
                         admission = ownership.hold(&key, origin) => admission,
                     };
-                    ahead.give_back(&mut body);
+                    body::give_back(Body::new(ahead), &mut body);
                     admission
                 }
             },
         };
-        let permit = match admission {
-            Admission::Local(permit) => Arc::new(permit),
-            Admission::Refused(reason) => return Ok(protocol.refused(reason)),
-            Admission::Forward { to, origin } => {
-                let forwarded = self.forwarder.forward(&to, origin, head, Body::new(body));
-                return Ok(forwarded.await);
+        match admission {
+            Admission::Local(permit) => {
+                let is_closable = ownership.inner.grace.is_some();
+                run(inner, head, body, Arc::new(permit), is_closable).await
             }
-        };
-        head.extensions.insert(Arc::clone(&permit));
-        let handler = inner.oneshot(Request::from_parts(head, body));
-        let held = Arc::clone(&permit);
-        // hyper drops this future when the client leaves, so the handler gets its own task.
-        let task = async move {
-            let result = handler.await;
-            drop(held);
-            result
-        };
-        let Ok(result) = tokio::spawn(task.in_current_span()).await else {
-            return Ok(protocol.unknown("the handler panicked"));
-        };
-        if !permit.may_respond() {
-            let reason = format!("this node may no longer own slot {}", permit.slot());
-            return Ok(protocol.unknown(&reason));
+            Admission::Refused(reason) => Ok(protocol.refused(reason)),
+            Admission::Forward { to, origin } => {
+                let is_down = ownership.inner.table.lock().routes.is_down(&to) == Some(true);
+                let forwarder = &ownership.inner.forwarder;
+                Ok((forwarder.forward(&to, is_down, origin, head, Body::new(body))).await)
+            }
         }
-        Ok(result?.map(|body| Body::new(Checked::new(Body::new(body), permit))))
     }
+}
+
+/// Runs an admitted request. Closing it shows the handler a caller that has left.
+async fn run<I, B, R>(
+    inner: I,
+    mut head: Parts,
+    mut body: B,
+    permit: Arc<Permit>,
+    is_closable: bool,
+) -> Result<Response<Body>, I::Error>
+where
+    I: tower::Service<Request<B>, Response = Response<R>> + Send + 'static,
+    I::Future: Send + 'static,
+    I::Error: Send + 'static,
+    B: Send + 'static,
+    R: http_body::Body<Data = Bytes> + Send + 'static,
+    R::Error: Into<Error>,
+{
+    let (protocol, mut upgrade) = (Protocol::of(&head), None);
+    if is_closable {
+        upgrade = match Upgrade::intercept(&mut head, &permit).await {
+            Ok(upgrade) => upgrade,
+            Err(error) => return Ok(protocol.refused(format!("cannot upgrade: {error}"))),
+        };
+        if let Some(taken) = body::take(&mut body) {
+            body::give_back(Cuttable::wrap(taken, permit.closed()), &mut body);
+        }
+    }
+    head.extensions.insert(Arc::clone(&permit));
+    let handler = inner.oneshot(Request::from_parts(head, body));
+    let held = Arc::clone(&permit);
+    // hyper drops this future when the client leaves, so the handler gets its own task.
+    let task = async move {
+        let result = handler.await;
+        drop(held);
+        result
+    };
+    let result = tokio::select! {
+        biased;
+        () = permit.closed() => None,
+        joined = tokio::spawn(task.in_current_span()) => match joined {
+            Ok(result) => Some(result),
+            Err(_) => return Ok(protocol.unknown("the handler panicked")),
+        },
+    };
+    let Some(result) = result.filter(|_| permit.may_respond()) else {
+        let reason = format!("this node may no longer own slot {}", permit.slot());
+        return Ok(protocol.unknown(&reason));
+    };
+    let response = result?;
+    if let Some(upgrade) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS)
+    {
+        tokio::spawn(upgrade.run(permit));
+        return Ok(response.map(Body::new));
+    }
+    let closed = is_closable.then(|| permit.closed());
+    let response = response.map(|body| Body::new(Checked::new(Body::new(body), permit)));
+    Ok(match closed {
+        Some(closed) => response.map(|body| Cuttable::wrap(body, closed)),
+        None => response,
+    })
 }
 
 impl<S, I> Layer<I> for OwnershipLayer<S> {
@@ -229,7 +278,6 @@ impl<S> Clone for OwnershipLayer<S> {
         Self {
             ownership: self.ownership.clone(),
             key: Arc::clone(&self.key),
-            forwarder: Arc::clone(&self.forwarder),
         }
     }
 }

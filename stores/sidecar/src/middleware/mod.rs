@@ -6,31 +6,43 @@
 
 mod admission;
 mod body;
+mod connect;
 mod error;
+mod flight;
 mod forward;
 mod hooks;
 mod layer;
+mod lease;
 mod line;
 mod peers;
+mod permit;
+mod release;
+mod respond;
 mod shutdown;
 mod table;
 mod tally;
 mod transfer;
+mod upgrade;
+mod worker;
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use annulus_ring::{Endpoint, Slot};
 use bytes::Bytes;
 
-pub use admission::{Admission, Origin, Permit};
+pub use admission::{Admission, Origin};
+pub use annulus_security::rustls;
 pub use layer::{OwnershipLayer, OwnershipService};
 pub use peers::Peers;
+pub use permit::Permit;
+pub use worker::{Token, Worker};
 
 use crate::{
     Error, Service,
     protocol::{Call, Reply, Term},
     secret,
 };
+use forward::Forwarder;
 use peers::HttpPeers;
 use table::SharedTable;
 
@@ -80,8 +92,15 @@ pub struct Options {
     pub hold: Duration,
     /// The ID of this process, which must differ after a restart. Default: random.
     pub instance: Option<String>,
-    /// The transport for copies from other nodes. Default: plaintext HTTP/1.1.
+    /// The transport for copies from other nodes. Default: HTTP/1.1.
     pub peers: Option<Arc<dyn Peers>>,
+    /// Turns on the routing of WebSockets and other upgrades, and the closing of requests: this long after
+    /// [`Permit::leaving`], or at once if the slot or the lease is lost. Default: off.
+    pub grace: Option<Duration>,
+    /// How long a forwarded request may wait for its response to start. Default: until the owner is marked down.
+    pub forward_timeout: Option<Duration>,
+    /// TLS for forwarding and copies. A peer's certificate must name the host of its address. Default: plaintext.
+    pub tls: Option<Arc<rustls::ClientConfig>>,
 }
 
 impl Default for Options {
@@ -91,6 +110,9 @@ impl Default for Options {
             hold: Duration::from_secs(10),
             instance: None,
             peers: None,
+            grace: None,
+            forward_timeout: None,
+            tls: None,
         }
     }
 }
@@ -100,6 +122,8 @@ impl fmt::Debug for Options {
         f.debug_struct("Options")
             .field("prefix", &self.prefix)
             .field("hold", &self.hold)
+            .field("grace", &self.grace)
+            .field("forward_timeout", &self.forward_timeout)
             .field("instance", &self.instance)
             .finish_non_exhaustive()
     }
@@ -119,6 +143,8 @@ struct Inner<S> {
     /// The prefix of the hooks, with a slash at both ends.
     base: String,
     hold: Duration,
+    grace: Option<Duration>,
+    forwarder: Forwarder,
     peers: Arc<dyn Peers>,
     /// Whether other nodes are known to reach `address` over TCP.
     uses_tcp: bool,
@@ -157,10 +183,11 @@ impl<S: State> Ownership<S> {
             "" => "/".to_owned(),
             path => format!("/{path}/"),
         };
+        let forwarder = Forwarder::new(&options);
         let uses_tcp = options.peers.is_none();
         let peers: Arc<dyn Peers> = match options.peers {
             Some(peers) => peers,
-            None => Arc::new(HttpPeers::new(&base)),
+            None => Arc::new(HttpPeers::new(&base, options.tls.as_deref())),
         };
         let random = || format!("{:032x}", rand::random::<u128>());
         let inner = Arc::new(Inner {
@@ -169,6 +196,8 @@ impl<S: State> Ownership<S> {
             instance: options.instance.unwrap_or_else(random),
             base,
             hold: options.hold,
+            grace: options.grace,
+            forwarder,
             peers,
             uses_tcp,
             table: Arc::default(),

@@ -1,24 +1,18 @@
 //! The transport over which a service copies slots from another.
 
-use std::time::Duration;
-
 use annulus_ring::Endpoint;
+use annulus_security::rustls::ClientConfig;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream::BoxStream};
 use http::{HeaderValue, Request, StatusCode, header::CONTENT_TYPE};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::{
-    client::legacy::{Builder, Client, connect::HttpConnector},
-    rt::{TokioExecutor, TokioTimer},
-};
+use hyper_util::client::legacy::Client;
 
+use super::connect::{self, Connector};
 use crate::{Error, remote::explain, secret};
 
 /// The sidecar quotes error responses up to this size.
 pub(super) const MAX_REASON_BYTES: usize = 200;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shorter than servers keep a connection, so that no request is sent on one that is being closed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     /// The secret that came with the running hook. Transfers pass it on, so that a caller cannot make this service
@@ -37,33 +31,18 @@ pub trait Peers: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<BoxStream<'static, Result<Bytes, Error>>, Error>>;
 }
 
-pub(super) fn connector() -> HttpConnector {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    connector
-}
-
-pub(super) fn client_builder() -> Builder {
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_TIMEOUT);
-    builder
-}
-
 /// Posts to `export` under the prefix of the hooks.
 #[derive(Clone)]
 pub(super) struct HttpPeers {
     path: String,
-    client: Client<HttpConnector, Full<Bytes>>,
+    client: Client<Connector, Full<Bytes>>,
 }
 
 impl HttpPeers {
-    pub(super) fn new(base: &str) -> Self {
+    pub(super) fn new(base: &str, tls: Option<&ClientConfig>) -> Self {
         Self {
             path: format!("{base}export"),
-            client: client_builder().build(connector()),
+            client: connect::client(None, tls, false),
         }
     }
 

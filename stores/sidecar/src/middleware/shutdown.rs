@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use annulus_agent::exclusive::now;
 use annulus_ring::Slot;
+use tokio::net::TcpListener;
 
 use super::{Ownership, State, table::Table};
 use crate::Error;
 
 /// A sidecar that has not called for this long has stopped.
 const SIDECAR_SILENCE: Duration = Duration::from_secs(2);
+/// It fits a grace period of 30 s.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl<S: State> Ownership<S> {
@@ -23,9 +26,32 @@ impl<S: State> Ownership<S> {
         self.inner.table.lock().is_stopping = true;
         loop {
             if let Some(result) = outcome(&self.inner.table.lock(), now() >= deadline) {
+                self.inner.forwarder.stop();
                 return result;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Serves the hooks for a [`Worker`](super::Worker) that has no server of its own. Once `stop` resolves, it
+    /// makes the [`Self::shutdown`] call with a timeout of 25 s.
+    ///
+    /// # Errors
+    /// Those of [`Self::shutdown`].
+    pub async fn serve(
+        &self,
+        listener: TcpListener,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), Error> {
+        let hooks = axum::Router::new().layer(self.layer(|_| None));
+        let stopped = async {
+            stop.await;
+            self.shutdown(SERVE_TIMEOUT).await
+        };
+        tokio::select! {
+            biased;
+            result = stopped => result,
+            result = axum::serve(listener, hooks).into_future() => Ok(result?),
         }
     }
 }

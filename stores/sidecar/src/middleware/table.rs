@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -12,7 +12,9 @@ use tokio::sync::Notify;
 
 use super::{
     error::{conflict, invalid},
+    flight::Flights,
     tally::Tally,
+    worker::Spawner,
 };
 use crate::{
     Error,
@@ -82,6 +84,15 @@ pub(super) enum Contents {
     Owned(Term),
 }
 
+/// One unbroken time for which this process holds a slot. A release that is aborted does not end it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Tenure {
+    pub(super) generation: u64,
+    pub(super) term: u64,
+    pub(super) revocations: u64,
+    pub(super) lapses: u64,
+}
+
 /// The status of one slot.
 #[derive(Debug, Default)]
 pub(super) struct Record {
@@ -90,7 +101,10 @@ pub(super) struct Record {
     /// Whether the last `attach` omitted the slot, and no `gained` has followed.
     pub(super) is_unlisted: bool,
     pub(super) generation: u64,
-    pub(super) in_flight: usize,
+    pub(super) flights: Flights,
+    /// Whether a worker runs for the slot, and the tenure in which its `gained` has succeeded.
+    pub(super) has_worker: bool,
+    pub(super) gained: Option<Tenure>,
     /// A request may respond only if this has not changed since it began.
     pub(super) revocations: u64,
 }
@@ -107,6 +121,7 @@ impl Record {
     pub(super) fn revoke(&mut self) {
         self.is_served = false;
         self.revocations += 1;
+        self.flights.cut_off();
     }
 }
 
@@ -137,9 +152,23 @@ impl Table {
         self.slots.entry(slot).or_default()
     }
 
+    /// `None` without a lease, or unless the slot is served or was only released.
+    pub(super) fn tenure(&self, slot: Slot) -> Option<Tenure> {
+        let record = self.slots.get(&slot).filter(|_| self.has_lease())?;
+        let Contents::Owned(Term(term)) = record.contents else {
+            return None;
+        };
+        Some(Tenure {
+            generation: record.generation,
+            term,
+            revocations: record.revocations,
+            lapses: self.lapses,
+        })
+    }
+
     pub(super) fn is_idle(&self, slot: Slot) -> bool {
         let record = self.slots.get(&slot);
-        record.is_none_or(|record| record.in_flight == 0)
+        record.is_none_or(|record| record.flights.is_empty() && !record.has_worker)
     }
 
     pub(super) fn check_session(&self, session: &str) -> Result<(), Error> {
@@ -176,8 +205,9 @@ impl Table {
 }
 
 /// A [`Table`] whose changes can be awaited.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct SharedTable {
+    pub(super) spawner: OnceLock<Spawner>,
     table: Mutex<Table>,
     changed: Notify,
 }

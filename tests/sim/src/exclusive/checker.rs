@@ -60,6 +60,12 @@ impl Checker {
         }
     }
 
+    /// The slots that `node` was the last to serve, in order.
+    pub(super) fn slots_of(&self, node: &str) -> impl Iterator<Item = Slot> {
+        let owners = self.owners.iter();
+        owners.filter_map(move |(slot, (_, by))| (by.node == node).then_some(*slot))
+    }
+
     pub(super) fn holds(&mut self, slot: Slot, by: &Instance) {
         self.counters
             .entry(slot)

@@ -1,4 +1,6 @@
-//! One member's hooks keep failing while the operator changes the ring.
+//! One member's hooks keep failing, or its streams never end, while the operator changes the ring.
+
+use std::collections::BTreeSet;
 
 use annulus_proto::v1::BalanceMode;
 
@@ -41,6 +43,35 @@ impl Driver<'_> {
 
         self.world.say("the fault ends");
         self.shared.with(|state| state.failing = None);
+        self.settle()?;
+        self.stop_clients()
+    }
+
+    pub(super) fn play_open_streams(&mut self, has_old_middleware: bool) -> Result<(), String> {
+        (self.shared).with(|state| state.has_old_middleware = has_old_middleware);
+        self.start();
+        self.settle()?;
+        // Its lowest slots are the first to be tried.
+        let node = self.nodes[0].clone();
+        let busy = self.shared.with(|state| {
+            state.open_streams = state.checker.slots_of(&node).take(2).collect();
+            state.open_streams.clone()
+        });
+        self.settle()?;
+        self.ask(AdminRequest::Drain(node.clone()))?;
+        self.wait(
+            SETTLE_WITHIN,
+            "all but the busy slots to move",
+            |_, state| {
+                let mut conditions = state.status.iter().flat_map(|status| &status.conditions);
+                conditions.any(|one| one.code == "slots_busy" && one.slot_count == 2)
+                    && BTreeSet::from_iter(state.checker.slots_of(&node)) == busy
+            },
+        )?;
+        self.serves_apart_from(&node)?;
+
+        self.world.say("the streams end");
+        self.shared.with(|state| state.open_streams.clear());
         self.settle()?;
         self.stop_clients()
     }

@@ -10,6 +10,7 @@ mod recovery;
 mod service;
 mod sidecar;
 mod wire;
+mod work;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +54,8 @@ pub fn everything() -> impl Iterator<Item = &'static str> {
     ];
     let faults = ["leader kill", "kill", "freeze", "partition", "replacement"];
     let all = operations.into_iter().chain(faults).chain(STEPS);
-    all.chain(["forwarded request"]).chain(balance::KINDS)
+    all.chain(["forwarded request", "stream", "busy slot", "worker"])
+        .chain(balance::KINDS)
 }
 
 /// Whether a seed's exclusive ring runs the load balancer. Half of each mode's seeds do.
@@ -86,6 +88,10 @@ struct State {
     frozen: Option<String>,
     /// The node whose service fails every hook on slots.
     failing: Option<String>,
+    /// The slots in which each request opens a stream that does not end.
+    open_streams: BTreeSet<Slot>,
+    /// Whether services close no request, and release all of a batch or nothing, as released middleware does.
+    has_old_middleware: bool,
     /// Client requests that have not ended.
     in_flight: usize,
     /// Whether clients have stopped sending requests.
@@ -196,6 +202,14 @@ pub fn run_drain_during_a_round(seed: u64, record: Record) -> Run {
 pub fn run_with_failing_hooks(seed: u64, balancer: v1::BalanceMode, record: Record) -> Run {
     run_script(seed, Mode::Faults, record, |driver| {
         driver.play_failing_hooks(balancer)
+    })
+}
+
+/// Runs a drain of a member that has streams which never end, and checks CONTAINED.
+#[must_use]
+pub fn run_with_open_streams(seed: u64, has_old_middleware: bool, record: Record) -> Run {
+    run_script(seed, Mode::Faults, record, |driver| {
+        driver.play_open_streams(has_old_middleware)
     })
 }
 

@@ -26,6 +26,7 @@ use super::{
     Shared,
     checker::Instance,
     wire::{self, MAX_DATAGRAM_BYTES, Message, Response, service_host},
+    work::{self, Ticker},
 };
 use crate::net;
 
@@ -143,15 +144,27 @@ impl Process {
         let mut options = Options::default();
         options.instance = Some(instance.id());
         options.peers = Some(Arc::new(Network));
+        // Every second service has the middleware's optional parts.
+        let is_old = shared.with(|state| state.has_old_middleware);
+        let has_extras = node.ends_with(['2', '4', '6']) && !is_old;
+        options.grace = has_extras.then_some(work::GRACE);
         let counts = Counts {
             counts: Mutex::default(),
             is_flaky: !shared.is_calm,
         };
         shared.record.say(&instance.id(), "started");
         let address = net::endpoint(&service_host(node));
+        let mut ownership = Ownership::with_options(address, counts, options);
+        if has_extras {
+            ownership = ownership.with_worker(Ticker {
+                instance: instance.clone(),
+                shared: shared.clone(),
+                gained: Mutex::default(),
+            });
+        }
         Self {
             instance,
-            ownership: Ownership::with_options(address, counts, options),
+            ownership,
             shared: shared.clone(),
         }
     }
@@ -207,7 +220,7 @@ impl Process {
         }
     }
 
-    async fn hook(&self, call: Call) -> Result<Vec<u8>, Error> {
+    async fn hook(&self, mut call: Call) -> Result<Vec<u8>, Error> {
         let is_on_slots = !matches!(call, Call::Lease(_) | Call::Routes(_));
         if is_on_slots {
             if self
@@ -224,7 +237,15 @@ impl Process {
             self.pause(delay_ms + fastrand::u64(..HOOK_DELAY_MS)).await;
         }
         let is_lease = matches!(call, Call::Lease(_));
+        if let Call::Release(args) = &mut call
+            && self.shared.with(|state| state.has_old_middleware)
+        {
+            args.wait_ms = None;
+        }
         let reply = self.ownership.exclusive(call).await;
+        if reply.as_ref().is_ok_and(|reply| !reply.busy.is_empty()) {
+            self.shared.with(|state| state.drawn.insert("busy slot"));
+        }
         self.report_slots();
         if is_lease {
             self.read_locally();
@@ -308,6 +329,18 @@ impl Process {
             _ => 0,
         };
         self.pause(takes_ms).await;
+        self.count(&permit)?;
+        let is_held = (self.shared).with(|state| state.open_streams.contains(&permit.slot()));
+        if is_held || fastrand::u8(..100) == 0 {
+            let (process, shared) = (self.clone(), self.shared.clone());
+            let send = move |permit: &Permit| drop(process.count(permit));
+            tokio::spawn(work::stream(permit, shared, send));
+        }
+        Ok(Vec::new())
+    }
+
+    /// Increments the slot's counter, and acknowledges that if it may.
+    fn count(&self, permit: &Permit) -> Result<(), Error> {
         let (slot, term) = (permit.slot(), permit.term());
         let count = self.ownership.state().increment(slot);
         if !permit.may_respond() {
@@ -321,7 +354,7 @@ impl Process {
                 .checker
                 .acknowledged(slot, term, &self.instance, count)
         });
-        Ok(Vec::new())
+        Ok(())
     }
 
     /// Sleeps, and then waits while the process is frozen.

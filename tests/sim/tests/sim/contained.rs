@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 
 use annulus_sim::{
     contained::{self, Run},
+    exclusive,
     record::Record,
 };
 
@@ -44,6 +45,17 @@ pub fn sweep(first: u64, count: u64) {
         count < FULL_COVERAGE || missing.is_empty(),
         "never occurred under a standing fault: {missing:?}"
     );
+}
+
+#[test]
+fn open_streams_keep_only_their_own_slots_on_a_draining_member() {
+    for (seed, has_old_middleware) in [(1, false), (2, true)] {
+        let run =
+            move || exclusive::run_with_open_streams(seed, has_old_middleware, Record::default());
+        let run = std::thread::spawn(run).join().unwrap();
+        let tail = &run.record[run.record.len().saturating_sub(LOG_TAIL_LINES)..];
+        assert_eq!(run.broken, None, "{}", tail.join("\n"));
+    }
 }
 
 #[test]

@@ -165,3 +165,19 @@ async fn a_response_is_withheld_if_the_lease_expired_during_the_handler() {
     finish.notify_one();
     assert_eq!(response.await.0.status, 502);
 }
+
+#[tokio::test]
+async fn grpc_calls_leave_a_connection_that_has_gone_silent() {
+    let b = Node::start("b", None).await;
+    let (listener, address) = listen().await;
+    b.route(7, "a", &address).await;
+    let app = app(&b);
+    let _unanswered = tokio::spawn(app.clone().oneshot(health_check()));
+    let _silent = listener.accept().await.unwrap();
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(3)).await;
+    tokio::time::resume();
+    let _later = tokio::spawn(app.oneshot(health_check()));
+    let second = tokio::time::timeout(std::time::Duration::from_secs(30), listener.accept());
+    second.await.unwrap().unwrap();
+}

@@ -2,6 +2,7 @@
 
 mod hooks;
 mod layer;
+mod leaving;
 
 use std::{
     collections::BTreeMap,
