@@ -49,6 +49,9 @@ func FromContext(ctx context.Context) (Ownership, bool) {
 // Admission is a request in flight. Its slot cannot be handed over until [Admission.Done].
 type Admission struct {
 	Ownership
+	flight
+	// users counts the handler and its hijacked connection.
+	users        atomic.Int32
 	service      *Service
 	slot         *slot
 	index        int
@@ -59,8 +62,14 @@ type Admission struct {
 	failed, done atomic.Bool
 }
 
-// Context returns a context for the request's handler, for use with [FromContext].
+// Context returns a context for the request's handler, for use with [FromContext]. With [WithGrace], it is canceled
+// when the request is closed.
 func (a *Admission) Context(parent context.Context) context.Context {
+	if a.closed != nil {
+		var cancel context.CancelCauseFunc
+		parent, cancel = context.WithCancelCause(parent)
+		context.AfterFunc(a.closed, func() { cancel(ErrFenced) })
+	}
 	return context.WithValue(parent, ownershipKey{}, a)
 }
 
@@ -70,7 +79,7 @@ func (a *Admission) Check() error {
 	// The lease is read first: one that was granted after the slot was taken must not count.
 	leased := a.service.leased()
 	a.slot.mu.Lock()
-	taken := a.slot.fences != a.fences
+	taken := a.slot.fences != a.fences || a.closed != nil && a.closed.Err() != nil
 	a.slot.mu.Unlock()
 	if leased && !taken && !a.failed.Load() {
 		return nil
@@ -82,11 +91,17 @@ func (a *Admission) Check() error {
 // Done ends the request. Call it when the handler has ended, even if the caller left earlier. Further calls do nothing.
 func (a *Admission) Done() {
 	if !a.done.Swap(true) {
-		a.service.tally.add(a)
-		a.slot.leave()
+		a.release()
 		if a.ticket != nil {
 			a.ticket.leave()
 		}
+	}
+}
+
+func (a *Admission) release() {
+	if a.users.Add(-1) == 0 {
+		a.service.tally.add(a)
+		a.slot.end(&a.flight)
 	}
 }
 
@@ -163,18 +178,17 @@ func (s *Service) decide(key string, header func(string) string) (_ *Admission, 
 }
 
 func (s *Service) enter(t *table, index int) *Admission {
-	if !s.leased() {
-		return nil
-	}
 	slot := &t.slots[index]
 	slot.mu.Lock()
 	defer slot.mu.Unlock()
-	if !slot.served {
+	// The lease is read under the lock, so that its expiry finds every request that it had admitted.
+	if held := s.tenure(slot); !slot.served || held == (tenure{}) || s.worker != nil && slot.gained != held {
 		return nil
 	}
-	slot.inFlight++
 	admission := &Admission{Ownership: Ownership{index, slot.generation, slot.term}, service: s, slot: slot, index: index,
 		started: time.Now(), fences: slot.fences}
+	slot.begin(&admission.flight, s.closes)
+	admission.users.Store(1)
 	admission.SetCost(1)
 	return admission
 }
@@ -200,6 +214,9 @@ func (s *Service) route(t *table, index int, header func(string) string) (_ *For
 	if owner.Node == t.Node {
 		if !s.leased() {
 			return nil, t.Node + " has no lease", nil
+		}
+		if t.filter([]int{index}, func(slot *slot) bool { return slot.served }) != nil {
+			return nil, fmt.Sprintf("Gained has not succeeded for slot %d at %s", index, t.Node), nil
 		}
 		return nil, fmt.Sprintf("slot %d is being handed over at %s", index, t.Node), nil
 	}
@@ -237,4 +254,5 @@ type routes struct {
 	version
 	Owners []uint32 `json:"owners"`
 	Nodes  []peer   `json:"nodes"`
+	Down   []uint32 `json:"down"`
 }

@@ -29,6 +29,7 @@ type slotsCall struct {
 	Reassigned []int     `json:"reassigned"`
 	Source     *peer     `json:"source"`
 	Cursor     *string   `json:"cursor"`
+	WaitMs     *uint64   `json:"wait_ms"`
 }
 
 func validateSlots(slots []int, count, limit int) error {
@@ -195,18 +196,6 @@ func callback(name string, index int, f func() error) (err error) {
 	return nil
 }
 
-func (s *Service) release(ctx context.Context, t *table, c *slotsCall) (reply, error) {
-	if err := s.update(t, c, func(_ int, slot *slot) { slot.served = false }); err != nil {
-		return nil, err
-	}
-	for _, index := range c.Slots {
-		if err := s.whenQuiet(ctx, t, c, index, func(*slot) error { return nil }); err != nil {
-			return nil, err
-		}
-	}
-	return reply{"cursor": s.instance}, nil
-}
-
 func (s *Service) lost(ctx context.Context, t *table, c *slotsCall) (reply, error) {
 	if err := s.update(t, c, func(_ int, slot *slot) { slot.fence() }); err != nil {
 		return nil, err
@@ -243,6 +232,7 @@ func (s *Service) gained(ctx context.Context, t *table, c *slotsCall) (reply, er
 			stale = append(stale, c.Slots[i])
 		} else {
 			slot.serve(c.Generation, c.Terms[i])
+			s.startWorker(c.Slots[i], slot)
 		}
 	})
 	s.wake()
@@ -256,6 +246,7 @@ func (s *Service) gained(ctx context.Context, t *table, c *slotsCall) (reply, er
 	return reply{}, s.update(t, c, func(i int, slot *slot) {
 		if _, dropped := slices.BinarySearch(stale, c.Slots[i]); dropped {
 			slot.serve(c.Generation, c.Terms[i])
+			s.startWorker(c.Slots[i], slot)
 		}
 	})
 }

@@ -66,8 +66,17 @@ func (s *Service) serveHook(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, secretRefusal, http.StatusForbidden)
 		return
 	}
-	r = r.WithContext(context.WithValue(r.Context(), secretKey{}, secret))
-	switch name, _ := strings.CutPrefix(r.URL.Path, s.options.Prefix+"/"); name {
+	timeouts := suspendTimeouts(w, r)
+	defer timeouts.restart()
+	w = timeouts
+	name, _ := strings.CutPrefix(r.URL.Path, s.options.Prefix+"/")
+	// An application that is mounted under a path sees only the rest of it, but its peers need all of it.
+	base, found := strings.CutSuffix(sentPath(r), "/"+name)
+	if !found {
+		base = s.options.Prefix
+	}
+	r = r.WithContext(context.WithValue(r.Context(), hookKey{}, hookOrigin{base, secret}))
+	switch name {
 	case "lease":
 		response, err = call(w, r, s.lease)
 	case "routes":
@@ -142,11 +151,7 @@ func (s *Service) lease(_ context.Context, c *leaseCall) (reply, error) {
 		if c.LeaseMs > maxLeaseMs {
 			return nil, invalid("lease_ms is %d, expected at most 2^53", c.LeaseMs)
 		}
-		for end := c.AskedMs + c.LeaseMs; ; {
-			if old := s.leaseEndMs.Load(); old >= end || s.leaseEndMs.CompareAndSwap(old, end) {
-				break
-			}
-		}
+		s.extendLease(c.AskedMs + c.LeaseMs)
 		s.wake()
 	}
 	s.silentAtMs.Store(now + sidecarSilenceMs)
@@ -171,7 +176,10 @@ func (s *Service) setRoutes(_ context.Context, r *routes) (reply, error) {
 		}
 	}
 	for {
-		if old := s.routes.Load(); old.after(r.version) || s.routes.CompareAndSwap(old, r) {
+		if old := s.routes.Load(); old.after(r.version) {
+			return reply{}, nil
+		} else if s.routes.CompareAndSwap(old, r) {
+			s.forwardings.seeRoutes(old, r)
 			s.wake()
 			return reply{}, nil
 		}

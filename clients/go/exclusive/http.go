@@ -7,10 +7,13 @@ import (
 	"net"
 	"net/http"
 	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
 )
 
 // KeyFunc returns a request's key. If it reports false, the request bypasses the middleware.
-// It must leave the body readable from its start, because the request may be forwarded.
+// It must leave the body readable from its start, as [PeekJSON] does, because the request may be forwarded.
 type KeyFunc func(*http.Request) (key string, ok bool)
 
 // HeaderKey takes the key from a request header. A request without the header, or with an empty one, has no key.
@@ -27,9 +30,9 @@ func HeaderKey(name string) KeyFunc {
 //
 // A request that was not applied gets 503 with the header Annulus-Refused. One that may have been applied gets 502,
 // or an aborted response if the response had started: every write checks the lease and the slot, and fails with
-// [ErrFenced]. Writes to a hijacked connection are not checked.
+// [ErrFenced]. Writes to a hijacked connection are checked only with [WithGrace].
 //
-// A slot cannot move while next runs for it, so end streams after a bounded time.
+// A slot cannot move while next runs for it, so end streams when [Leaving] is done.
 func (s *Service) Handler(key KeyFunc, next http.Handler) http.Handler {
 	hooks := s.options.Prefix + "/"
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -42,7 +45,9 @@ func (s *Service) Handler(key KeyFunc, next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 			return
 		}
+		var held serverTimeouts
 		admission, forward, err := s.admit(r.Context(), k, r.Header.Get, func() context.Context {
+			held = suspendTimeouts(w, r)
 			if r.ContentLength == 0 {
 				return r.Context()
 			}
@@ -51,6 +56,7 @@ func (s *Service) Handler(key KeyFunc, next http.Handler) http.Handler {
 			r.Body = startReadAhead(r.Body, broken)
 			return ctx
 		})
+		held.restart()
 		switch {
 		case err != nil:
 			refuse(w, err)
@@ -61,6 +67,9 @@ func (s *Service) Handler(key KeyFunc, next http.Handler) http.Handler {
 			checked := &checkedWriter{inner: w, admission: admission}
 			if len(w.Header()) > 0 {
 				checked.outerHeader = w.Header().Clone()
+			}
+			if admission.closed != nil {
+				defer checked.interruptWhenClosed()()
 			}
 			next.ServeHTTP(checked, r.WithContext(admission.Context(r.Context())))
 			checked.finish()
@@ -82,7 +91,31 @@ type checkedWriter struct {
 	// outerHeader is the header before the handler ran, and statusHeader is the header when it set the status.
 	outerHeader, statusHeader http.Header
 	status                    int
-	started, hijacked         bool
+	started, hijacked         atomic.Bool
+}
+
+// interruptWhenClosed makes the handler's blocked reads and writes fail when the request is closed. Call stop before
+// the server takes the writer back.
+func (w *checkedWriter) interruptWhenClosed() (stop func()) {
+	var running sync.WaitGroup
+	running.Add(1)
+	cancel := context.AfterFunc(w.admission.closed, func() {
+		defer running.Done()
+		if w.hijacked.Load() {
+			return
+		}
+		controller, past := http.NewResponseController(w.inner), time.Unix(1, 0)
+		_ = controller.SetReadDeadline(past)
+		// Otherwise the caller can still get a 502.
+		if w.started.Load() {
+			_ = controller.SetWriteDeadline(past)
+		}
+	})
+	return func() {
+		if !cancel() {
+			running.Wait()
+		}
+	}
 }
 
 func (w *checkedWriter) Header() http.Header { return w.inner.Header() }
@@ -92,7 +125,7 @@ func (w *checkedWriter) Unwrap() http.ResponseWriter { return w.inner }
 
 func (w *checkedWriter) WriteHeader(status int) {
 	switch {
-	case w.started || w.status != 0:
+	case w.started.Load() || w.status != 0:
 	case status < http.StatusOK && status != http.StatusSwitchingProtocols:
 		w.inner.WriteHeader(status)
 	default:
@@ -105,14 +138,14 @@ func (w *checkedWriter) start() error {
 	if err := w.admission.Check(); err != nil {
 		return err
 	}
-	if !w.started && w.status != 0 {
+	if !w.started.Load() && w.status != 0 {
 		// Fields that were set after the status may be trailers, and are not part of the header.
 		current := maps.Clone(w.Header())
 		w.setHeader(w.statusHeader)
 		w.inner.WriteHeader(w.status)
 		w.setHeader(current)
 	}
-	w.started = true
+	w.started.Store(true)
 	return nil
 }
 
@@ -146,22 +179,30 @@ func (w *checkedWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 		return nil, nil, err
 	}
 	conn, buffered, err := http.NewResponseController(w.inner).Hijack()
-	if err == nil {
-		w.hijacked = true
+	if err != nil {
+		return nil, nil, err
 	}
-	return conn, buffered, err
+	w.hijacked.Store(true)
+	if w.admission.closed != nil {
+		conn, buffered = newCheckedConn(conn, buffered.Reader, w.admission)
+	}
+	return conn, buffered, nil
 }
 
 // finish runs when the handler has returned, before net/http sends what it has buffered.
 func (w *checkedWriter) finish() {
-	if w.hijacked {
+	if w.hijacked.Load() {
 		return
 	}
 	if err := w.start(); err != nil {
-		if w.started {
+		if w.started.Load() {
 			panic(http.ErrAbortHandler)
 		}
 		w.setHeader(w.outerHeader)
+		if w.admission.closed != nil {
+			// Its reads may have been interrupted.
+			w.Header().Set("Connection", "close")
+		}
 		http.Error(w.inner, err.Error(), http.StatusBadGateway)
 	}
 }

@@ -163,7 +163,7 @@ func TestForwardingKeepsTheRequestAndTheResponse(t *testing.T) {
 	r.Host = "shop.example"
 	r.Header = header("X-Forwarded-For", "192.0.2.1", "Connection", "X-Hop", "X-Hop", "1", HeaderHops, "many", HeaderEpoch, "3")
 	got := send(r)
-	equal(t, got.body, "PUT shop.example //a%2Fb/../c?x=1;y=%zz data [192.0.2.1] [] [1] [7] [2]\n")
+	equal(t, got.body, "PUT shop.example //a%2Fb/../c?x=1;y=%zz data [192.0.2.1, 127.0.0.1] [] [1] [7] [2]\n")
 	equal(t, fmt.Sprint(got.status, got.header[HeaderEpoch], got.header["X-Sum"], got.trailer["X-Sum"]), "302 [7] [] [9]")
 }
 

@@ -204,7 +204,7 @@ func (n *node) awaitDraining() {
 	n.t.Helper()
 	slot := &n.table.Load().slots[keySlot]
 	await(n.t, func() (waiting bool) {
-		slot.locked(func() { waiting = slot.drained != nil })
+		slot.locked(func() { waiting = slot.changed != nil })
 		return waiting
 	})
 }

@@ -10,10 +10,6 @@ const headerSecret = "Annulus-Hook-Secret"
 
 const secretRefusal = "the hook secret is missing or wrong; give the sidecars and the services the same ANNULUS_HOOK_SECRET"
 
-// secretKey is the context key of the secret that came with a hook. Transfers pass it on, so that a caller
-// cannot make this service send a secret that the caller lacks.
-type secretKey struct{}
-
 // secrets are those of which a hook needs one. Without any, the hooks are open.
 type secrets []string
 

@@ -3,7 +3,8 @@
 //
 // A [Service] serves the sidecar's hooks, runs a request only while this process owns its slot and has a lease, holds
 // it during a handover, and forwards it when another node is the owner. Use [Service.Handler] for net/http, package
-// exclusivegrpc for gRPC, and [Service.Admit] for other protocols.
+// exclusivegrpc for gRPC, and [Service.Admit] for other protocols. [Leaving] and [WithGrace] are for long-lived
+// connections, and a [Worker] for work without requests.
 //
 // Run one process, with one Service, per address, and call [Service.Shutdown] on SIGTERM. If the environment has
 // ANNULUS_HOOK_SECRET, the hooks require it. Otherwise any caller can use them.
@@ -13,6 +14,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net/http"
@@ -57,6 +59,20 @@ type Service struct {
 	secrets   secrets
 	lines     lines
 
+	forwardings    forwardings
+	forwardTimeout time.Duration
+	tls            *tls.Config
+	worker         *Worker
+	// closes is whether requests are closed, after grace.
+	closes bool
+	grace  time.Duration
+
+	// leaseMu orders the lease's extensions with its expiry.
+	leaseMu sync.Mutex
+	expiry  *time.Timer
+	// lapses counts the leases that were granted after the previous one had expired.
+	lapses atomic.Uint64
+
 	stopping atomic.Bool
 	drained  atomic.Pointer[drainResult]
 	// silentAtMs is when the sidecar counts as stopped, unless it calls again.
@@ -78,6 +94,11 @@ type Service struct {
 
 // New returns a Service that serves no slot until its sidecar has attached. It fails only for invalid options.
 func New(options Options) (*Service, error) {
+	return NewWith(options)
+}
+
+// NewWith is [New] with further settings.
+func NewWith(options Options, more ...Option) (*Service, error) {
 	prefix := cmp.Or(options.Prefix, DefaultPrefix)
 	options.Prefix = strings.TrimRight(prefix, "/")
 	options.HoldTime = cmp.Or(options.HoldTime, DefaultHoldTime)
@@ -91,12 +112,17 @@ func New(options Options) (*Service, error) {
 	}
 	start := monotonic()
 	s := &Service{
-		options:   options,
-		instance:  rand.Text(),
-		clock:     func() time.Duration { return monotonic() - start },
-		transport: newTransport(),
-		secrets:   secretsFromEnvironment(),
+		options:  options,
+		instance: rand.Text(),
+		clock:    func() time.Duration { return monotonic() - start },
+		secrets:  secretsFromEnvironment(),
 	}
+	for _, option := range more {
+		if err := option(s); err != nil {
+			return nil, err
+		}
+	}
+	s.transport = newTransport(s.TLS())
 	s.routes.Store(&routes{})
 	changed := make(chan struct{})
 	s.changed.Store(&changed)
@@ -122,17 +148,7 @@ func (s *Service) Served() []Ownership {
 	return served
 }
 
-func (s *Service) nowMs() uint64 {
-	return uint64(s.clock().Milliseconds())
-}
-
-func (s *Service) leased() bool {
-	// The clock is read last, so that a pause between the two reads cannot lengthen the lease.
-	end := s.leaseEndMs.Load()
-	return s.nowMs() < end
-}
-
-// wake makes held requests look at the state again. Only hooks call it.
+// wake makes held requests look at the state again.
 func (s *Service) wake() {
 	next := make(chan struct{})
 	close(*s.changed.Swap(&next))

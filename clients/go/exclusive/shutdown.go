@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
+	"net/http"
 	"time"
 )
 
@@ -32,6 +34,9 @@ func (s *Service) Shutdown(ctx context.Context) error {
 		defer cancel()
 	}
 	s.stopping.Store(true)
+	if s.closes {
+		defer s.forwardings.stop(s.grace)
+	}
 	for {
 		left, result := s.slotsLeft(), s.drained.Load()
 		silent := s.nowMs() >= s.silentAtMs.Load()
@@ -47,6 +52,25 @@ func (s *Service) Shutdown(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-time.After(shutdownPoll):
 		}
+	}
+}
+
+// ListenAndServe serves the hooks at address, for a [Worker] that has no server of its own. When ctx is done, it
+// returns the result of [Service.Shutdown].
+func (s *Service) ListenAndServe(ctx context.Context, address string) error {
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		return err
+	}
+	server := &http.Server{Handler: s.Hooks(), ReadHeaderTimeout: 10 * time.Second}
+	defer server.Close()
+	failed := make(chan error, 1)
+	go func() { failed <- server.Serve(listener) }()
+	select {
+	case err := <-failed:
+		return err
+	case <-ctx.Done():
+		return s.Shutdown(context.WithoutCancel(ctx))
 	}
 }
 

@@ -28,6 +28,19 @@ func (t *table) slotOf(key string) int {
 	return int(t.hasher.Sum([]byte(key)) >> (64 - t.SlotBits))
 }
 
+// filter returns those of indexes for which holds, called with the slot's lock held, is true.
+func (t *table) filter(indexes []int, holds func(*slot) bool) (found []int) {
+	for _, index := range indexes {
+		slot := &t.slots[index]
+		slot.locked(func() {
+			if holds(slot) {
+				found = append(found, index)
+			}
+		})
+	}
+	return found
+}
+
 // origin says where the application's state for a slot came from.
 type origin uint8
 
@@ -49,10 +62,13 @@ type slot struct {
 	origin           origin
 	generation, term uint64
 	// fences counts how often the slot was taken from its requests in flight.
-	fences   uint64
-	inFlight int
-	// drained is set only while a hook waits for inFlight to reach zero.
-	drained chan struct{}
+	fences  uint64
+	flights map[*flight]struct{}
+	// hasWorker is whether a worker runs for the slot, and gained is the tenure in which its Gained has succeeded.
+	hasWorker bool
+	gained    tenure
+	// changed is set only while a hook or a worker waits for the slot.
+	changed chan struct{}
 	// imported is the digest of the last import, until the slot is served or deleted.
 	imported *digest
 	usage    usage
@@ -68,10 +84,16 @@ func (s *slot) locked(f func()) {
 func (s *slot) fence() {
 	s.served = false
 	s.fences++
+	s.cutOff()
 }
 
 // serve requires mu.
 func (s *slot) serve(generation, term decimal) {
+	if s.generation != uint64(generation) || s.term != uint64(term) {
+		// What runs has an outdated token.
+		s.signal()
+	}
+	s.wake()
 	s.served, s.origin, s.imported = true, originTerm, nil
 	s.generation, s.term = uint64(generation), uint64(term)
 }
@@ -85,34 +107,54 @@ func (s *slot) heldIn(term decimal) bool {
 func (s *slot) quiet() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return !s.served && s.inFlight == 0
+	return !s.served && s.idle()
 }
 
-func (s *slot) leave() {
+// idle requires mu.
+func (s *slot) idle() bool {
+	return len(s.flights) == 0 && !s.hasWorker
+}
+
+func (s *slot) end(f *flight) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.inFlight--
-	if s.inFlight == 0 && s.drained != nil {
-		close(s.drained)
-		s.drained = nil
+	if delete(s.flights, f); len(s.flights) == 0 {
+		s.wake()
 	}
 }
 
-// drain waits for the requests in flight.
+// nextChange requires mu.
+func (s *slot) nextChange() <-chan struct{} {
+	if s.changed == nil {
+		s.changed = make(chan struct{})
+	}
+	return s.changed
+}
+
+// wake requires mu.
+func (s *slot) wake() {
+	if s.changed != nil {
+		close(s.changed)
+		s.changed = nil
+	}
+}
+
+// drain waits for the requests in flight and the worker.
 func (s *slot) drain(ctx context.Context) error {
-	s.mu.Lock()
-	if s.inFlight > 0 && s.drained == nil {
-		s.drained = make(chan struct{})
-	}
-	drained := s.drained
-	s.mu.Unlock()
-	if drained == nil {
-		return nil
-	}
-	select {
-	case <-drained:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
+	for {
+		var changed <-chan struct{}
+		s.locked(func() {
+			if !s.idle() {
+				changed = s.nextChange()
+			}
+		})
+		if changed == nil {
+			return nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
 	}
 }

@@ -25,6 +25,13 @@ const (
 	exportBufferBytes = 64 << 10
 )
 
+// hookKey is the context key of a hook's hookOrigin.
+type hookKey struct{}
+
+// hookOrigin is how a hook was called, and so how its transfers call the source. Passing the secret on means that a
+// caller cannot make this service send a secret that the caller lacks.
+type hookOrigin struct{ base, secret string }
+
 type exportCall struct {
 	Ring    string    `json:"ring"`
 	Slots   []int     `json:"slots"`
@@ -187,13 +194,14 @@ func (s *Service) requestExport(ctx context.Context, address string, c exportCal
 	if err != nil {
 		return nil, err
 	}
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+address+s.options.Prefix+"/export", bytes.NewReader(body))
+	origin, _ := ctx.Value(hookKey{}).(hookOrigin)
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, s.scheme()+"://"+address+origin.base+"/export", bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
 	request.Header.Set("Content-Type", "application/json")
-	if secret, _ := ctx.Value(secretKey{}).(string); secret != "" {
-		request.Header.Set(headerSecret, secret)
+	if origin.secret != "" {
+		request.Header.Set(headerSecret, origin.secret)
 	}
 	response, err := s.transport.RoundTrip(request)
 	if err != nil {

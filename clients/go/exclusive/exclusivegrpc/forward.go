@@ -4,11 +4,14 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"net"
+	"strings"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -77,8 +80,8 @@ func (i *Interceptors) forward(ctx context.Context, method string, to *exclusive
 	defer release()
 	var gotStatus atomic.Bool
 	md, options := outgoing(ctx, to)
-	call, cancel := context.WithCancel(context.WithValue(metadata.NewOutgoingContext(ctx, md), gotStatusKey{}, &gotStatus))
-	defer cancel()
+	call, forwarding := i.service.Track(context.WithValue(metadata.NewOutgoingContext(ctx, md), gotStatusKey{}, &gotStatus), to)
+	defer forwarding.Done()
 	owner, err := conn.NewStream(call, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, options...)
 	if err != nil {
 		return unreachable(err)
@@ -86,13 +89,15 @@ func (i *Interceptors) forward(ctx context.Context, method string, to *exclusive
 	go func() {
 		if send(owner) != nil {
 			// A half-close would tell the owner that the request is complete.
-			cancel()
+			forwarding.Done()
 		} else {
 			_ = owner.CloseSend()
 		}
 	}()
 
-	if header, _ := owner.Header(); header != nil {
+	header, _ := owner.Header()
+	forwarding.Started()
+	if header != nil {
 		header.Set(exclusive.HeaderEpoch, to.Epoch)
 		trailer = nil
 		if err := onHeader(header); err != nil {
@@ -119,6 +124,9 @@ func (i *Interceptors) forward(ctx context.Context, method string, to *exclusive
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
 	default:
+		if call.Err() != nil {
+			err = context.Cause(call)
+		}
 		// gRPC reports a broken connection as UNAVAILABLE, which would invite a retry.
 		return status.Errorf(codes.Unknown, "the owner %s did not respond (%v): the request may have been applied", to.Node, err)
 	}
@@ -136,6 +144,13 @@ func outgoing(ctx context.Context, to *exclusive.Forward) (metadata.MD, []grpc.C
 	md.Delete(":authority")
 	// Compression is negotiated per hop.
 	md.Delete("grpc-accept-encoding")
+	caller := "unknown"
+	if from, ok := peer.FromContext(ctx); ok && from.Addr != nil {
+		if host, _, err := net.SplitHostPort(from.Addr.String()); err == nil {
+			caller = host
+		}
+	}
+	md.Set("x-forwarded-for", strings.Join(append(md.Get("x-forwarded-for"), caller), ", "))
 	md.Set(exclusive.HeaderGeneration, to.Generation)
 	md.Set(exclusive.HeaderEpoch, to.Epoch)
 	md.Set(exclusive.HeaderHops, to.Hops)

@@ -2,14 +2,17 @@
 // exclusive so that HTTP services do not link gRPC.
 //
 // The hooks are HTTP calls to the same address as the gRPC calls; [Split] serves both on one port.
-// Forwarding works for any protobuf service, and uses plaintext like the hooks.
+// Forwarding works for any protobuf service, and uses plaintext unless the service has [exclusive.WithTLS].
 //
 // A call that was not applied fails with UNAVAILABLE and the trailer annulus-refused. One that may have been applied
-// fails with UNKNOWN. A slot cannot move while a handler runs for it, so end streams after a bounded time.
+// fails with UNKNOWN. A slot cannot move while a handler runs for it, so end streams when [exclusive.Leaving] is done.
 package exclusivegrpc
 
 import (
+	"cmp"
 	"context"
+	"fmt"
+	"runtime/debug"
 	"strings"
 
 	"google.golang.org/grpc"
@@ -52,7 +55,7 @@ func New(service *exclusive.Service, key KeyFunc) *Interceptors {
 	if key == nil {
 		key = MetadataKey
 	}
-	return &Interceptors{service: service, key: key}
+	return &Interceptors{service: service, key: key, peers: pool{tls: service.TLS()}}
 }
 
 // ServerOptions returns the options that add both interceptors to a server's chains.
@@ -105,12 +108,37 @@ func (i *Interceptors) Stream(server any, stream grpc.ServerStream, info *grpc.S
 	if forward != nil {
 		return i.forwardStream(stream, info.FullMethod, forward)
 	}
-	defer admission.Done()
-	err = handler(server, &checkedStream{stream, admission.Context(ctx), admission})
-	if fenced := check(admission); fenced != nil {
-		return fenced
+	run := func() error {
+		defer admission.Done()
+		err := handler(server, &checkedStream{stream, admission.Context(ctx), admission})
+		return cmp.Or(check(admission), err)
 	}
-	return err
+	if admission.Closed() == nil {
+		return run()
+	}
+	return untilClosed(admission, run)
+}
+
+// untilClosed returns early if the request is closed. Only that ends the handler's blocked sends and receives.
+func untilClosed(admission *exclusive.Admission, run func() error) error {
+	outcome := make(chan func() error, 1)
+	go func() {
+		// The caller's goroutine may have an interceptor that recovers.
+		defer func() {
+			if cause := recover(); cause != nil {
+				stack := debug.Stack()
+				outcome <- func() error { panic(fmt.Sprintf("%v\n%s", cause, stack)) }
+			}
+		}()
+		err := run()
+		outcome <- func() error { return err }
+	}()
+	select {
+	case result := <-outcome:
+		return result()
+	case <-admission.Closed():
+		return check(admission)
+	}
 }
 
 func (i *Interceptors) admit(ctx context.Context, key string) (*exclusive.Admission, *exclusive.Forward, error) {

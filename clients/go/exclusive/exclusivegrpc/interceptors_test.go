@@ -35,8 +35,8 @@ type node struct {
 	during atomic.Pointer[func(context.Context) error]
 }
 
-func start(t *testing.T, name string, key KeyFunc) *node {
-	service, err := exclusive.New(exclusive.Options{HoldTime: 20 * time.Millisecond})
+func start(t *testing.T, name string, key KeyFunc, more ...exclusive.Option) *node {
+	service, err := exclusive.NewWith(exclusive.Options{HoldTime: 20 * time.Millisecond}, more...)
 	equal(t, err, nil)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	equal(t, err, nil)

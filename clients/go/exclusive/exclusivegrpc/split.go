@@ -15,11 +15,13 @@ const (
 	sniffTimeout = 10 * time.Second
 )
 
-// Split divides a plaintext listener's connections by protocol: HTTP/2 for a [google.golang.org/grpc.Server], and
+// Split divides a listener's connections by protocol: HTTP/2 for a [google.golang.org/grpc.Server], and
 // HTTP/1 for an [net/http.Server] that serves the hooks.
 //
 // The two close separately, so the hooks keep working during the gRPC server's GracefulStop. Closing both closes
 // listener. A connection that sends nothing for 10 s is closed.
+//
+// For TLS, pass a [crypto/tls.NewListener] whose NextProtos are h2 and http/1.1.
 func Split(listener net.Listener) (grpcListener, httpListener net.Listener) {
 	s := &splitter{Listener: listener, ended: make(chan struct{})}
 	s.open.Store(2)

@@ -11,7 +11,8 @@ import (
 // ErrClosed reports the use of a client after Close.
 var ErrClosed = errors.New("the client is closed")
 
-// A Pool keeps one connection per endpoint. Calls in flight finish on a connection that was dropped.
+// A Pool keeps one connection per endpoint. It replaces one that has gone silent. Calls in flight finish on a
+// connection that was dropped.
 type Pool struct {
 	Dialer Dialer
 
@@ -23,6 +24,7 @@ type Pool struct {
 type pooled struct {
 	conn    *grpc.ClientConn
 	created time.Time
+	silence *Silence
 	// references counts the calls in flight, plus one while the pool holds the connection.
 	references int
 }
@@ -41,15 +43,23 @@ func (p *Pool) Acquire(endpoint string) (conn *grpc.ClientConn, release func(), 
 		return nil, nil, ErrClosed
 	}
 	entry := p.open[endpoint]
+	if entry != nil && !entry.silence.Begin() {
+		delete(p.open, endpoint)
+		entry.release()
+		entry = nil
+	}
 	if entry == nil {
-		conn, err := p.Dialer.Dial(endpoint)
+		dialer, silence := p.Dialer, &Silence{}
+		dialer.Options = append(silence.Options(), dialer.Options...)
+		conn, err := dialer.Dial(endpoint)
 		if err != nil {
 			return nil, nil, err
 		}
+		silence.Begin()
 		if p.open == nil {
 			p.open = map[string]*pooled{}
 		}
-		entry = &pooled{conn: conn, created: time.Now(), references: 1}
+		entry = &pooled{conn: conn, created: time.Now(), silence: silence, references: 1}
 		p.open[endpoint] = entry
 	}
 	entry.references++
