@@ -190,8 +190,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
         # Pooled connections would otherwise outlive the test's event loop.
         connect = asyncio.open_connection
 
-        async def tracked(host: str, port: int) -> Any:
-            reader, writer = await connect(host, port)
+        async def tracked(host: str, port: int, **options: Any) -> Any:
+            reader, writer = await connect(host, port, **options)
             self.addCleanup(writer.transport.abort)
             return reader, writer
 
@@ -431,6 +431,11 @@ class Forwarding(Case):
         headers = {"x-key": "k", "host": "h", "connection": "x-hop", "x-hop": "1"}
         url = {"raw_path": b"/api/a%2Fb", "root_path": "/api", "query_string": b"q=%20"}
         parts = (b"a", b"", b"b" * 300_000)
+        # A hook without the root path shows that this server adds none.
+        await call(front.app, "/api/a/b", headers, **url)
+        self.assertEqual(owner.requests.pop()["raw_path"], b"/api/a%2Fb")
+        old = json.dumps({"generation": "0", "epoch": "0", "owners": [], "nodes": []})
+        await call(front.app, "/api/annulus/routes", {}, old.encode(), root_path="/api")
         reply = await call(front.app, "/api/a/b", headers, *parts, method="PUT", **url)
         self.assertEqual(reply.body, b"n2" + b"".join(parts))
         self.assertEqual(reply.headers[b"annulus-epoch"], b"7")
@@ -442,7 +447,13 @@ class Forwarding(Case):
         expected = {b"x-key": b"k", b"host": b"h", b"transfer-encoding": b"chunked"}
         stamp = {b"annulus-generation": b"1", b"annulus-epoch": b"7"}
         self.assertEqual(
-            dict(got["headers"]), {**expected, **stamp, b"annulus-hops": b"2"}
+            dict(got["headers"]),
+            {
+                **expected,
+                **stamp,
+                b"annulus-hops": b"2",
+                b"x-forwarded-for": b"unknown",
+            },
         )
 
     async def test_requests_share_a_connection(self) -> None:
@@ -578,7 +589,11 @@ class Transfers(Case):
         body = {"ring": "r", "slots": [SLOT], "digests": [None]}
         await source.blocked_request()
         with mock.patch.object(state_module, "EXPORT_DRAIN_TIMEOUT", 0.01):
-            await self.expect(503, source.post("export", **body))
+            skipped = await self.expect(200, source.post("export", **body))
+        self.assertEqual(skipped.body, bytes(4))
+        patient = mock.patch.object(state_module, "EXPORT_DRAIN_TIMEOUT", 60)
+        patient.start()
+        self.addCleanup(patient.stop)
         copy = await self.waiting(source.post("export", **body))
         self.assertEqual(exported, [])
         source.gate.set()

@@ -4,14 +4,24 @@ It serves the sidecar's hooks, runs a request only while this process owns the k
 slot, holds it during a handover, and otherwise forwards it to the owner.
 """
 
-from .middleware import ExclusiveMiddleware, ShutdownError, Slots, ownership, set_cost
-from .state import Ownership
+from .flight import Ownership
+from .middleware import (
+    ExclusiveMiddleware,
+    ShutdownError,
+    Slots,
+    leaving,
+    ownership,
+    set_cost,
+)
+from .peek import peek_json
 
 __all__ = [
     "ExclusiveMiddleware",
     "Ownership",
     "ShutdownError",
     "Slots",
+    "leaving",
     "ownership",
+    "peek_json",
     "set_cost",
 ]

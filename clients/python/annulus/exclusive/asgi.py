@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 from urllib.parse import quote
@@ -13,6 +14,10 @@ Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Awaitable[None]]
 Header = tuple[bytes, bytes]
 
+SERVICE_RESTART = 1012
+# How many seconds a WebSocket's close frame may take.
+CLOSE_TIMEOUT = 1.0
+
 
 def local_path(scope: Scope) -> str:
     """The decoded path, without the root path that the server put before it."""
@@ -21,14 +26,19 @@ def local_path(scope: Scope) -> str:
     return path[len(root) :] if path.startswith(root + "/") else path
 
 
-def request_target(scope: Scope) -> bytes:
-    """The path and query as the client sent them."""
+def added_root(scope: Scope) -> bytes:
+    """What the server puts before every path, judging by a call to a hook.
+
+    Uvicorn adds its root path. Other servers, and mounts, leave the path as it was sent.
+    """
+    root: str = scope.get("app_root_path", scope.get("root_path", ""))
+    return root.encode() if scope["path"].startswith(root + "/") else b""
+
+
+def sent_path(scope: Scope, added: bytes) -> bytes:
+    """The path as the client sent it."""
     path: bytes = scope.get("raw_path") or quote(scope["path"]).encode()
-    root = scope.get("root_path", "").encode()
-    if path.startswith(root + b"/"):
-        path = path[len(root) :]
-    query: bytes = scope.get("query_string", b"")
-    return path + b"?" + query if query else path
+    return path.removeprefix(added)
 
 
 def number_header(scope: Scope, name: bytes, default: int) -> int:
@@ -66,3 +76,30 @@ async def refuse(send: Send, reason: str, headers: Iterable[Header] = ()) -> Non
     """Tells the client that the request was not applied and may be retried."""
     refused = [(b"annulus-refused", b"unavailable"), (b"retry-after", b"1")]
     await respond(send, 503, reason, [*refused, *headers])
+
+
+def is_last(message: Message) -> bool:
+    """Whether the application's message completes its response."""
+    if message["type"].endswith("http.response.body"):
+        return not message.get("more_body")
+    return message["type"] in ("websocket.close", "http.response.pathsend")
+
+
+def http_send(scope: Scope, send: Send) -> Send:
+    """Sends an HTTP response, also in place of a WebSocket's handshake."""
+    if scope["type"] == "http":
+        return send
+
+    async def deny(message: Message) -> None:
+        if "websocket.http.response" in (scope.get("extensions") or {}):
+            await send({**message, "type": f"websocket.{message['type']}"})
+        elif message["type"] == "http.response.start":
+            await send({"type": "websocket.close"})
+
+    return deny
+
+
+async def close_websocket(send: Send, code: int, reason: str = "") -> None:
+    # Servers raise either error if the client has already closed it.
+    with contextlib.suppress(OSError, RuntimeError):
+        await send({"type": "websocket.close", "code": code, "reason": reason})

@@ -76,7 +76,7 @@ class ReadAhead:
         while not self._wanted and self._size <= MAX_READ_AHEAD:
             message = await self._receive()
             self._messages.append(message)
-            if message["type"] != "http.request":
+            if message["type"].endswith(".disconnect"):
                 self.left.set_result(None)
                 return
             self._size += len(message.get("body", b"")) + 1

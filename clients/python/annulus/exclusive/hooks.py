@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 
 from . import asgi, secret, transfer
 from .connections import Pool
+from .flight import Ownership
+from .forward import Peers
 from .messages import (
     Fields,
     HookError,
@@ -18,7 +21,7 @@ from .messages import (
     optional_text,
     text,
 )
-from .state import Ownership, State, now_ms
+from .state import State, now_ms
 
 MAX_BODY = 8 << 20
 MAX_SLOTS = 1024
@@ -30,7 +33,7 @@ _NAMES = ("attach", "lease", "routes", "export", *_ON_SLOTS)
 
 async def serve(
     state: State,
-    pool: Pool,
+    peers: Peers,
     prefix: str,
     scope: asgi.Scope,
     receive: asgi.Receive,
@@ -52,13 +55,16 @@ async def serve(
         if name == "lease":
             result = _lease(state, body)
         elif name == "routes":
+            last, peers.added_root = state.routes, asgi.added_root(scope)
             state.update_routes(Routes.parse(body))
+            peers.see_routes(last, state.routes)
         elif name == "attach":
             result = await _attach(state, body)
         else:
-            result = await _on_slots(
-                state, pool, transfer.Hooks(prefix, sent), name, body
-            )
+            # A mounted application's peers need the whole path.
+            path = asgi.sent_path(scope, asgi.added_root(scope)).rpartition(b"/")[0]
+            hooks = transfer.Hooks(path, sent)
+            result = await _on_slots(state, peers.pool, hooks, name, body)
     except HookError as error:
         reason = str(error).encode(errors="replace")[:MAX_REASON]
         await asgi.respond(send, error.status, reason.decode(errors="ignore"))
@@ -114,8 +120,7 @@ async def _on_slots(
     slot_bits = state.check_session(session).slot_bits
     slots = body.slots(slot_bits, MAX_SLOTS)
     if name == "release":
-        await state.release(session, slots)
-        return {"cursor": state.instance}
+        return await _release(state, session, slots, body)
     if name == "gained":
         generation = body.get("generation", decimal)
         terms = body.per_slot("terms", decimal, slots)
@@ -129,3 +134,16 @@ async def _on_slots(
         cursor = body.get("cursor", optional_text) if name == "catch_up" else None
         await transfer.copy_slots(state, pool, hooks, session, source, slots, cursor)
     return {}
+
+
+async def _release(
+    state: State, session: str, slots: list[int], body: Fields
+) -> dict[str, object]:
+    has_limit = body.raw.get("wait_ms") is not None
+    wait = body.get("wait_ms", integer) / 1000 if has_limit else math.inf
+    if not (busy := await state.release(session, slots, wait)):
+        return {"cursor": state.instance}
+    graces = (one.grace for slot in busy for one in state.admissions(slot))
+    if (grace := next((one for one in graces if one is not None), None)) is None:
+        return {"busy": busy}
+    return {"busy": busy, "grace_ms": math.ceil(grace * 1000)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from .. import hashes
@@ -15,7 +15,7 @@ MAX_SLOT_BITS = 24
 
 
 class HookError(Exception):
-    """Ends a hook call with an HTTP status and a short reason."""
+    """Ends a hook call, or a key function, with an HTTP status and a short reason."""
 
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(reason)
@@ -75,6 +75,15 @@ class Fields:
         return [check(label, value) for value in values]
 
     def indexes(self, name: str, limit: int) -> list[int]:
+        values = self.raw.get(name)
+        # The routes have an entry for each slot, and arrive with every batch of a move.
+        if (
+            isinstance(values, list)
+            and set(map(type, values)) == {int}
+            and min(values) >= 0
+            and max(values) < limit
+        ):
+            return values
         return self.each(name, lambda label, value: integer(label, value, limit))
 
     def slots(self, slot_bits: int, at_most: int) -> list[int]:
@@ -141,6 +150,8 @@ class Routes:
     generation: int
     epoch: int
     owners: list[Node]
+    # Whether each member is marked down, by name.
+    down: dict[str, bool] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, body: Fields) -> Routes:
@@ -148,7 +159,10 @@ class Routes:
         owners = [nodes[index] for index in body.indexes("owners", len(nodes))]
         if len(owners) & (len(owners) - 1):
             raise invalid("the number of owners", "a power of two", len(owners))
-        return cls(body.get("generation", decimal), body.get("epoch", decimal), owners)
+        marked = body.indexes("down", len(nodes)) if "down" in body.raw else []
+        down = {node.name: index in marked for index, node in enumerate(nodes)}
+        version = body.get("generation", decimal), body.get("epoch", decimal)
+        return cls(*version, owners, down)
 
     @property
     def version(self) -> tuple[int, int]:

@@ -4,27 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import inspect
 import math
 import os
+import signal
+import ssl
 import time
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 
-from . import asgi, hooks
-from .asgi import App, Message, Receive, Scope, Send
+from . import asgi, handler, hooks, peek
+from .asgi import App, Receive, Scope, Send
 from .connections import Pool
-from .forward import forward
+from .flight import Admission, Ownership
+from .forward import MAX_HOPS, Forwarding, Peers, forward
 from .hold import ReadAhead, Ticket
-from .messages import Node
-from .state import Admission, Callbacks, Ownership, State, log
+from .messages import HookError, Node
+from .server import serve_call
+from .state import Callbacks, State
 from .tally import MAX_COST
-from .tasks import to_completion
+from .tasks import is_async
+from .worker import Work, log
 
 # A sidecar that has not called for this many seconds has stopped.
 _SIDECAR_SILENCE = 2.0
 _SHUTDOWN_POLL = 0.05
-
-_admission: ContextVar[Admission] = ContextVar("annulus.exclusive.admission")
 
 
 def ownership() -> Ownership:
@@ -33,13 +37,25 @@ def ownership() -> Ownership:
     Works in async and sync handlers, dependencies and background tasks. Raises
     ``LookupError`` anywhere else, including in a request without a key.
     """
-    try:
-        return _admission.get().ownership
-    except LookupError:
-        raise LookupError(
-            "ownership() needs a request that ExclusiveMiddleware admitted: check that "
-            "the middleware is installed and that its key function returned a key"
-        ) from None
+    return _admitted("ownership").ownership
+
+
+def leaving() -> asyncio.Event:
+    """Is set when the request's slot begins to move, or this node loses it or its lease.
+
+    A handler that may run for long should then finish, or close its WebSocket with code
+    1012. Works where ``ownership`` does. A thread may only call its ``is_set``.
+    """
+    return _admitted("leaving").leaving
+
+
+def _admitted(caller: str) -> Admission:
+    if admission := handler.current.get(None):
+        return admission
+    raise LookupError(
+        f"{caller}() needs a request that ExclusiveMiddleware admitted: check that "
+        "the middleware is installed and that its key function returned a key"
+    )
 
 
 def set_cost(cost: int) -> None:
@@ -52,7 +68,7 @@ def set_cost(cost: int) -> None:
         raise TypeError(f"cost must be an integer, found {cost!r:.60}")
     if not 0 <= cost <= MAX_COST:
         raise ValueError(f"cost must be from 0 to {MAX_COST}, found {cost}")
-    if admission := _admission.get(None):
+    if admission := handler.current.get(None):
         admission.cost = cost
 
 
@@ -75,7 +91,17 @@ class Slots:
     The exception is an async ``export``, which may run while the slot has requests in
     flight. It is safe if the handlers are async too and it reads the state without an
     ``await``. If handlers run in threads, use a plain ``def``: the slot's new requests
-    are then held while it runs, and it first waits up to 2 s for those in flight.
+    are then held while it runs. A slot that stays busy is copied only in its handover.
+
+    ``gained``, ``run`` and ``lost`` get a slot's ``Ownership``. They never overlap for
+    one slot, and a handover waits for them. The slot's requests wait until ``gained``
+    has succeeded. ``run`` must be an ``async def``. It is cancelled when the slot begins
+    to move or the lease is lost, and starts again if the move is aborted. After an
+    exception, either is called again in 1 s. ``lost`` follows each successful
+    ``gained``: before the export in a handover, and at once if the lease is lost.
+
+    ``tls`` is for forwarding and transfers. A peer's certificate must name the host of
+    its address.
     """
 
     def __init__(
@@ -84,13 +110,28 @@ class Slots:
         export: Callable[[int], bytes | Awaitable[bytes]] | None = None,
         import_: Callable[[int, bytes], object] | None = None,
         drop: Callable[[int], object] | None = None,
+        gained: Callable[[Ownership], object] | None = None,
+        run: Callable[[Ownership], Awaitable[object]] | None = None,
+        lost: Callable[[Ownership], object] | None = None,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
-        self._callbacks = Callbacks(export, import_, drop)
-        for name, callback in vars(self._callbacks).items():
+        self._callbacks, work = (
+            Callbacks(export, import_, drop),
+            Work(gained, run, lost),
+        )
+        for name, callback in (vars(self._callbacks) | vars(work)).items():
             if callback is not None and not callable(callback):
                 raise TypeError(f"{name} must be a function, found {callback!r}")
-        self._state = State(self._callbacks)
-        self._pool = Pool()
+        if run is not None and not is_async(run):
+            raise TypeError("run must be an async def, so that it can be cancelled")
+        if not isinstance(tls, (ssl.SSLContext, type(None))):
+            raise TypeError(f"tls must be an ssl.SSLContext, found {tls!r}")
+        self._work, self._tls = work if gained or run or lost else None, tls
+        self._reset()
+
+    def _reset(self) -> None:
+        self._state = State(self._callbacks, self._work)
+        self._peers = Peers(Pool(self._tls))
 
     def served(self) -> dict[int, Ownership]:
         """The slots that are served now: none while the lease is expired.
@@ -111,7 +152,38 @@ class Slots:
         """
         if not timeout >= 0:
             raise ValueError(f"timeout must be 0 or more seconds, found {timeout!r}")
-        state, _ = self._in_this_process()
+        state, peers = self._in_this_process()
+        try:
+            await self._hand_over(state, timeout)
+        finally:
+            peers.stop()
+
+    async def serve(
+        self, port: int, host: str = "127.0.0.1", *, prefix: str = "/annulus"
+    ) -> None:
+        """Serves the hooks of a worker that has no web server.
+
+        On SIGTERM or SIGINT, it calls ``shutdown`` and returns.
+        """
+
+        async def not_found(scope: Scope, receive: Receive, send: Send) -> None:
+            await asgi.respond(send, 404, "this service has only hooks")
+
+        app = ExclusiveMiddleware(
+            not_found, key=lambda _: None, slots=self, prefix=prefix
+        )
+        loop, stopped = asyncio.get_running_loop(), asyncio.Event()
+        accept = functools.partial(serve_call, app)
+        with contextlib.closing(await asyncio.start_server(accept, host, port)):
+            # A second signal ends the process.
+            with contextlib.ExitStack() as handlers:
+                for number in signal.SIGTERM, signal.SIGINT:
+                    loop.add_signal_handler(number, stopped.set)
+                    handlers.callback(loop.remove_signal_handler, number)
+                await stopped.wait()
+            await self.shutdown()
+
+    async def _hand_over(self, state: State, timeout: float) -> None:
         state.stopping = True
         deadline = time.monotonic() + timeout
         while state.drain_error != "":
@@ -127,24 +199,29 @@ class Slots:
                     )
             await asyncio.sleep(_SHUTDOWN_POLL)
 
-    def _in_this_process(self) -> tuple[State, Pool]:
+    def _in_this_process(self) -> tuple[State, Peers]:
         # A forked child is a new instance, without the parent's lease or connections.
         if self._state.pid != os.getpid():
-            self._state, self._pool = State(self._callbacks), Pool()
-        return self._state, self._pool
+            self._reset()
+        return self._state, self._peers
 
 
 class ExclusiveMiddleware:
     """Runs each request on the one process that owns its key's slot.
 
     ``key`` maps an ASGI scope to the request's key (a string is encoded as UTF-8), or
-    to None if the request bypasses the middleware. ``prefix`` is the sidecar's
-    ``--hooks`` path. ``hold`` is how many seconds a request may wait for an owner.
+    to None if the request bypasses the middleware. An async one may use ``peek_json``.
+    ``prefix`` is the sidecar's ``--hooks`` path. ``hold`` is how many seconds a request
+    may wait for an owner, and ``forward_timeout`` for that owner's response to start.
 
     A request is in flight, and delays its slot's handover, until ``app`` returns. That
     includes streamed responses and Starlette's background tasks, but not tasks that the
-    handler starts itself. Handlers are never cancelled. A WebSocket with a key is
-    refused with 403, because it would block the handover for as long as it is open.
+    handler starts itself. Handlers are never cancelled.
+
+    With ``grace``, WebSockets are routed by key, and a request or WebSocket is closed
+    that many seconds after ``leaving`` was set, or at once if the slot or the lease is
+    lost. Its handler then sees a client that has gone. Without ``grace``, a WebSocket
+    with a key is refused with 403.
 
     Needs asyncio, and one process with one event loop for each service address.
     """
@@ -153,36 +230,62 @@ class ExclusiveMiddleware:
         self,
         app: App,
         *,
-        key: Callable[[Scope], str | bytes | None],
+        key: Callable[[Scope], str | bytes | None | Awaitable[str | bytes | None]],
         slots: Slots | None = None,
         prefix: str = "/annulus",
         hold: float = 10.0,
+        grace: float | None = None,
+        forward_timeout: float | None = None,
     ) -> None:
         if not callable(key):
             raise TypeError(f"key must be a function of the ASGI scope, found {key!r}")
         if not prefix.startswith("/") or not prefix.strip("/"):
             raise ValueError(f"prefix must be a path like '/annulus', found {prefix!r}")
-        if not 0 <= hold < math.inf:
-            raise ValueError(f"hold must be 0 or more seconds, found {hold!r}")
+        times = {"hold": hold, "grace": grace, "forward_timeout": forward_timeout}
+        for name, seconds in times.items():
+            if seconds is not None and not 0 <= seconds < math.inf:
+                raise ValueError(f"{name} must be 0 or more seconds, found {seconds!r}")
+        if grace is not None:
+            # Only this needs wsproto, which programs of earlier releases may lack.
+            from .tunnel import tunnel
+
+            self._tunnel = tunnel
         self.app = app
         self.slots = slots or Slots()
         self._key = key
         self._prefix = prefix.rstrip("/")
         self._hold = hold
+        self._grace = grace
+        self._forward_timeout = forward_timeout or None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         kind = scope["type"]
         if kind == "http" and asgi.local_path(scope).startswith(self._prefix + "/"):
-            state, pool = self.slots._in_this_process()
-            await hooks.serve(state, pool, self._prefix, scope, receive, send)
+            state, peers = self.slots._in_this_process()
+            await hooks.serve(state, peers, self._prefix, scope, receive, send)
             return
         key = self._key(scope) if kind in ("http", "websocket") else None
+        if inspect.isawaitable(key):
+            body = peek.Peek(receive)
+            receive, token = body.receive, peek.current.set(body)
+            try:
+                key = await key
+            except HookError as error:
+                await asgi.respond(
+                    asgi.http_send(scope, send), error.status, str(error)
+                )
+                return
+            finally:
+                peek.current.reset(token)
         if key is None:
             await self.app(scope, receive, send)
         elif not isinstance(key, (str, bytes)):
             raise TypeError(f"key must return str, bytes or None, found {key!r:.60}")
-        elif kind == "websocket":
-            log.warning("refused a WebSocket at %r, as it has a key", scope["path"])
+        elif kind == "websocket" and self._grace is None:
+            log.warning(
+                "refused a WebSocket at %r: set the middleware's grace to route it",
+                scope["path"],
+            )
             await receive()
             await send({"type": "websocket.close", "code": 1008})
         else:
@@ -192,8 +295,9 @@ class ExclusiveMiddleware:
     async def _route(
         self, key: bytes, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        state, pool = self.slots._in_this_process()
-        outcome = None if key in state.lines else _decide(state, key, scope)
+        state, peers = self.slots._in_this_process()
+        is_held = key in state.lines
+        outcome = None if is_held else _decide(state, key, scope, self._grace)
         with contextlib.ExitStack() as cleanup:
             if outcome is None or isinstance(outcome, str):
                 ticket, body = Ticket(state.lines, key), ReadAhead(receive)
@@ -202,11 +306,22 @@ class ExclusiveMiddleware:
                 receive = body.receive
                 outcome = await self._wait(state, key, scope, ticket, body.left)
             if isinstance(outcome, Admission):
-                await _Handler(state, outcome, receive, send).run(self.app, scope)
-            elif isinstance(outcome, Node):
-                await forward(pool, outcome, state.routes, scope, receive, send)
+                await handler.Handler(state, outcome, scope, receive, send).run(
+                    self.app
+                )
+            elif isinstance(outcome, str):
+                await asgi.refuse(asgi.http_send(scope, send), outcome)
             else:
-                await asgi.refuse(send, outcome)
+                is_http = scope["type"] == "http"
+                limits = self._forward_timeout, self._grace if is_http else 0
+                to = Forwarding(peers, outcome, state.routes, *limits)
+                if (hops := asgi.number_header(scope, b"annulus-hops", 1)) < MAX_HOPS:
+                    await (forward if is_http else self._tunnel)(
+                        to, scope, receive, send
+                    )
+                    return
+                reason = f"the request has not reached its owner after {hops} hops"
+                await asgi.refuse(asgi.http_send(scope, send), reason, [to.epoch])
 
     async def _wait(
         self,
@@ -221,7 +336,7 @@ class ExclusiveMiddleware:
         reason = "earlier requests for the key are held"
         while not left.done():
             if ticket.first.done():
-                outcome = _decide(state, key, scope)
+                outcome = _decide(state, key, scope, self._grace)
                 if not isinstance(outcome, str):
                     ticket.begin()
                     return outcome
@@ -234,14 +349,16 @@ class ExclusiveMiddleware:
         return "the caller has left"
 
 
-def _decide(state: State, key: bytes, scope: Scope) -> Admission | Node | str:
+def _decide(
+    state: State, key: bytes, scope: Scope, grace: float | None
+) -> Admission | Node | str:
     """Admits a request, names its owner, or says why it must wait."""
     if state.identity is None:
         return "no sidecar has attached to this service"
-    if admission := state.admit(slot := state.identity.slot(key)):
+    if admission := state.admit(slot := state.identity.slot(key), grace):
         return admission
     if slot in state.served and state.leased():
-        return f"slot {slot} is being exported"
+        return f"slot {slot} is being exported, or its gained has not succeeded"
     if _sender_version(scope) > state.routes.version:
         return "the request's epoch is newer than this node's routes"
     if owner := state.other_owner(slot):
@@ -254,63 +371,3 @@ def _decide(state: State, key: bytes, scope: Scope) -> Admission | Node | str:
 def _sender_version(scope: Scope) -> tuple[int, int]:
     generation = asgi.number_header(scope, b"annulus-generation", 0)
     return generation, asgi.number_header(scope, b"annulus-epoch", 0)
-
-
-class _Handler:
-    """Runs an admitted request, and checks ownership again before each write."""
-
-    def __init__(
-        self, state: State, admission: Admission, receive: Receive, send: Send
-    ) -> None:
-        self._state = state
-        self._admission = admission
-        self._server_receive = receive
-        self._server_send = send
-        # The application sees a client that has gone, and its response is discarded.
-        self._disconnected = False
-        self._interrupted = False
-        self._started = False
-        self._cut_short = False
-
-    async def run(self, app: App, scope: Scope) -> None:
-        try:
-            await to_completion(self._run(app, scope))
-        finally:
-            self._disconnected = True
-        if self._cut_short:
-            # The server then closes the connection, so the client sees the truncation.
-            raise ConnectionAbortedError(self._lost())
-
-    def _lost(self) -> str:
-        slot = self._admission.ownership.slot
-        return f"ownership of slot {slot} ended while the request was running"
-
-    async def _run(self, app: App, scope: Scope) -> None:
-        _admission.set(self._admission)
-        try:
-            await app(scope, self._receive, self._send)
-        except Exception:
-            # Frameworks translate the error from `_send` into types of their own.
-            if not self._interrupted:
-                raise
-            log.debug("a discarded response ended with an error", exc_info=True)
-        finally:
-            self._state.finish(self._admission)
-
-    async def _receive(self) -> Message:
-        if self._disconnected:
-            return {"type": "http.disconnect"}
-        return await self._server_receive()
-
-    async def _send(self, message: Message) -> None:
-        if not self._disconnected:
-            if not self._admission.revoked and self._state.leased():
-                self._started = True
-                await self._server_send(message)
-                return
-            self._disconnected, self._cut_short = True, self._started
-            if not self._started:
-                await asgi.respond(self._server_send, 502, self._lost())
-        if message.get("more_body"):
-            self._interrupted = True
-            raise ConnectionAbortedError("the response was discarded")

@@ -7,25 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import os
 import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 
 from . import secret
+from .flight import Admission, Ownership
 from .hold import Line
 from .messages import HookError, Identity, Node, Routes
 from .tally import Tally
 from .tasks import invoke, is_async, to_completion
+from .worker import SlotWorker, Work, log
 
-log = logging.getLogger("annulus.exclusive")
-
-# The sidecar allows a batch as long, so a slower request also prevents the handover.
-EXPORT_DRAIN_TIMEOUT = 2.0
+# A bulk copy in a thread skips a slot that has a request older than this many seconds.
+EXPORT_DRAIN_TIMEOUT = 0.5
 
 
 def now_ms() -> int:
@@ -40,25 +39,6 @@ def now_ms() -> int:
 
 
 @dataclass(frozen=True)
-class Ownership:
-    """A slot that this process serves. (generation, term) is its fencing token."""
-
-    slot: int
-    generation: int
-    term: int
-
-
-@dataclass(eq=False)
-class Admission:
-    """A request in flight. Once ``revoked``, it must not be acknowledged."""
-
-    ownership: Ownership
-    revoked: bool = False
-    cost: int = 1
-    started_ns: int = field(default_factory=time.perf_counter_ns)
-
-
-@dataclass(frozen=True)
 class Callbacks:
     export: Callable[[int], object] | None
     import_: Callable[[int, bytes], object] | None
@@ -66,7 +46,7 @@ class Callbacks:
 
 
 class State:
-    def __init__(self, callbacks: Callbacks) -> None:
+    def __init__(self, callbacks: Callbacks, work: Work | None = None) -> None:
         self.pid = os.getpid()
         self.instance = secrets.token_hex(16)
         self.session = ""
@@ -84,7 +64,10 @@ class State:
         self.drain_error: str | None = None
         self.last_lease_call = -math.inf
         self._callbacks = callbacks
+        self._work = work
+        self._workers: dict[int, SlotWorker] = {}
         self._sessions = 0
+        self._expiry: asyncio.TimerHandle | None = None
         self._lease_end_ms = 0
         # The term that a slot's state belongs to. None: a copy, or partly deleted.
         self._state_terms: dict[int, int | None] = {}
@@ -109,7 +92,7 @@ class State:
         finally:
             self._waiters.discard(waiter)
 
-    def _notify(self) -> None:
+    def notify(self) -> None:
         while self._waiters:
             self._waiters.pop().set_result(None)
 
@@ -129,33 +112,91 @@ class State:
         return now_ms() < self._lease_end_ms
 
     def extend_lease(self, end_ms: int) -> None:
-        self._lease_end_ms = max(self._lease_end_ms, end_ms)
-        self._notify()
+        if end_ms <= max(self._lease_end_ms, now_ms()):
+            return
+        if has_lapsed := not self.leased():
+            # After a freeze, this call may run before the timer does.
+            self._watch_expiry()
+        self._lease_end_ms = end_ms
+        self._watch_expiry()
+        for slot in self.served if has_lapsed else ():
+            self._start_worker(slot)
+        self.notify()
+
+    def _watch_expiry(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        if (left_ms := self._lease_end_ms - now_ms()) > 0:
+            loop = asyncio.get_running_loop()
+            self._expiry = loop.call_later(left_ms / 1000, self._watch_expiry)
+            return
+        for worker in self._workers.values():
+            worker.is_over = True
+        for admissions in self._in_flight.values():
+            for admission in admissions:
+                admission.cut_off()
+        self.notify()
 
     def update_routes(self, routes: Routes) -> None:
         if routes.version >= self.routes.version:
             self.routes = routes
-            self._notify()
+            self.notify()
 
     # Requests
 
-    def admit(self, slot: int) -> Admission | None:
+    def admit(self, slot: int, grace: float | None = None) -> Admission | None:
         """Counts a request as in flight until ``finish``, if it may run now."""
         if slot not in self.served or slot in self._paused or not self.leased():
             return None
-        admission = Admission(self.served[slot])
-        self._in_flight.setdefault(slot, set()).add(admission)
+        worker = self._workers.get(slot)
+        if self._work and not (worker and worker.is_ready and not worker.is_over):
+            return None
+        return self.begin(Admission(self.served[slot], grace))
+
+    def begin(self, admission: Admission) -> Admission:
+        self._in_flight.setdefault(admission.ownership.slot, set()).add(admission)
         return admission
+
+    def admissions(self, slot: int) -> Iterable[Admission]:
+        return self._in_flight.get(slot, ())
+
+    def has_requests(self, slot: int) -> bool:
+        return slot in self._in_flight
+
+    def _is_busy(self, slot: int) -> bool:
+        return slot in self._in_flight or slot in self._workers
+
+    def _revoke(self, slot: int) -> None:
+        if worker := self._workers.get(slot):
+            worker.is_over = True
+        for admission in self.admissions(slot):
+            admission.revoked = True
+            admission.cut_off()
+
+    def _start_worker(self, slot: int) -> None:
+        # A thread that exports the slot must not see it change.
+        is_free = slot not in self._workers and slot not in self._paused
+        may_start = slot in self.served and is_free
+        if self._work and may_start and self.leased():
+            self._workers[slot] = SlotWorker(self, self._work, self.served[slot])
+            to_completion(self._run_worker(slot))
+
+    async def _run_worker(self, slot: int) -> None:
+        await self._workers[slot].run()
+        del self._workers[slot]
+        self._start_worker(slot)
+        self.notify()
 
     def finish(self, admission: Admission) -> None:
         slot = admission.ownership.slot
-        busy_ns = time.perf_counter_ns() - admission.started_ns
-        self.tally.add(slot, admission.cost, busy_ns)
+        if not admission.is_task:
+            busy_ns = time.perf_counter_ns() - admission.started_ns
+            self.tally.add(slot, admission.cost, busy_ns)
         self._in_flight[slot].remove(admission)
         if not self._in_flight[slot]:
             del self._in_flight[slot]
             if slot not in self.served or slot in self._paused:
-                self._notify()
+                self.notify()
 
     def other_owner(self, slot: int) -> Node | None:
         """The node to which the routes send the slot, unless that is this node."""
@@ -187,7 +228,7 @@ class State:
     def check_released(self, slots: Iterable[int]) -> None:
         for slot in slots:
             self.check_not_served([slot])
-            if slot in self._in_flight:
+            if self._is_busy(slot):
                 raise HookError(409, f"slot {slot} has a request in flight")
 
     async def attach(self, identity: Identity, terms: dict[int, int]) -> str:
@@ -206,22 +247,35 @@ class State:
             if terms.get(slot) != owned.term:
                 del self.served[slot]
         # This covers released slots too: their requests may outlast the term.
-        for slot, admissions in self._in_flight.items():
+        for slot in {*self._in_flight, *self._workers}:
             if terms.get(slot) != self._state_terms.get(slot):
-                for admission in admissions:
-                    admission.revoked = True
-        self._notify()
+                self._revoke(slot)
+        self.notify()
         await self._until(lambda: self._changing is None)
         return session
 
-    async def release(self, session: str, slots: list[int]) -> None:
+    async def release(self, session: str, slots: list[int], wait: float) -> list[int]:
+        """Returns the slots that are still busy after ``wait`` seconds."""
         self.check_session(session)
+        deadline = time.monotonic() + wait
+        # Holding new requests would not help these.
+        stuck = [s for s in slots if any(one.is_stuck for one in self.admissions(s))]
+        if stuck and wait < math.inf:
+            return stuck
         for slot in slots:
             self.served.pop(slot, None)
-        self._notify()
-        await self._until_in_session(
-            session, lambda: self._in_flight.keys().isdisjoint(slots)
-        )
+            for admission in self.admissions(slot):
+                admission.signal()
+        self.notify()
+        while slots := list(filter(self._is_busy, slots)):
+            if (left := deadline - time.monotonic()) <= 0:
+                break
+            for slot in slots:
+                for admission in self.admissions(slot):
+                    left = min(left, admission.close_if_overdue())
+            await self.changed(None if left == math.inf else left)
+            self.check_session(session)
+        return slots
 
     async def gain(
         self, session: str, gained: list[Ownership], reassigned: set[int]
@@ -238,15 +292,21 @@ class State:
             self.served[owned.slot] = owned
             self._state_terms[owned.slot] = owned.term
             self.digests.pop(owned.slot, None)
-        self._notify()
+            # What runs with an outdated token must end.
+            if worker := self._workers.get(owned.slot):
+                worker.is_over |= worker.ownership != owned
+            for admission in self.admissions(owned.slot):
+                if admission.ownership != owned:
+                    admission.signal()
+            self._start_worker(owned.slot)
+        self.notify()
 
     async def lose(self, session: str, slots: list[int]) -> None:
         self.check_session(session)
         for slot in slots:
             self.served.pop(slot, None)
-            for admission in self._in_flight.get(slot, ()):
-                admission.revoked = True
-        self._notify()
+            self._revoke(slot)
+        self.notify()
         for slot in slots:
             await self.replace(session, slot, b"", None)
 
@@ -256,7 +316,7 @@ class State:
         """Deletes the slot's state, then imports ``data`` unless it is empty."""
 
         def idle() -> bool:
-            in_use = slot in self._in_flight or slot in self._exporting
+            in_use = self._is_busy(slot) or slot in self._exporting
             return slot in self.served or (self._changing is None and not in_use)
 
         await self._until_in_session(session, idle)
@@ -277,43 +337,47 @@ class State:
                 self.digests[slot] = digest
         finally:
             self._changing = None
-            self._notify()
+            self.notify()
 
-    async def export(self, slot: int) -> bytes:
+    async def export(self, slot: int, is_final: bool) -> bytes:
         if self._callbacks.export is None:
             return b""
         await self._until(
             lambda: self._changing != slot and slot not in self._exporting
         )
         self._exporting.add(slot)
-        return await to_completion(self._export(slot, self._callbacks.export))
+        return await to_completion(self._export(slot, self._callbacks.export, is_final))
 
-    async def _export(self, slot: int, export: Callable[[int], object]) -> bytes:
+    async def _export(
+        self, slot: int, export: Callable[[int], object], is_final: bool
+    ) -> bytes:
         try:
-            if not is_async(export):
-                await self._pause(slot)
+            if not is_async(export) and not await self._pause(slot):
+                if is_final:
+                    raise HookError(409, f"slot {slot} has a request in flight")
+                # The final copy will find that the slot differs.
+                return b""
             data = await _call("export", export, slot)
         finally:
             self._exporting.remove(slot)
             self._paused.discard(slot)
-            self._notify()
+            self._start_worker(slot)
+            self.notify()
         if not isinstance(data, (bytes, bytearray, memoryview)):
             found = type(data).__name__
             raise HookError(500, f"export of slot {slot} returned {found}, not bytes")
         return bytes(data)
 
-    async def _pause(self, slot: int) -> None:
+    async def _pause(self, slot: int) -> bool:
         """Keeps handlers away from a slot whose state a thread is about to read."""
         self._paused.add(slot)
-        drained = self._until(lambda: slot not in self._in_flight)
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(drained, EXPORT_DRAIN_TIMEOUT)
-        if slot in self._in_flight:
-            raise HookError(
-                503,
-                f"cannot export slot {slot}: a request is still in flight after "
-                f"{EXPORT_DRAIN_TIMEOUT:g} s",
-            )
+        if self._is_busy(slot) and slot not in self._workers:
+            oldest_ns = min(one.started_ns for one in self.admissions(slot))
+            age = (time.perf_counter_ns() - oldest_ns) / 1e9
+            drained = self._until(lambda: slot not in self._in_flight)
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(drained, EXPORT_DRAIN_TIMEOUT - age)
+        return not self._is_busy(slot)
 
 
 async def _call(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -23,6 +23,19 @@ def to_completion(work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
     _running.add(task)
     task.add_done_callback(_running.discard)
     return asyncio.shield(task)
+
+
+async def first_of(*choices: Awaitable[Any]) -> Any:
+    """The result of the first to end, or of the leftmost of several. Cancels the rest."""
+    tasks = [asyncio.ensure_future(choice) for choice in choices]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            if not task.cancel() and not task.cancelled():
+                # This keeps asyncio from logging it.
+                task.exception()
 
 
 def is_async(callback: Callable[..., object]) -> bool:

@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import json
 from typing import NamedTuple
-from urllib.parse import quote
 
 import h11
 
@@ -24,7 +23,7 @@ READ_TIMEOUT = 60.0
 class Hooks(NamedTuple):
     """How to call another service's hooks."""
 
-    prefix: str
+    path: bytes
     secret: bytes
 
 
@@ -65,7 +64,7 @@ async def serve_export(state: State, body: Fields, send: asgi.Send) -> None:
 
     try:
         for slot in slots:
-            data = await state.export(slot)
+            data = await state.export(slot, is_final=cursor is not None)
             if cursor is not None:
                 # The move may have been aborted during the export.
                 state.check_released([slot])
@@ -124,7 +123,7 @@ async def _request(connection: Connection, hooks: Hooks, call: object) -> None:
     ]
     if hooks.secret:
         headers.append((secret.HEADER, hooks.secret))
-    target = quote(hooks.prefix) + "/export"
+    target = hooks.path + b"/export"
     await connection.send(
         h11.Request(method="POST", target=target, headers=headers),
         h11.Data(data=body),
