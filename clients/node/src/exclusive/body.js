@@ -103,15 +103,23 @@ export function leaseEndOf({ asked_ms: askedMs, lease_ms: leaseMs }, nowMs) {
   return askedMs + leaseMs;
 }
 
+/** How long a release may wait for requests. @param {Body} body @returns {number} */
+export function waitMsOf({ wait_ms: waitMs = null }) {
+  need(waitMs === null || isBelow(waitMs, 2 ** 31), 'wait_ms', 'whole milliseconds');
+  return waitMs ?? Infinity;
+}
+
 /** @param {Body} body @param {Identity | null} identity @returns {Routes} */
-export function routesOf({ generation, epoch, owners, nodes }, identity) {
+export function routesOf({ generation, epoch, owners, nodes, down = [] }, identity) {
   need(Array.isArray(nodes), 'nodes', 'a list');
   need(Array.isArray(owners) && owners.every((at) => isBelow(at, nodes.length)), 'owners', 'indexes into nodes');
+  need(Array.isArray(down) && down.every((at) => isBelow(at, nodes.length)), 'down', 'indexes into nodes');
   need(!identity || [0, 2 ** identity.slot_bits].includes(owners.length), 'owners', 'one for each slot, or none');
   return {
     generation: u64(generation, 'generation'),
     epoch: u64(epoch, 'epoch'),
     owners,
+    down: new Set(down.map((at) => nodes[at]?.node)),
     nodes: nodes.map((peer) => ({
       node: text(peer?.node, 'nodes.node'),
       service: peer.service ? address(peer.service, 'nodes.service') : null,

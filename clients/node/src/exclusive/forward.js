@@ -1,22 +1,22 @@
-/** Forwards a request to its slot's owner, at most once. */
-
-import { request as send } from 'node:http';
-import { pipeline } from 'node:stream';
+/** Forwards a request to its slot's owner, at most once, so that neither the owner nor the caller sees a difference. */
 
 import { parseU64 } from './body.js';
-import { addressOf, refuse, reply, urlOf } from './http.js';
+import { refuse, reply, urlOf } from './http.js';
+import { tunnel } from './upgrade.js';
 
 /**
- * @import { Agent, IncomingMessage, ServerResponse } from 'node:http'
+ * @import { IncomingMessage, InformationEvent, OutgoingMessage, ServerResponse } from 'node:http'
+ * @import { Peers } from './peers.js'
  * @import { Peer, Version } from './state.js'
  * @typedef {Version & { hops: number }} Stamp
+ * @typedef {{ owner: Peer, stamp: Stamp, timeoutMs: number }} Destination `timeoutMs` is 0 for no limit.
  */
 
 export const MAX_HOPS = 4;
 const CONNECT_TIMEOUT_MS = 2_000;
 const HOP_BY_HOP = [
-  'connection', 'keep-alive', 'proxy-authenticate', 'proxy-authorization', 'proxy-connection', 'te', 'trailer',
-  'transfer-encoding', 'upgrade',
+  'connection', 'keep-alive', 'proxy-authenticate', 'proxy-authorization', 'proxy-connection', 'te', 'transfer-encoding',
+  'upgrade',
 ];
 
 /** @param {IncomingMessage} request @returns {Stamp} */
@@ -29,52 +29,102 @@ export function stampOf({ headers }) {
 }
 
 /**
- * @param {IncomingMessage} request @param {ServerResponse} response @param {Peer} owner @param {Stamp} stamp
- * @param {Agent} agent
+ * @param {IncomingMessage} request @param {ServerResponse} response @param {Destination} destination
+ * @param {Peers} peers @param {boolean} isUpgrade
  */
-export function forward(request, response, { node, service }, stamp, agent) {
+export function forward(request, response, { owner: { node, service }, stamp, timeoutMs }, peers, isUpgrade) {
   response.setHeader('Annulus-Epoch', `${stamp.epoch}`);
   if (service === null) return refuse(response, `the owner ${node} has no service address`);
-  const headers = requestHeaders(request, stamp);
-  const outgoing = send({ ...addressOf(service), agent, method: request.method, path: urlOf(request), headers });
-  const timer = setTimeout(() => outgoing.destroy(), CONNECT_TIMEOUT_MS);
-  let sent = false;
-  let answered = false;
+  const headers = requestHeaders(request, stamp, isUpgrade);
+  const outgoing = peers.request(service, { method: request.method, path: urlOf(request), headers });
+  let [sent, answered, reason] = [false, false, ''];
+  const abort = (/** @type {string} */ why) => {
+    reason ||= why;
+    if (answered) request.socket.destroy();
+    outgoing.destroy();
+  };
+  const forget = peers.track({ node, isUpgrade, abort });
+  const connecting = setTimeout(abort, CONNECT_TIMEOUT_MS, 'timed out');
+  const waiting = timeoutMs ? setTimeout(abort, timeoutMs, `no response within ${timeoutMs} ms`) : undefined;
 
   outgoing.once('socket', (socket) => {
     const start = () => {
-      clearTimeout(timer);
+      clearTimeout(connecting);
       sent = true;
-      request.pipe(outgoing);
+      if (isUpgrade) outgoing.end();
+      else relay(request, outgoing);
     };
-    if (socket.connecting) socket.once('connect', start);
+    if (socket.connecting) socket.once('encrypted' in socket ? 'secureConnect' : 'connect', start);
     else if (!socket.destroyed) start();
   });
+  outgoing.on('information', (interim) => {
+    // This server has already sent 100 Continue.
+    if (interim.statusCode > 101 && request.httpVersion === '1.1') response.socket?.write(headOf(interim), 'latin1');
+  });
   outgoing.once('response', (incoming) => {
-    const { statusCode = 0 } = incoming;
+    const { statusCode = 0, statusMessage } = incoming;
     if (statusCode < 200 || response.headersSent) return void outgoing.destroy();
     answered = true;
-    for (const [name, value] of Object.entries(endToEnd(incoming))) {
+    clearTimeout(waiting);
+    // The owner's outer middleware has set the same fields as this one's.
+    for (const name of response.getHeaderNames()) if (name !== 'annulus-epoch') response.removeHeader(name);
+    const hasBody = request.method !== 'HEAD' && statusCode !== 204 && statusCode !== 304;
+    for (const [name, value] of Object.entries(endToEnd(incoming, hasBody && request.httpVersion === '1.1'))) {
       if (name !== 'annulus-epoch') response.setHeader(name, value);
     }
-    response.writeHead(statusCode).flushHeaders();
-    pipeline(incoming, response, () => {});
+    response.writeHead(statusCode, statusMessage).flushHeaders();
+    incoming.once('error', () => response.destroy());
+    relay(incoming, response);
   });
-  // `close` follows every error.
-  outgoing.on('error', () => {});
+  if (isUpgrade) {
+    outgoing.once('upgrade', (incoming, socket, rest) => {
+      answered = true;
+      response.detachSocket(request.socket);
+      if (request.socket.destroyed) return void socket.destroy();
+      request.socket.write(Buffer.concat([Buffer.from(headOf(incoming), 'latin1'), rest]));
+      tunnel(request.socket, socket);
+    });
+  }
+  outgoing.on('error', (error) => (reason ||= error.message));
+  // This follows every error.
   outgoing.once('close', () => {
-    clearTimeout(timer);
+    clearTimeout(connecting);
+    clearTimeout(waiting);
     request.unpipe(outgoing).resume();
     if (answered) return;
-    if (sent) reply(response, 502, `the owner ${node} did not respond; the request may have been applied`);
-    else refuse(response, `the owner ${node} accepts no connection`);
+    if (sent) reply(response, 502, `the owner ${node} did not respond (${reason}); the request may have been applied`);
+    else refuse(response, `the owner ${node} accepts no connection: ${reason}`);
   });
-  response.once('close', () => outgoing.destroy());
+  (isUpgrade ? request.socket : response).once('close', () => {
+    forget();
+    outgoing.destroy();
+  });
 }
 
-/** @param {IncomingMessage} request @param {Stamp} stamp */
-function requestHeaders(request, { generation, epoch, hops }) {
-  const headers = endToEnd(request);
+/** Copies a body and its trailers. @param {IncomingMessage} from @param {OutgoingMessage} to */
+function relay(from, to) {
+  from.pipe(to, { end: false });
+  from.once('end', () => {
+    to.addTrailers(pairsOf(from.rawTrailers));
+    to.end();
+  });
+}
+
+/** @param {string[]} raw @returns {[string, string][]} */
+function pairsOf(raw) {
+  return raw.flatMap((name, at) => (at % 2 ? [] : [/** @type {[string, string]} */ ([name, raw[at + 1]])]));
+}
+
+/** @param {IncomingMessage | InformationEvent} response */
+function headOf({ statusCode, statusMessage, rawHeaders }) {
+  const lines = pairsOf(rawHeaders).map(([name, value]) => `${name}: ${value}`);
+  return [`HTTP/1.1 ${statusCode} ${statusMessage}`, ...lines, '', ''].join('\r\n');
+}
+
+/** @param {IncomingMessage} request @param {Stamp} stamp @param {boolean} isUpgrade */
+function requestHeaders(request, { generation, epoch, hops }, isUpgrade) {
+  const headers = endToEnd(request, true);
+  const { te = '', upgrade = '' } = request.headers;
   // This server has already sent 100 Continue.
   delete headers.expect;
   // Without its framing, the body of a GET would be read as another request.
@@ -82,12 +132,22 @@ function requestHeaders(request, { generation, epoch, hops }) {
     const value = request.headers[name];
     if (value !== undefined) headers[name] = value;
   }
+  if (/\btrailers\b/i.test(`${te}`)) headers.te = 'trailers';
+  if (isUpgrade) Object.assign(headers, { connection: 'Upgrade', upgrade });
+  // Named last, so that an owner that trusts its peers does not believe what the caller claimed.
+  const caller = request.socket.remoteAddress?.replace(/^::ffff:(?=\d+\.)/, '') ?? 'unknown';
+  headers['x-forwarded-for'] = [headers['x-forwarded-for'] ?? [], caller].flat().join(', ');
+  headers.forwarded &&= [headers.forwarded, caller.includes(':') ? `for="[${caller}]"` : `for=${caller}`].flat().join(', ');
   return { ...headers, 'annulus-generation': `${generation}`, 'annulus-epoch': `${epoch}`, 'annulus-hops': `${hops}` };
 }
 
-/** @param {IncomingMessage} message @returns {Record<string, string | string[]>} */
-function endToEnd({ headers, headersDistinct }) {
-  const listed = (headers.connection ?? '').split(',').map((name) => name.trim().toLowerCase());
-  const kept = Object.entries(headersDistinct).filter(([name]) => !HOP_BY_HOP.includes(name) && !listed.includes(name));
+/**
+ * @param {IncomingMessage} message @param {boolean} mayBeChunked Node.js throws if other messages announce trailers.
+ * @returns {Record<string, string | string[]>}
+ */
+function endToEnd({ headers, headersDistinct }, mayBeChunked) {
+  const dropped = [...HOP_BY_HOP, ...(headers.connection ?? '').split(',').map((name) => name.trim().toLowerCase())];
+  if (!mayBeChunked || !headers['transfer-encoding']) dropped.push('trailer');
+  const kept = Object.entries(headersDistinct).filter(([name]) => !dropped.includes(name));
   return Object.fromEntries(kept.map(([name, values = []]) => [name, values.length === 1 ? values[0] : values]));
 }

@@ -1,8 +1,13 @@
 /** Runs an admitted request: makes the last check before its response, and finds out when its handler has ended. */
 
+import { setImmediate as nextTurn } from 'node:timers/promises';
+
 import { replyToError } from './http.js';
 
-/** @import { IncomingMessage, ServerResponse } from 'node:http' */
+/**
+ * @import { IncomingMessage, ServerResponse } from 'node:http'
+ * @import { Admission } from './admission.js'
+ */
 
 const REASON = 'the lease or the slot was lost during the request, which may have been applied';
 const HEADERS = { 'Content-Type': 'text/plain', 'Content-Length': REASON.length, Connection: 'close' };
@@ -14,9 +19,11 @@ const RAW_RESPONSE = ['HTTP/1.1 502 Bad Gateway', ...HEADER_LINES, '', REASON].j
  *
  * @param {IncomingMessage} request @param {ServerResponse} response @param {() => unknown} handler
  * @param {() => boolean} mayRespond @param {number} abandonMs
+ * @param {Admission | null} closable The request, if the middleware may close it.
  */
-export async function runHandler(request, response, handler, mayRespond, abandonMs) {
-  guard(response, mayRespond);
+export async function runHandler(request, response, handler, mayRespond, abandonMs, closable) {
+  const fail = guard(response, mayRespond);
+  if (closable) closable.close = fail;
   // A pipelined response has no socket yet, and gets no event if the connection closes first.
   const closed = new Promise((resolve) => (response.socket ? response : request.socket).once('close', resolve));
   const ended = endOf(response, closed);
@@ -28,6 +35,8 @@ export async function runHandler(request, response, handler, mayRespond, abandon
       await result;
       await Promise.race([ended, closed]);
     } else if (!(await Promise.race([ended.then(() => true), closed.then(() => false)]))) {
+      // The handler of an event stream cleans up on `close`, and never ends its response.
+      if (closable && isEventStream(response)) return void (await nextTurn());
       await Promise.race([ended, new Promise((resolve) => (timer = setTimeout(resolve, abandonMs).unref()))]);
     }
   } catch (error) {
@@ -35,6 +44,11 @@ export async function runHandler(request, response, handler, mayRespond, abandon
   } finally {
     clearTimeout(timer);
   }
+}
+
+/** `getHeader` misses the fields that were passed to `writeHead`. @param {ServerResponse} response */
+function isEventStream(response) {
+  return /^content-type: *text\/event-stream/im.test(Reflect.get(response, '_header') ?? '');
 }
 
 /**
@@ -67,7 +81,7 @@ function endOf(response, closed) {
 
 /**
  * Checks `mayRespond` before each write. If it fails, sends 502 or cuts the response short, and discards the handler's output.
- * `writeHead` sends nothing, so a check there would be too early.
+ * `writeHead` sends nothing, so a check there would be too early. Returns a function that fails the response at once.
  *
  * @param {ServerResponse} response @param {() => boolean} mayRespond
  */
@@ -77,6 +91,8 @@ function guard(response, mayRespond) {
   let failed = false;
 
   const fail = () => {
+    if (failed) return;
+    failed = true;
     if (started) {
       response.req.socket.destroy();
     } else if (!response.headersSent) {
@@ -96,10 +112,7 @@ function guard(response, mayRespond) {
     const original = response[name];
     /** @type {(...args: unknown[]) => any} */
     const guarded = (...args) => {
-      if (!failed && !response.writableEnded && !mayRespond()) {
-        failed = true;
-        fail();
-      }
+      if (!failed && !response.writableEnded && !mayRespond()) fail();
       if (!failed) {
         started = true;
         return Reflect.apply(original, response, args);
@@ -110,4 +123,11 @@ function guard(response, mayRespond) {
     };
     response[name] = guarded;
   }
+  return () => {
+    // Its connection may carry the next request by now.
+    if (response.writableFinished) return;
+    fail();
+    // A handler that has not responded yet would throw at its first header.
+    for (const name of /** @type {const} */ (['setHeader', 'appendHeader', 'removeHeader', 'writeHead'])) response[name] = () => response;
+  };
 }

@@ -12,9 +12,10 @@ import { isNewer } from './state.js';
 import { digestOf, fetchSlots, writeFrame } from './transfer.js';
 
 /**
- * @import { Agent, IncomingMessage, ServerResponse } from 'node:http'
+ * @import { IncomingMessage, ServerResponse } from 'node:http'
  * @import { ExclusiveOptions } from '../../exclusive.js'
  * @import { Body } from './body.js'
+ * @import { Peers } from './peers.js'
  * @import { Identity, State } from './state.js'
  *
  * @typedef {object} Call A hook on slots.
@@ -30,7 +31,7 @@ const MAX_TURN_MS = 5;
 export class Hooks {
   #state;
   #options;
-  #agent;
+  #peers;
   #instance = randomUUID();
   #secrets = new Secrets();
   #isStateless;
@@ -52,12 +53,12 @@ export class Hooks {
     export: (/** @type {Body} */ body, /** @type {ServerResponse} */ response) => this.#export(body, response),
   }));
 
-  /** @param {State} state @param {Required<ExclusiveOptions>} options @param {Agent} agent @param {boolean} isStateless */
-  constructor(state, options, agent, isStateless) {
+  /** @param {State} state @param {Required<ExclusiveOptions>} options @param {Peers} peers @param {boolean} isStateless */
+  constructor(state, options, peers, isStateless) {
     this.#isStateless = isStateless;
     this.#state = state;
     this.#options = options;
-    this.#agent = agent;
+    this.#peers = peers;
   }
 
   /** @param {string} name @param {IncomingMessage} request @param {ServerResponse} response */
@@ -81,10 +82,7 @@ export class Hooks {
   /** @param {Body} body */
   #lease(body) {
     const { lease, tally } = this.#state;
-    if (body.instance === this.#instance) {
-      lease.extend(parse.leaseEndOf(body, lease.nowMs()));
-      this.#state.notify();
-    }
+    if (body.instance === this.#instance) this.#state.extendLease(parse.leaseEndOf(body, lease.nowMs()));
     this.#state.lastLeaseCallMs = performance.now();
     if (body.drain?.instance === this.#instance) this.#state.drainError = `${body.drain.error ?? ''}`;
     return {
@@ -103,6 +101,7 @@ export class Hooks {
     const state = this.#state;
     const routes = parse.routesOf(body, state.identity);
     if (isNewer(state.routes, routes)) return;
+    this.#peers.seeRoutes(state.routes, routes);
     state.routes = routes;
     state.notify();
   }
@@ -134,11 +133,25 @@ export class Hooks {
   }
 
   /** @param {Call} call */
-  async #release({ slots, session }) {
+  async #release({ body, slots, session }) {
     const state = this.#state;
+    const { graceMs } = state;
+    const endMs = performance.now() + parse.waitMsOf(body);
+    const refusal = (/** @type {number[]} */ busy) => ({ busy, grace_ms: graceMs === null ? undefined : Math.ceil(graceMs) });
+    // Holding new requests would not help these.
+    const stuck = slots.filter((slot) => state.admissionsOf(slot).some(({ isStuck }) => isStuck));
+    if (stuck.length > 0 && endMs < Infinity) return refusal(stuck);
     for (const slot of slots) state.served.delete(slot);
-    for (const slot of slots) await state.drain(slot, session);
-    session.throwIfAborted();
+    for (const slot of slots) for (const admission of state.admissionsOf(slot)) admission.signal();
+    for (let busy = slots; (busy = busy.filter((slot) => state.isBusy(slot))).length > 0; ) {
+      let leftMs = endMs - performance.now();
+      if (leftMs <= 0) return refusal(busy);
+      for (const admission of graceMs === null ? [] : busy.flatMap((slot) => state.admissionsOf(slot))) {
+        leftMs = Math.min(leftMs, admission.closeIfOverdue(graceMs ?? 0));
+      }
+      await state.changed(leftMs < Infinity ? leftMs : undefined);
+      session.throwIfAborted();
+    }
     return { cursor: this.#instance };
   }
 
@@ -157,8 +170,7 @@ export class Hooks {
     }
     await this.#change(session, () => {
       for (const [slot, term] of terms) {
-        state.revoke(slot, term);
-        state.served.set(slot, Object.freeze({ slot, generation, term }));
+        state.serve(Object.freeze({ slot, generation, term }));
         state.origins.set(slot, { term });
       }
       state.notify();
@@ -184,11 +196,11 @@ export class Hooks {
     // Only the hook's own secret is passed on, so a caller cannot make this service send one that the caller lacks.
     const secret = request.headers[SECRET_HEADER];
     const headers = { 'Content-Type': 'application/json', ...(secret && { [SECRET_HEADER]: secret }) };
-    const options = { path: `${this.#options.prefix}export`, agent: this.#agent, signal: session, headers };
+    const options = { path: `${this.#options.prefix}export`, signal: session, headers };
     for (let first = 0; first < slots.length; first += parse.MAX_EXPORT_SLOTS) {
       const batch = slots.slice(first, first + parse.MAX_EXPORT_SLOTS);
       const digests = batch.map((slot) => origins.get(slot)?.digest ?? null);
-      for await (const [slot, bytes] of fetchSlots(source, options, { ring: identity.ring, slots: batch, digests, cursor })) {
+      for await (const [slot, bytes] of fetchSlots(this.#peers, source, options, { ring: identity.ring, slots: batch, digests, cursor })) {
         await this.#changeIdle(slot, session, async () => {
           if (bytes !== null) return this.#import(slot, bytes);
           if (origins.get(slot)?.digest !== digests[batch.indexOf(slot)]) {

@@ -1,4 +1,4 @@
-/** The responses that the middleware makes itself, and what its calls to other services share. */
+/** The responses that the middleware makes itself. */
 
 import { STATUS_CODES } from 'node:http';
 
@@ -7,7 +7,7 @@ import { STATUS_CODES } from 'node:http';
 /** `annulus check` quotes no longer body. */
 export const MAX_REASON_BYTES = 200;
 
-/** A hook's failure, with its HTTP status. */
+/** The failure of a hook or of `peekJson`, with its HTTP status. */
 export class HookError extends Error {
   /** @param {number} status @param {string} message */
   constructor(status, message) {
@@ -26,10 +26,15 @@ export function urlOf(request) {
   return /** @type {{ originalUrl?: string }} */ (request).originalUrl ?? request.url ?? '/';
 }
 
-/** @param {string} service host:port */
-export function addressOf(service) {
-  const colon = service.lastIndexOf(':');
-  return { host: service.slice(0, colon).replace(/^\[(.*)\]$/, '$1'), port: Number(service.slice(colon + 1)) };
+/**
+ * Keeps the server's `timeout` from counting time that is not the application's. Returns a function that restarts it.
+ *
+ * @param {IncomingMessage} request
+ */
+export function suspendTimeout({ socket }) {
+  const { timeout } = socket;
+  if (timeout) socket.setTimeout(0);
+  return () => void (timeout && socket.setTimeout(timeout));
 }
 
 /** Responds with a short text. @param {ServerResponse} response @param {number} status @param {string} reason */
@@ -49,6 +54,7 @@ export function refuse(response, reason) {
 
 /** Reports an application's error. @param {ServerResponse} response @param {unknown} error */
 export function replyToError(response, error) {
+  if (error instanceof HookError) return reply(response, error.status, error.message);
   console.error(error);
   if (response.writableEnded) return;
   if (!response.headersSent) for (const name of response.getHeaderNames()) response.removeHeader(name);

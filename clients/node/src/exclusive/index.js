@@ -1,6 +1,7 @@
 /** Middleware for services on an exclusive ring. `docs/reference/hooks.md` is its specification. */
 
-import { Agent } from 'node:http';
+import { once } from 'node:events';
+import { createServer } from 'node:http';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Deadline } from '../deadline.js';
@@ -10,19 +11,27 @@ import { MAX_HOPS, forward, stampOf } from './forward.js';
 import { runHandler } from './handler.js';
 import { Ticket, readAhead } from './hold.js';
 import { Hooks } from './hooks.js';
-import { refuse, replyToError, urlOf } from './http.js';
+import { messageOf, refuse, reply, replyToError, suspendTimeout, urlOf } from './http.js';
+import { needUnreadBody } from './peek.js';
+import { Peers } from './peers.js';
 import { State, isNewer } from './state.js';
 import { MAX_COST } from './tally.js';
+import { responseFor, runUpgrade } from './upgrade.js';
+
+export { peekJson } from './peek.js';
 
 /**
- * @import { IncomingMessage, ServerResponse } from 'node:http'
+ * @import { IncomingMessage, Server, ServerResponse } from 'node:http'
  * @import { ExclusiveOptions } from '../../exclusive.js'
+ * @import { Admission } from './admission.js'
+ * @import { Destination } from './forward.js'
  * @import { Line } from './hold.js'
- * @import { Admission } from './state.js'
+ *
+ * @typedef {{ admission: Admission, ticket: Ticket | null } | Destination | string} Outcome A string is a refusal.
  */
 
-/** Well below the 5 s after which servers close idle connections, because a request is never sent twice. */
-const IDLE_MS = 1_000;
+/** How long an owner that is marked down has to start its response. It may be back, and waiting to be marked up. */
+const DOWN_TIMEOUT_MS = 2_000;
 /** A sidecar that has not called for this long has stopped. */
 const SIDECAR_SILENCE_MS = 2_000;
 const SHUTDOWN_POLL_MS = 50;
@@ -38,13 +47,18 @@ const DEFAULTS = {
   prefix: '/annulus',
   holdMs: 10_000,
   abandonMs: 60_000,
+  forwardTimeoutMs: 0,
+  tls: null,
+  worker: null,
 };
 
 export class Exclusive {
   #options;
   #hooks;
-  #state = new State();
-  #agent = new Agent({ keepAlive: true, timeout: IDLE_MS });
+  #state;
+  #peers;
+  /** @type {WeakMap<Server, 'routed' | 'watched'>} */
+  #servers = new WeakMap();
   /** @type {WeakMap<IncomingMessage, Admission>} */
   #admitted = new WeakMap();
   /** @type {Map<string, Line>} */
@@ -53,7 +67,9 @@ export class Exclusive {
   /** @param {ExclusiveOptions} options */
   constructor(options) {
     this.#options = checked(options);
-    this.#hooks = new Hooks(this.#state, this.#options, this.#agent, this.#options.export === DEFAULTS.export);
+    this.#state = new State(this.#options.worker);
+    this.#peers = new Peers(this.#options.tls);
+    this.#hooks = new Hooks(this.#state, this.#options, this.#peers, this.#options.export === DEFAULTS.export);
   }
 
   /**
@@ -79,6 +95,50 @@ export class Exclusive {
     return this.#admitted.get(request)?.ownership;
   }
 
+  /** @param {Server} server */
+  routeConnections(server, { graceMs = 5_000 } = {}) {
+    if (typeof server?.emit !== 'function') throw new TypeError('server: the http.Server that listen() returns');
+    needMs('graceMs', graceMs);
+    this.#state.graceMs = graceMs;
+    if (this.#servers.get(server) === 'routed') return;
+    this.#servers.set(server, 'routed');
+    const { emit } = server;
+    // A listener could not keep the others from running.
+    server.emit = (/** @type {string} */ event, /** @type {any[]} */ ...args) => {
+      if (event !== 'upgrade') return Reflect.apply(emit, server, [event, ...args]);
+      const [request, socket, head] = args;
+      socket.on('error', () => {});
+      this.#upgrade(request, head, () => Reflect.apply(emit, server, [event, ...args]))
+        .catch((error) => replyToError(responseFor(request), error));
+      return true;
+    };
+  }
+
+  /** @param {IncomingMessage} request */
+  leaving(request) {
+    return this.#admitted.get(request)?.leaving ?? new AbortController().signal;
+  }
+
+  /** @param {IncomingMessage} request @param {PromiseLike<unknown>} work */
+  waitFor(request, work) {
+    const admission = this.#admitted.get(request);
+    if (!admission) return;
+    /** @type {Promise<unknown>} */
+    const settled = Promise.resolve(work).catch(console.error).then(() => admission.pending?.delete(settled));
+    (admission.pending ??= new Set()).add(settled);
+  }
+
+  /** @param {number} port */
+  async serve(port, host = '127.0.0.1') {
+    const server = createServer(this.wrap((_, response) => reply(response, 404, 'this service has only hooks')));
+    await once(server.listen(port, host), 'listening');
+    const listening = new AbortController();
+    await Promise.race(['SIGTERM', 'SIGINT'].map((name) => once(process, name, { signal: listening.signal })));
+    // A second signal ends the process.
+    listening.abort();
+    await this.shutdown().finally(() => server.close());
+  }
+
   /** @param {IncomingMessage} request @param {number} cost */
   setCost(request, cost) {
     if (typeof cost !== 'number') throw new TypeError(`cost: a number, not ${typeof cost}`);
@@ -95,6 +155,12 @@ export class Exclusive {
 
   async shutdown({ timeoutMs = 25_000 } = {}) {
     needMs('timeoutMs', timeoutMs);
+    const { graceMs } = this.#state;
+    await this.#handOver(timeoutMs).finally(() => graceMs === null || this.#peers.stop(graceMs));
+  }
+
+  /** @param {number} timeoutMs */
+  async #handOver(timeoutMs) {
     const [state, deadline] = [this.#state, new Deadline(timeoutMs)];
     state.stopping = true;
     while (state.drainError !== '') {
@@ -114,24 +180,91 @@ export class Exclusive {
     const [path] = urlOf(request).split('?', 1);
     if (path.startsWith(prefix)) {
       needUnreadBody(request);
+      suspendTimeout(request);
+      this.#warnOfUpgrades(Reflect.get(request.socket, 'server'));
       return this.#hooks.serve(path.slice(prefix.length), request, response);
     }
-    const key = await this.#options.key(request);
-    if (key === null || key === undefined) return handler();
+    const key = await this.#keyOf(request);
+    if (key === null) return handler();
     needUnreadBody(request);
-    return this.#route(toBytes(key), request, response, handler);
+    const outcome = await this.#decide(key, request, () => readAhead(request, response));
+    if (typeof outcome === 'string') return refuse(response, outcome);
+    if ('owner' in outcome) {
+      suspendTimeout(request);
+      return forward(request, response, outcome, this.#peers, false);
+    }
+    const closable = this.#state.graceMs === null ? null : outcome.admission;
+    return this.#run(request, outcome, (mayRespond) => (
+      runHandler(request, response, handler, mayRespond, this.#options.abandonMs, closable)
+    ));
+  }
+
+  /** @param {IncomingMessage} request @param {Buffer} head @param {() => unknown} accept */
+  async #upgrade(request, head, accept) {
+    const key = await this.#keyOf(request);
+    if (key === null) return accept();
+    const outcome = await this.#decide(key, request, () => {});
+    if (typeof outcome === 'string') return refuse(responseFor(request), outcome);
+    const { socket } = request;
+    if ('owner' in outcome) {
+      if (head.length > 0) socket.unshift(head);
+      return forward(request, responseFor(request), outcome, this.#peers, true);
+    }
+    outcome.admission.close = () => void socket.destroy();
+    return this.#run(request, outcome, (mayRespond) => runUpgrade(socket, accept, mayRespond));
+  }
+
+  /** Without `routeConnections`, every service would accept the same key. @param {Server | undefined} server */
+  #warnOfUpgrades(server) {
+    if (!server?.listenerCount?.('upgrade') || this.#servers.has(server)) return;
+    this.#servers.set(server, 'watched');
+    const warn = async (/** @type {IncomingMessage} */ request) => {
+      if ((await this.#keyOf(request).catch(() => null)) === null) return;
+      server.off('upgrade', warn);
+      if (this.#servers.get(server) === 'routed') return;
+      process.emitWarning('a WebSocket with a key bypassed the Annulus middleware; call exclusive.routeConnections(server)');
+    };
+    server.on('upgrade', warn);
+  }
+
+  /** @param {IncomingMessage} request */
+  async #keyOf(request) {
+    let key;
+    try {
+      key = await this.#options.key(request);
+    } catch (error) {
+      if (!(error instanceof TypeError) || Reflect.get(request, 'body') !== undefined) throw error;
+      throw new TypeError(`key: ${messageOf(error)}; if it needs the body, use await peekJson(request)`, { cause: error });
+    }
+    return key === null || key === undefined ? null : toBytes(key);
   }
 
   /**
-   * @param {Uint8Array} key @param {IncomingMessage} request @param {ServerResponse} response
-   * @param {() => unknown} handler
+   * @param {IncomingMessage} request @param {{ admission: Admission, ticket: Ticket | null }} admitted
+   * @param {(mayRespond: () => boolean) => Promise<void>} run
    */
-  async #route(key, request, response, handler) {
+  async #run(request, { admission, ticket }, run) {
+    const state = this.#state;
+    this.#admitted.set(request, admission);
+    try {
+      await run(() => !admission.revoked && state.lease.valid);
+    } finally {
+      admission.close = null;
+      if (admission.pending) await admission.settled();
+      state.finish(admission);
+      ticket?.leave();
+    }
+  }
+
+  /** @param {Uint8Array} key @param {IncomingMessage} request @param {() => void} onHold @returns {Promise<Outcome>} */
+  async #decide(key, request, onHold) {
     const state = this.#state;
     const hold = new Deadline(this.#options.holdMs);
     const name = () => Buffer.from(key).toString('latin1');
+    let restartTimeout = () => {};
     const enqueue = () => {
-      readAhead(request, response);
+      onHold();
+      restartTimeout = suspendTimeout(request);
       return new Ticket(this.#lines, name());
     };
     let ticket = this.#lines.size > 0 && this.#lines.has(name()) ? enqueue() : null;
@@ -140,54 +273,57 @@ export class Exclusive {
       const isFirst = ticket?.isFirst ?? true;
       if (slot !== null && isFirst) {
         const admission = state.admit(slot);
-        if (admission) {
-          this.#admitted.set(request, admission);
+        const outcome = admission ? { admission, ticket } : this.#destination(slot, request);
+        if (outcome) {
           ticket?.begin();
-          const mayRespond = () => !admission.revoked && state.lease.valid;
-          const ended = runHandler(request, response, handler, mayRespond, this.#options.abandonMs);
-          return ended.finally(() => {
-            state.finish(admission);
-            ticket?.leave();
-          });
-        }
-        const stamp = stampOf(request);
-        const owner = isNewer(stamp, state.routes) ? null : state.otherOwner(slot);
-        if (owner) {
-          ticket?.begin();
-          if (stamp.hops >= MAX_HOPS) return refuse(response, `slot ${slot} has no owner within ${MAX_HOPS} hops`);
-          const { generation, epoch } = state.routes;
-          return forward(request, response, owner, { generation, epoch, hops: stamp.hops + 1 }, this.#agent);
+          restartTimeout();
+          return outcome;
         }
       }
       if (hold.leftMs === 0) {
         ticket?.leave();
-        if (slot === null) return refuse(response, 'no sidecar has attached to this service');
-        return refuse(response, state.lease.valid ? `slot ${slot} is being handed over` : 'this service has no lease');
+        if (slot === null) return 'no sidecar has attached to this service';
+        if (!state.lease.valid) return 'this service has no lease';
+        return state.served.has(slot) ? `gained has not succeeded for slot ${slot}` : `slot ${slot} is being handed over`;
       }
       ticket ??= enqueue();
       if (isFirst) ticket.block();
       await (isFirst ? state.changed(hold.leftMs) : ticket.turn(hold.leftMs));
     }
     ticket?.leave();
+    return 'the caller has left';
   }
-}
 
-/** Checked for local requests too, so that the mistake shows before the first handover. @param {IncomingMessage} request */
-function needUnreadBody(request) {
-  if (request.readableDidRead) {
-    throw new Error('the request body was already read; put the Annulus middleware before any body parser');
+  /** Null if the request must wait. @param {number} slot @param {IncomingMessage} request @returns {Outcome | null} */
+  #destination(slot, request) {
+    const { routes } = this.#state;
+    const stamp = stampOf(request);
+    const owner = isNewer(stamp, routes) ? null : this.#state.otherOwner(slot);
+    if (!owner) return null;
+    if (stamp.hops >= MAX_HOPS) return `slot ${slot} has no owner within ${MAX_HOPS} hops`;
+    const limitMs = this.#options.forwardTimeoutMs;
+    const timeoutMs = routes.down.has(owner.node) ? Math.min(limitMs || Infinity, DOWN_TIMEOUT_MS) : limitMs;
+    return { owner, stamp: { generation: routes.generation, epoch: routes.epoch, hops: stamp.hops + 1 }, timeoutMs };
   }
 }
 
 /** @param {ExclusiveOptions} options */
 function checked(options) {
-  if (options?.key === undefined) throw new TypeError('key: a function from a request to its key is required');
+  if (options?.key === undefined && !options?.worker) throw new TypeError('key: a function from a request to its key is required');
   const all = withDefaults(DEFAULTS, options);
   for (const name of /** @type {const} */ (['key', 'export', 'import', 'drop'])) {
     if (typeof all[name] !== 'function') throw new TypeError(`${name}: a function, not ${typeof all[name]}`);
   }
   needMs('holdMs', all.holdMs);
   needMs('abandonMs', all.abandonMs);
+  if (all.forwardTimeoutMs !== 0) needMs('forwardTimeoutMs', all.forwardTimeoutMs);
+  for (const name of /** @type {const} */ (['tls', 'worker'])) {
+    if (typeof all[name] !== 'object') throw new TypeError(`${name}: an object, not ${typeof all[name]}`);
+  }
+  const callbacks = [all.worker?.gained, all.worker?.run, all.worker?.lost].filter((one) => one !== undefined);
+  if (all.worker && (callbacks.length === 0 || callbacks.some((one) => typeof one !== 'function'))) {
+    throw new TypeError('worker: one or more of the functions gained, run and lost');
+  }
   if (typeof all.prefix !== 'string' || !/^(\/[^/?#\s]+)+\/?$/.test(all.prefix)) {
     throw new TypeError(`prefix: a path such as /annulus, not ${JSON.stringify(all.prefix)}`);
   }

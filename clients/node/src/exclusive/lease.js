@@ -4,12 +4,21 @@ import os from 'node:os';
 
 /** A smaller difference between the wall clock and the monotonic clock is rounding or scheduling. */
 const CLOCK_STEP_MS = 50;
+const MAX_TIMER_MS = 2 ** 31 - 1;
 
 export class Lease {
   #untilMs = -Infinity;
   #sleptMs = 0;
   #wallOffsetMs = Date.now() - performance.now();
   #bootOffsetMs = bootOffsetMs(performance.now());
+  /** @type {NodeJS.Timeout | undefined} */
+  #timer;
+  #onExpiry;
+
+  /** @param {() => void} [onExpiry] May be called more than once. */
+  constructor(onExpiry = () => {}) {
+    this.#onExpiry = onExpiry;
+  }
 
   /**
    * On Linux, `performance.now` stops during system sleep. `os.uptime` does not, but it reads a file, so it is
@@ -29,9 +38,22 @@ export class Lease {
     return this.nowMs() < this.#untilMs;
   }
 
-  /** @param {number} untilMs */
+  /** Returns whether the lease had lapsed. @param {number} untilMs */
   extend(untilMs) {
-    this.#untilMs = Math.max(this.#untilMs, untilMs);
+    if (untilMs <= Math.max(this.#untilMs, this.nowMs())) return false;
+    const hadLapsed = !this.valid;
+    // After a freeze, this call may run before the timer does.
+    if (hadLapsed) this.#onExpiry();
+    this.#untilMs = untilMs;
+    this.#watch();
+    return hadLapsed;
+  }
+
+  #watch() {
+    clearTimeout(this.#timer);
+    const leftMs = this.#untilMs - this.nowMs();
+    if (leftMs <= 0) this.#onExpiry();
+    else this.#timer = setTimeout(() => this.#watch(), Math.min(leftMs, MAX_TIMER_MS)).unref();
   }
 }
 

@@ -2,17 +2,18 @@
 
 import { hashOf } from '../hashes/index.js';
 import { hashTag } from '../keys.js';
+import { Admission } from './admission.js';
 import { Lease } from './lease.js';
 import { Tally } from './tally.js';
+import { SlotWorker } from './worker.js';
 
 /**
- * @import { Ownership } from '../../exclusive.js'
+ * @import { Ownership, Worker } from '../../exclusive.js'
  *
  * @typedef {{ ring: string, node: string, hash: string, seed: bigint, hash_tags: boolean, slot_bits: number }} Identity
  * @typedef {{ generation: bigint, epoch: bigint }} Version
  * @typedef {{ node: string, service: string | null }} Peer
- * @typedef {Version & { owners: number[], nodes: Peer[] }} Routes
- * @typedef {{ ownership: Ownership, revoked: boolean, cost: number, startedMs: number }} Admission A request in flight.
+ * @typedef {Version & { owners: number[], nodes: Peer[], down: Set<string> }} Routes
  *
  * @typedef {object} Origin Where a slot's state comes from. Neither field is set while it is incomplete.
  * @property {bigint} [term] The term in which it was last served.
@@ -25,14 +26,16 @@ export function isNewer(version, other) {
 }
 
 export class State {
-  lease = new Lease();
+  lease = new Lease(() => this.#expire());
+  /** How long after its signal a release closes a request. Null if none is closed. @type {number | null} */
+  graceMs = null;
   tally = new Tally();
   stopping = false;
   /** The sidecar's answer to `stopping`: why it cannot drain, or '' once it has. @type {string | null} */
   drainError = null;
   lastLeaseCallMs = -Infinity;
   /** @type {Routes} */
-  routes = { generation: 0n, epoch: 0n, owners: [], nodes: [] };
+  routes = { generation: 0n, epoch: 0n, owners: [], nodes: [], down: new Set() };
   /** @type {Map<number, Ownership>} */
   served = new Map();
   /** @type {Map<number, Origin>} */
@@ -45,8 +48,14 @@ export class State {
   #inFlight = new Map();
   /** @type {Set<() => void>} */
   #waiters = new Set();
-  /** Slots whose last request in flight wakes the waiters. @type {Set<number>} */
-  #awaited = new Set();
+  /** @type {Map<number, SlotWorker>} */
+  #workers = new Map();
+  #worker;
+
+  /** @param {Worker | null} worker */
+  constructor(worker) {
+    this.#worker = worker;
+  }
 
   /** Null before the first `attach`. @param {Uint8Array} key */
   slotOf(key) {
@@ -77,7 +86,13 @@ export class State {
   admit(slot) {
     const ownership = this.served.get(slot);
     if (!ownership || !this.lease.valid) return null;
-    const admission = { ownership, revoked: false, cost: 1, startedMs: performance.now() };
+    const worker = this.#workers.get(slot);
+    return !this.#worker || (worker?.isReady && !worker.isOver) ? this.begin(ownership) : null;
+  }
+
+  /** @param {Ownership} ownership */
+  begin(ownership) {
+    const [admission, { slot }] = [new Admission(ownership), ownership];
     this.#inFlight.set(slot, (this.#inFlight.get(slot) ?? new Set()).add(admission));
     return admission;
   }
@@ -85,22 +100,48 @@ export class State {
   /** @param {Admission} admission */
   finish(admission) {
     const { slot } = admission.ownership;
-    this.tally.add(slot, admission.cost, performance.now() - admission.startedMs);
+    if (!admission.isTask) this.tally.add(slot, admission.cost, performance.now() - admission.startedMs);
     const admissions = this.#inFlight.get(slot);
     admissions?.delete(admission);
     if (admissions?.size) return;
     this.#inFlight.delete(slot);
-    if (this.#awaited.delete(slot)) this.notify();
+    if (!this.served.has(slot)) this.notify();
+  }
+
+  /** @param {number} slot */
+  hasRequests(slot) {
+    return this.#inFlight.has(slot);
+  }
+
+  /** @param {number} slot */
+  admissionsOf(slot) {
+    return [...(this.#inFlight.get(slot) ?? [])];
+  }
+
+  /** Whether a request or a worker still runs in the slot. @param {number} slot */
+  isBusy(slot) {
+    return this.#inFlight.has(slot) || this.#workers.has(slot);
   }
 
   /** Whether requests can change the slot's state. @param {number} slot */
   isActive(slot) {
-    return this.served.has(slot) || this.#inFlight.has(slot);
+    return this.served.has(slot) || this.isBusy(slot);
   }
 
   /** The slots for which `isActive` holds. */
   activeSlots() {
-    return new Set([...this.served.keys(), ...this.#inFlight.keys()]);
+    return new Set([...this.served.keys(), ...this.#inFlight.keys(), ...this.#workers.keys()]);
+  }
+
+  /** @param {Ownership} ownership */
+  serve(ownership) {
+    const { slot, generation, term } = ownership;
+    this.revoke(slot, term);
+    const worker = this.#workers.get(slot);
+    if (worker) worker.isOver ||= worker.ownership.generation !== generation;
+    for (const admission of this.admissionsOf(slot)) if (admission.ownership.generation !== generation) admission.signal();
+    this.served.set(slot, ownership);
+    this.#startWorker(slot);
   }
 
   /**
@@ -110,14 +151,47 @@ export class State {
    */
   revoke(slot, keptTerm) {
     if (this.served.get(slot)?.term !== keptTerm) this.served.delete(slot);
-    for (const admission of this.#inFlight.get(slot) ?? []) admission.revoked ||= admission.ownership.term !== keptTerm;
+    const worker = this.#workers.get(slot);
+    if (worker && worker.ownership.term !== keptTerm) {
+      worker.isOver = true;
+      this.notify();
+    }
+    for (const admission of this.admissionsOf(slot)) {
+      if (admission.ownership.term === keptTerm) continue;
+      admission.revoked = true;
+      admission.cutOff();
+    }
   }
 
-  /** Waits until the slot has no request in flight. @param {number} slot @param {AbortSignal} session */
+  /** @param {number} untilMs */
+  extendLease(untilMs) {
+    if (this.lease.extend(untilMs)) for (const slot of this.served.keys()) this.#startWorker(slot);
+    this.notify();
+  }
+
+  #expire() {
+    for (const worker of this.#workers.values()) worker.isOver = true;
+    for (const admissions of this.#inFlight.values()) for (const admission of admissions) admission.cutOff();
+    this.notify();
+  }
+
+  /** @param {number} slot */
+  #startWorker(slot) {
+    const ownership = this.served.get(slot);
+    if (!this.#worker || !ownership || this.#workers.has(slot) || !this.lease.valid) return;
+    const worker = new SlotWorker(this, this.#worker, ownership);
+    this.#workers.set(slot, worker);
+    worker.run().finally(() => {
+      this.#workers.delete(slot);
+      this.#startWorker(slot);
+      this.notify();
+    });
+  }
+
+  /** Waits until nothing runs in a slot that is not served. @param {number} slot @param {AbortSignal} session */
   async drain(slot, session) {
-    while (this.#inFlight.has(slot)) {
+    while (this.isBusy(slot) && !this.served.has(slot)) {
       session.throwIfAborted();
-      this.#awaited.add(slot);
       await this.changed();
     }
   }

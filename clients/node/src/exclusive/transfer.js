@@ -1,11 +1,13 @@
 /** The wire format of `POST PREFIX/export`: one length-prefixed frame for each slot. */
 
 import { createHash } from 'node:crypto';
-import { request as send } from 'node:http';
 
-import { HookError, MAX_REASON_BYTES, addressOf, messageOf } from './http.js';
+import { HookError, MAX_REASON_BYTES, messageOf } from './http.js';
 
-/** @import { IncomingMessage, RequestOptions, ServerResponse } from 'node:http' */
+/**
+ * @import { IncomingMessage, RequestOptions, ServerResponse } from 'node:http'
+ * @import { Peers } from './peers.js'
+ */
 
 const LENGTH_BYTES = 4;
 const UNCHANGED = 0xffff_ffff;
@@ -36,12 +38,12 @@ export async function writeFrame(response, bytes, knownDigest) {
 /**
  * Yields each slot with its bytes, or with null if they are unchanged. Holds one slot at a time.
  *
- * @param {string} service @param {RequestOptions} options
+ * @param {Peers} peers @param {string} service @param {RequestOptions} options
  * @param {{ ring: string, slots: number[], digests: (string | null)[], cursor: string | null }} body
  * @returns {AsyncGenerator<[number, Buffer | null]>}
  */
-export async function* fetchSlots(service, options, body) {
-  const outgoing = send({ ...addressOf(service), ...options, method: 'POST' });
+export async function* fetchSlots(peers, service, options, body) {
+  const outgoing = peers.request(service, { ...options, method: 'POST' });
   try {
     /** @type {IncomingMessage} */
     const incoming = await new Promise((resolve, reject) => {
