@@ -33,7 +33,7 @@ def build_go_counter(directory: Path) -> None:
         os.environ["ANNULUS_GO_COUNTER"] = binary
 
 
-def _rust_counter() -> str:
+def rust_counter() -> str:
     path = os.getenv("ANNULUS_RUST_COUNTER") or str(
         Path(os.environ["ANNULUS_BIN"]).resolve().parent / "examples/counter"
     )
@@ -55,7 +55,7 @@ def counter_command(counter: str, port: int) -> list[str]:
         case "node":
             command = ["node", f"{ROOT}/clients/node/examples/counter.js"]
         case "rust":
-            command = [_rust_counter()]
+            command = [rust_counter()]
         case _:
             command = shlex.split(counter)
     return [*command, str(port)]

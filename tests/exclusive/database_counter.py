@@ -5,7 +5,6 @@ It writes whole values, so a late write would undo its successor's increments.
 
 import asyncio
 import os
-import re
 import signal
 import socket
 import sys
@@ -15,12 +14,10 @@ from typing import Annotated
 import asyncpg
 import uvicorn
 from annulus.exclusive import ExclusiveMiddleware, Slots, ownership
-from counters import ROOT
 from fastapi import FastAPI, Header, HTTPException, Request
+from postgres import FENCE
 from starlette.requests import HTTPConnection
 
-GUIDE = (ROOT / "docs/guides/exclusive.md").read_text()
-SCHEMA, FENCE = re.findall(r"```sql\n(.*?)```", GUIDE, re.DOTALL)
 READ = "SELECT count FROM counters WHERE key = $1"
 WRITE = (
     "INSERT INTO counters VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET count = $2"
@@ -72,7 +69,7 @@ async def count(
 
 class Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        address = os.environ["COUNTER_DATABASE"]
+        address = os.environ["DATABASE_URL"]
         app.state.pool = await asyncpg.create_pool(address, min_size=1, max_size=4)
         await super().startup(sockets)
 

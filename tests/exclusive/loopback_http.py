@@ -3,6 +3,7 @@
 import json
 import select
 import socket
+import ssl
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
@@ -123,10 +124,16 @@ class Server(ThreadingHTTPServer):
 
     request_queue_size = 128
 
-    def __init__(self, respond: Callable[[Request], Response | None]) -> None:
+    def __init__(
+        self,
+        respond: Callable[[Request], Response | None],
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
         self.port = free_port()
         self.respond = respond
         super().__init__((HOST, self.port), _Handler)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
 
     def close(self) -> None:

@@ -33,6 +33,7 @@ class Service:
         """`variables` are NAME=VALUE, for the service's environment."""
         self.node = node
         self.secret: str | None = None
+        self.prefix = "/annulus"
         self.port = free_port()
         self.address = {"node": node, "service": f"{HOST}:{self.port}"}
         self.generation = 1
@@ -49,7 +50,7 @@ class Service:
         self.process = processes.spawn(node, self.port, command)
 
     def post(self, hook: str, body: object) -> Call:
-        return post_json(self.port, f"/annulus/{hook}", body, self.secret)
+        return post_json(self.port, f"{self.prefix}/{hook}", body, self.secret)
 
     def start(
         self, hook: str, slots: Sequence[int], term: int = 5, **fields: object

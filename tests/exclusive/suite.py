@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pause_benchmark
 from counters import LANGUAGES, build_go_counter
+from programs import build_go_programs
 from test_faults import FaultTest
 
 CI_FAULTS = [
@@ -24,6 +25,8 @@ CI_FAULTS = [
 ]
 
 CONFORMANCE = "test_conformance test_safeguards"
+CONNECTIONS = "test_connections test_forwarding"
+CHAT = "test_chat.ChatTest.test_"
 DEPLOY = "test_deploy.DeployTest.test_"
 DEPLOYS = {
     "short": "short_release_keeps_every_increment",
@@ -68,14 +71,17 @@ class Case:
     environment: dict[str, str] = field(default_factory=dict)
 
 
-def cases(full: bool, counter: str | None) -> list[Case]:
+def absolute(command: str) -> str:
+    """Services run in a temporary directory."""
+    words = shlex.split(command)
+    return shlex.join(os.path.abspath(w) if os.path.isfile(w) else w for w in words)
+
+
+def cases(full: bool, counter: str | None, probe: str | None) -> list[Case]:
+    if probe:
+        return [Case("connections", CONNECTIONS, {"ANNULUS_PROBE": absolute(probe)})]
     if counter:
-        # Services run in a temporary directory.
-        command = shlex.join(
-            os.path.abspath(word) if os.path.isfile(word) else word
-            for word in shlex.split(counter)
-        )
-        peers = {"ANNULUS_COUNTER": command, "ANNULUS_PEERS": "go"}
+        peers = {"ANNULUS_COUNTER": absolute(counter), "ANNULUS_PEERS": "go"}
         return [
             Case("conformance", CONFORMANCE, peers),
             Case("interoperation", "test_interoperation", peers),
@@ -90,10 +96,17 @@ def cases(full: bool, counter: str | None) -> list[Case]:
             Case(f"deploy/{name}", DEPLOY + test)
             for name, test in (DEPLOYS | (LONG_DEPLOYS if full else {})).items()
         ),
+        *([Case("chat/default", f"{CHAT}200_clients_at_default_settings")] * full),
+        Case("chat/short", f"{CHAT}small_ring"),
+        Case("worker", "test_worker"),
         Case("database", "test_database"),
         Case("guide", "test_guide"),
         *(
             Case(f"conformance/{name}", CONFORMANCE, {"ANNULUS_COUNTER": name})
+            for name in LANGUAGES
+        ),
+        *(
+            Case(f"connections/{name}", CONNECTIONS, {"ANNULUS_PROBE": name})
             for name in LANGUAGES
         ),
         *(
@@ -139,17 +152,18 @@ def main() -> int:
     mode.add_argument("--full", action="store_true", help="include the slow cases")
     mode.add_argument("--benchmark", action="store_true", help="measure the pause")
     mode.add_argument("--counter", metavar="COMMAND", help="test this service")
+    mode.add_argument("--probe", metavar="COMMAND", help="see test_connections.py")
     parser.add_argument("--list", action="store_true", help="print the cases' names")
     parser.add_argument("--jobs", type=int, default=3, help="cases at a time (3)")
     parser.add_argument("-k", metavar="TEST", help="only tests with this in the name")
     parser.add_argument("case", nargs="*", help="part of a name; * is a wildcard")
     arguments = parser.parse_args()
 
-    offered = cases(arguments.full, arguments.counter)
+    offered = cases(arguments.full, arguments.counter, arguments.probe)
     patterns = [f"*{part}*" for part in arguments.case or [""]]
     chosen = [
         case
-        for case in cases(True, arguments.counter)
+        for case in cases(True, arguments.counter, arguments.probe)
         if case.name in arguments.case
         or (case in offered and any(fnmatch(case.name, one) for one in patterns))
     ]
@@ -160,12 +174,15 @@ def main() -> int:
     if arguments.list:
         print(*(case.name for case in chosen), sep="\n")
         return 0
-    if not arguments.counter and not os.path.isfile(os.getenv("ANNULUS_BIN", "")):
+    is_foreign = arguments.counter or arguments.probe
+    if not is_foreign and not os.path.isfile(os.getenv("ANNULUS_BIN", "")):
         parser.error("set ANNULUS_BIN to the path of the annulus binary")
 
     with tempfile.TemporaryDirectory() as built:
         if not arguments.counter or any("interop" in case.name for case in chosen):
             build_go_counter(Path(built))
+        if any(case.name.startswith(("chat", "connections")) for case in chosen):
+            build_go_programs(Path(built))
         if arguments.benchmark:
             pause_benchmark.main()
             return 0

@@ -2,40 +2,27 @@
 
 import asyncio
 import json
-import os
 import random
-import shutil
 import signal
 import socket
 import subprocess
 import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
-from pathlib import Path
-from typing import Any
 
-import asyncpg
 from counters import ROOT, LoggedProcesses, slot_keys
-from database_counter import SCHEMA
 from exclusive_ring import RING, Node, Ring
-from fleet import HOST, TIMEOUT, free_port, wait_until
+from fleet import HOST, TIMEOUT, wait_until
 from history import Outcome, acknowledged
+from postgres import SCHEMA, query, start_postgres
 from traffic import Traffic
 
 SLOT_BITS = 6
 COUNTER = f"{sys.executable} {ROOT}/tests/exclusive/database_counter.py"
 FLAGS = "--join --drain-on-exit"
 STALL = {"X-Sleep-Ms": "4000"}
-
-
-async def query(statement: str, is_script: bool = False) -> Any:
-    database = await asyncpg.connect(os.environ["COUNTER_DATABASE"])
-    try:
-        return await (database.execute if is_script else database.fetch)(statement)
-    finally:
-        await database.close()
 
 
 def is_closed(port: int) -> bool:
@@ -46,7 +33,8 @@ def is_closed(port: int) -> bool:
 class DatabaseTest(unittest.TestCase):
     def test_no_acknowledged_write_is_lost(self) -> None:
         self.processes = self.enterContext(LoggedProcesses("database"))
-        self.start_postgres()
+        table = "CREATE TABLE counters (key text PRIMARY KEY, count bigint NOT NULL);"
+        start_postgres(self.processes, table + SCHEMA)
         flags = f"--slot-bits {SLOT_BITS} --safety-window 5s --soak 0s"
         ring = self.ring = Ring(self.processes, 1, flags)
         self.addCleanup(ring.log_state)
@@ -83,30 +71,6 @@ class DatabaseTest(unittest.TestCase):
         for item in acknowledged(self.traffic.history()):
             self.assertGreaterEqual(rows.get(item.key, 0), item.count, item)
         self.assertNotIn("state_lost", json.dumps(ring.findings()))
-
-    def start_postgres(self) -> None:
-        programs = Path(shutil.which("postgres") or "postgres").resolve().parent
-        # PostgreSQL refuses to run as root.
-        user = ["unshare", "--map-user=1000"] if os.geteuid() == 0 else []
-        data, port = str(self.processes.directory / "postgres"), free_port()
-        initdb = [*user, f"{programs}/initdb", "--no-sync", "--username=test", data]
-        subprocess.run(initdb, check=True, capture_output=True)
-        options = ["-D", data, "-h", HOST, "-p", str(port), "-k", "", "-F"]
-        server = self.processes.spawn(
-            "postgres", port, [*user, f"{programs}/postgres", *options]
-        )
-        self.processes.callback(server.wait, TIMEOUT)
-        self.processes.callback(server.send_signal, signal.SIGQUIT)
-        os.environ["COUNTER_DATABASE"] = f"postgres://test@{HOST}:{port}/postgres"
-
-        def accepts() -> bool:
-            with suppress(asyncpg.CannotConnectNowError):
-                return bool(asyncio.run(query("SELECT 1")))
-            return False
-
-        wait_until("PostgreSQL", accepts)
-        table = "CREATE TABLE counters (key text PRIMARY KEY, count bigint NOT NULL);"
-        asyncio.run(query(table + SCHEMA, is_script=True))
 
     def write(self, slot: int) -> bool:
         sent = self.traffic.send(self.third.service.port, slot)
