@@ -262,6 +262,7 @@ class WorkerTest(ProbeTest):
         probe.call("attach", [self.slot], 13)
         probe.call("gained", [self.slot], 13)
         self.wait_for(probe, "gained", "run", "stopped", "lost", "gained", "run", "run")
+        self.assertRegex(probe.lease()["problem"], f"{self.slot} .*an injected failure")
         probe.call("lost", [self.slot])
         self.assertIn(f"lost {self.slot} 13\n", probe.log.read_text())
 

@@ -60,6 +60,11 @@ class WorkerTest(unittest.TestCase):
         wait_until("the join", joiner.is_ready)
         keeps_up()
 
+        # `check` reports a task that keeps failing, and the rows wait for it.
+        asyncio.run(query("ALTER TABLE results RENAME TO missing"))
+        wait_until("the finding", lambda: "run of slot" in json.dumps(ring.findings()))
+        asyncio.run(query("ALTER TABLE missing RENAME TO results"))
+
         ring.run(f"ring liveness {RING} --down-after 2s")
         ring.run(f"ring auto-remove {RING} --after 1s")
         frozen.service.process.send_signal(signal.SIGSTOP)

@@ -85,6 +85,9 @@ func (a *Admission) Check() error {
 		return nil
 	}
 	a.failed.Store(true)
+	if a.closed != nil {
+		return fmt.Errorf("the request outlasted the grace of slot %d, or this node lost it or its lease: %w", a.Slot, ErrFenced)
+	}
 	return fmt.Errorf("this node lost slot %d or its lease: %w", a.Slot, ErrFenced)
 }
 

@@ -162,8 +162,12 @@ func (s *Service) lease(_ context.Context, c *leaseCall) (reply, error) {
 	if current := s.session.Load(); current != nil {
 		id = current.id
 	}
-	return reply{"instance": s.instance, "session": id, "now_ms": now, "load": s.takeLoad(),
-		"stopping": s.stopping.Load(), "stateless": s.options.Export == nil, "guarded": len(s.secrets) > 0}, nil
+	response := reply{"instance": s.instance, "session": id, "now_ms": now, "load": s.takeLoad(),
+		"stopping": s.stopping.Load(), "stateless": s.options.Export == nil, "guarded": len(s.secrets) > 0}
+	if problem := s.problem(); problem != "" {
+		response["problem"] = problem
+	}
+	return response, nil
 }
 
 func (s *Service) setRoutes(_ context.Context, r *routes) (reply, error) {

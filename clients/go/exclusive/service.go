@@ -63,6 +63,7 @@ type Service struct {
 	forwardTimeout time.Duration
 	tls            *tls.Config
 	worker         *Worker
+	failure        atomic.Pointer[failure]
 	// closes is whether requests are closed, after grace.
 	closes bool
 	grace  time.Duration

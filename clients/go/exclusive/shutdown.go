@@ -45,6 +45,8 @@ func (s *Service) Shutdown(ctx context.Context) error {
 			return nil
 		case result != nil:
 			return errors.New("exclusive: the sidecar did not drain this node: " + result.Error)
+		case ctx.Err() != nil && silent:
+			return fmt.Errorf("exclusive: %d slot(s) were not handed over, and the sidecar has stopped calling: %w", left, ctx.Err())
 		case ctx.Err() != nil:
 			return fmt.Errorf("exclusive: %d slot(s) were not handed over: %w", left, ctx.Err())
 		}

@@ -6,7 +6,24 @@ import (
 	"time"
 )
 
-const retryDelay = time.Second
+const (
+	retryDelay = time.Second
+	// reportTime is how long lease reports a failure. A callback that keeps failing does so again within this time.
+	reportTime = 10 * time.Second
+)
+
+// failure is a worker's last one.
+type failure struct {
+	text string
+	at   time.Time
+}
+
+func (s *Service) problem() string {
+	if last := s.failure.Load(); last != nil && time.Since(last.at) < reportTime {
+		return last.text
+	}
+	return ""
+}
 
 // Worker is work that follows the ownership of slots. Each function may be nil. One slot's functions never overlap,
 // and a handover waits for them. An error or a panic in Gained or Run is logged, and it is called again after 1 s.
@@ -133,6 +150,7 @@ func (w slotWorker) succeeds(ctx context.Context, name string, f func(context.Co
 	err := callback(name, w.owned.Slot, func() error { return f(ctx, w.owned) })
 	if err != nil && ctx.Err() == nil {
 		slog.Error("a worker failed", "error", err)
+		w.service.failure.Store(&failure{err.Error(), time.Now()})
 	}
 	return err == nil
 }

@@ -6,7 +6,7 @@ export const MAX_MS = 2 ** 31 - 1;
 /** @param {string} name @param {unknown} value */
 export function needMs(name, value) {
   if (typeof value !== 'number' || !(value > 0 && value <= MAX_MS)) {
-    throw new RangeError(`${name}: above 0 and at most ${MAX_MS} ms, not ${value}`);
+    throw new RangeError(`${name}: above 0 and at most ${MAX_MS} ms, not ${typeof value === 'string' ? JSON.stringify(value) : value}`);
   }
 }
 

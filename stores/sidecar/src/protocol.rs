@@ -220,6 +220,9 @@ pub struct Reply {
         deserialize_with = "load_if_valid"
     )]
     pub load: Option<Load>,
+    /// `lease`: why some of the service's slots do not work, for operators.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
     /// `lease`: the process asks for the node to be drained.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) stopping: bool,

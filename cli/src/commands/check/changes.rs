@@ -30,8 +30,8 @@ pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Duration) 
             check.warn("deletion_held", name, message, remedy);
         }
         for (_, busy) in conditions(ring).filter(|(code, _)| *code == Code::SlotsBusy) {
-            let remedy = "make handlers end when their slot is leaving, or give the middleware a grace, \
-                          after which it closes them";
+            let remedy = "make handlers and tasks end when their slot is leaving or their caller has left; \
+                          the middleware closes connections only if it has a grace";
             check.warn("slots_busy", name, busy.message.clone(), remedy);
         }
         if let Some(reason) = &ring.paused {

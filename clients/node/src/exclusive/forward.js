@@ -75,6 +75,8 @@ export function forward(request, response, { owner: { node, service }, stamp, ti
     response.writeHead(statusCode, statusMessage).flushHeaders();
     incoming.once('error', () => response.destroy());
     relay(incoming, response);
+    // Earlier middleware that compresses would otherwise hold back a stream's events.
+    incoming.on('data', () => Reflect.get(response, 'flush')?.call(response));
   });
   if (isUpgrade) {
     outgoing.once('upgrade', (incoming, socket, rest) => {

@@ -9,7 +9,7 @@ import { replyToError } from './http.js';
  * @import { Admission } from './admission.js'
  */
 
-const REASON = 'the lease or the slot was lost during the request, which may have been applied';
+const REASON = 'the lease or the slot was lost, or the grace of a move passed, during the request, which may have been applied';
 const HEADERS = { 'Content-Type': 'text/plain', 'Content-Length': REASON.length, Connection: 'close' };
 const HEADER_LINES = Object.entries(HEADERS).map(([name, value]) => `${name}: ${value}`);
 const RAW_RESPONSE = ['HTTP/1.1 502 Bad Gateway', ...HEADER_LINES, '', REASON].join('\r\n');

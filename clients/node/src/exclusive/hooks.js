@@ -6,7 +6,7 @@ import { setImmediate as nextTurn } from 'node:timers/promises';
 import { Deadline } from '../deadline.js';
 import { toBytes } from '../keys.js';
 import * as parse from './body.js';
-import { HookError, messageOf, reply } from './http.js';
+import { HookError, MAX_REASON_BYTES, messageOf, reply } from './http.js';
 import { SECRET_HEADER, Secrets } from './secret.js';
 import { isNewer } from './state.js';
 import { digestOf, fetchSlots, writeFrame } from './transfer.js';
@@ -81,7 +81,7 @@ export class Hooks {
 
   /** @param {Body} body */
   #lease(body) {
-    const { lease, tally } = this.#state;
+    const { lease, tally, problem } = this.#state;
     if (body.instance === this.#instance) this.#state.extendLease(parse.leaseEndOf(body, lease.nowMs()));
     this.#state.lastLeaseCallMs = performance.now();
     if (body.drain?.instance === this.#instance) this.#state.drainError = `${body.drain.error ?? ''}`;
@@ -90,6 +90,8 @@ export class Hooks {
       session: this.#session.id,
       now_ms: Math.floor(lease.nowMs()),
       load: tally.take(),
+      // A lone surrogate would make the response invalid, and end the lease.
+      problem: performance.now() < problem.untilMs ? Buffer.from(problem.text.slice(0, MAX_REASON_BYTES)).toString() : undefined,
       stopping: this.#state.stopping,
       stateless: this.#isStateless,
       guarded: this.#secrets.areRequired,

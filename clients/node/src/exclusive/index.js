@@ -2,6 +2,7 @@
 
 import { once } from 'node:events';
 import { createServer } from 'node:http';
+import { Server as TcpServer } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Deadline } from '../deadline.js';
@@ -34,6 +35,7 @@ export { peekJson } from './peek.js';
 const DOWN_TIMEOUT_MS = 2_000;
 /** A sidecar that has not called for this long has stopped. */
 const SIDECAR_SILENCE_MS = 2_000;
+const DEFAULT_GRACE_MS = 5_000;
 const SHUTDOWN_POLL_MS = 50;
 
 /** @type {Required<ExclusiveOptions>} */
@@ -61,6 +63,8 @@ export class Exclusive {
   #servers = new WeakMap();
   /** @type {WeakMap<IncomingMessage, Admission>} */
   #admitted = new WeakMap();
+  /** The requests that reached the middleware. Null once one with a key has not. @type {WeakSet<IncomingMessage> | null} */
+  #seen = new WeakSet();
   /** @type {Map<string, Line>} */
   #lines = new Map();
 
@@ -95,9 +99,10 @@ export class Exclusive {
     return this.#admitted.get(request)?.ownership;
   }
 
-  /** @param {Server} server */
-  routeConnections(server, { graceMs = 5_000 } = {}) {
-    if (typeof server?.emit !== 'function') throw new TypeError('server: the http.Server that listen() returns');
+  /** @param {Server} server @param {{ graceMs?: number }} options */
+  routeConnections(server, options = {}) {
+    if (!(server instanceof TcpServer)) throw new TypeError('server: an http.Server, such as the one that app.listen() returns');
+    const { graceMs } = withDefaults({ graceMs: DEFAULT_GRACE_MS }, options);
     needMs('graceMs', graceMs);
     this.#state.graceMs = graceMs;
     if (this.#servers.get(server) === 'routed') return;
@@ -105,6 +110,7 @@ export class Exclusive {
     const { emit } = server;
     // A listener could not keep the others from running.
     server.emit = (/** @type {string} */ event, /** @type {any[]} */ ...args) => {
+      if (event === 'request') this.#warnIfBypassed(args[0], args[1]);
       if (event !== 'upgrade') return Reflect.apply(emit, server, [event, ...args]);
       const [request, socket, head] = args;
       socket.on('error', () => {});
@@ -165,10 +171,12 @@ export class Exclusive {
     state.stopping = true;
     while (state.drainError !== '') {
       const isOver = state.drainError !== null || deadline.leftMs === 0;
-      if (isOver || performance.now() - state.lastLeaseCallMs >= SIDECAR_SILENCE_MS) {
+      const isSilent = performance.now() - state.lastLeaseCallMs >= SIDECAR_SILENCE_MS;
+      if (isOver || isSilent) {
         const left = state.slotsLeft();
         if (left === 0) return;
-        if (isOver) throw new Error(`${left} slot(s) were not handed over: ${state.drainError ?? `${timeoutMs} ms have passed`}`);
+        const reason = state.drainError ?? `${timeoutMs} ms have passed${isSilent ? ', and the sidecar has stopped calling' : ''}`;
+        if (isOver) throw new Error(`${left} slot(s) were not handed over: ${reason}`);
       }
       await sleep(SHUTDOWN_POLL_MS);
     }
@@ -176,6 +184,7 @@ export class Exclusive {
 
   /** @param {IncomingMessage} request @param {ServerResponse} response @param {() => unknown} handler */
   async #serve(request, response, handler) {
+    this.#seen?.add(request);
     const { prefix } = this.#options;
     const [path] = urlOf(request).split('?', 1);
     if (path.startsWith(prefix)) {
@@ -212,6 +221,16 @@ export class Exclusive {
     }
     outcome.admission.close = () => void socket.destroy();
     return this.#run(request, outcome, (mayRespond) => runUpgrade(socket, accept, mayRespond));
+  }
+
+  /** Socket.IO answers its polling requests before any middleware. @param {IncomingMessage} request @param {ServerResponse} response */
+  #warnIfBypassed(request, response) {
+    response.once('finish', async () => {
+      if (!this.#seen || this.#seen.has(request) || response.statusCode !== 200 || request.method === 'OPTIONS') return;
+      if ((await this.#keyOf(request).catch(() => null)) === null || !this.#seen) return;
+      this.#seen = null;
+      process.emitWarning("a request with a key was answered before the Annulus middleware; give Socket.IO transports: ['websocket']");
+    });
   }
 
   /** Without `routeConnections`, every service would accept the same key. @param {Server | undefined} server */

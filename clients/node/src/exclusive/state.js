@@ -30,6 +30,8 @@ export class State {
   /** How long after its signal a release closes a request. Null if none is closed. @type {number | null} */
   graceMs = null;
   tally = new Tally();
+  /** A worker's last failure. */
+  problem = { text: '', untilMs: -Infinity };
   stopping = false;
   /** The sidecar's answer to `stopping`: why it cannot drain, or '' once it has. @type {string | null} */
   drainError = null;

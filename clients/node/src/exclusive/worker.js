@@ -3,12 +3,16 @@
 import { once } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { messageOf } from './http.js';
+
 /**
  * @import { Ownership, Worker } from '../../exclusive.js'
  * @import { State } from './state.js'
  */
 
 const RETRY_MS = 1_000;
+/** How long `lease` reports a failure. A callback that keeps failing does so again within this time. */
+const REPORT_MS = 10_000;
 
 /** One slot's worker, from `gained` to `lost`. */
 export class SlotWorker {
@@ -43,8 +47,15 @@ export class SlotWorker {
     try {
       await worker.lost?.(ownership);
     } catch (error) {
-      console.error(`lost of slot ${ownership.slot} failed:`, error);
+      this.#report('lost', error);
     }
+  }
+
+  /** @param {string} name @param {unknown} error */
+  #report(name, error) {
+    const what = `${name} of slot ${this.ownership.slot} failed:`;
+    console.error(what, error);
+    this.#state.problem = { text: `${what} ${messageOf(error)}`, untilMs: performance.now() + REPORT_MS };
   }
 
   get #isServed() {
@@ -68,7 +79,7 @@ export class SlotWorker {
           if (untilLeaving && !signal.aborted) await once(signal, 'abort');
           return true;
         } catch (error) {
-          if (!signal.aborted) console.error(`${name} of slot ${this.ownership.slot} failed:`, error);
+          if (!signal.aborted) this.#report(name, error);
           await sleep(RETRY_MS, null, { signal, ref: false }).catch(() => {});
         }
       }

@@ -147,7 +147,10 @@ class Forwarding:
             return await asyncio.wait_for(connection.response(), self._timeout)
         except TRANSPORT_ERRORS as error:
             cause = self.aborted or repr(error)
-            reason = f"the owner, {self.owner.name}, sent no response: {cause}"
+            reason = (
+                f"the owner, {self.owner.name}, sent no response ({cause}); the request "
+                "may have been applied"
+            )
             await asgi.respond(send, 502, reason, [self.epoch])
             return None
 

@@ -54,7 +54,12 @@ class Handler:
 
     def _lost(self) -> str:
         slot = self._admission.ownership.slot
-        return f"ownership of slot {slot} ended while the request was running"
+        if self._admission.grace is None:
+            return f"ownership of slot {slot} ended while the request was running"
+        return (
+            f"the request outlasted the grace of slot {slot}, or this node lost it or "
+            "its lease; the request may have been applied"
+        )
 
     async def _run(self, app: App) -> None:
         current.set(self._admission)

@@ -103,6 +103,7 @@ def _lease(state: State, body: Fields) -> dict[str, object]:
         "session": state.session,
         "now_ms": now,
         "load": state.tally.take(),
+        **state.problem(),
     }
 
 

@@ -189,11 +189,13 @@ class Slots:
         while state.drain_error != "":
             now = time.monotonic()
             is_over = state.drain_error is not None or now >= deadline
-            if is_over or now - state.last_lease_call >= _SIDECAR_SILENCE:
+            is_silent = now - state.last_lease_call >= _SIDECAR_SILENCE
+            if is_over or is_silent:
                 if not (left := state.slots_left()):
                     return
                 if is_over:
                     reason = state.drain_error or f"{timeout:g} s have passed"
+                    reason += ", and the sidecar has stopped calling" * is_silent
                     raise ShutdownError(
                         f"{left} slot(s) were not handed over: {reason}"
                     )
@@ -243,6 +245,10 @@ class ExclusiveMiddleware:
             raise ValueError(f"prefix must be a path like '/annulus', found {prefix!r}")
         times = {"hold": hold, "grace": grace, "forward_timeout": forward_timeout}
         for name, seconds in times.items():
+            if isinstance(seconds, (bool, str)):
+                raise TypeError(
+                    f"{name} must be a number of seconds, found {seconds!r}"
+                )
             if seconds is not None and not 0 <= seconds < math.inf:
                 raise ValueError(f"{name} must be 0 or more seconds, found {seconds!r}")
         if grace is not None:

@@ -25,6 +25,8 @@ from .worker import SlotWorker, Work, log
 
 # A bulk copy in a thread skips a slot that has a request older than this many seconds.
 EXPORT_DRAIN_TIMEOUT = 0.5
+# For how many seconds `lease` reports a worker's failure.
+REPORT_TIME = 10.0
 
 
 def now_ms() -> int:
@@ -65,6 +67,7 @@ class State:
         self.last_lease_call = -math.inf
         self._callbacks = callbacks
         self._work = work
+        self._problem = ("", -math.inf)
         self._workers: dict[int, SlotWorker] = {}
         self._sessions = 0
         self._expiry: asyncio.TimerHandle | None = None
@@ -172,6 +175,14 @@ class State:
         for admission in self.admissions(slot):
             admission.revoked = True
             admission.cut_off()
+
+    def report(self, problem: str) -> None:
+        self._problem = (problem, time.monotonic() + REPORT_TIME)
+
+    def problem(self) -> dict[str, str]:
+        """The field of a response to ``lease``, if a worker has just failed."""
+        text, until = self._problem
+        return {"problem": text} if time.monotonic() < until else {}
 
     def _start_worker(self, slot: int) -> None:
         # A thread that exports the slot must not see it change.

@@ -33,6 +33,7 @@ class Host(Protocol):
     def begin(self, admission: Admission) -> Admission: ...
     def finish(self, admission: Admission) -> None: ...
     def notify(self) -> None: ...
+    def report(self, problem: str) -> None: ...
     async def changed(self) -> None: ...
 
 
@@ -103,7 +104,9 @@ class SlotWorker:
         try:
             if callback is not None:
                 await invoke(callback, self.ownership)
-        except Exception:
-            log.exception("%s of slot %d failed", name, self.ownership.slot)
+        except Exception as error:
+            what = f"{name} of slot {self.ownership.slot} failed"
+            log.exception(what)
+            self._host.report(f"{what}: {error!r:.150}")
             return False
         return True

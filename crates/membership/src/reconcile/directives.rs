@@ -91,7 +91,7 @@ pub fn directive(
                 .filter(|_| succeeds)
                 .and_then(|released| released.cursor.clone()),
             hold_ms: match ring.config.exclusive {
-                true => reports.pace.retries.hold_ms(batch),
+                true => reports.pace.hold_ms(batch),
                 false => 0,
             },
             tails: batch

@@ -8,7 +8,7 @@ use crate::{
     model::{HandoverBatch, MAX_HANDOVER_SLOTS, MAX_SEALED, RingState},
     reports::{
         batches::{BATCH_RETRY_DELAY_MS, SEAL_BUDGET_MS},
-        retries::{FIRST_HOLD_MS, Retries},
+        retries::{FIRST_HOLD_MS, Retries, next_hold_ms},
     },
 };
 
@@ -23,6 +23,8 @@ const HURRY_AFTER_MS: u64 = 5_000;
 const MAX_HURRY_MS: u64 = 750;
 /// The most time that counts as the fixed cost of a catch-up, in ms.
 const MAX_OVERHEAD_MS: u64 = 200;
+/// The longest hold of a slot that has not been busy, in ms. It is below the time for which requests wait.
+const MAX_COMMON_HOLD_MS: u64 = 8_000;
 /// The longest timeout, in ms. It exceeds the default timeout of a hook.
 const MAX_BUDGET_MS: u64 = 64_000;
 
@@ -39,6 +41,8 @@ pub(crate) struct Pace {
 pub(crate) struct Limits {
     pub slots: usize,
     budget_ms: u64,
+    /// How long its release may wait for requests, unless a slot needs longer.
+    hold_ms: u64,
     pub not_before_ms: u64,
     /// How long to wait after the next failure.
     delay_ms: u64,
@@ -53,6 +57,7 @@ impl Default for Limits {
         Self {
             slots: FIRST_SLOTS,
             budget_ms: SEAL_BUDGET_MS,
+            hold_ms: FIRST_HOLD_MS,
             not_before_ms: 0,
             delay_ms: BATCH_RETRY_DELAY_MS,
             overhead_ms: MAX_OVERHEAD_MS,
@@ -73,9 +78,14 @@ impl Pace {
         self.owners.get(owner).copied().unwrap_or_default()
     }
 
+    /// How long a batch's release may wait for requests, in ms.
+    pub(crate) fn hold_ms(&self, batch: &HandoverBatch) -> u64 {
+        (self.of(&batch.owner).hold_ms).max(self.retries.hold_ms(batch))
+    }
+
     /// How long a batch may run before it is aborted, in ms.
     pub(crate) fn budget_ms(&self, batch: &HandoverBatch) -> u64 {
-        self.of(&batch.owner).budget_ms + self.retries.hold_ms(batch) - FIRST_HOLD_MS
+        self.of(&batch.owner).budget_ms + self.hold_ms(batch) - FIRST_HOLD_MS
     }
 
     /// The most batches of one owner that have failed in a row.
@@ -123,6 +133,7 @@ impl Pace {
         let limits = Limits {
             slots: next.clamp(1, most),
             overhead_ms,
+            hold_ms: self.of(&batch.owner).hold_ms,
             budget_ms: took_ms
                 .saturating_mul(2)
                 .clamp(SEAL_BUDGET_MS, MAX_BUDGET_MS),
@@ -142,10 +153,17 @@ impl Pace {
         paused_ms: u64,
         now_ms: u64,
     ) {
-        self.owners.entry(batch.owner.clone()).or_default().failures += 1;
+        let is_first_try = self.retries.hold_ms(batch) == FIRST_HOLD_MS;
+        let limits = self.owners.entry(batch.owner.clone()).or_default();
+        limits.failures += 1;
+        // All its slots are then likely to need longer, as when each has a task that first finishes a job.
+        if is_first_try && busy.len() > (batch.slots.len() / 4).max(1) {
+            let hold_ms = next_hold_ms(limits.hold_ms, paused_ms, grace_ms);
+            limits.hold_ms = hold_ms.min(MAX_COMMON_HOLD_MS);
+        }
         match busy {
             [] => self.retries.unanswered(batch, paused_ms, now_ms),
-            _ => self.retries.busy(busy, grace_ms, paused_ms, now_ms),
+            _ => self.retries.busy(busy, paused_ms, grace_ms, now_ms),
         }
     }
 
@@ -223,6 +241,18 @@ mod tests {
                 expected,
                 "{slot_us} us per slot"
             );
+        }
+    }
+
+    #[test]
+    fn all_slots_of_an_owner_get_a_longer_hold_only_if_many_are_busy() {
+        for (busy, grace_ms, expected_ms) in [(1, 0, 1_000), (2, 0, 2_000), (2, 60_000, 8_000)] {
+            let mut pace = Pace::default();
+            let mut batch = next_batch(&pace);
+            pace.unreleased(&batch, &batch.slots[..busy], grace_ms, 1_000, 0);
+            batch.slots = vec![Slot(9)];
+            pace.succeeded(&batch, 1, true, 0);
+            assert_eq!(pace.hold_ms(&batch), expected_ms);
         }
     }
 

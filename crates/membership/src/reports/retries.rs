@@ -1,5 +1,5 @@
-//! The slots of an exclusive ring whose batches have failed. They go after the others and in ever smaller
-//! batches, so that a slot that cannot move holds up only itself.
+//! The slots of an exclusive ring whose batches have failed. They go after the others, and only with slots
+//! that have failed as often, so that a slot that cannot move holds up only itself.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +16,18 @@ pub(super) const FIRST_HOLD_MS: u64 = 1_000;
 const MAX_HOLD_MS: u64 = 55_000;
 /// A batch that fails without naming its busy slots is retried in this many parts.
 const PARTS: usize = 4;
+
+/// The hold after one of `hold_ms` has ended with busy slots, `paused_ms` after its batch began. The service
+/// closes requests after `grace_ms`, unless that is 0.
+pub(super) fn next_hold_ms(hold_ms: u64, paused_ms: u64, grace_ms: u64) -> u64 {
+    // A service that refuses at once has a request that no longer wait would end.
+    let doubled_ms = if paused_ms >= hold_ms {
+        2 * hold_ms
+    } else {
+        hold_ms
+    };
+    (doubled_ms.max(grace_ms.saturating_add(FIRST_HOLD_MS))).min(MAX_HOLD_MS)
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Retries(BTreeMap<Slot, Retry>);
@@ -45,11 +57,8 @@ impl Default for Retry {
 
 impl Retry {
     /// The slot then serves for at least as long as it was paused.
-    fn note_busy(&mut self, paused_ms: u64, now_ms: u64) {
-        // A service that refuses at once has a request that no longer wait would end.
-        if paused_ms >= self.hold_ms {
-            self.hold_ms = (2 * self.hold_ms).min(MAX_HOLD_MS);
-        }
+    fn note_busy(&mut self, paused_ms: u64, grace_ms: u64, now_ms: u64) {
+        self.hold_ms = next_hold_ms(self.hold_ms, paused_ms, grace_ms);
         let delay_ms = BATCH_RETRY_DELAY_MS << self.failures.saturating_sub(1).min(3);
         self.not_before_ms = now_ms + delay_ms.max(paused_ms);
         self.busy_since_ms.get_or_insert(now_ms);
@@ -91,18 +100,13 @@ impl Retries {
         }
     }
 
-    /// The service has named the slots that kept it from releasing a batch. It closes their requests after
-    /// `grace_ms`, unless that is 0. They get one more batch together, so that their graces overlap.
-    pub(super) fn busy(&mut self, slots: &[Slot], grace_ms: u64, paused_ms: u64, now_ms: u64) {
+    /// The service has named the slots that kept it from releasing a batch. They stay together,
+    /// so that their waits overlap: the next release names those that are still busy, and the others then move.
+    pub(super) fn busy(&mut self, slots: &[Slot], paused_ms: u64, grace_ms: u64, now_ms: u64) {
         for slot in slots {
             let retry = self.0.entry(*slot).or_default();
             retry.failures += 1;
-            if retry.failures > 1 || grace_ms == 0 {
-                retry.limit = 1;
-            }
-            retry.note_busy(paused_ms, now_ms);
-            let closed_ms = grace_ms.saturating_add(FIRST_HOLD_MS).min(MAX_HOLD_MS);
-            retry.hold_ms = retry.hold_ms.max(closed_ms);
+            retry.note_busy(paused_ms, grace_ms, now_ms);
         }
     }
 
@@ -120,7 +124,7 @@ impl Retries {
     pub(super) fn unanswered(&mut self, batch: &HandoverBatch, paused_ms: u64, now_ms: u64) {
         self.split(batch);
         if let [slot] = batch.slots[..] {
-            (self.0.entry(slot).or_default()).note_busy(paused_ms, now_ms);
+            (self.0.entry(slot).or_default()).note_busy(paused_ms, 0, now_ms);
         }
     }
 }
@@ -134,21 +138,21 @@ mod tests {
     }
 
     #[test]
-    fn busy_slots_go_last_and_alone_unless_their_service_will_close_them() {
-        for (grace_ms, expected, hold_ms) in [(0, &[1][..], 2_000), (5_000, &[1, 2], 6_000)] {
+    fn busy_slots_go_last_and_get_a_longer_hold_if_that_may_help() {
+        for (grace_ms, hold_ms) in [(0, 2_000), (5_000, 6_000)] {
             let mut retries = Retries::default();
-            retries.busy(&slots(&[1, 2]), grace_ms, 1_000, 0);
+            retries.busy(&slots(&[1, 2]), 1_000, grace_ms, 0);
             let next = |retries: &Retries, left, now_ms| retries.next(slots(left), now_ms);
             assert_eq!(next(&retries, &[1, 2, 3], 9_000), Some((0, slots(&[3]))));
             assert_eq!(next(&retries, &[1, 2], 999), None);
-            assert_eq!(next(&retries, &[1, 2], 1_000), Some((1, slots(expected))));
+            assert_eq!(next(&retries, &[1, 2], 1_000), Some((1, slots(&[1, 2]))));
             assert_eq!(retries.of(Slot(1)).hold_ms, hold_ms);
             assert_eq!(retries.busy_slots().count(), 0);
 
-            retries.busy(&slots(&[1, 2]), grace_ms, 10, 1_000);
-            assert_eq!(next(&retries, &[1, 2], 3_000), Some((2, slots(&[1]))));
+            retries.busy(&slots(&[1]), 10, grace_ms, 1_000);
+            assert_eq!(next(&retries, &[1, 2], 3_000), Some((1, slots(&[2]))));
             assert_eq!(retries.of(Slot(1)).hold_ms, hold_ms, "refused at once");
-            assert_eq!(retries.busy_slots().count(), 2);
+            assert_eq!(retries.busy_slots().count(), 1);
         }
     }
 }

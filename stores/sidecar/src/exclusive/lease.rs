@@ -23,6 +23,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Concurrent calls that look for other workers, while an instance waits to become the holder.
 const WORKER_PROBES: usize = 4;
+/// How much of a problem that the service reports is passed on.
+const PROBLEM_CHARS: usize = 200;
 /// Names the last instance that was granted a lease.
 const FILE: &str = "lease-holder";
 
@@ -93,6 +95,7 @@ struct Ask {
     session: String,
     now_ms: u64,
     load: Option<Load>,
+    problem: Option<String>,
     is_stopping: bool,
     is_stateless: bool,
     is_guarded: bool,
@@ -107,6 +110,7 @@ async fn call(service: &impl Service, lease: Lease) -> Result<Ask, Error> {
             session: reply.session.unwrap_or_default(),
             now_ms,
             load: reply.load,
+            problem: reply.problem.filter(|text| !text.is_empty()),
             is_stopping: reply.stopping,
             is_stateless: reply.stateless,
             is_guarded: reply.guarded,
@@ -192,6 +196,11 @@ pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {
                 workers.see(&ask.instance, now());
                 let stopping = ask.is_stopping.then(|| ask.instance.clone());
                 (driver.shared.stop).send_if_modified(|stop| stop.note(stopping, is_answer));
+                let problem = ask
+                    .problem
+                    .as_ref()
+                    .map(|text| text.chars().take(PROBLEM_CHARS));
+                fault = fault.or(problem.map(|text| Fault::Warning(text.collect())));
                 asked = Some(ask);
             }
             Err(error) => {

@@ -222,7 +222,10 @@ where
         },
     };
     let Some(result) = result.filter(|_| permit.may_respond()) else {
-        let reason = format!("this node may no longer own slot {}", permit.slot());
+        let mut reason = format!("this node may no longer own slot {}", permit.slot());
+        if is_closable {
+            reason += ", or the request outlasted the grace of its move";
+        }
         return Ok(protocol.unknown(&reason));
     };
     let response = result?;

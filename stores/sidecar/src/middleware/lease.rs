@@ -37,7 +37,9 @@ impl<S: State> Ownership<S> {
         {
             table.drained = Some(drained.clone());
         }
+        table.problem.take_if(|(_, until)| now() >= *until);
         Reply {
+            problem: table.problem.as_ref().map(|(text, _)| text.clone()),
             stopping: table.is_stopping,
             stateless: self.inner.state.is_stateless(),
             guarded: self.inner.secrets.is_set(),

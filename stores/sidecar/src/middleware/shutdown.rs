@@ -57,12 +57,15 @@ impl<S: State> Ownership<S> {
 }
 
 fn outcome(table: &Table, is_late: bool) -> Option<Result<(), Error>> {
+    let is_silent = (table.last_lease_call).is_none_or(|at| now() >= at + SIDECAR_SILENCE);
     let error = match table.drained.as_ref().map(|one| one.error.as_deref()) {
         Some(None) => return Some(Ok(())),
         Some(error) => error,
+        None if is_silent => {
+            is_late.then_some("the time is up, and the sidecar has stopped calling")
+        }
         None => is_late.then_some("the time is up"),
     };
-    let is_silent = (table.last_lease_call).is_none_or(|at| now() >= at + SIDECAR_SILENCE);
     if error.is_none() && !is_silent {
         return None;
     }

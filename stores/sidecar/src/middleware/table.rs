@@ -137,6 +137,8 @@ pub(super) struct Table {
     pub(super) routes: Routes,
     pub(super) slots: BTreeMap<Slot, Record>,
     pub(super) tally: Tally,
+    /// A worker's last failure, and until when it is reported, on the clock of [`now`].
+    pub(super) problem: Option<(String, Duration)>,
     pub(super) is_stopping: bool,
     pub(super) drained: Option<Drained>,
     /// On the clock of [`now`].

@@ -2,6 +2,7 @@
 
 use std::{future::pending, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
+use annulus_agent::exclusive::now;
 use annulus_ring::Slot;
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
@@ -14,6 +15,8 @@ use super::{
 use crate::Error;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long `lease` reports a failure. A callback that keeps failing does so again within this time.
+const REPORT_TIME: Duration = Duration::from_secs(10);
 
 /// A slot and its fencing token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,7 +184,11 @@ impl Run {
     async fn succeeds(&self, method: &str, call: impl Future<Output = Result<(), Error>>) -> bool {
         let result = AssertUnwindSafe(call).catch_unwind().await;
         let result = result.unwrap_or_else(|_| Err("it panicked".into()));
-        let slot = self.slot;
-        (result.inspect_err(|error| warn!(%slot, method, %error, "a worker failed"))).is_ok()
+        if let Err(error) = &result {
+            let text = format!("{method} of slot {} failed: {error}", self.slot);
+            warn!("{text}");
+            self.table.lock().problem = Some((text, now() + REPORT_TIME));
+        }
+        result.is_ok()
     }
 }
