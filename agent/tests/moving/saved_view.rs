@@ -360,3 +360,21 @@ async fn a_cache_node_adopts_its_saved_view_once_all_members_that_are_up_have_st
     start(&mut ring, closed);
     resumes(&ring).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loss_is_reported_if_a_late_peer_rejects_a_write_before_it_sends_its_mark() {
+    let mut ring = Ring::of_three().await;
+    let _stopped = take(&mut ring, "c").close().await;
+    restart(&mut ring, "a").await;
+    let owner = ring.node("a");
+    eventually("a serves", || {
+        owner.agent.status().linked_to.is_some() && owner.guard.is_trusted(SLOT)
+    })
+    .await;
+    ring.await_heartbeats("a").await;
+    owner.agent.repairer().step_back();
+    let reports_a_loss = |one: &crate::leader::Reported| {
+        (one.problem.as_ref()).is_some_and(|problem| problem.data_loss.is_some())
+    };
+    ring.leader.until("a", "the loss", reports_a_loss).await;
+}

@@ -130,6 +130,7 @@ impl<'a> Round<'a> {
         let mut next = Instant::now();
         while shared.guard.trust().round == self.number {
             let view = shared.guard.view();
+            shared.faults.get().lacks_a_witness = !self.unresponsive.is_empty();
             if Instant::now() >= next {
                 for peer in self.next_peers(&view) {
                     let mark =

@@ -27,9 +27,10 @@ pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> b
     let view = super::membership(shared).await;
     let trust = shared.guard.trust();
     let is_news = trust.old.slots.is_empty();
-    // Without a mark, the evidence comes from a write that its replicas rejected.
-    if is_news && evidence.mark > 0 && shared_slots(&view).any(|slot| trust.is_in_use(&view, slot))
-    {
+    // Without a mark, the evidence comes from a write that a replica rejected. A peer that has just returned
+    // may do that before it sends its mark, and other replicas may have taken this node's writes meanwhile.
+    let is_late = evidence.mark > 0 || shared.faults.get().lacks_a_witness;
+    if is_news && is_late && shared_slots(&view).any(|slot| trust.is_in_use(&view, slot)) {
         shared.marks.get().damage.was_used_while_old = true;
     }
     shared.change_old(|old| *old = SlotSet::of(&view, shared_slots(&view)));
