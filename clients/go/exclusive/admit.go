@@ -49,7 +49,7 @@ func FromContext(ctx context.Context) (Ownership, bool) {
 // Admission is a request in flight. Its slot cannot be handed over until [Admission.Done].
 type Admission struct {
 	Ownership
-	flight
+	*flight
 	// users counts the handler and its hijacked connection.
 	users        atomic.Int32
 	service      *Service
@@ -104,7 +104,7 @@ func (a *Admission) Done() {
 func (a *Admission) release() {
 	if a.users.Add(-1) == 0 {
 		a.service.tally.add(a)
-		a.slot.end(&a.flight)
+		a.slot.end(a.flight)
 	}
 }
 
@@ -190,7 +190,7 @@ func (s *Service) enter(t *table, index int) *Admission {
 	}
 	admission := &Admission{Ownership: Ownership{index, slot.generation, slot.term}, service: s, slot: slot, index: index,
 		started: time.Now(), fences: slot.fences}
-	slot.begin(&admission.flight, s.closes)
+	admission.flight = slot.begin(s.closes)
 	admission.users.Store(1)
 	admission.SetCost(1)
 	return admission

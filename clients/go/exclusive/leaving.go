@@ -37,8 +37,9 @@ type flight struct {
 	signaled time.Time
 }
 
-// begin adds f to the slot's flights. It requires mu.
-func (s *slot) begin(f *flight, closable bool) {
+// begin requires mu.
+func (s *slot) begin(closable bool) *flight {
+	f := &flight{}
 	f.leaving, f.leave = context.WithCancel(context.Background())
 	if closable {
 		f.closed, f.close = context.WithCancel(context.Background())
@@ -47,6 +48,7 @@ func (s *slot) begin(f *flight, closable bool) {
 		s.flights = map[*flight]struct{}{}
 	}
 	s.flights[f] = struct{}{}
+	return f
 }
 
 func (f *flight) canClose() bool {

@@ -110,9 +110,7 @@ func (w slotWorker) enter() *flight {
 	if !w.slot.served || w.service.tenure(w.slot) != w.tenure {
 		return nil
 	}
-	task := &flight{}
-	w.slot.begin(task, false)
-	return task
+	return w.slot.begin(false)
 }
 
 // nextTask returns nil once the slot is released and idle, or is lost. Until then, a released slot may resume.
