@@ -44,6 +44,9 @@ LONG_BALANCE = (
     f"{BALANCE}balance_follows_the_load_through_a_leader_kill_and_yields_to_a_drain"
 )
 
+# Each keeps a whole cluster busy. Two at once starve Raft's timers on two cores.
+HEAVY = ("lifecycle", "balance/", "deploy/", "chat/")
+
 EXAMPLES = """examples:
   tests/exclusive/run                               the cases that CI runs
   tests/exclusive/run --full 'kill_*_at_release'    part of the fault matrix
@@ -187,10 +190,16 @@ def main() -> int:
             pause_benchmark.main()
             return 0
         options = ["-k", arguments.k] if arguments.k else []
+        heavy = [case for case in chosen if case.name.startswith(HEAVY)]
+        lanes = [heavy, *([case] for case in chosen if case not in heavy)]
+
+        def failures(lane: list[Case]) -> list[str]:
+            return [case.name for case in lane if not run(case, options)]
+
         with ThreadPoolExecutor(arguments.jobs) as pool:
-            passed = list(pool.map(lambda case: run(case, options), chosen))
-    failed = [case.name for case, ok in zip(chosen, passed, strict=True) if not ok]
-    print(f"{sum(passed)} of {len(chosen)} cases passed", *failed, sep="\nFAILED  ")
+            failed = [name for names in pool.map(failures, lanes) for name in names]
+    passed = len(chosen) - len(failed)
+    print(f"{passed} of {len(chosen)} cases passed", *failed, sep="\nFAILED  ")
     return 1 if failed else 0
 
 
