@@ -142,10 +142,13 @@ class FaultTest(unittest.TestCase):
         self.verify(node if killed or ending == "remove" else None)
 
     def end_soak(self, change: str) -> bool:
-        """Ends the soak if it has begun. Returns whether the change has ended."""
+        """Ends the soak if it has begun. Returns whether the change has ended, and
+        the realignment that may follow a removal, which has a soak of its own."""
         self.ring.run(f"node settle {RING}", [0, 3])
         state = self.ring.run(f"change show {RING} {change}")["state"]
-        return state not in ("queued", "running")
+        ring = self.ring.show()
+        is_moving = ring["transition"] or ring["transitions_left"] is not None
+        return state not in ("queued", "running") and not is_moving
 
     def start_with_reassignment(self) -> None:
         self.start()

@@ -84,8 +84,9 @@ impl Ring {
         // A new replica catches up with its owner once. If it did so during a scenario, it would fetch
         // the writes that the scenario keeps from it.
         let has_caught_up = |name: &&str| {
-            let mark = nodes.get(name).store.watermark(SLOT, Copy::Live);
-            mark.is_ok_and(|mark| mark.held.is_some())
+            let node = nodes.get(name);
+            let mark = node.store.watermark(SLOT, Copy::Live);
+            mark.is_ok_and(|mark| mark.held.is_some()) && node.guard.is_trusted(SLOT)
         };
         eventually("the replicas' first catch-up", || {
             initial_members.iter().all(has_caught_up)

@@ -77,7 +77,12 @@ fn marks_in(file: &[u8]) -> serde_json::Value {
 }
 
 async fn resumes(ring: &Ring) {
-    eventually("a is ready", || ring.node("a").agent.is_ready()).await;
+    // With a leader's first view it checks its directory again, and a store would retry the write meanwhile.
+    let node = ring.node("a");
+    eventually("a is ready", || {
+        node.agent.is_ready() && node.guard.is_trusted(SLOT)
+    })
+    .await;
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
 }
 
