@@ -2,6 +2,7 @@
 
 import os
 import socket
+import struct
 import threading
 from contextlib import suppress
 from functools import cache
@@ -9,16 +10,30 @@ from pathlib import Path
 
 from fleet import HOST, free_port
 
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
+ANY = 0xFFFFFFFF
+
+
+def _inode(local: int, remote: int) -> int | None:
+    """Asks for one socket, because listing all would take longer than a request."""
+    host = socket.inet_aton(HOST).ljust(16, b"\0")
+    query = struct.pack("BBxxI", socket.AF_INET, socket.IPPROTO_TCP, ANY)
+    query += struct.pack(">HH16s16s3I", local, remote, host, host, 0, ANY, ANY)
+    head = struct.pack("IHH8x", 16 + len(query), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(head + query)
+        reply = kernel.recv(4096)
+    is_found = struct.unpack_from("H", reply, 4)[0] == SOCK_DIAG_BY_FAMILY
+    return struct.unpack_from("I", reply, 84)[0] if is_found else None
+
 
 def _has_connection(pid: int, local: int, remote: int) -> bool:
     """Whether a child process holds the connection between these ports."""
-    rows = (row.split() for row in Path("/proc/net/tcp").read_text().splitlines())
-    ends = [f":{local:04X}", f":{remote:04X}"]
-    names = {f"socket:[{row[9]}]" for row in rows if [row[1][-5:], row[2][-5:]] == ends}
+    name = f"socket:[{_inode(local, remote)}]"
     with suppress(FileNotFoundError):
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(FileNotFoundError):
-                if os.readlink(descriptor) in names:
+                if os.readlink(descriptor) == name:
                     return True
     return False
 
