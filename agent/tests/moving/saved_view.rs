@@ -372,11 +372,10 @@ async fn a_loss_is_reported_if_a_late_peer_rejects_a_write_before_it_sends_its_m
     let _stopped = take(&mut ring, "c").close().await;
     restart(&mut ring, "a").await;
     let owner = ring.node("a");
-    eventually("a serves", || {
-        owner.agent.status().linked_to.is_some() && owner.guard.is_trusted(SLOT)
-    })
-    .await;
-    ring.await_heartbeats("a").await;
+    // Only a process that has the leader's view can adopt a new epoch. It then checks its directory.
+    let next = ring.leader.publish(|_| {});
+    ring.leader.adopted(&["a", "b"], next).await;
+    eventually("a serves", || owner.guard.is_trusted(SLOT)).await;
     owner.agent.repairer().step_back();
     let reports_a_loss = |one: &crate::leader::Reported| {
         (one.problem.as_ref()).is_some_and(|problem| problem.data_loss.is_some())
