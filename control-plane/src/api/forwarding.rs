@@ -133,6 +133,7 @@ impl Call {
     /// No leader was found within [`Self::leader_timeout`]. The error names any unresponsive servers.
     pub(crate) async fn place(&self, context: &Context) -> Result<Place, ApiError> {
         let deadline = Instant::now() + self.leader_timeout();
+        context.node.await_voters(self.leader_timeout()).await;
         let mut standings = context.node.standings();
         loop {
             let standing = standings.borrow_and_update().clone();

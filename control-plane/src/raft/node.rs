@@ -221,6 +221,20 @@ impl Node {
         applied.or_else(|| self.log().cluster().get())
     }
 
+    /// Waits for the list of voters, if this server has been given a cluster's ID. A majority completes the
+    /// initialization, so the list can arrive after the operator was told that the cluster is ready.
+    ///
+    /// It never arrives if the initialization was interrupted. Half of `timeout` is left to report that.
+    pub(crate) async fn await_voters(&self, timeout: Duration) {
+        let mut standings = self.standings();
+        let is_known = standings.borrow().initialised();
+        if !is_known && self.log().cluster().get().is_some() {
+            let known = standings.wait_for(Standing::initialised);
+            let timeout = (timeout / 2).min(self.timing().leader_wait());
+            let _ = tokio::time::timeout(timeout, known).await;
+        }
+    }
+
     /// Whether this server has applied the cluster ID, which is the last step of initialization.
     pub(crate) fn has_cluster_id(&self) -> bool {
         self.shared().read(|state, _| state.cluster_id.is_some())

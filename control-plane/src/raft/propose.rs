@@ -75,6 +75,7 @@ pub(super) async fn propose(
 ) -> Result<Outcome, ProposeError> {
     let until = Instant::now() + deadline;
     let leader_wait = node.timing().leader_wait();
+    node.await_voters(deadline).await;
     // The leader may be too old to read the command, so check here first that the cluster's feature level
     // allows it.
     if request.command.level() > node.shared().level()
@@ -306,6 +307,7 @@ pub(super) async fn local_read_index(node: &Node) -> Result<LogId, String> {
 pub(super) async fn linearize(node: &Node, deadline: Duration) -> Result<u64, ReadError> {
     let until = Instant::now() + deadline;
     let waited_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
+    node.await_voters(deadline).await;
     loop {
         if let Some(reason) = node.fatal_reason() {
             return Err(ReadError::Fatal { reason });

@@ -1,10 +1,11 @@
-//! A new cluster between its first election and the commit of its ID.
+//! A new cluster before every server has its voters and its ID.
 
 use std::{collections::BTreeMap, num::NonZeroU32, pin::pin, time::Duration};
 
 use annulus_control_plane::{Config, raft::testing};
 use annulus_proto::{convert, v1};
 use annulus_ring::ClusterId;
+use annulus_test_doubles::raft_nodes::{TIMEOUT, tick};
 use annulus_test_doubles::servers::{Cluster, cause, channel, create, within};
 use tokio::time::timeout;
 use tonic::Code;
@@ -53,6 +54,43 @@ async fn calls_to_the_leader_and_to_a_follower_wait_for_the_cluster_id() {
     let early = timeout(SILENCE, &mut answers).await;
     assert!(early.is_err(), "the calls ended before the ID existed");
     tokio::join!(within("the answers", answers), cluster.init());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_to_a_server_that_has_the_cluster_id_wait_for_the_voters() {
+    let cluster = Cluster::start(3, |config| {
+        config.raft.election_timeout_ms = NonZeroU32::new(2_000).unwrap();
+        config.limits.call_ms = NonZeroU32::new(30_000).unwrap();
+    })
+    .await;
+    for id in 1..=3 {
+        testing::enlist(cluster.server(id).node(), ID)
+            .await
+            .unwrap();
+    }
+    let (node, mut admin) = (cluster.server(3).node(), cluster.admin(3));
+    let mut answers = pin!(async {
+        tokio::join!(
+            node.propose(tick(1, 1), TIMEOUT),
+            node.linearize(TIMEOUT),
+            admin.create_ring(create("r")),
+        )
+    });
+    assert!(timeout(SILENCE, &mut answers).await.is_err());
+    let ((proposed, read, created), _) =
+        tokio::join!(within("the answers", answers), cluster.init());
+    proposed.unwrap();
+    read.unwrap();
+    created.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_whose_voters_never_arrive_reports_that_it_is_not_initialized() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    testing::enlist(cluster.server(1).node(), ID).await.unwrap();
+    let refused = cluster.admin(1).create_ring(create("r")).await.unwrap_err();
+    let expected = ("NotInitialised".to_owned(), Code::FailedPrecondition);
+    assert_eq!(cause(&refused), expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
