@@ -115,6 +115,9 @@ async fn wait(
         tokio::time::timeout(limit.saturating_sub(start.elapsed()), waiting)
             .await
             .map_err(expired)??;
+        if let Ok(ended) = fetch(admin, &ring, id, Read::Linearizable).await {
+            shown.change.reason = ended.change.reason;
+        }
         shown.change.state = "done";
         shown.transition = None;
     }

@@ -112,6 +112,9 @@ pub async fn follow(
     progress::wait(global, admin, ring, change_id).await?;
     if let Ok(view) = ring_view(admin, ring).await {
         accepted.epoch = view.epoch.0;
+        accepted
+            .notes
+            .extend(progress::shortfalls(&view, &[change_id]));
     }
     for node in &asked.leaves {
         accepted.notes.push(format!(

@@ -173,8 +173,8 @@ pub enum RingCommand {
     Liveness(settings::LivenessArgs),
     /// Configure automatic removal of dead nodes
     ///
-    /// A removal that needs an operator's confirmation is never automatic. On an exclusive ring, the
-    /// node's slots restart empty on other nodes once the safety window has run out.
+    /// A removal that needs an operator's confirmation is never automatic. On a cache ring with one
+    /// replica, the node's slots restart empty on other nodes. An exclusive ring first waits for its safety window.
     AutoRemove(settings::AutoRemoveArgs),
     /// Let each node's own certificate join and drain that node
     ///

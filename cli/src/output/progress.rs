@@ -152,6 +152,15 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
     }
 }
 
+/// How those of `changes` that are done fell short, such as by leaving a cache cold.
+pub fn shortfalls(ring: &RingView, changes: &[u64]) -> Vec<String> {
+    let changes = changes.iter().filter_map(|id| ring.change(*id));
+    let short = changes.filter(|one| one.state == "done" && !one.reason.is_empty());
+    let mut reasons = Vec::from_iter(short.map(|one| one.reason.clone()));
+    reasons.dedup();
+    reasons
+}
+
 fn ring_is_gone(error: &AdminError) -> bool {
     matches!(error, AdminError::Refused { name, .. } if name == "UnknownRing")
 }

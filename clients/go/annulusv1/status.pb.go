@@ -208,9 +208,10 @@ type ChangeStatus struct {
 	// "join", "drain", "weight", "replace", "zone", "drain zone", "replication", "pin", "unpin", "layout".
 	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	// Empty if the change does not concern a single node.
-	Node   string      `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
-	State  ChangeState `protobuf:"varint,4,opt,name=state,proto3,enum=annulus.v1.ChangeState" json:"state,omitempty"`
-	Reason string      `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	Node  string      `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
+	State ChangeState `protobuf:"varint,4,opt,name=state,proto3,enum=annulus.v1.ChangeState" json:"state,omitempty"`
+	// Why the change was refused, or how much of a cache it left cold. Otherwise empty.
+	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The change's other arguments, such as "to 200" or "slots 3-7 as owner". May be empty.
 	About string `protobuf:"bytes,6,opt,name=about,proto3" json:"about,omitempty"`
 	// The new node of a "replace".

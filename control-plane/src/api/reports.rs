@@ -52,6 +52,13 @@ pub(super) fn report(
         fenced: fenced.map(BatchId).collect(),
         succeeded: decode_all(failovers, succeeded)?,
         hits: message.hits.map(hits).transpose()?,
+        warm_up_loss: message
+            .warm_up_loss
+            .map(|loss| annulus_membership::reports::WarmUpLoss {
+                session: SessionId(loss.session),
+                purged: loss.purged,
+                skipped_entries: loss.skipped_entries,
+            }),
         untrusted: (message.untrusted_slots.into_iter().map(Slot))
             .filter(|slot| slot.index() < ring.slots.slot_count())
             .collect(),

@@ -381,7 +381,10 @@ pub(super) fn change(id: u64, record: &ChangeRecord) -> v1::ChangeStatus {
     let (state, reason) = match &record.phase {
         ChangePhase::Queued => (v1::ChangeState::Queued, String::new()),
         ChangePhase::Running(_) => (v1::ChangeState::Running, String::new()),
-        ChangePhase::Done => (v1::ChangeState::Done, String::new()),
+        ChangePhase::Done => {
+            let cold = record.cold.map(|cold| cold.to_string());
+            (v1::ChangeState::Done, cold.unwrap_or_default())
+        }
         ChangePhase::Aborted => (v1::ChangeState::Aborted, String::new()),
         ChangePhase::Refused(rejection) => (v1::ChangeState::Refused, rejection.to_string()),
     };

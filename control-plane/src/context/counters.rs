@@ -66,6 +66,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Unseal { .. } => "unseal",
         RingCommand::Requeue { .. } => "requeue",
         RingCommand::RefuseJoin { .. } => "refuse_join",
+        RingCommand::RecordCold { .. } => "record_cold",
         RingCommand::Start { .. } | RingCommand::Evacuate { .. } => "start",
         RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",

@@ -56,6 +56,14 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
             let Some(node) = dead else { return command };
             state_lost(&node, lists.len(), "it was removed")
         }
+        RingCommand::RecordCold { cold, .. } => {
+            let changes = context.read_state(|state| {
+                let changes = &state.rings.get(ring)?.transition.as_ref()?.changes;
+                Some(Vec::from_iter(changes.iter().map(ToString::to_string)).join(","))
+            });
+            let details = format!("changes={}", changes.unwrap_or_default());
+            ("cold_move".to_owned(), details, cold.to_string())
+        }
         RingCommand::Forget { node } => (
             "auto_forget".to_owned(),
             format!("node={node}"),

@@ -520,6 +520,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::SetSelfService { .. }
         | RingCommand::RenewTerms { .. }
         | RingCommand::RefuseJoin { .. }
+        | RingCommand::RecordCold { .. }
         | RingCommand::Abort { .. }
         | RingCommand::Settle
         | RingCommand::Delete { .. }

@@ -132,6 +132,18 @@ pub fn run(seed: u64, record: Record) -> Run {
     }
 }
 
+/// Has the operator send `request`, and waits for the response.
+pub(crate) fn order(world: &mut World<'_>, request: AdminRequest) -> Result<(), String> {
+    world.shared.with(|state| state.order = Some(request));
+    until(world, ORDER_WITHIN, "an admin response", |world| {
+        world.shared.with(|state| state.order.is_none())
+    })
+}
+
+pub(crate) fn run_for(world: &mut World<'_>, time: Duration) -> Result<(), String> {
+    (world.run_for(time)).map_err(|error| format!("a process ended: {error}"))
+}
+
 struct Driver<'w> {
     world: World<'w>,
     random: fastrand::Rng,
@@ -145,20 +157,20 @@ impl Driver<'_> {
         until(&mut self.world, ORDER_WITHIN, "ring bootstrap", |world| {
             world.shared.with(|state| state.bootstrapped)
         })?;
-        self.order(AdminRequest::DownAfter(DOWN_TIME))?;
+        order(&mut self.world, AdminRequest::DownAfter(DOWN_TIME))?;
         if mode != BalanceMode::Off {
             balance::shift_load(&self.world, &mut self.random);
             balance::set_mode(&mut self.world, mode)?;
         }
         if kind == OLD {
             self.world.back_up();
-            self.run_for(MIN_BACKUP_AGE)?;
+            run_for(&mut self.world, MIN_BACKUP_AGE)?;
         }
         self.world.shared.with(|state| state.stop_changes = false);
         let ms = self.random.u64(..2_000);
-        self.run_for(Duration::from_millis(ms))?;
+        run_for(&mut self.world, Duration::from_millis(ms))?;
         let faults = self.begin_fault(kind);
-        self.run_for(2 * DOWN_TIME)?;
+        run_for(&mut self.world, 2 * DOWN_TIME)?;
         self.world
             .shared
             .with(|state| (state.stop_changes, state.light_load) = (true, true));
@@ -303,7 +315,10 @@ impl Driver<'_> {
     }
 
     fn yields_to_a_removal(&mut self) -> Result<(), String> {
-        self.order(AdminRequest::RemoveStopped(self.faulty.clone()))?;
+        order(
+            &mut self.world,
+            AdminRequest::RemoveStopped(self.faulty.clone()),
+        )?;
         // It is refused for the last node of a zone, and while another replica is marked down.
         if self
             .world
@@ -330,22 +345,6 @@ impl Driver<'_> {
         self.world
             .shared
             .with(|state| (state.at_rest, state.waiting_for) = (false, Vec::new()));
-    }
-
-    fn order(&mut self, request: AdminRequest) -> Result<(), String> {
-        self.world.shared.with(|state| state.order = Some(request));
-        until(
-            &mut self.world,
-            ORDER_WITHIN,
-            "an admin response",
-            |world| world.shared.with(|state| state.order.is_none()),
-        )
-    }
-
-    fn run_for(&mut self, time: Duration) -> Result<(), String> {
-        self.world
-            .run_for(time)
-            .map_err(|error| format!("a process ended: {error}"))
     }
 
     fn expect(

@@ -23,6 +23,8 @@ pub struct Layouts {
     pub doubles: bool,
     /// Whether the operator changes the replication factor.
     pub replicates: bool,
+    /// Whether the ring is a cache with one replica, whatever its layout.
+    pub caches: bool,
 }
 
 impl Layouts {
@@ -69,7 +71,7 @@ impl Layouts {
     /// Whether the ring is a cache with one replica, as jump requires.
     #[must_use]
     pub fn is_cache(self) -> bool {
-        self.initial == Strategy::Jump
+        self.caches || self.initial == Strategy::Jump
     }
 
     /// Randomly decides whether the next ring change is a layout change, and returns the new layout if so.

@@ -15,6 +15,7 @@ pub mod clock;
 pub mod contained;
 pub mod copies;
 pub mod damage;
+pub mod dead_cache;
 pub mod disk;
 pub mod exclusive;
 pub mod export;

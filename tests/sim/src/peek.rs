@@ -284,6 +284,21 @@ impl Peek {
         })
     }
 
+    /// Whether `node` is a member, in any state.
+    #[must_use]
+    pub fn is_member(&self, ring: &RingName, node: &str) -> bool {
+        self.open().clone().is_some_and(|open| {
+            open.shared.read(|state, _| {
+                let mut members = state
+                    .rings
+                    .get(ring)
+                    .into_iter()
+                    .flat_map(|ring| ring.members.keys());
+                members.any(|one| one.as_str() == node)
+            })
+        })
+    }
+
     /// The stored snapshots that are newer than `after`, oldest first.
     #[must_use]
     pub fn snapshots(&self, ring: &RingName, after: Epoch) -> Vec<SnapshotBytes> {

@@ -168,7 +168,7 @@ impl Difference {
             auto_remove,
         };
         let (least, most) = (Time(*LIVENESS_MS.start()), Time(*LIVENESS_MS.end()));
-        let least_removal_ms = if found.is_exclusive() {
+        let least_removal_ms = if found.is_exclusive() || found.kind.as_deref() == Some("cache") {
             MIN_REASSIGN_MS
         } else {
             MIN_AUTO_REMOVE_MS

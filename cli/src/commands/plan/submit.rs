@@ -11,7 +11,7 @@ use super::{projection::Projection, syntax};
 use crate::{
     exit::{Failure, Result},
     input::Global,
-    output::{progress, render},
+    output::{progress, render, views::RingView},
 };
 
 /// How long the layout must stay unchanged before a ring counts as idle. It is longer than the gap
@@ -125,8 +125,14 @@ pub async fn wait_for_all(
         }
         ended = waiting => ended?,
     }
-    let status = admin.ring(name, Read::Linearizable).await;
-    Ok(status.ok().map(|status| status.epoch))
+    let Ok(status) = admin.ring(name, Read::Linearizable).await else {
+        return Ok(None);
+    };
+    let view = RingView::from(status);
+    for shortfall in progress::shortfalls(&view, changes) {
+        eprintln!("note: {shortfall}");
+    }
+    Ok(Some(view.epoch.0))
 }
 
 /// The note for nodes that a change has drained.

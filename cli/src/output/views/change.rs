@@ -40,7 +40,7 @@ pub struct ChangeView {
     pub replacement: Option<String>,
     /// "queued", "running", "done", "aborted" or "refused".
     pub state: &'static str,
-    /// The reason, if the change was refused.
+    /// Why the change was refused, or how much of a cache it left cold.
     pub reason: String,
 }
 

@@ -7,7 +7,8 @@ use annulus_ring::{Epoch, Handle, NodeId, SessionId, Step, TransitionId};
 use super::Decision;
 use crate::{
     model::{
-        ChangePhase, ChangeRecord, Event, Evidence, EvidenceFault, Rejection, RingState, State,
+        ChangePhase, ChangeRecord, ColdMove, Event, Evidence, EvidenceFault, Rejection, RingState,
+        State,
     },
     rules::{
         cache,
@@ -88,6 +89,20 @@ fn superseded_removals(ring: &RingState, node: &NodeId) -> impl Iterator<Item = 
     };
     let waiting = ring.changes.iter().filter(move |(_, record)| waits(record));
     waiting.map(|(id, _)| Event::ChangeDone { id: *id })
+}
+
+pub(super) fn record_cold(
+    ring: &RingState,
+    id: TransitionId,
+    cold: ColdMove,
+) -> Result<Decision, Rejection> {
+    match ring.running(id)?.step {
+        Step::Joint => Ok(vec![Event::ColdRecorded(cold)].into()),
+        found => Err(Rejection::WrongStep {
+            expected: Step::Joint,
+            found,
+        }),
+    }
 }
 
 pub(super) fn unseal(ring: &RingState, entered: Epoch) -> Result<Decision, Rejection> {

@@ -272,6 +272,9 @@ fn decide_ring(
             failover::promote_incoming(ring, successor, slots)
         }
         RingCommand::RefuseJoin { change, keys } => change::refuse_join(ring, *change, *keys),
+        RingCommand::RecordCold { transition, cold } => {
+            advance::record_cold(ring, *transition, *cold)
+        }
         RingCommand::Unseal { entered } => advance::unseal(ring, *entered),
         RingCommand::Start {
             changes,
@@ -321,7 +324,7 @@ fn decide_ring(
             rebuild::finish(ring, node, *incarnation)
         }
         RingCommand::Pause { reason } => suspension::pause(ring, reason.as_ref()),
-        RingCommand::AutoRemove { after_ms } => suspension::auto_remove(ring, *after_ms),
+        RingCommand::AutoRemove { after_ms } => suspension::auto_remove(state, ring, *after_ms),
         RingCommand::SetBalance { mode, every_ms } => balance::configure(ring, *mode, *every_ms),
         RingCommand::Balance {
             base_layout_epoch,
@@ -406,6 +409,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::Abort { .. }
         | RingCommand::Replan { .. }
         | RingCommand::RefuseJoin { .. }
+        | RingCommand::RecordCold { .. }
         | RingCommand::SetSelfService { .. }
         | RingCommand::Settle
         | RingCommand::SetTimes { .. }

@@ -6,8 +6,8 @@ use annulus_ring::{Availability, Incarnation, NodeId};
 
 use super::Decision;
 use crate::{
-    model::{Event, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Rejection, RingState},
-    rules::preflight::checked_reason,
+    model::{Event, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Rejection, RingState, State},
+    rules::{cache::recovers_by_itself, preflight::checked_reason},
 };
 
 /// Rejects a command that moves data or ownership while the ring is paused.
@@ -48,8 +48,12 @@ pub(super) fn hold(ring: &RingState, reason: Option<&String>) -> Result<Decision
     Ok(vec![Event::HoldSet { reason }].into())
 }
 
-pub(super) fn auto_remove(ring: &RingState, after_ms: Option<u64>) -> Result<Decision, Rejection> {
-    let limit = match ring.config.exclusive {
+pub(super) fn auto_remove(
+    state: &State,
+    ring: &RingState,
+    after_ms: Option<u64>,
+) -> Result<Decision, Rejection> {
+    let limit = match ring.config.exclusive || recovers_by_itself(state, ring) {
         true => MIN_REASSIGN_MS,
         false => MIN_AUTO_REMOVE_MS,
     };

@@ -1,8 +1,8 @@
 //! The queue of changes, and stored plans.
 
 use crate::model::{
-    Change, ChangeId, ChangePhase, ChangeRecord, MAX_ENDED_CHANGES, Plan, PlanId, Requester,
-    RingState,
+    Change, ChangeId, ChangePhase, ChangeRecord, ColdMove, MAX_ENDED_CHANGES, Plan, PlanId,
+    Requester, RingState,
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
 };
 
@@ -16,9 +16,18 @@ impl RingState {
             ran_out: false,
             undo: None,
             by: Requester::Operator,
+            cold: None,
         };
         self.changes.insert(id, record);
         self.next_change = ChangeId(id.0 + 1);
+    }
+
+    pub(super) fn record_cold(&mut self, cold: ColdMove) {
+        for record in self.changes.values_mut() {
+            if matches!(record.phase, ChangePhase::Running(_)) {
+                record.cold = Some(cold);
+            }
+        }
     }
 
     pub(crate) fn set_phase(&mut self, id: ChangeId, phase: ChangePhase) {

@@ -59,6 +59,7 @@ impl RingState {
                     record.by = *by;
                 }
             }
+            Event::ColdRecorded(cold) => self.record_cold(*cold),
             Event::SelfServiceSet(allowed) => self.sidecars.self_service = *allowed,
             Event::TermsRenewed { node, instance } => self.renew_terms(node, instance),
             &Event::StateLost {

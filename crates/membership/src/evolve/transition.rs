@@ -217,6 +217,7 @@ impl RingState {
             let Some(record) = self.changes.get_mut(id) else {
                 continue;
             };
+            record.cold = None;
             if Some(*id) == change {
                 record.phase = ChangePhase::Aborted;
             } else if !record.phase.ended() {

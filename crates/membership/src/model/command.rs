@@ -285,6 +285,13 @@ pub enum RingCommand {
         /// The number of keys.
         keys: u64,
     },
+    /// Notes in the running changes of a cache that their switch will leave entries behind.
+    RecordCold {
+        /// The running transition.
+        transition: TransitionId,
+        /// What is missing.
+        cold: super::ColdMove,
+    },
     /// Combines queued changes into one transition and starts it.
     Start {
         /// The changes to run, in order of acceptance: all queued ones that pass preflight, or a subset.

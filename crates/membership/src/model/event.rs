@@ -178,6 +178,8 @@ pub enum Event {
         /// Whether the node was removed. Otherwise its service restarted.
         is_removal: bool,
     },
+    /// The running changes of a cache will leave entries behind.
+    ColdRecorded(super::ColdMove),
     /// A new replica became the owner of switched slots.
     IncomingPromoted {
         /// The new owner.
@@ -412,6 +414,7 @@ impl Event {
             | Self::ChangeAttributed { .. }
             | Self::SelfServiceSet(_)
             | Self::StateLost { .. }
+            | Self::ColdRecorded(_)
             | Self::ServerRetired { .. }
             | Self::Recorded { .. }
             | Self::IdentityRevoked { .. }

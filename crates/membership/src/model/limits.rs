@@ -13,7 +13,7 @@ pub const MAX_BATCHES: usize = 8_192;
 pub const MAX_FAILOVER: usize = 1_024;
 /// The shortest delay before a member that is down is removed automatically, in ms.
 pub const MIN_AUTO_REMOVE_MS: u64 = 10 * 60 * 1000;
-/// The same on an exclusive ring, where the member's slots are unavailable until then.
+/// The same on a cache or exclusive ring, where the member's slots may be unavailable until then.
 pub const MIN_REASSIGN_MS: u64 = 1_000;
 /// The most ring time that one tick may add, in ms.
 pub const MAX_TICK_MS: u64 = 10_000;

@@ -5,6 +5,7 @@ pub(crate) mod answers;
 pub mod audit;
 pub mod balance;
 pub(crate) mod batches;
+mod cold;
 pub mod command;
 mod decision;
 pub(crate) mod deleted;
@@ -31,6 +32,7 @@ pub(crate) use self::decision::{Decision, applied};
 pub use self::{
     answers::Answers,
     batches::RunningBatches,
+    cold::ColdMove,
     command::*,
     deleted::DeletedRings,
     event::Event,

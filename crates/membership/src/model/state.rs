@@ -282,6 +282,9 @@ pub struct ChangeRecord {
     /// Who asked for it.
     #[serde(default, skip_serializing_if = "Requester::is_operator")]
     pub by: Requester,
+    /// On a cache ring: what the change failed to move, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cold: Option<super::ColdMove>,
 }
 
 impl ChangeRecord {

@@ -68,6 +68,8 @@ impl Reports {
         self.plans_restarts = state.rules().plans_restarts;
         self.fails_over_to_outgoing = state.rules().fails_over_to_outgoing;
         self.promotes_incoming = state.rules().promotes_incoming;
+        self.recovers_cache = crate::rules::cache::recovers_by_itself(state, ring);
+        self.warm_up.see(ring, now_ms);
         self.foreign_keys.see(ring);
         self.refresh_faults(ring, now_ms);
         let mut everyone_adopted = ring.epoch;

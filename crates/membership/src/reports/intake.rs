@@ -125,6 +125,9 @@ impl Reports {
         known.catching_up = report.catching_up;
         known.unreached = report.unreached;
         known.hits = report.hits;
+        if !is_late {
+            known.warm_up_loss = report.warm_up_loss;
+        }
         known.untrusted = report.untrusted;
         known.untrusted_since_ms = (known.unheld > 0 || !known.untrusted.is_empty())
             .then(|| known.untrusted_since_ms.unwrap_or(now_ms));

@@ -16,6 +16,7 @@ mod problems;
 mod refusals;
 mod retries;
 mod stops;
+mod warm_up;
 
 use std::collections::BTreeMap;
 
@@ -33,6 +34,7 @@ pub use self::{
     },
     probes::{Address, Probe, ProbeFailure, Probes},
     problems::{Problem, Severity},
+    warm_up::WarmUpLoss,
 };
 use crate::model::{ChangeId, Liveness, RingState};
 
@@ -94,6 +96,9 @@ pub struct Reports {
     pub(crate) fails_over_to_outgoing: bool,
     /// Whether the feature level lets a cache's new replica take over after the switch.
     pub(crate) promotes_incoming: bool,
+    /// Whether the ring is a plain cache whose lost servers the leader works around.
+    pub(crate) recovers_cache: bool,
+    pub(crate) warm_up: warm_up::Attempts,
     pub(crate) foreign_keys: foreign_keys::ForeignKeys,
     /// Members that rebalancing gives no slots before this time.
     pub(crate) damped: BTreeMap<NodeId, u64>,

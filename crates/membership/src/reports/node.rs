@@ -9,6 +9,8 @@ use annulus_ring::{Epoch, Incarnation, NodeId, Position, SessionId, Slot};
 
 use crate::model::{BatchId, NodeEvidence};
 
+use super::WarmUpLoss;
+
 /// Everything that one node has reported on its latest control stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
@@ -65,6 +67,8 @@ pub struct NodeReport {
     pub unreached: Vec<(NodeId, String)>,
     /// As an incoming cache replica, the session and its hits per 1,000 lookups.
     pub hits: Option<(SessionId, u16)>,
+    /// As a cache node, what it has failed to move.
+    pub warm_up_loss: Option<WarmUpLoss>,
     /// Whether its store supports repartitioning.
     pub can_repartition: bool,
     /// Slots whose replica is old or missing, and has not matched an owner's digest since.
@@ -218,6 +222,8 @@ pub struct Report {
     pub unreached: Vec<(NodeId, String)>,
     /// See [`NodeReport::hits`].
     pub hits: Option<(SessionId, u16)>,
+    /// See [`NodeReport::warm_up_loss`].
+    pub warm_up_loss: Option<WarmUpLoss>,
     /// See [`NodeReport::can_repartition`].
     pub can_repartition: bool,
     /// See [`NodeReport::untrusted`].

@@ -37,6 +37,11 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     }
 }
 
+/// Whether the ring is a plain cache, at a feature level at which the leader works around its lost servers.
+pub(crate) fn recovers_by_itself(state: &State, ring: &RingState) -> bool {
+    state.rules().recovers_caches && ring.config.is_cache() && !ring.config.exclusive
+}
+
 /// The ring time left in the warm-up, in ms.
 pub(crate) fn warm_up_left_ms(ring: &RingState, transition: &TransitionState, now_ms: u64) -> u64 {
     if !ring.config.is_cache() || transition.step != Step::Copying {

@@ -55,6 +55,9 @@ pub(crate) struct Rules {
     pub(crate) promotes_incoming: bool,
     /// Whether the leader proposes [`RingCommand::RefuseJoin`].
     pub(crate) rechecks_foreign_keys: bool,
+    /// Whether a plain cache ring may remove a dead member within seconds, and whether the leader repeats a
+    /// purged warm-up and proposes [`RingCommand::RecordCold`].
+    pub(crate) recovers_caches: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -76,6 +79,7 @@ const LEVEL_1: Rules = Rules {
     promotes_incoming: false,
     hands_over_at_exit: false,
     rechecks_foreign_keys: false,
+    recovers_caches: false,
 };
 /// Released in 0.1.1. Do not edit.
 const LEVEL_2: Rules = Rules {
@@ -102,6 +106,7 @@ const LEVEL_4: Rules = Rules {
     promotes_incoming: true,
     hands_over_at_exit: true,
     rechecks_foreign_keys: true,
+    recovers_caches: true,
     ..LEVEL_3
 };
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4];
@@ -186,6 +191,7 @@ impl RingCommand {
             | Self::CancelRebuild { .. }
             | Self::FinishRebuild { .. } => FeatureLevel(3),
             Self::RefuseJoin { .. }
+            | Self::RecordCold { .. }
             | Self::PromoteIncoming { .. }
             | Self::Requested { .. }
             | Self::SetSelfService { .. }

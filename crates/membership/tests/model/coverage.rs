@@ -31,13 +31,13 @@ const UNREACHABLE: &[(&str, &str)] = &[
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
 /// Commands and rejections that the main run leaves to the restore and balancer episodes, to the model of
-/// exclusive rings, to `tests/lifecycle/{audit,exclusive,foreign_keys,recovery}.rs`, and to the API's handshake.
+/// exclusive rings, to `tests/lifecycle/{audit,cache_faults,exclusive,foreign_keys,recovery}.rs`, and to the API's handshake.
 const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecovery Adopt Recovering \
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
     NotRevoked Reassign NotForExclusive ExclusiveUnsupported SetBalance Balance CannotBalance \
     BadRoundLength RefuseJoin ForeignKeys PromoteIncoming \
-    Requested SetSelfService RenewTerms Evacuate";
+    Requested SetSelfService RenewTerms Evacuate RecordCold";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 
 use annulus_sim::{
     contained::{self, Run},
-    exclusive,
+    dead_cache, exclusive,
     record::Record,
 };
 
@@ -12,16 +12,23 @@ use crate::{LOG_TAIL_LINES, env_number, for_each_seed};
 
 /// From this many seeds on, every fault and outcome must have occurred.
 const FULL_COVERAGE: u64 = 200;
+/// The seeds that are multiples of this also kill the owner of a cache.
+pub const DEAD_CACHE_STRIDE: u64 = 2;
 
 pub fn run(seed: u64, record: Record) -> Run {
     let thread = std::thread::spawn(move || contained::run(seed, record));
     thread.join().unwrap()
 }
 
+pub fn run_dead_cache(seed: u64, record: Record) -> Run {
+    let thread = std::thread::spawn(move || dead_cache::run(seed, record));
+    thread.join().unwrap()
+}
+
 pub fn sweep(first: u64, count: u64) {
     let results = Mutex::new((BTreeMap::<&str, u64>::new(), Vec::new()));
-    for_each_seed(first..first + count, |seed| {
-        let run = run(seed, Record::default());
+    let note = |run: Run| {
+        let seed = run.seed;
         let (drawn, broken) = &mut *results.lock().unwrap();
         println!("{run}");
         if let Some(violation) = &run.broken {
@@ -32,6 +39,12 @@ pub fn sweep(first: u64, count: u64) {
         }
         for name in run.drawn {
             *drawn.entry(name).or_default() += 1;
+        }
+    };
+    for_each_seed(first..first + count, |seed| {
+        note(run(seed, Record::default()));
+        if seed.is_multiple_of(DEAD_CACHE_STRIDE) {
+            note(run_dead_cache(seed, Record::default()));
         }
     });
     let (drawn, broken) = results.into_inner().unwrap();

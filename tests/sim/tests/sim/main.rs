@@ -106,6 +106,10 @@ fn every_promise_holds() {
         let standing = contained::run(seed, Record::printed());
         println!("{standing}");
         assert_eq!(standing.broken, None);
+        if seed.is_multiple_of(contained::DEAD_CACHE_STRIDE) {
+            let run = contained::run_dead_cache(seed, Record::printed());
+            assert_eq!(run.broken, None);
+        }
         if seed.is_multiple_of(SEED_STRIDE) {
             let run = run_exclusive(seed, Record::printed());
             println!("{run}");

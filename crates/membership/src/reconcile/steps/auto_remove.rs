@@ -68,8 +68,8 @@ pub(crate) fn overdue<'a>(
     now_ms: u64,
 ) -> Option<&'a Member> {
     let after_ms = ring.auto_remove_ms?;
-    // A chain, and any change of an exclusive ring, waits for the dead node, so it must not prevent the removal.
-    let waits = |record: &ChangeRecord| match ring.config.exclusive {
+    // A chain, and any change of a cache, waits for the dead node, so it must not prevent the removal.
+    let waits = |record: &ChangeRecord| match ring.config.exclusive || reports.recovers_cache {
         true => record.removal().is_some(),
         false => !record.phase.ended() && !record.is_chained(),
     };
@@ -78,6 +78,12 @@ pub(crate) fn overdue<'a>(
     }
     let members = ring.members.values();
     let missed = members.filter(|member| !ring.maintenance.contains_key(&member.node_id));
+    // A cache's joiner has served nothing yet, and its transition starts again without it.
+    let is_joining = |member: &&Member| {
+        let mut running = ring.transition.iter().filter(|_| reports.recovers_cache);
+        running.any(|one| one.joining.contains(&member.node_id))
+    };
+    let missed = missed.filter(|member| !is_joining(member));
     // An unreachable member that still sends heartbeats is not dead.
     let missed = missed.filter(|member| reports.unreachable(&member.node_id).is_none());
     let missed = missed.filter(|member| {
@@ -96,9 +102,11 @@ pub(crate) fn overdue<'a>(
 pub(crate) fn frozen(ring: &RingState, reports: &Reports) -> bool {
     let mut down: BTreeMap<&Zone, usize> = BTreeMap::new();
     let members = ring.members.values();
-    // A recovering member of an exclusive ring already serves, and a dead one's slots are unavailable.
-    let serves =
-        |member: &Member| ring.config.exclusive && reports.down_ms(&member.node_id, 0).is_none();
+    // A recovering member of a cache already serves, and a dead one's slots may be unavailable.
+    let serves = |member: &Member| {
+        (ring.config.exclusive || reports.recovers_cache)
+            && reports.down_ms(&member.node_id, 0).is_none()
+    };
     for member in
         members.filter(|member| member.availability == Availability::Down && !serves(member))
     {

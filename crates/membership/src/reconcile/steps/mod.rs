@@ -4,6 +4,7 @@
 pub(crate) mod auto_remove;
 pub(crate) mod balance;
 mod batch;
+mod dead_owner;
 mod delete;
 pub(crate) mod exclusive;
 mod exits;
@@ -17,6 +18,7 @@ mod proven;
 mod restart;
 mod start;
 mod tidy;
+mod warm_up;
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
@@ -171,6 +173,8 @@ fn priority_work(
         .or_else(|| failover::promote(ring, reports, now_ms))
         .or_else(|| replan(ring, reports, now_ms))
         .or_else(|| failover::requeue(ring, reports, now_ms))
+        .or_else(|| dead_owner::make_way(state, ring, reports))
+        .or_else(|| warm_up::repeat(ring, reports, now_ms))
         .or_else(|| overtaken::requeue(state, ring, reports))
         .or_else(|| exits::next_step(state, ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
@@ -188,8 +192,8 @@ fn priority_work(
     {
         return ControlFlow::Break(Some(command));
     }
-    // The transition of an exclusive ring may be waiting for the dead member.
-    if ring.config.exclusive
+    // A cache's transition may be waiting for the dead member, whose slots may be unavailable meanwhile.
+    if (ring.config.exclusive || reports.recovers_cache)
         && ring.paused.is_none()
         && let Some(command) = auto_remove::next_step(state, ring, reports, now_ms)
     {
@@ -406,17 +410,19 @@ fn next_transition_step(
     }
     if unverified_joiners(transition, reports).next().is_some()
         || reports.blocking_problems(ring, transition).next().is_some()
+        || !warm_up::purged(ring, transition, reports, now_ms).is_empty()
         || single::delay(ring, transition, reports, now_ms).is_some()
         || (transition.step == Step::Verified && joint_blocker(ring, reports, now_ms).is_some())
     {
         return None;
     }
     let evidence = gather(state, ring, transition, reports).ok()?;
-    Some(RingCommand::Advance {
+    let advance = RingCommand::Advance {
         transition: transition.id,
         from_step: transition.step,
         evidence,
-    })
+    };
+    Some(warm_up::record_cold(ring, transition, reports).unwrap_or(advance))
 }
 
 /// The joiners that a peer must reach before the transition advances, each with a message.

@@ -35,8 +35,10 @@ pub fn starting(ring: &RingState) -> Option<RingCommand> {
     if ring.chain.is_some() && fold.accepted.is_empty() && fold.refused.is_empty() {
         return realign(ring);
     }
-    // Stopping members do not wait for the other changes, unless they need them.
-    let exits = super::exits::queued(ring, &fold.accepted);
+    // Stopping members and dead owners do not wait for the other changes, unless they need them.
+    let mut exits = super::exits::queued(ring, &fold.accepted);
+    let removals = super::dead_owner::queued(ring).into_iter();
+    exits.extend(removals.filter(|id| fold.accepted.contains(id)));
     let alone = fold::fold_only(ring, &exits);
     if !exits.is_empty()
         && alone.accepted == exits

@@ -39,6 +39,7 @@ pub struct Node {
     pub slow: bool,
     /// Cache hits per 1,000 lookups in the running session.
     pub hits: Option<u16>,
+    pub warm_up_loss: Option<annulus_membership::reports::WarmUpLoss>,
 }
 
 /// The size of every slot.
@@ -69,6 +70,7 @@ impl Node {
             cache: false,
             slow: false,
             hits: None,
+            warm_up_loss: None,
         }
     }
 
@@ -253,6 +255,7 @@ impl Node {
                 }
             }),
             hits: self.hits.map(|hits| (self.last_session, hits)),
+            warm_up_loss: self.warm_up_loss,
             ..Report::default()
         };
         report.sealed.clone_from(&self.sealed);

@@ -1,0 +1,179 @@
+//! A cache with one replica whose servers die, or lose their entries during a warm-up.
+
+use annulus_membership::{
+    ChangeId, ChangePhase, ColdMove, Rejection, RingCommand, WarmUp, reports::WarmUpLoss,
+};
+use annulus_ring::{FeatureLevel, Step, TransitionId};
+
+use super::{availability::id, support::World};
+
+const WARM_UP_MS: u64 = 120_000;
+const BY_TIME: WarmUp = WarmUp::Time {
+    time_ms: WARM_UP_MS,
+};
+
+fn cache(level: FeatureLevel, warm_up: WarmUp, soak_ms: u64) -> World {
+    let mut config = World::cache(6, 1, warm_up);
+    config.soak_ms = soak_ms;
+    let mut world = World::at_level(level, config);
+    for node in ["a", "b", "c", "d", "x"] {
+        world.agent(node, "z", 100);
+    }
+    world.found(&["a", "b", "c", "d"], true).unwrap();
+    world.run_to_rest();
+    world
+}
+
+fn set_slow(world: &mut World, slow: bool) {
+    world.nodes.get_mut(&id("x")).unwrap().slow = slow;
+}
+
+/// Starts the join of x, which makes no progress in its warm-up.
+fn slow_join(world: &mut World) -> ChangeId {
+    set_slow(world, true);
+    let join = world.join("x").unwrap();
+    world.run_until("the warm-up", |world| world.step() == Some(Step::Copying));
+    join
+}
+
+fn transition(world: &World) -> TransitionId {
+    world.ring_state().last_transition
+}
+
+fn lose(world: &mut World, node: &str, purged: bool, skipped_entries: u64) {
+    let session = transition(world).into();
+    world.nodes.get_mut(&id(node)).unwrap().warm_up_loss = Some(WarmUpLoss {
+        session,
+        purged,
+        skipped_entries,
+    });
+    world.nodes_act();
+}
+
+fn outcome(world: &mut World, change: ChangeId) -> Option<ColdMove> {
+    world.run_to_rest();
+    let record = &world.ring_state().changes[&change];
+    assert_eq!(record.phase, ChangePhase::Done);
+    record.cold
+}
+
+const AFTER_5_S: RingCommand = RingCommand::AutoRemove {
+    after_ms: Some(5_000),
+};
+
+#[test]
+fn a_short_removal_delay_needs_feature_level_4() {
+    let refused = cache(FeatureLevel(3), BY_TIME, 0).ring_command(AFTER_5_S);
+    assert!(matches!(refused, Err(Rejection::AutoRemoveTooSoon { .. })));
+}
+
+#[test]
+fn a_dead_owner_is_removed_within_20_s_also_during_another_changes_warm_up_or_soak() {
+    for during in [None, Some(Step::Copying), Some(Step::Switched)] {
+        let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 60_000);
+        world.ring_command(AFTER_5_S).unwrap();
+        let join = during.map(|step| {
+            set_slow(&mut world, step == Step::Copying);
+            let join = world.join("x").unwrap();
+            world.run_until("the step", |world| world.step() == Some(step));
+            join
+        });
+        let died_ms = world.now_ms;
+        world.falls_silent(&id("b"));
+        world.run_until("the removal", |world| {
+            !world.ring_state().members.contains_key(&id("b"))
+        });
+        assert!(
+            world.now_ms - died_ms < 20_000,
+            "{during:?}: {}",
+            world.now_ms - died_ms
+        );
+        set_slow(&mut world, false);
+        world.run_to_rest();
+        assert!(join.is_none() || world.owns(&id("x")));
+        let mut changes = world.ring_state().changes.values();
+        assert!(changes.all(|one| one.phase == ChangePhase::Done && one.cold.is_none()));
+    }
+}
+
+#[test]
+fn a_purged_warm_up_starts_again_once_the_node_is_up_and_ends_warm() {
+    let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+    let join = slow_join(&mut world);
+    let first = transition(&world);
+    world.falls_silent(&id("x"));
+    let is_down = |world: &World| {
+        world.ring_state().members[&id("x")].availability == annulus_ring::Availability::Down
+    };
+    world.run_until("x is down", is_down);
+    world.silent.clear();
+    world.link(&id("x")).unwrap();
+    // It reports its slots as copied, although its server took none of their entries.
+    set_slow(&mut world, false);
+    lose(&mut world, "x", true, 500);
+    world.run_until("x is up", |world| !is_down(world));
+    assert_eq!(
+        (transition(&world), world.step()),
+        (first, Some(Step::Copying))
+    );
+    assert_eq!(outcome(&mut world, join), None);
+    assert_eq!(transition(&world), first.next());
+}
+
+#[test]
+fn a_warm_up_is_repeated_three_times_at_most_and_only_within_its_limit() {
+    for (pause_ms, repeats) in [(0, 3), (WARM_UP_MS * 2 / 3, 1)] {
+        let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+        let join = slow_join(&mut world);
+        let first = transition(&world);
+        while world.step().is_some() {
+            let (running, until_ms) = (transition(&world), world.now_ms + pause_ms);
+            world.run_until("the pause", |world| world.now_ms >= until_ms);
+            lose(&mut world, "x", true, 0);
+            world.run_until("the next warm-up or the end", |world| {
+                let is_next = transition(world) != running && world.step() == Some(Step::Copying);
+                is_next || world.ring_state().changes[&join].phase.ended()
+            });
+        }
+        assert_eq!(transition(&world).0 - first.0, repeats);
+        let cold = outcome(&mut world, join).unwrap();
+        assert!(cold.purged > 0 && cold.purged == cold.of, "{cold:?}");
+    }
+}
+
+#[test]
+fn a_change_records_the_slots_and_entries_that_it_did_not_move() {
+    let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+    let join = slow_join(&mut world);
+    lose(&mut world, "a", false, 2);
+    lose(&mut world, "x", false, 5);
+    let early = RingCommand::RecordCold {
+        transition: transition(&world),
+        cold: ColdMove::default(),
+    };
+    assert!(world.ring_command(early).is_err());
+    let cold = outcome(&mut world, join).unwrap();
+    let slots = cold.of;
+    assert_eq!(
+        cold.to_string(),
+        format!(
+            "the cache is colder than planned: the warm-up ended before {slots} of {slots} slots were \
+             copied; entries skipped: 7"
+        )
+    );
+}
+
+#[test]
+fn a_change_is_not_cold_if_it_had_no_warm_up_or_reached_its_hit_ratio() {
+    let by_hits = WarmUp::HitRatio {
+        hit_ratio_permille: 800,
+        limit_ms: WARM_UP_MS,
+    };
+    for warm_up in [WarmUp::None, by_hits] {
+        let mut world = cache(FeatureLevel::NEWEST, warm_up, 0);
+        set_slow(&mut world, true);
+        world.nodes.get_mut(&id("x")).unwrap().hits = Some(800);
+        let join = world.join("x").unwrap();
+        assert_eq!(outcome(&mut world, join), None);
+    }
+}
