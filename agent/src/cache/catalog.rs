@@ -107,6 +107,22 @@ impl Catalog {
         self.guard.get()
     }
 
+    /// Reports that the store has lost the entries of its incoming slots in the transition of `view`, and can
+    /// restore no more of them. The leader starts the transition again while the warm-up has time left.
+    pub fn report_purged(&self, view: &NodeView) {
+        if let Some((guard, session)) = self.guard().zip(view.session()) {
+            guard.add_warm_up_loss(session, |loss| loss.purged = true);
+        }
+    }
+
+    /// Reports that the store has left one entry out of a scan or restore in the transition of `view`. The
+    /// change's result shows how many were.
+    pub fn report_skipped(&self, view: &NodeView) {
+        if let Some((guard, session)) = self.guard().zip(view.session()) {
+            guard.add_warm_up_loss(session, |loss| loss.skipped_entries += 1);
+        }
+    }
+
     pub(super) fn replicas(&self) -> MutexGuard<'_, Replicas> {
         lock(&self.replicas)
     }

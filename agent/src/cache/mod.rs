@@ -34,11 +34,12 @@ pub trait CacheStore: Send + Sync + 'static {
     /// The catalog that this store was created with.
     fn catalog(&self) -> &Catalog;
 
-    /// Reads the entries of `slot`, for a node that is about to receive it.
+    /// Reads the entries of `slot`, for a node that is about to receive it. An upper bound in the iterator's
+    /// `size_hint` saves reading the start of a large slot twice.
     fn scan(&self, view: &NodeView, slot: Slot) -> Result<Entries, StoreError>;
 
     /// Stores entries from another node's [`Self::scan`]. Must not overwrite a key that a client has
-    /// written or deleted here since the transition began.
+    /// written or deleted here since the transition began. At most four calls run at once.
     fn restore(
         &self,
         view: &NodeView,

@@ -246,6 +246,14 @@ impl Shared {
             .addressed(endpoint, Addressee::peer(&view, None))
     }
 
+    /// On a cache ring, waits for a permit to store copied entries. Keep it until the store call has returned.
+    pub(crate) async fn restore_permit(&self) -> Option<throttle::StreamPermit> {
+        match self.guard.terms().is_cache() {
+            true => Some(self.throttles.restore_permit().await),
+            false => None,
+        }
+    }
+
     pub(crate) fn want_repair(&self, slot: Slot) {
         lock(&self.repair_requests).insert(slot);
         self.repair_requested.notify_one();
@@ -358,12 +366,12 @@ impl StoreHandle {
         self.call(move |store| store.watermark(slot, copy)).await
     }
 
-    /// Runs [`RangeStore::finish`] and waits until it is durable. `turn` is released as soon as the
+    /// Runs [`RangeStore::finish`] and waits until it is durable. `permits` are released as soon as the
     /// store has accepted the work.
     pub(crate) async fn finish(
         &self,
         finish: Finish,
-        turn: Option<throttle::StreamPermit>,
+        permits: impl Send + 'static,
     ) -> Result<(), StoreError> {
         let bytes: usize = finish.records.iter().map(Record::payload_bytes).sum();
         let room = self
@@ -377,7 +385,7 @@ impl StoreHandle {
                 finish,
                 Box::new(move |result| drop((sender.send(result), room))),
             );
-            drop(turn);
+            drop(permits);
             Ok(())
         })
         .await?;

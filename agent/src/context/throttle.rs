@@ -30,6 +30,8 @@ const UNSTORED_BYTES: usize = 16 << 20;
 const RECORD_OVERHEAD: usize = 96;
 /// How many repairs read their spilled keys back at once. Each needs about 10 MiB for 15 million keys.
 const SPILLED_KEYS_AT_ONCE: usize = 2;
+/// How many restores of a cache run at once. Each takes a thread, and often a connection to the cache.
+const RESTORES_AT_ONCE: usize = 4;
 /// The lowest adaptive rate in bytes per second, so that a transition ends even on a slow node.
 const MIN_ADAPTIVE_RATE: u64 = 1 << 20;
 /// How often request latency is checked.
@@ -156,6 +158,7 @@ pub(crate) struct Throttles {
     /// One permit per byte.
     unstored: Arc<Semaphore>,
     spilled_keys: Arc<Semaphore>,
+    restores: Arc<Semaphore>,
     /// The limit on incoming streams from each source.
     sources: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     incoming: Throttle,
@@ -173,6 +176,7 @@ impl Throttles {
             streams_out: at_once(limits.streams_out),
             unstored: Arc::new(Semaphore::new(UNSTORED_BYTES)),
             spilled_keys: Arc::new(Semaphore::new(SPILLED_KEYS_AT_ONCE)),
+            restores: Arc::new(Semaphore::new(RESTORES_AT_ONCE)),
             sources: Mutex::default(),
             incoming: Throttle::new(limits.bytes_in),
             outgoing: Throttle::new(limits.bytes_out),
@@ -221,6 +225,11 @@ impl Throttles {
     /// Waits for a permit to read back the keys that a repair has spilled to disk.
     pub(crate) async fn spilled_keys_permit(&self) -> StreamPermit {
         StreamPermit::of([self.spilled_keys.clone()]).await
+    }
+
+    /// Waits for a permit to store copied entries in a cache.
+    pub(crate) async fn restore_permit(&self) -> StreamPermit {
+        StreamPermit::of([self.restores.clone()]).await
     }
 
     /// Waits until `bytes` may be received. `zone` is the source's, if it differs from this node's.

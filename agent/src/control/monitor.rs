@@ -58,14 +58,19 @@ pub(crate) async fn report_busy_batches(shared: Arc<Shared>) {
     }
 }
 
-/// Reports the hit rate of this node's staging replicas while a cache warms up.
+/// Reports the hit rate of this node's staging replicas while a cache warms up, and any new loss.
 pub(crate) async fn report_hit_rate(shared: Arc<Shared>) {
     let pause = shared.config.tend.max(Duration::from_millis(10));
+    let mut reported = None;
     loop {
         tokio::select! {
             biased;
             () = shared.stop.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
+        }
+        let loss = shared.guard.warm_up_loss();
+        if std::mem::replace(&mut reported, loss) != loss {
+            shared.board.touch();
         }
         let view = shared.guard.view();
         let (Some(session), Some(Step::Copying)) = (view.session(), view.step()) else {

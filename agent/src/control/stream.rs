@@ -726,6 +726,7 @@ impl ControlStream {
             failing_peers: self.failing.iter().map(ToString::to_string).collect(),
             stalled_ms: stalled.map(|age| age.as_millis() as u64),
             problem: self.problem.clone(),
+            warm_up_loss: self.shared.guard.warm_up_loss(),
             can_repartition: self.shared.store.inner().can_repartition(),
             ..progress.into()
         };

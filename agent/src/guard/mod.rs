@@ -13,13 +13,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use annulus_ring::{Epoch, Generation, Handle, Slot, admission::Verdict};
+use annulus_proto::v1::WarmUpLoss;
+use annulus_ring::{Epoch, Generation, Handle, SessionId, Slot, admission::Verdict};
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
@@ -32,7 +33,7 @@ use crate::{
         window::{Moment, Window},
     },
     store::Copy,
-    types::{metrics::Metrics, policy::RingPolicy},
+    types::{metrics::Metrics, policy::RingPolicy, sync::lock},
 };
 
 pub(crate) mod addressed;
@@ -186,6 +187,7 @@ struct Inner {
     trust: ArcSwap<Trust>,
     requests: Counter,
     stale_requests: Counter,
+    warm_up_loss: Mutex<Option<WarmUpLoss>>,
 }
 
 impl EpochGuard {
@@ -210,6 +212,7 @@ impl EpochGuard {
             trust: ArcSwap::default(),
             requests: Counter::default(),
             stale_requests: Counter::default(),
+            warm_up_loss: Mutex::default(),
         };
         Self {
             inner: Arc::new(inner),
@@ -238,6 +241,24 @@ impl EpochGuard {
     #[must_use]
     pub fn copies_slots(&self) -> bool {
         self.terms().copies
+    }
+
+    /// What this cache node has failed to move in the last session in which that happened.
+    pub(crate) fn warm_up_loss(&self) -> Option<WarmUpLoss> {
+        *lock(&self.inner.warm_up_loss)
+    }
+
+    /// Applies `add` to the loss of `session`, unless a later session has one.
+    pub(crate) fn add_warm_up_loss(&self, session: SessionId, add: impl FnOnce(&mut WarmUpLoss)) {
+        let mut known = lock(&self.inner.warm_up_loss);
+        known.take_if(|loss| loss.session < session.0);
+        let loss = known.get_or_insert(WarmUpLoss {
+            session: session.0,
+            ..WarmUpLoss::default()
+        });
+        if loss.session == session.0 {
+            add(loss);
+        }
     }
 
     pub(crate) fn set_terms(&self, terms: RingPolicy) {

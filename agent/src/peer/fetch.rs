@@ -345,7 +345,8 @@ impl Shared {
         let mut end = merge.run(stream, progress).await?;
         let (cut, _claim) = (end.cut, end.claim.take());
         let finish = end.finish(slot, copy, true);
-        self.store.finish(finish, turn).await?;
+        let permits = (turn, self.restore_permit().await);
+        self.store.finish(finish, permits).await?;
         Ok(cut)
     }
 
@@ -400,7 +401,7 @@ impl Shared {
         // Advance the watermark last: a watermark in the new term promises that no earlier write is
         // missing and no divergent record remains.
         let finish = end.finish(slot, copy, false);
-        self.store.finish(finish, None).await?;
+        self.store.finish(finish, ()).await?;
         Ok(cut)
     }
 
@@ -581,7 +582,7 @@ impl Shared {
                 completes: false,
                 collected,
             };
-            self.store.finish(finish, None).await?;
+            self.store.finish(finish, ()).await?;
         }
         Ok(())
     }

@@ -221,9 +221,13 @@ impl Merge<'_> {
             }
         };
         let saved = page.clone();
+        let permit = match self.purpose {
+            Purpose::Copy => self.shared.restore_permit().await,
+            Purpose::Repair(_) | Purpose::Fenced(_) => None,
+        };
         let stored = self.shared.store.call(move |store| {
             // Moved here, because the call outlives a transfer that is canceled.
-            let _held = (memory, claims);
+            let _held = (memory, claims, permit);
             match saved {
                 Some((session, cursor)) => store.merge_page(slot, session, records, cursor),
                 None => store.merge(slot, copy, records, None),

@@ -407,7 +407,7 @@ impl Shared {
             completes: true,
             collected: outcome.collected,
         };
-        self.store.finish(finish, None).await?;
+        self.store.finish(finish, ()).await?;
         Ok(Some(outcome))
     }
 }

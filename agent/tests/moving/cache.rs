@@ -1,9 +1,17 @@
 //! Cache rings: incoming replicas go live with whatever they hold, and isolated nodes follow the ring's
 //! policy.
 
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
 use annulus_agent::{Copy, Intent, Refusal};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, SessionId, Step};
+use annulus_ring::{Epoch, SessionId, Slot, Step};
 
 use crate::{
     SLOT,
@@ -107,6 +115,36 @@ async fn a_warmed_cache_replica_holds_the_entries_and_is_demoted_by_a_rollback()
         .admit(crate::placed(SLOT), stamp(old), Intent::ReadExact)
         .await;
     assert_eq!(admitted.unwrap().reign, Epoch(epoch));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cache_runs_at_most_four_restores_at_once() {
+    const SLOTS: u32 = 64;
+    let ring = Ring::with_many_slots(&["a", "b", "g"], SLOTS).await;
+    for slot in (1..SLOTS).map(Slot) {
+        ring.nodes.write("b", slot, "k", Some("v")).await.unwrap();
+    }
+    let (running, most) = (AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
+    let seen = most.clone();
+    ring.node("g").store.merging.get_or_init(|| {
+        Box::new(move || {
+            seen.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
+            // The cache's own work, during which the other slots of a batch would pile up.
+            std::thread::sleep(Duration::from_millis(20));
+            running.fetch_sub(1, SeqCst);
+        })
+    });
+    ring.leader.publish(|script| {
+        script.members = vec!["a", "b", "g"];
+        script.other = Some(vec!["b", "g"]);
+        script.terms = Some(terms(true, true));
+    });
+    ring.advance_to(1, "g", Step::Copying).await;
+    let copied = |node: &crate::leader::Reported| {
+        (0..SLOTS).all(|slot| (node.slots.get(&(1, slot))).is_some_and(|at| at.copied.is_some()))
+    };
+    ring.leader.until("g", "every copy", copied).await;
+    assert!((1..=4).contains(&most.load(SeqCst)), "{most:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

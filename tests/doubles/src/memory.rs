@@ -132,6 +132,8 @@ pub struct MemoryStore {
     pub fails_count: AtomicBool,
     /// The calls that measured the load, in order.
     pub measurements: Mutex<Vec<&'static str>>,
+    /// A callback to run at the start of each merge. Concurrent merges run it concurrently.
+    pub merging: std::sync::OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl MemoryStore {
@@ -478,6 +480,7 @@ impl RangeStore for MemoryStore {
         records: Vec<Record>,
         through: Option<Position>,
     ) -> Result<(), StoreError> {
+        self.merging.get().inspect(|run| run());
         if *self.broken.lock().unwrap() == Some(slot) {
             return Err(StoreError::Backend {
                 doing: "merging a record",

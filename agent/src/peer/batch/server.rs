@@ -13,8 +13,8 @@ use crate::{
     context::{Shared, board::LIVE, read_back::Subject, throttle::reads::Kind},
     guard::SourceStamp,
     peer::{
-        CHUNK_BYTES, PeerService, broken, checked_session, chunks::send_chunks, refused,
-        report_digest, required_cut, source,
+        CHUNK_BYTES, CHUNK_RECORDS, PeerService, broken, checked_session, chunks::send_chunks,
+        refused, report_digest, required_cut, source,
     },
     store::{Cut, RangeStore, Record, StoreError},
 };
@@ -156,7 +156,11 @@ impl Admitted {
             Read::Pull(PullRequest {
                 cursor: Some(_), ..
             }) => return Ok(None),
-            Read::Pull(_) => source::whole(store, slot),
+            Read::Pull(_) => match source::whole(store, slot) {
+                // A batch would discard the first chunk, and the per-slot RPC read it again.
+                Ok((cut, _)) if cut.records.size_hint().1 > Some(CHUNK_RECORDS) => return Ok(None),
+                opened => opened,
+            },
             Read::Tail(request) => source::tail(store, &request),
             Read::FencedTail(request) => source::above(store, slot, request.from),
             Read::Digest(request) => {
