@@ -14,6 +14,7 @@ pub mod config;
 pub mod copying;
 mod flags;
 pub mod haproxy;
+mod hold_down;
 pub mod host;
 mod join;
 pub mod keys;

@@ -1,17 +1,19 @@
 //! `annulus redis serve`: the agent beside one Redis-protocol server.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::SystemTime};
 
 use annulus_redis_cache::{RedisNode, RedisNodeConfig, RedisNodeOptions};
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 use tokio::sync::Notify;
+use tracing::info;
 
 use super::{
     cannot_start,
     config::{self, required},
     copying::CopyingArgs,
     flags::{Daemon, DaemonArgs, NodeArgs},
+    hold_down::HoldDown,
     join::{JoinArgs, Joiner},
     keys, rejoin,
     stopping::{StopArgs, Stopping},
@@ -86,6 +88,7 @@ pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Re
     let mut joiner = Joiner::new(&joining, &daemon.global, ring, id);
     check_tls_files(&options)?;
     let identity = config.dir.join("agent");
+    let mut hold_down = HoldDown::in_directory(&config.dir);
     loop {
         let metrics = match daemon.metrics {
             Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
@@ -98,8 +101,15 @@ pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Re
         }
         eprintln!("listening on {}", node.local_addr());
         let has_left = Notify::new();
+        // A removed node purges its server as soon as that works. Only the join waits for the hold-down.
+        let is_ready = || {
+            let (status, wait) = (node.status(), hold_down.current(SystemTime::now()));
+            (node.available_for()).is_some_and(|time| status.refused.is_some() || time >= wait)
+        };
         let join = async {
-            joiner.reconcile(&identity, || node.status(), || true).await;
+            joiner
+                .reconcile(&identity, || node.status(), is_ready)
+                .await;
             has_left.notify_one();
         };
         let starts_over = tokio::select! {
@@ -107,10 +117,20 @@ pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Re
             () = has_left.notified() => true,
             reason = node.ended() => return Err(Failure::failed(reason, "restart the process")),
         };
-        node.shutdown().await;
         if !starts_over {
+            node.shutdown().await;
             return Ok(());
         }
+        let purged = node.shutdown_and_purge().await;
+        purged.map_err(|error| {
+            Failure::failed(error.to_string(), "restart the process once Redis works")
+        })?;
+        hold_down.note_removal(SystemTime::now());
+        let hold_down = hold_down.current(SystemTime::now());
+        info!(
+            ?hold_down,
+            "joining once the Redis server has worked for this long"
+        );
         // The identity goes last, so that an interrupted deletion is repeated.
         for name in ["copies.json", "fenced", "agent"] {
             rejoin::delete(&config.dir.join(name))?;

@@ -6,9 +6,11 @@
 local OK, STALE, UNREADY = 0, 1, 2
 -- Epoch 0 tells the client that the node has no fence here, so that it connects again.
 local UNFENCED = {UNREADY, 0}
-local fence, copy, count = KEYS[1], KEYS[2], #KEYS - 2
+local fence, copy = KEYS[1], KEYS[2]
 local op, run, replid, holder, lineage = string.match(ARGV[1], '(%S*) ?(%S*) ?(%S*) ?(%S*) ?(.*)')
 local generation, epoch = tonumber(ARGV[2]), tonumber(ARGV[3])
+-- The number of slots. The entries of a transfer share one.
+local count = (op == 'dump' or op == 'restore') and 1 or #KEYS - 2
 
 local function failed(reply)
   return type(reply) == 'table' and reply.err ~= nil

@@ -1,68 +1,95 @@
 
--- Appended to fence.lua, which has checked the request.
+-- Appended to fence.lua, which has checked the request. All entries are in the slot ARGV[4].
+local call, try, entries = redis.call, redis.pcall, #KEYS - 2
 
 -- Arguments: the largest entry, and the size at which the reply ends early, in bytes.
--- Results: {TTL, dump, measure, value} per entry. The TTL is PTTL's, or -3 if the entry is too large.
--- The measure is IDLETIME or FREQ, whichever the eviction policy tracks, or empty.
+-- Results: the measure, then a dump, TTL and value of that measure per entry. The measure is IDLETIME or FREQ,
+-- whichever the eviction policy tracks, or empty. The TTL is PTTL's, or -3 if the entry is too large.
 if op == 'dump' then
-  local limit, budget = tonumber(ARGV[4 + count]), tonumber(ARGV[5 + count])
-  local measures = {'IDLETIME', 'FREQ'}
-  local function recency(key)
-    while measures[1] do
-      local value = redis.pcall('OBJECT', measures[1], key)
-      if not failed(value) then return measures[1], value or 0 end
-      table.remove(measures, 1)
-    end
-    return '', 0
+  local limit, budget, measure = tonumber(ARGV[5]), tonumber(ARGV[6]), ''
+  for _, name in ipairs({'FREQ', 'IDLETIME'}) do
+    if not failed(try('OBJECT', name, fence)) then measure = name end
   end
-  for i = 1, count do
-    local key = KEYS[2 + i]
+  reply[3] = measure
+  for i = 1, entries do
+    local key, dump, ttl = KEYS[2 + i], '', -3
     -- DUMP counts as a use, so this comes first.
-    local measure, value = recency(key)
+    local recency = measure ~= '' and try('OBJECT', measure, key)
     -- Serializing a huge entry would block the server.
-    local memory = redis.pcall('MEMORY', 'USAGE', key)
-    reply[2 + i] = {-3, '', '', 0}
+    local memory = try('MEMORY', 'USAGE', key)
     if type(memory) ~= 'number' or memory <= 4 * limit then
-      local dump = redis.call('DUMP', key) or ''
-      if #key + #dump <= limit then reply[2 + i] = {redis.call('PTTL', key), dump, measure, value} end
+      dump = call('DUMP', key) or ''
       budget = budget - #dump
-      if budget <= 0 then break end
+      if #key + #dump <= limit then ttl = call('PTTL', key) else dump = '' end
     end
+    reply[3 * i + 1], reply[3 * i + 2], reply[3 * i + 3] = dump, ttl, type(recency) == 'number' and recency or 0
+    if budget <= 0 then break end
   end
   return reply
 end
 
--- One entry per call, so that Redis enforces maxmemory for each. The second key, in the same slot, is
--- the one with which the 0.1.0 client marks a deletion. Arguments: TTL, dump and RESTORE's options.
+-- Arguments: the measure, the total size of the dumps, the write mark of each entry, and then a TTL, dump and
+-- value of the measure per entry.
+-- Result: a letter for each entry, up to where the call ended: Restored, Superseded, Full, Closed or Unreadable.
 if op == 'restore' then
-  local key, gone, ttl, dump = KEYS[3], KEYS[4], ARGV[6], ARGV[7]
-  local function outcome(word) return {OK, fenced, word} end
-  if redis.call('HEXISTS', copy, ARGV[4]) == 0 then return outcome('closed') end
-  if redis.call('HEXISTS', copy, written_field(key)) == 1
-    or redis.call('EXISTS', key, gone) > 0 then
-    return outcome('superseded')
-  end
+  if call('HEXISTS', copy, ARGV[4]) == 0 then return {OK, fenced, string.rep('C', entries)} end
+  local measure, bytes = ARGV[5], tonumber(ARGV[6])
+  local written = call('HMGET', copy, unpack(ARGV, 7, 6 + entries))
+  -- The 0.1.0 client marks a deletion with a key.
+  local gone = {}
+  for i = 1, entries do gone[i] = 'annulus:gone:' .. KEYS[2 + i] end
+  local any_gone = call('EXISTS', unpack(gone)) > 0
 
-  local info = redis.call('INFO', 'memory')
+  local info = call('INFO', 'memory')
   local limit = tonumber(string.match(info, '\nmaxmemory:(%d+)') or 0)
   local policy = string.match(info, '\nmaxmemory_policy:(%a+)')
-  local evictable = policy == 'allkeys' or (policy == 'volatile' and ttl ~= '0')
-  local used = evictable and 0 or tonumber(string.match(info, '\nused_memory:(%d+)'))
   -- A tenth stays free for clients.
-  local function fits(size) return limit == 0 or used + size <= limit * 0.9 end
-  if not fits(#dump) then return outcome('full') end
+  local ceiling, used = limit * 0.9, tonumber(string.match(info, '\nused_memory:(%d+)') or 0)
+  -- Redis evicts only between calls, so one call adds little more than this.
+  local allowance = limit / 100
+  -- Dumps are compressed, at most about a hundredfold. Entries are measured only if that could matter.
+  local most = 100 * bytes + 200 * entries
+  local has_room = policy == 'allkeys' or used + most <= ceiling
+  local measures = limit > 0 and (most > allowance or not has_room)
 
-  local result = redis.pcall('RESTORE', key, ttl, dump, unpack(ARGV, 8))
-  if failed(result) then
-    local function says(text) return string.find(result.err, text, 1, true) end
-    if says('payload version') or says('Bad data format') then return outcome('unreadable') end
-    return says('OOM') and outcome('full') or result
+  local function restore(key, ttl, dump, recency)
+    local evictable = policy == 'allkeys' or (policy == 'volatile' and ttl ~= '0')
+    local room = evictable and ceiling or ceiling - used
+    if measures and #dump > room then return call('EXISTS', key) == 1 and 'S' or 'F' end
+    local result
+    if measure == '' then
+      result = try('RESTORE', key, ttl, dump)
+    else
+      result = try('RESTORE', key, ttl, dump, measure, recency)
+    end
+    local problem = result.err
+    if problem then
+      local function says(text) return string.find(problem, text, 1, true) end
+      if says('BUSYKEY') then return 'S' end
+      if says('payload version') or says('Bad data format') then return 'U' end
+      return says('OOM') and 'F' or result
+    end
+    if measures then
+      local memory = try('MEMORY', 'USAGE', key)
+      if type(memory) ~= 'number' then memory = #dump end
+      if memory > room then
+        call('UNLINK', key)
+        return 'F'
+      end
+      used, allowance = used + memory, allowance - memory
+    end
+    return 'R'
   end
-  -- Dumps are compressed, so the real size is known only now.
-  local memory = limit > 0 and redis.pcall('MEMORY', 'USAGE', key)
-  if type(memory) == 'number' and not fits(memory) then
-    redis.call('UNLINK', key)
-    return outcome('full')
+
+  local outcomes = {}
+  for i = 1, entries do
+    local outcome, at = 'S', 4 + entries + 3 * i
+    if not written[i] and not (any_gone and call('EXISTS', gone[i]) == 1) then
+      outcome = restore(KEYS[2 + i], ARGV[at], ARGV[at + 1], ARGV[at + 2])
+      if type(outcome) == 'table' then return outcome end
+    end
+    outcomes[i] = outcome
+    if allowance < 0 then break end
   end
-  return outcome('restored')
+  return {OK, fenced, table.concat(outcomes)}
 end

@@ -41,6 +41,14 @@ impl Recency {
             Self::Frequency(count) => ("FREQ", count),
         }
     }
+
+    /// The same measure with another value.
+    pub(crate) fn with_value(self, value: u64) -> Self {
+        match self {
+            Self::IdleSeconds(_) => Self::IdleSeconds(value),
+            Self::Frequency(_) => Self::Frequency(value),
+        }
+    }
 }
 
 impl Entry {

@@ -27,6 +27,7 @@ pub mod store;
 mod entry;
 mod fence;
 mod load;
+mod outage;
 mod problems;
 mod request;
 mod server;

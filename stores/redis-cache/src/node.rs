@@ -10,6 +10,7 @@ use std::{
 
 use annulus_agent::{
     AgentConfig, AgentError, AgentStatus, BindError, CopyLimits, HandOver, NodeServer, Services,
+    StoreError,
 };
 use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
 use annulus_security::{Limits, Tls};
@@ -126,6 +127,9 @@ pub enum StartError {
 pub struct RedisNode {
     address: SocketAddr,
     server: NodeServer,
+    store: RedisStore,
+    /// How the fence names this node.
+    holder: String,
     /// Probes the service address until the node is dropped.
     _probing: JoinSet<()>,
 }
@@ -188,6 +192,7 @@ impl RedisNode {
         let service = options
             .service
             .or_else(|| default_service(&redis, &endpoint));
+        let holder = format!("{}/{}", config.ring, config.node_id);
         let mut agent = AgentConfig::new(
             config.dir.join("agent"),
             config.ring,
@@ -203,7 +208,7 @@ impl RedisNode {
         let probe = service
             .clone()
             .and_then(|service| Probe::new(service, &redis));
-        let store = RedisStore::with_server(&config.dir, redis, service)?;
+        let store = RedisStore::with_server(&config.dir, redis, service, config.copy_limits.eases)?;
         // Fail now if Redis is unreachable, rather than in the middle of the first transition.
         let asked = store.clone();
         let answered = tokio::task::spawn_blocking(move || asked.preflight()).await;
@@ -212,12 +217,15 @@ impl RedisNode {
         store.follow(server.agent().guard());
         let mut probing = JoinSet::new();
         probing.spawn(service::watch(store.clone(), probe));
+        let checked = store.clone();
         server.serve(listener, Services::default(), move || {
-            readiness(store.clone())
+            readiness(checked.clone())
         });
         Ok(Self {
             address,
             server,
+            store,
+            holder,
             _probing: probing,
         })
     }
@@ -232,6 +240,12 @@ impl RedisNode {
     #[must_use]
     pub fn status(&self) -> AgentStatus {
         self.server.agent().status()
+    }
+
+    /// How long the Redis server has passed every check, or `None` while it is unavailable.
+    #[must_use]
+    pub fn available_for(&self) -> Option<Duration> {
+        self.store.problems().up_since.map(|since| since.elapsed())
     }
 
     /// Serves `/metrics`, `/livez` and `/readyz` on `listener` until the node stops.
@@ -253,6 +267,21 @@ impl RedisNode {
     /// Stops the listener, then the agent. Redis keeps serving clients.
     pub async fn shutdown(self) {
         self.server.shutdown().await;
+    }
+
+    /// Stops like [`Self::shutdown`], then **deletes every key in the Redis database**. It is for a node that the
+    /// ring has removed, whose entries are outdated. A database that this node has not served is left alone.
+    ///
+    /// # Errors
+    /// [`StoreError::Backend`] if the server is unavailable.
+    pub async fn shutdown_and_purge(self) -> Result<(), StoreError> {
+        self.server.shutdown().await;
+        let (store, holder) = (self.store, self.holder);
+        let purged = tokio::task::spawn_blocking(move || store.clear(&holder)).await;
+        purged.map_err(|error| StoreError::Backend {
+            doing: "purge the Redis server",
+            source: error.into(),
+        })?
     }
 }
 

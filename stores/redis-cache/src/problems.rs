@@ -23,6 +23,7 @@ pub(crate) enum Skip {
     Full,
     Closed,
     Unreadable,
+    Purged,
 }
 
 impl Skip {
@@ -32,6 +33,7 @@ impl Skip {
             Self::Full => "Redis is near its maxmemory",
             Self::Closed => "Redis restarted, was marked down or ran out of memory during the copy",
             Self::Unreadable => "the incoming server cannot read its format",
+            Self::Purged => "Redis restarted or lost its fence before it was copied",
         }
     }
 }
@@ -41,6 +43,10 @@ pub(crate) struct Problems {
     /// A command that transfers need but the server rejects, and its error.
     pub forbidden: Option<(String, String)>,
     down: Option<String>,
+    /// Since when every check has succeeded.
+    pub up_since: Option<Instant>,
+    /// Whether the incoming slots of the running transition were purged.
+    pub has_spoiled_copy: bool,
     /// Why new clients cannot connect.
     unreachable: Option<String>,
     last: Option<Inspection>,
@@ -62,10 +68,14 @@ impl Problems {
             .as_ref()
             .and_then(|lookup| lookup.snapshot().transition.as_ref());
         let moving = transition.iter().flat_map(|transition| &transition.target);
+        let is_up = |node| {
+            let member = view.lookup.as_ref().and_then(|lookup| lookup.member(node));
+            member.is_some_and(|member| member.availability == Availability::Up)
+        };
+        // The removal of a dead node has nothing to copy, and its slots are unavailable until it ends.
         self.receives = moving.into_iter().any(|change| {
-            view.sets(change.slot)
-                .gainers()
-                .any(|node| Some(node) == view.own)
+            let sets = view.sets(change.slot);
+            sets.gainers().any(|node| Some(node) == view.own) && sets.old.iter().copied().any(is_up)
         });
         let member = view.own.and_then(|own| view.lookup.as_ref()?.member(own));
         self.marked_down = member.is_some_and(|member| member.availability == Availability::Down);
@@ -75,6 +85,9 @@ impl Problems {
         if matches!(self.step, Some(Step::Prepared | Step::Writing)) {
             self.skipped.clear();
         }
+        self.has_spoiled_copy &= self
+            .step
+            .is_some_and(|step| Step::Prepared < step && step < Step::Switched);
     }
 
     pub(crate) fn set_down(&mut self, error: Option<String>) {
@@ -83,6 +96,9 @@ impl Problems {
             Some(error) => warn!(%error, "the Redis server is unavailable"),
             None => info!("the Redis server is available again"),
         }
+        self.up_since = error
+            .is_none()
+            .then(|| self.up_since.unwrap_or_else(Instant::now));
         self.down = error;
     }
 
@@ -149,6 +165,12 @@ impl Problems {
             return Health::Blocked("the copy starts when this node is marked up again".to_owned());
         }
         let mut warnings = Vec::from_iter(self.unreachable.clone());
+        if copies && self.has_spoiled_copy {
+            warnings.push(
+                "its incoming slots were purged, and start cold unless the change copies them again"
+                    .to_owned(),
+            );
+        }
         warnings.extend(self.last.as_ref().and_then(policy_warning));
         if self
             .full

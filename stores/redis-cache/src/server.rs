@@ -2,13 +2,12 @@
 
 use std::{
     sync::{
-        Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use redis::{
     Client, Connection, ConnectionAddr, ConnectionInfo, ConnectionLike as _, InfoDict,
     IntoConnectionInfo as _, RedisError, RedisResult, cmd, io::tcp::TcpSettings,
@@ -20,6 +19,7 @@ use crate::{
     fence::COPY_KEY,
     load::Tally,
     lock,
+    outage::Outage,
     session::{Identity, Session},
     tls::RedisTls,
     usage,
@@ -50,6 +50,8 @@ pub struct ServerError {
     doing: &'static str,
     source: RedisError,
     unanswered: bool,
+    /// Whether a retry is pointless, although the connection failed.
+    is_final: bool,
 }
 
 impl ServerError {
@@ -71,7 +73,17 @@ impl ServerError {
     }
 
     pub(crate) fn is_transient(&self) -> bool {
-        self.source.is_io_error() || self.is_loading() || self.source.code() == Some("BUSY")
+        let is_busy = self.is_loading() || self.source.code() == Some("BUSY");
+        is_busy || (self.is_unreachable() && !self.is_final)
+    }
+
+    /// Whether the connection failed or timed out.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.source.is_io_error()
+    }
+
+    pub(crate) fn give_up(&mut self) {
+        self.is_final = true;
     }
 }
 
@@ -86,8 +98,9 @@ pub(crate) struct Server {
     idle: Mutex<Vec<Session>>,
     history: Mutex<History>,
     tally: Mutex<Tally>,
+    pub outage: Outage,
     /// Script calls that moved entries, which are not client load.
-    transfer_calls: AtomicU64,
+    transfer_calls: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -128,6 +141,7 @@ impl Server {
             doing,
             source,
             unanswered: false,
+            is_final: false,
         };
         let unparsed = |source| error("parse its address", source);
         let info = url.into_connection_info().map_err(unparsed)?;
@@ -143,8 +157,24 @@ impl Server {
             idle: Mutex::default(),
             history: Mutex::default(),
             tally: Mutex::default(),
-            transfer_calls: AtomicU64::new(0),
+            outage: Outage::default(),
+            transfer_calls: Arc::default(),
         })
+    }
+
+    /// Another pool of connections to the same server.
+    pub(crate) fn second_pool(&self) -> Self {
+        Self {
+            url: self.url.clone(),
+            info: self.info.clone(),
+            tls: self.tls.clone(),
+            client: Mutex::new(lock(&self.client).clone()),
+            idle: Mutex::default(),
+            history: Mutex::default(),
+            tally: Mutex::default(),
+            outage: Outage::default(),
+            transfer_calls: self.transfer_calls.clone(),
+        }
     }
 
     /// Opens a connection outside the pool.
@@ -216,9 +246,8 @@ impl Server {
         lock(&self.tally)
     }
 
-    pub(crate) fn count_transfer_calls(&self, calls: usize) {
-        self.transfer_calls
-            .fetch_add(calls as u64, Ordering::Relaxed);
+    pub(crate) fn count_transfer_call(&self) {
+        self.transfer_calls.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn take_transfer_calls(&self) -> u64 {
@@ -320,6 +349,7 @@ impl Server {
             doing,
             source,
             unanswered: false,
+            is_final: false,
         }
     }
 
@@ -356,45 +386,40 @@ impl Server {
         })
     }
 
-    /// Calls `each` at least once for every key that is not reserved.
-    pub(crate) fn scan(&self, mut each: impl FnMut(Bytes)) -> Result<(), ServerError> {
-        self.scan_pages(|keys| {
-            keys.into_iter().for_each(|key| each(key.into()));
-            Ok(())
-        })
-    }
-
-    /// Deletes the matching keys in one scan, and returns their number.
-    pub(crate) fn purge(&self, matches: impl Fn(&[u8]) -> bool) -> Result<usize, ServerError> {
-        let mut count = 0;
-        self.scan_pages(|mut keys| {
-            keys.retain(|key| matches(key));
-            if !keys.is_empty() {
-                count += self.with("delete entries", |connection| {
-                    cmd("UNLINK").arg(&keys).query::<usize>(connection)
-                })?;
-            }
-            Ok(())
+    /// One page of the keys that are not reserved, and the cursor of the next, which is 0 at the end. A whole
+    /// scan starts at 0, and returns each key at least once.
+    pub(crate) fn scan(&self, cursor: u64) -> Result<(u64, Vec<Vec<u8>>), ServerError> {
+        let (next, mut keys): (u64, Vec<Vec<u8>>) = self.with("scan its keys", |connection| {
+            cmd("SCAN").arg((cursor, "COUNT", BATCH)).query(connection)
         })?;
-        Ok(count)
+        keys.retain(|key| !key.starts_with(RESERVED_PREFIX));
+        Ok((next, keys))
     }
 
-    fn scan_pages(
+    /// Deletes the matching keys of one page. Returns the next cursor, and their number.
+    pub(crate) fn purge_page(
         &self,
-        mut each: impl FnMut(Vec<Vec<u8>>) -> Result<(), ServerError>,
-    ) -> Result<(), ServerError> {
-        let mut cursor = 0;
+        cursor: u64,
+        matches: impl Fn(&[u8]) -> bool,
+    ) -> Result<(u64, usize), ServerError> {
+        let (next, mut keys) = self.scan(cursor)?;
+        keys.retain(|key| matches(key));
+        if keys.is_empty() {
+            return Ok((next, 0));
+        }
+        let unlink = |connection: &mut Connection| cmd("UNLINK").arg(&keys).query(connection);
+        Ok((next, self.with("delete entries", unlink)?))
+    }
+
+    /// Deletes the matching keys in one scan, without pauses, and returns their number.
+    pub(crate) fn purge(&self, matches: impl Fn(&[u8]) -> bool) -> Result<usize, ServerError> {
+        let (mut cursor, mut count) = (0, 0);
         loop {
-            let (next, mut keys): (u64, Vec<Vec<u8>>) = self
-                .with("scan its keys", |connection| {
-                    cmd("SCAN").arg((cursor, "COUNT", BATCH)).query(connection)
-                })?;
-            keys.retain(|key| !key.starts_with(RESERVED_PREFIX));
-            each(keys)?;
-            if next == 0 {
-                return Ok(());
+            let (next, deleted) = self.purge_page(cursor, &matches)?;
+            (cursor, count) = (next, count + deleted);
+            if cursor == 0 {
+                return Ok(count);
             }
-            cursor = next;
         }
     }
 

@@ -92,6 +92,7 @@ pub struct CacheClient {
     tls: RedisTls,
     timeout: Duration,
     reports_load: bool,
+    misses_on_failure: bool,
 }
 
 impl std::fmt::Debug for CacheClient {
@@ -139,6 +140,7 @@ impl CacheClient {
             tls,
             timeout: TIMEOUT,
             reports_load: true,
+            misses_on_failure: false,
         })
     }
 
@@ -156,6 +158,14 @@ impl CacheClient {
     #[must_use]
     pub fn report_load(mut self, enabled: bool) -> Self {
         self.reports_load = enabled;
+        self
+    }
+
+    /// Sets whether a read misses whenever no replica can be reached; the default is false. It then does so
+    /// only once the owner is marked down, and fails before that.
+    #[must_use]
+    pub fn miss_on_failure(mut self, enabled: bool) -> Self {
+        self.misses_on_failure = enabled;
         self
     }
 
@@ -207,7 +217,8 @@ impl CacheClient {
     ///
     /// # Errors
     /// [`CacheError`]. Reads may then return either value. A write that got no reply is not sent
-    /// again, and may still be applied after a later one.
+    /// again, and may still be applied after a later one. It fails at once if every replica is marked down
+    /// and the owner cannot be reached.
     pub fn set(&self, key: &[u8], value: &[u8], ttl: Option<Duration>) -> Result<(), CacheError> {
         self.set_many(&[(key, value)], ttl)
     }
@@ -284,9 +295,11 @@ impl CacheClient {
             let again = match &result {
                 Err(CacheError::Stale { .. } | CacheError::Unready { .. }) => true,
                 Err(CacheError::Server(source) | CacheError::Partial { source, .. })
-                    if source.is_transient() && !source.is_unanswered() =>
+                    if (source.is_transient() || source.is_unreachable())
+                        && !source.is_unanswered() =>
                 {
-                    is_write || self.ring.lookup(key)?.epoch() != route.epoch()
+                    (is_write && source.is_transient())
+                        || self.ring.lookup(key)?.epoch() != route.epoch()
                 }
                 _ => return result,
             };
@@ -309,9 +322,12 @@ impl CacheClient {
         let down_owner = replicas.first().filter(|node| is_down(lookup, **node));
         let (mut unready, mut failure) = (false, None);
         for &node in up.chain(down_owner) {
-            let server = self.server(lookup, node)?;
-            let server = self.stamped(&server, lookup, node);
-            match server.get(keys, is_down(lookup, node)) {
+            let (pool, is_down) = (self.server(lookup, node)?, is_down(lookup, node));
+            let server = self.stamped(&pool, lookup, node);
+            let may_miss = is_down || self.misses_on_failure;
+            match pool.unless_dead(is_down, || server.get(keys, is_down)) {
+                // A removal does not wait for this node's fence, so it may still admit writers that skip the copy.
+                Ok(values) if is_down => return Ok(values),
                 Ok(values) => {
                     let hits = keys
                         .iter()
@@ -322,6 +338,7 @@ impl CacheClient {
                 }
                 Err(Rejected::Unready) => unready = true,
                 Err(Rejected::Server(error)) if error.is_loading() => unready = true,
+                Err(Rejected::Server(error)) if may_miss && error.is_unreachable() => {}
                 Err(Rejected::Server(error)) => failure = Some(error),
                 Err(stale) => return Err(explain(lookup, node, stale)),
             }
@@ -386,8 +403,8 @@ impl CacheClient {
 }
 
 fn copy_missing(from: Stamped<'_>, to: Stamped<'_>, keys: &[&[u8]]) -> Result<(), Rejected> {
-    for (key, present) in keys.iter().zip(to.probe(keys)?) {
-        if !present && let Some(Dumped::Entry(entry)) = from.dump(&[key])?.pop() {
+    for key in to.lacks(keys)? {
+        if let Some(Dumped::Entry(entry)) = from.dump(&[key])?.pop() {
             to.restore(&[(Bytes::copy_from_slice(key), entry)])?;
         }
     }

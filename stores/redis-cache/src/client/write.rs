@@ -6,7 +6,7 @@ use annulus_client::LookupError;
 use annulus_ring::{Handle, Lookup};
 
 use super::{BATCH, CacheClient, CacheError, check_key, explain, is_down};
-use crate::request::{Request, Write, Written};
+use crate::request::{Rejected, Request, Write, Written};
 
 /// A pipeline ends once its keys and values reach this size.
 const BATCH_BYTES: usize = 1 << 20;
@@ -123,9 +123,14 @@ impl CacheClient {
         for (&node, requests) in requests {
             for batch in batches(requests) {
                 let replies = self.server(lookup, node).and_then(|server| {
-                    let replies = self
-                        .stamped(&server, lookup, node)
-                        .write(batch, is_down(lookup, node));
+                    let is_down = is_down(lookup, node);
+                    let write = || self.stamped(&server, lookup, node).write(batch, is_down);
+                    let mut replies = server.unless_dead(is_down, write);
+                    if let Err(Rejected::Server(error)) = &mut replies
+                        && !batch.iter().any(|one| has_live_replica(lookup, one.key))
+                    {
+                        error.give_up();
+                    }
                     replies.map_err(|rejected| explain(lookup, node, rejected))
                 });
                 let replies = match replies {
@@ -145,6 +150,12 @@ impl CacheClient {
         }
         sent
     }
+}
+
+/// Whether a replica of the key is up, so that a write may wait for it to take over.
+fn has_live_replica(lookup: &Lookup, key: &[u8]) -> bool {
+    let replicas = lookup.read_list(lookup.slot(key));
+    replicas.iter().any(|node| !is_down(lookup, *node))
 }
 
 /// An unanswered write rules out a retry, whatever the other servers said. So does a permanent error.

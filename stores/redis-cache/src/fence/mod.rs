@@ -84,6 +84,10 @@ pub(crate) struct Fence {
     checked: Option<(Inspection, Instant)>,
     /// The revision of [`FENCE_KEY`] at that check, if the key matched `view`.
     synced: Option<String>,
+    /// Whether a check has purged incoming slots since [`Self::take_spoiled_copy`].
+    has_spoiled_copy: bool,
+    /// How often slots were purged.
+    pub purges: u64,
 }
 
 impl Fence {
@@ -94,12 +98,38 @@ impl Fence {
             written: None,
             checked: None,
             synced: None,
+            has_spoiled_copy: false,
+            purges: 0,
         }
     }
 
     /// Sets the view that [`Self::check`] records in Redis.
     pub(crate) fn adopt(&mut self, view: &NodeView) {
         (self.view, self.synced) = (Some(view.clone()), None);
+    }
+
+    /// The view, once, if its incoming slots were purged too late to be copied again.
+    pub(crate) fn take_spoiled_copy(&mut self) -> Option<&NodeView> {
+        let is_spoiled = std::mem::take(&mut self.has_spoiled_copy);
+        self.view.as_ref().filter(|_| is_spoiled)
+    }
+
+    /// Deletes the fence of the node `holder` and all entries, unless the server is not that node's. Returns the
+    /// number of entries.
+    pub(crate) fn clear(&mut self, server: &Server, holder: &str) -> Result<usize, FenceError> {
+        (self.view, self.written) = (None, None);
+        let is_own = match read(server)?.get("holder") {
+            Some(found) => found == holder,
+            None => (self.marker.read()?.flatten()).is_some_and(|place| place.url == server.url()),
+        };
+        if !is_own {
+            return Ok(0);
+        }
+        // First the fence, so that clients which have not heard of the removal stop using the server.
+        server.with("delete the fence", |connection| {
+            cmd("UNLINK").arg((FENCE_KEY, COPY_KEY)).exec(connection)
+        })?;
+        Ok(server.purge(|_| true)?)
     }
 
     /// Rewrites the list of served slots in Redis if it is outdated or lost, or if the server has
@@ -216,6 +246,7 @@ impl Fence {
             false => found,
         };
         let plan = state.carry_over(view, earlier.as_ref(), !marked && stored.is_empty());
+        self.has_spoiled_copy |= plan.spoils_copy;
         self.write(server, stored, &state, &clear, &[])?;
         if before.as_ref() != Some(&here) {
             self.marker.write(&here)?;
@@ -224,6 +255,7 @@ impl Fence {
             server.purge(|key| old.serves(lookup, key))?;
         }
         if !plan.purge.is_empty() {
+            self.purges += 1;
             let count = server.purge(|key| plan.purge.contains(&lookup.slot(key)))?;
             info!(
                 slots = plan.purge.len(),

@@ -47,6 +47,8 @@ pub(super) struct Plan {
     pub open: BTreeMap<Slot, Open>,
     /// The slots in `open` that accept entries copied from another server.
     pub copy: Vec<Slot>,
+    /// Whether incoming slots lose their entries, too late to accept copied ones again.
+    pub spoils_copy: bool,
 }
 
 impl State {
@@ -134,6 +136,8 @@ impl State {
                 floor: view.last_change(slot).0,
                 shared: incoming || sets.write_set().len() > 1,
             };
+            let is_copying = |step| Step::Prepared < step && step < Step::Switched;
+            plan.spoils_copy |= incoming && intact.is_none() && sets.step.is_some_and(is_copying);
             if intact.is_some() || (first && owns) {
                 open.floor = open.floor.max(intact.map_or(0, |(_, open)| open.floor));
                 self.slots.insert(slot, open);

@@ -4,22 +4,18 @@
 use std::sync::LazyLock;
 
 use annulus_ring::{Lookup, Member, Slot};
-use bytes::Bytes;
 use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, Script, ToRedisArgs, Value, cmd};
 
 use crate::{
-    entry::{Entry, Recency},
     fence::{COPY_KEY, FENCE_KEY},
     server::{Server, ServerError},
     session::{Build, Identity, Replies, Session},
 };
 
 mod read;
+mod transfer;
 
-/// The largest key and dump that fit in one message between agents.
-pub(crate) const MAX_ENTRY_BYTES: usize = annulus_proto::MAX_MESSAGE_BYTES - (1 << 20);
-/// A dump call ends its reply early after this many bytes.
-const DUMP_BYTES: usize = 1 << 20;
+pub(crate) use transfer::{Dumped, Restored};
 
 static SCRIPT: LazyLock<Script> = LazyLock::new(|| {
     Script::new(concat!(
@@ -37,25 +33,6 @@ pub(crate) enum Rejected {
     Unready,
     #[error(transparent)]
     Server(#[from] ServerError),
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Dumped {
-    Entry(Entry),
-    Absent,
-    TooLarge,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Restored {
-    Stored,
-    /// Not stored, because a client wrote or deleted the key during the copy.
-    Superseded,
-    Full,
-    /// Not stored, because the server no longer knows which keys clients wrote during the copy.
-    Closed,
-    /// Not stored, because the server does not know the dump's format.
-    Unreadable,
 }
 
 /// A `ttl_ms` of 0 means no TTL.
@@ -133,12 +110,6 @@ impl<'a> Stamped<'a> {
         }
     }
 
-    /// Whether the keys exist on an incoming replica. Counts toward the hit ratio, which shows how warm
-    /// that replica is.
-    pub(crate) fn probe(self, keys: &[&[u8]]) -> Result<Vec<bool>, Rejected> {
-        self.run("look up a key", "probe", keys, None::<u8>)
-    }
-
     /// Sends the writes once, in one pipeline. `down` is whether the snapshot marks this server's node as
     /// down.
     pub(crate) fn write(
@@ -183,68 +154,6 @@ impl<'a> Stamped<'a> {
         };
         let replies = replies.ok_or_else(|| self.reject(Refusal::Unfenced))?;
         Ok(replies.into_iter().map(written).collect())
-    }
-
-    /// Dumps the first key, and as many more as fit in one reply.
-    pub(crate) fn dump(self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Dumped>, Rejected> {
-        const DOING: &str = "dump entries";
-        // Otherwise every dumped entry would look recently used. Redis 7.0 rejects the command.
-        let no_touch = |state| cmd("CLIENT").arg(("NO-TOUCH", state)).take();
-        self.server.count_transfer_calls(1);
-        let mut replies = self.send(DOING, None, |identity| {
-            let dump = self.command(identity, "dump", keys, (MAX_ENTRY_BYTES, DUMP_BYTES));
-            vec![no_touch("ON"), dump, no_touch("OFF")]
-        })?;
-        let dumps = self.results(DOING, replies.swap_remove(1))?;
-        Ok(dumps.into_iter().map(dumped).collect())
-    }
-
-    /// Restores the entries. A string in a dump format that the server rejects is sent again in an older
-    /// one.
-    pub(crate) fn restore(self, entries: &[(Bytes, Entry)]) -> Result<Vec<Restored>, Rejected> {
-        let mut outcomes = self.restore_as_dumped(entries)?;
-        let (again, portable): (Vec<_>, Vec<_>) = outcomes
-            .iter_mut()
-            .zip(entries)
-            .filter(|(outcome, _)| **outcome == Restored::Unreadable)
-            .filter_map(|(outcome, (key, entry))| Some((outcome, (key.clone(), entry.portable()?))))
-            .unzip();
-        if !portable.is_empty() {
-            for (outcome, second) in again.into_iter().zip(self.restore_as_dumped(&portable)?) {
-                *outcome = second;
-            }
-        }
-        Ok(outcomes)
-    }
-
-    fn restore_as_dumped(self, entries: &[(Bytes, Entry)]) -> Result<Vec<Restored>, Rejected> {
-        const DOING: &str = "restore entries";
-        let command = |identity: &Identity, (key, entry): &(Bytes, Entry)| {
-            let (gone, slot) = (
-                [b"annulus:gone:", &key[..]].concat(),
-                self.lookup.slot(key).0,
-            );
-            let mut command = self.start(identity, "restore", &[&key[..], &gone]);
-            command.arg((slot, slot, entry.ttl_ms, &entry.dump[..]));
-            command.arg(entry.recency.map(Recency::option));
-            command
-        };
-        self.server.count_transfer_calls(entries.len());
-        let replies = self.send(DOING, None, |identity| {
-            Vec::from_iter(entries.iter().map(|entry| command(identity, entry)))
-        })?;
-        let outcome = |reply| {
-            Ok(
-                match self.results::<String>(DOING, reply)?.concat().as_str() {
-                    "restored" => Restored::Stored,
-                    "superseded" => Restored::Superseded,
-                    "full" => Restored::Full,
-                    "unreadable" => Restored::Unreadable,
-                    _ => Restored::Closed,
-                },
-            )
-        };
-        replies.into_iter().map(outcome).collect()
     }
 
     /// The node that the requests are for, as the fence names it.
@@ -404,38 +313,4 @@ fn decode<T: FromRedisValue>(reply: Value) -> RedisResult<Result<Vec<T>, Refusal
     }
     let results = reply.into_iter().skip(2).map(T::from_redis_value);
     Ok(Ok(results.collect::<Result<_, _>>()?))
-}
-
-fn dumped((ttl, dump, measure, value): (i64, Vec<u8>, String, u64)) -> Dumped {
-    let ttl_ms = match ttl {
-        -3 => return Dumped::TooLarge,
-        -2 => return Dumped::Absent,
-        -1 => 0,
-        // RESTORE takes 0 to mean no TTL.
-        _ => ttl.unsigned_abs().max(1),
-    };
-    let recency = match measure.as_str() {
-        "IDLETIME" => Some(Recency::IdleSeconds(value)),
-        "FREQ" => Some(Recency::Frequency(value)),
-        _ => None,
-    };
-    Dumped::Entry(Entry {
-        ttl_ms,
-        dump: dump.into(),
-        recency,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_dump_keeps_the_remaining_ttl_or_its_absence() {
-        let with_ttl = |ttl| dumped((ttl, Vec::new(), String::new(), 0));
-        for (ttl, ttl_ms) in [(1_500, 1_500), (0, 1), (-1, 0)] {
-            assert!(matches!(with_ttl(ttl), Dumped::Entry(entry) if entry.ttl_ms == ttl_ms));
-        }
-        assert_eq!(with_ttl(-2), Dumped::Absent);
-    }
 }

@@ -1,37 +1,39 @@
 //! The [`CacheStore`] that moves a Redis server's entries, and records in Redis which slots it serves.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::BTreeSet,
     io,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, RwLock},
-    time::{Duration, Instant},
 };
 
 use annulus_agent::{
     EpochGuard, Health, NodeView, SlotLoad, StoreError, Usage,
     cache::{CacheStore, Catalog, Entries},
 };
-use annulus_ring::{Endpoint, Epoch, SessionId, Slot, Step};
+use annulus_ring::{Endpoint, SessionId, Slot, Step};
 use bytes::Bytes;
-use tracing::info;
+use tracing::{info, warn};
 
+use self::{dump::Scan, pace::Paced};
 use crate::{
-    entry::{Entry, Recency},
+    entry::Entry,
     fence::{self, Fence, FenceError},
     load::Collector,
     lock,
-    problems::Problems,
+    problems::{Problems, Skip},
     request::Rejected,
     server::{Server, ServerError},
     tls::RedisTls,
 };
 
-mod transfer;
+mod dump;
+mod keys;
+mod pace;
+mod restore;
 
-/// How long a transition reuses one scan of the key space. Keys set after the scan are not lost, because
-/// clients also write them to the incoming replicas. A shorter time costs more scans.
-const MAX_SCAN_AGE: Duration = Duration::from_secs(30);
+/// The most entries in one call, which then keeps the server busy for about 2 ms.
+const CALL_ENTRIES: usize = 200;
 /// The hit ratio of incoming slots is reported only after this many lookups.
 const MIN_PROBES: u64 = 100;
 
@@ -59,30 +61,19 @@ pub struct RedisStore {
 
 #[derive(Debug)]
 struct Inner {
+    /// For health checks and the fence, which must not wait for `bulk`.
     server: Server,
+    bulk: Paced,
+    dir: PathBuf,
     catalog: Catalog,
-    pass: Mutex<Option<Arc<Pass>>>,
-    /// The recency that the first entries of each moving slot had before their first dump. The agent reads
-    /// them twice if the slot exceeds one chunk, and Redis 7.0 counts a dump as a use.
-    first_dumps: Mutex<HashMap<Slot, HashMap<Bytes, Option<Recency>>>>,
+    /// The scan of the running transition.
+    scan: Mutex<Option<Arc<Scan>>>,
     fence: Mutex<Fence>,
     /// Read-locked while the entries of unassigned slots are deleted.
     purging: RwLock<()>,
     problems: Mutex<Problems>,
     collector: Collector,
     service: Option<Endpoint>,
-}
-
-/// The keys found by one scan of the key space, by slot. Uses about 40 bytes per key, plus the key.
-#[derive(Debug)]
-struct Pass {
-    at: Instant,
-    /// The transition that may reuse the scan. Later writes reach only its incoming replicas.
-    session: Option<SessionId>,
-    /// The epoch at which the ring's hash or slot count last changed, which determines the slot
-    /// numbers.
-    converted: Epoch,
-    keys: HashMap<Slot, Vec<Bytes>>,
 }
 
 fn failed(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
@@ -92,30 +83,42 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
     }
 }
 
+/// Whether the node of `now` has been given the slot of `key` since `before`.
+fn holds(now: &NodeView, key: &[u8], before: &NodeView) -> bool {
+    now.slot(key).zip(now.own).is_some_and(|(slot, own)| {
+        let sets = now.sets(slot);
+        let is_new = now.session() != before.session() || now.last_change(slot) > before.epoch();
+        is_new && (sets.old.contains(&own) || sets.new.contains(&own))
+    })
+}
+
 impl RedisStore {
     /// Opens the replica catalog in `dir`. `server` is `host:port` or a URL, and is dialed on first use.
     ///
     /// # Errors
     /// [`OpenError`].
     pub fn open(dir: &Path, server: &str) -> Result<Self, OpenError> {
-        Self::with_server(dir, Server::new(server, &RedisTls::default())?, None)
+        Self::with_server(dir, Server::new(server, &RedisTls::default())?, None, true)
     }
 
+    /// `pauses` is whether copies yield to clients.
     pub(crate) fn with_server(
         dir: &Path,
         server: Server,
         service: Option<Endpoint>,
+        pauses: bool,
     ) -> Result<Self, OpenError> {
         let catalog = Catalog::open(dir).map_err(|source| OpenError::Copies {
             path: dir.display().to_string(),
             source,
         })?;
         let inner = Arc::new(Inner {
+            bulk: Paced::new(&server, pauses),
             server,
+            dir: dir.to_owned(),
             catalog,
-            pass: Mutex::default(),
+            scan: Mutex::default(),
             fence: Mutex::new(Fence::new(dir)),
-            first_dumps: Mutex::default(),
             purging: RwLock::default(),
             problems: Mutex::default(),
             collector: Collector::default(),
@@ -150,11 +153,23 @@ impl RedisStore {
         if let Some(view) = view {
             fence.adopt(view);
         }
+        let purges = fence.purges;
         let inspected = server.inspect().map_err(FenceError::from);
         let mut result = inspected.and_then(|inspection| {
             self.problems().observe(&inspection);
             fence.check(server, &inspection)
         });
+        if let Some(scan) = lock(&self.inner.scan)
+            .as_ref()
+            .filter(|_| fence.purges > purges)
+        {
+            scan.note_purge();
+        }
+        if let Some(view) = fence.take_spoiled_copy() {
+            warn!("the incoming slots were purged during their warm-up");
+            self.catalog().report_purged(view);
+            self.problems().has_spoiled_copy = true;
+        }
         if preflight && result.is_ok() {
             result = self.preflight().map_err(FenceError::from);
         }
@@ -176,34 +191,30 @@ impl RedisStore {
         self.catalog().follow(guard);
     }
 
-    /// Scans all keys, or reuses a recent scan of the running transition.
-    fn pass(&self) -> Result<Arc<Pass>, StoreError> {
-        // The lock is held during the scan, so that concurrent callers share its result.
-        let mut kept = lock(&self.inner.pass);
-        let view = self.catalog().view();
-        let converted = view.as_ref().map_or(Epoch(0), |view| view.converted);
-        let session = view.as_ref().and_then(|view| view.session());
-        if let Some(pass) = &*kept
-            && (pass.session, pass.converted) == (session, converted)
-            && pass.at.elapsed() < MAX_SCAN_AGE
+    /// Deletes the fence and all entries of the node `holder`, which has left its ring. Blocks.
+    pub(crate) fn clear(&self, holder: &str) -> Result<(), StoreError> {
+        let cleared = lock(&self.inner.fence).clear(&self.inner.server, holder);
+        info!(
+            count = cleared.map_err(failed)?,
+            "deleted the entries of the removed node"
+        );
+        Ok(())
+    }
+
+    fn skip(&self, view: &NodeView, skip: Skip, key: &[u8]) {
+        self.problems().skip(skip, key);
+        self.catalog().report_skipped(view);
+    }
+
+    /// Converts the error. If a retry is unlikely to help, also reports it in the node's health, which
+    /// blocks the switch.
+    fn rejected(&self, slot: Slot, error: Rejected) -> StoreError {
+        if let Rejected::Server(error) = &error
+            && !error.is_transient()
         {
-            return Ok(pass.clone());
+            self.problems().fail(slot, error.to_string());
         }
-        let mut keys: HashMap<Slot, Vec<Bytes>> = HashMap::new();
-        let at = Instant::now();
-        let add = |key: Bytes| {
-            if let Some(slot) = view.as_ref().and_then(|view| view.slot(&key)) {
-                keys.entry(slot).or_default().push(key);
-            }
-        };
-        self.inner.server.scan(add).map_err(failed)?;
-        let pass = Pass {
-            at,
-            session,
-            converted,
-            keys,
-        };
-        Ok(kept.insert(Arc::new(pass)).clone())
+        failed(error)
     }
 }
 
@@ -212,12 +223,8 @@ impl CacheStore for RedisStore {
         &self.inner.catalog
     }
 
-    fn scan(&self, _: &NodeView, slot: Slot) -> Result<Entries, StoreError> {
-        let keys = self.pass()?.keys.get(&slot).cloned().unwrap_or_default();
-        // Read the view again: the scan can take long, and Redis rejects an outdated epoch.
-        let lookup = self.catalog().view().and_then(|view| view.lookup.clone());
-        let lookup = lookup.ok_or_else(|| failed(Rejected::Unready))?;
-        Ok(Box::new(self.clone().dump(lookup, slot, keys)))
+    fn scan(&self, view: &NodeView, slot: Slot) -> Result<Entries, StoreError> {
+        Ok(Box::new(self.dump(view, slot)?))
     }
 
     fn restore(
@@ -234,14 +241,24 @@ impl CacheStore for RedisStore {
             };
             decoded.push((key, entry));
         }
-        let unready = || failed(Rejected::Unready);
-        self.load(view.lookup.as_ref().ok_or_else(unready)?, slot, decoded)
+        self.load(view, slot, &decoded)
     }
 
     fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
         let _purging = self.inner.purging.read();
-        let matches = |key: &[u8]| view.slot(key).is_some_and(|slot| slots.contains(&slot));
-        let count = self.inner.server.purge(matches).map_err(failed)?;
+        let (mut cursor, mut count) = (Some(0), 0);
+        while let Some(from) = cursor {
+            let page = self.inner.bulk.run(|server| {
+                // This takes long, and a later transition may bring a slot back meanwhile.
+                let later = self.catalog().view().filter(|now| now.seq > view.seq);
+                let is_back = |key: &[u8]| later.as_ref().is_some_and(|now| holds(now, key, view));
+                let is_listed =
+                    |key: &[u8]| view.slot(key).is_some_and(|slot| slots.contains(&slot));
+                server.purge_page(from, |key| is_listed(key) && !is_back(key))
+            });
+            let (next, deleted) = page.map_err(failed)?;
+            (cursor, count) = (Some(next).filter(|next| *next != 0), count + deleted);
+        }
         info!(
             slots = slots.len(),
             count, "deleted the entries of unassigned slots"
@@ -265,9 +282,10 @@ impl CacheStore for RedisStore {
     fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
         self.problems().adopt(view);
         self.inner.collector.adopt(view);
-        if view.step() != Some(Step::Copying) {
-            lock(&self.inner.first_dumps).clear();
-        }
+        let copying = view
+            .session()
+            .filter(|_| view.step() < Some(Step::Switched));
+        lock(&self.inner.scan).take_if(|scan| scan.session != copying);
         let preflight = matches!(view.step(), Some(Step::Prepared | Step::Writing));
         self.update_fence(preflight, Some(view))
     }

@@ -1,12 +1,15 @@
 //! Moving single entries between two Redis servers.
 
+use annulus_agent::{EpochGuard, Health, RangeStore as _};
+use annulus_ring::Step;
+
 use super::{
     Redis,
-    node::{A, B, Node, copying, copying_between},
+    node::{A, B, Node, Ring, copying, copying_between},
 };
 use crate::{
     entry::Entry,
-    request::{Restored, Write},
+    request::{Rejected, Restored, Write},
 };
 
 #[test]
@@ -159,6 +162,91 @@ fn copying_entries_into_redis_stops_early_to_leave_memory_for_client_writes() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn a_batch_of_compressed_entries_does_not_overrun_a_server_that_evicts() {
+    let (from, to, ring) = copying();
+    to.redis
+        .run("CONFIG SET maxmemory 16mb maxmemory-policy volatile-lru");
+    from.redis.run("SETRANGE k 1000000 x");
+    from.redis.run("EXPIRE k 600");
+    let (_, entry) = from.dump(&ring, "k").unwrap();
+    let entries = Vec::from_iter((0..60).map(|n| (format!("k{n}").into(), entry.clone())));
+    to.server.at(&ring.lookup).restore(&entries).unwrap();
+    let peak: u64 = to.redis.info("used_memory_peak").parse().unwrap();
+    assert!(peak < 20 << 20, "{peak}");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_batch_skips_only_the_keys_that_clients_wrote() {
+    let (from, to, ring) = copying();
+    from.redis.run("SET k old");
+    let (_, entry) = from.dump(&ring, "k").unwrap();
+    let entries = Vec::from_iter((0..50).map(|n| (format!("k{n}").into(), entry.clone())));
+    for n in (0..50).step_by(7) {
+        to.write(&ring, &format!("k{n}"), "", "1").unwrap();
+    }
+    let outcomes = to.server.at(&ring.lookup).restore(&entries).unwrap();
+    let stored = outcomes.iter().map(|outcome| *outcome == Restored::Stored);
+    assert!(stored.eq((0..50).map(|n| n % 7 != 0)), "{outcomes:?}");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_client_copies_nothing_to_a_server_whose_agent_is_still_in_the_first_step() {
+    let (to, prepared) = (Node::start(B), Ring::new(&[A]).prepare(B));
+    to.adopt(&prepared);
+    let ring = prepared.step(Step::Writing).step(Step::Copying);
+    let lacking = || to.server.at(&ring.lookup).lacks(&[b"k"]).unwrap().len();
+    assert_eq!(lacking(), 0);
+    to.adopt(&ring);
+    assert_eq!(lacking(), 1);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn an_entry_that_was_dumped_before_a_purge_is_rejected_in_the_repeated_warm_up() {
+    let (from, mut to, ring) = copying();
+    to.store.follow(EpochGuard::detached(ring.view(B)));
+    from.redis.run("SET k old");
+    let early = from.dump(&ring, "k").unwrap();
+    let version = from.write(&ring, "k", "", "first").unwrap();
+    to.write(&ring, "k", "", &version).unwrap();
+    to.redis.restart();
+    to.store.check().unwrap();
+    assert!(matches!(to.store.health(), Health::Warning(text) if text.contains("purged")));
+    assert_eq!(to.restore(&ring, early.clone()).unwrap(), Restored::Closed);
+
+    to.adopt(&ring.assign(&[A]).prepare(B));
+    assert_eq!(to.store.health(), Health::Healthy);
+    assert!(matches!(to.restore(&ring, early), Err(Rejected::Stale)));
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_removed_node_clears_only_a_database_that_it_has_served() {
+    for (preparation, left) in [
+        ("PING", 0),
+        ("DEL annulus:fence", 0),
+        ("HSET annulus:fence holder cache/other", 1),
+    ] {
+        let node = Node::start(A);
+        node.redis.run("SET k v");
+        node.store.clear("cache/a").unwrap();
+        assert_eq!(node.redis.keys().len(), 1, "it has served nothing yet");
+        node.adopt(&Ring::new(&[A]));
+        node.redis.run(preparation);
+        node.store.clear("cache/a").unwrap();
+        let fences: usize = node.redis.query("EXISTS annulus:fence");
+        assert_eq!(
+            (node.redis.keys().len(), fences),
+            (left, left),
+            "{preparation}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn redis_at_its_memory_limit_still_invalidates_keys_and_accepts_new_epochs() {
     let (from, to, ring) = copying();
     from.redis.run("SET k old");
@@ -168,7 +256,7 @@ fn redis_at_its_memory_limit_still_invalidates_keys_and_accepts_new_epochs() {
     let version = from.write(&ring, "k", "new", "first").unwrap();
     to.write(&ring, "k", "new", &version).unwrap();
     assert_eq!(to.restore(&ring, entry).unwrap(), Restored::Closed);
-    let switched = ring.step(annulus_ring::Step::Switched);
+    let switched = ring.step(Step::Switched);
     to.adopt(&switched);
     assert_eq!(to.get(&switched, "k"), "miss");
     let error = to.write(&switched, "k", "v", "first").unwrap_err();
@@ -182,7 +270,7 @@ fn the_hit_ratio_counts_only_the_agents_own_probes_and_not_client_reads() {
     let (_from, to, ring) = copying();
     to.redis.run("SET k v");
     to.redis.run("MGET k k k k");
-    let found = to.server.at(&ring.lookup).probe(&[b"k", b"x", b"y"]);
-    assert_eq!(found.unwrap(), [true, false, false]);
+    let found = to.server.at(&ring.lookup).lacks(&[b"k", b"x", b"y"]);
+    assert_eq!(found.unwrap(), [b"x", b"y"]);
     assert_eq!(to.server.probes().unwrap(), (1, 2));
 }

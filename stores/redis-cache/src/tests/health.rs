@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use annulus_agent::{Health, RangeStore as _};
+use annulus_agent::{EpochGuard, Health, RangeStore as _};
+use annulus_ring::Availability;
 
 use super::{
-    node::{A, B, Node, Ring},
+    node::{A, B, Node, Ring, copying},
     wait_for,
 };
 
@@ -38,6 +39,33 @@ fn a_server_that_refuses_writes_is_down_and_serves_only_unshared_slots() {
         a.redis.run("CONFIG SET stop-writes-on-bgsave-error no");
         assert_eq!(health(&a), Health::Healthy);
         assert_eq!(a.get(&ring, "k"), "v");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_source_reports_the_entries_that_a_purge_kept_from_moving() {
+    let (from, _to, ring) = copying();
+    let view = ring.view(A);
+    from.store.follow(EpochGuard::detached(view.clone()));
+    from.redis.run("SET k v");
+    let entries =
+        annulus_agent::cache::CacheStore::scan(&from.store, &view, ring.lookup.slot(b"k")).unwrap();
+    from.redis.run("DEL annulus:fence");
+    from.store.check().unwrap();
+    assert_eq!(entries.count(), 0);
+    assert!(matches!(health(&from), Health::Warning(text) if text.contains("skipped 1 entry")));
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_node_that_is_down_holds_up_a_move_only_if_there_is_something_to_copy() {
+    let ring = Ring::new(&[A]).mark(B, Availability::Down);
+    for (ring, blocks) in [(ring.mark(A, Availability::Down), false), (ring, true)] {
+        let (to, prepared) = (Node::start(B), ring.prepare(B));
+        to.store.follow(EpochGuard::detached(prepared.view(B)));
+        to.adopt(&prepared);
+        assert_eq!(matches!(health(&to), Health::Blocked(_)), blocks);
     }
 }
 

@@ -111,9 +111,22 @@ impl Redis {
         self.query(line)
     }
 
+    /// The keys that are not reserved.
+    fn keys(&self) -> Vec<bytes::Bytes> {
+        let keys = self.query::<Vec<Vec<u8>>>("KEYS *").into_iter();
+        let entries = keys.filter(|key| !key.starts_with(b"annulus:"));
+        entries.map(Into::into).collect()
+    }
+
     fn info(&self, field: &str) -> String {
         let info: redis::InfoDict = self.query("INFO all");
         info.get(field).unwrap_or_default()
+    }
+
+    /// How often the server has run `command`.
+    fn calls(&self, command: &str) -> u64 {
+        let name = format!("cmdstat_{command}");
+        crate::usage::count(&self.query("INFO commandstats"), &name, "calls=").unwrap()
     }
 
     /// Becomes a replica of `primary`, and waits for its data.

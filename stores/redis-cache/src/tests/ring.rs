@@ -16,6 +16,8 @@ use super::{DEADLINE, Redis};
 use crate::{CacheClient, RedisNode, RedisNodeConfig};
 
 mod batches;
+mod dead;
+mod sizes;
 mod unanswered;
 
 const RING: &str = "cache";
@@ -74,6 +76,14 @@ impl Fleet {
         };
         fleet.admin.found_ring(found).await.unwrap();
         fleet
+    }
+
+    /// A client that has the ring's first snapshot.
+    async fn client(&self) -> Client {
+        let client = Client::builder(RING).endpoints([self.endpoint()]);
+        let client = client.connect_lazy().unwrap();
+        client.ready(DEADLINE).await.unwrap();
+        client
     }
 
     async fn join(&mut self, name: &'static str, redis: Redis) {
@@ -164,14 +174,9 @@ impl Fleet {
 
     /// The keys in each node's Redis server.
     fn held(&self) -> BTreeMap<&'static str, Vec<Bytes>> {
-        let keys = |redis: &Redis| {
-            let mut keys = Vec::new();
-            redis.server().scan(|key| keys.push(key)).unwrap();
-            keys
-        };
         let nodes = self.nodes.iter();
         nodes
-            .map(|(name, (redis, _))| (*name, keys(redis)))
+            .map(|(name, (redis, _))| (*name, redis.keys()))
             .collect()
     }
 }
@@ -338,11 +343,7 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
 async fn status_names_what_blocks_a_join_and_what_it_skipped() {
     let [one, two, three] = std::array::from_fn(|_| Redis::start());
     let mut fleet = Fleet::bootstrap(one, two).await;
-    let client = Client::builder(RING)
-        .endpoints([fleet.endpoint()])
-        .connect_lazy()
-        .unwrap();
-    client.ready(DEADLINE).await.unwrap();
+    let client = fleet.client().await;
     let cache = CacheClient::new(client.clone(), [])
         .unwrap()
         .retry_for(DEADLINE);
@@ -383,6 +384,8 @@ async fn status_names_what_blocks_a_join_and_what_it_skipped() {
     assert_eq!(fleet.problem("cannot restore").await, Some(3));
     n3.run("ACL SETUSER default allkeys");
     let joined = fleet.at_rest("n3", true).await;
+    let cold = "the cache is colder than planned: entries skipped: 3";
+    assert_eq!(joined.changes.last().unwrap().reason, cold);
     let problem = |index: usize| joined.nodes[index].problem();
     assert!(problem(0).contains("too large"), "{joined:?}");
     assert!(
@@ -443,9 +446,7 @@ async fn a_server_that_holds_keys_joins_only_if_their_loss_is_accepted() {
 #[ignore = "needs redis-server"]
 async fn entries_of_slots_larger_than_a_chunk_stay_idle_through_a_drain() {
     let fleet = Fleet::bootstrap(Redis::start(), Redis::start()).await;
-    let client = Client::builder(RING).endpoints([fleet.endpoint()]);
-    let client = client.connect_lazy().unwrap();
-    client.ready(DEADLINE).await.unwrap();
+    let client = fleet.client().await;
     let cache = CacheClient::new(client.clone(), [])
         .unwrap()
         .retry_for(DEADLINE);

@@ -72,10 +72,6 @@ async fn batches_and_conditional_writes_reach_the_incoming_server() {
     let cache = cache.retry_for(Duration::ZERO);
     cache.delete_many(&keys).unwrap_err();
     for name in ["n2", "n3"] {
-        fleet.nodes[name]
-            .0
-            .server()
-            .scan(|key| panic!("{name} holds {key:?}"))
-            .unwrap();
+        assert_eq!(fleet.nodes[name].0.keys().len(), 0, "{name}");
     }
 }
