@@ -13,6 +13,8 @@ export interface RedisCacheOptions {
   addresses?: Readonly<Record<string, string>>;
   /** Tells the agents which slots are in use, for hot-slot warnings and the balancer. Default true. */
   reportLoad?: boolean;
+  /** Reads miss whenever no replica can be reached, and not only once the owner is marked down. Default false. */
+  missOnFailure?: boolean;
 }
 
 /** Strings are encoded as UTF-8. */

@@ -10,6 +10,14 @@ export class CacheError extends Error {
   }
 }
 
+/** The connection to the server failed or timed out. */
+export class Disconnected extends CacheError {
+  /** @param {string} message @param {ErrorOptions} [options] */
+  constructor(message, options) {
+    super('unavailable', message, options);
+  }
+}
+
 /** A write was sent and got no reply. It could still arrive, and would then undo a later write. */
 export class Unanswered extends Error {}
 

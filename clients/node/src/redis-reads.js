@@ -1,7 +1,7 @@
 /** Routes reads, with failover to the next replica. */
 
 import { COPYING } from './messages.js';
-import { isFinal } from './redis-errors.js';
+import { Disconnected, isFinal } from './redis-errors.js';
 import { BATCH_KEYS, groupBy } from './redis-ring.js';
 
 /**
@@ -11,7 +11,7 @@ import { BATCH_KEYS, groupBy } from './redis-ring.js';
  * @import { Attempt, Ring } from './redis-ring.js'
  */
 /**
- * @typedef {Entry & { index: number, candidates: Member[], unready: boolean }} Read
+ * @typedef {Entry & { index: number, candidates: Member[], unready: boolean, error?: CacheError }} Read
  * @typedef {Map<number, Buffer | null>} Values By index of the key.
  */
 
@@ -45,7 +45,7 @@ async function read(ring, attempt, reads, values) {
       const batch = group.slice(start, start + BATCH_KEYS);
       const { results, error } = await ring.server(member).read(attempt, member, batch);
       if (error) {
-        const unresolved = await failOver(ring, attempt, batch, values, error);
+        const unresolved = await failOver(ring, attempt, member, batch, values, error);
         if (unresolved) return unresolved;
       } else {
         batch.forEach(({ index }, at) => values.set(index, results[at]));
@@ -58,19 +58,26 @@ async function read(ring, attempt, reads, values) {
 }
 
 /**
- * Continues `read` after a server failed. A key without further candidates misses if a server was unready.
+ * Continues `read` after a server failed. A key without further candidates misses if a server was unready, or if all
+ * of its servers are known to be dead.
  *
- * @param {Ring} ring @param {Attempt} attempt @param {Read[]} reads @param {Values} values @param {CacheError} error
+ * @param {Ring} ring @param {Attempt} attempt @param {Member} member @param {Read[]} reads @param {Values} values
+ * @param {CacheError} error
  */
-async function failOver(ring, attempt, reads, values, error) {
+async function failOver(ring, attempt, member, reads, values, error) {
   if (isFinal(error)) throw error;
   if (error.kind === 'stale') return error;
-  for (const failed of reads) failed.unready ||= error.kind === 'unready';
+  const isMiss = error instanceof Disconnected && (!member.up || ring.missOnFailure);
+  for (const failed of reads) {
+    failed.unready ||= error.kind === 'unready';
+    if (!isMiss) failed.error = error;
+  }
   const exhausted = reads.filter(({ candidates }) => candidates.length === 0);
   if (exhausted.length > 0) {
     await ring.client.refresh(attempt.table, 0);
     if (ring.client.table() !== attempt.table) return error;
-    if (exhausted.some(({ unready }) => !unready)) throw error;
+    const failed = exhausted.find((read) => read.error && !read.unready);
+    if (failed) throw failed.error;
   }
   return read(ring, attempt, reads, values);
 }

@@ -26,6 +26,7 @@ export class Ring {
   /** @param {Pick<Client, 'table' | 'refresh'>} client @param {Required<RedisCacheOptions>} options */
   constructor(client, options) {
     this.client = client;
+    this.missOnFailure = options.missOnFailure;
     this.#options = options;
   }
 

@@ -1,9 +1,10 @@
 /** One node's Redis server: runs fenced requests, and turns their failures into `CacheError`s. */
 
 import { Connection } from './redis-connection.js';
-import { CacheError, Unanswered, Unfenced, isReplyError } from './redis-errors.js';
+import { CacheError, Disconnected, Unanswered, Unfenced, isReplyError } from './redis-errors.js';
 import { OK, STALE, checkRead, readTransaction, scriptCalls } from './redis-fence.js';
 import { Tally } from './redis-load.js';
+import { Outage } from './redis-outage.js';
 
 /**
  * @import { Member } from '../index.js'
@@ -29,6 +30,7 @@ export class Server {
   /** @type {Connection | undefined} */
   #connection;
   #closed = false;
+  #outage = new Outage();
   #scriptUntil = -Infinity;
   /** Unset while the server has the node's fence. @type {{ since: number, warned: boolean } | undefined} */
   #unfenced;
@@ -48,19 +50,47 @@ export class Server {
 
   /** @param {Attempt} attempt @param {Member} member @param {Entry[]} entries @returns {Promise<Outcome>} */
   async read(attempt, member, entries) {
-    let outcome = performance.now() < this.#scriptUntil ? undefined : await this.#transact(attempt, member, entries);
-    outcome ??= (await this.run(attempt, member, [{ op: 'get', entries, args: [member.up ? 0 : 1] }], false))[0];
+    const [outcome] = await this.#unlessDead(member, 1, async () => {
+      const transacted = performance.now() < this.#scriptUntil ? undefined : await this.#transact(attempt, member, entries);
+      return transacted ? [transacted] : this.#evaluate(attempt, member, [{ op: 'get', entries, args: [member.up ? 0 : 1] }], false);
+    });
     if (outcome.error?.cause instanceof Unfenced) this.#warnOfMisses(outcome.error);
     return outcome;
   }
 
   /**
-   * Runs the script for each request, in one pipeline. Requests that found the script missing are sent again with `load`.
+   * Runs the script for each request, in one pipeline.
+   *
+   * @param {Attempt} attempt @param {Member} member @param {Request[]} requests @param {boolean} isWrite
+   */
+  run(attempt, member, requests, isWrite) {
+    return this.#unlessDead(member, requests.length, () => this.#evaluate(attempt, member, requests, isWrite));
+  }
+
+  /**
+   * Fails `count` requests at once if the node is marked down and its server has failed too. A node whose agent has
+   * died is marked down while its server still works.
+   *
+   * @param {Member} member @param {number} count @param {() => Promise<Outcome[]>} send @returns {Promise<Outcome[]>}
+   */
+  async #unlessDead(member, count, send) {
+    if (!member.up && !this.#outage.admits()) {
+      const error = new Disconnected(`${this.#name}: its node is marked down, and the last connection to it failed`);
+      return Array(count).fill({ results: [], error });
+    }
+    const began = performance.now();
+    const outcomes = await send();
+    this.#outage.note(outcomes.some(({ error }) => error instanceof Disconnected), began);
+    return outcomes;
+  }
+
+  /**
+   * Requests that found the script missing are sent again with `load`.
    *
    * @param {Attempt} attempt @param {Member} member @param {Request[]} requests @param {boolean} isWrite
    * @returns {Promise<Outcome[]>}
    */
-  async run(attempt, member, requests, isWrite, load = false) {
+  async #evaluate(attempt, member, requests, isWrite, load = false) {
     const { table, deadline } = attempt;
     let sent;
     try {
@@ -75,7 +105,7 @@ export class Server {
       isReplyError(reply, 'NOSCRIPT') && !load ? undefined : this.#outcome(attempt, reply, fault),
     );
     const skipped = requests.filter((_, at) => outcomes[at] === undefined);
-    const repeated = skipped.length > 0 ? await this.run(attempt, member, skipped, isWrite, true) : [];
+    const repeated = skipped.length > 0 ? await this.#evaluate(attempt, member, skipped, isWrite, true) : [];
     let next = 0;
     return outcomes.map((outcome) => outcome ?? repeated[next++]);
   }
@@ -127,13 +157,14 @@ export class Server {
   #describe(cause) {
     // An ioredis error is never attached: it holds the command's arguments, which can include the password.
     const text = `${this.#name}: ${cause.message || cause.code}`;
-    if (cause instanceof Unanswered) return new CacheError('unavailable', `${text}; the write may still be applied`, { cause });
+    if (cause instanceof Unanswered) return new Disconnected(`${text}; the write may still be applied`, { cause });
     if (cause instanceof Unfenced) {
       const database = this.#options.redis.db ?? 0;
       const advice = `check that its agent runs and uses this address and database ${database}, and that the server's role is master`;
       return new CacheError('unready', `${this.#name} ${cause.message}; ${advice}`, { cause });
     }
-    if (!isReplyError(cause) || isReplyError(cause, 'BUSY', 'NOSCRIPT')) return new CacheError('unavailable', text);
+    if (!isReplyError(cause)) return new Disconnected(text);
+    if (isReplyError(cause, 'BUSY', 'NOSCRIPT')) return new CacheError('unavailable', text);
     return new CacheError(isReplyError(cause, 'LOADING') ? 'unready' : 'failed', text);
   }
 

@@ -5,7 +5,7 @@
  * for all servers would fail the whole batch.
  */
 
-import { CacheError, isFinal, mayStillApply } from './redis-errors.js';
+import { CacheError, Disconnected, isFinal, mayStillApply } from './redis-errors.js';
 import { BATCH_KEYS, groupBy } from './redis-ring.js';
 
 /**
@@ -126,9 +126,19 @@ async function finish(ring, attempt, flights) {
   const unfinished = flights.flatMap(({ write, error }) => (error && !isFinal(error) ? write : []));
   const repeat = async () => {
     const refusal = errors.find((error) => !isFinal(error));
-    if (refusal) await start(ring, await ring.nextAttempt(attempt, refusal), unfinished);
+    if (!refusal) return;
+    if (flights.every((flight) => !flight.error || isStranded(attempt, flight))) {
+      await ring.client.refresh(attempt.table, 0);
+      if (ring.client.table() === attempt.table) throw refusal;
+    }
+    await start(ring, await ring.nextAttempt(attempt, refusal), unfinished);
   };
   await settle([repeat()], errors.filter(isFinal));
+}
+
+/** Whether the owner is dead, and no replica is up to take over. @param {Attempt} attempt @param {Flight} flight */
+function isStranded({ table }, { slot, error }) {
+  return error instanceof Disconnected && !table.nodesOf(slot).some(({ up }) => up);
 }
 
 /** Waits for all tasks, then throws the most severe error. @param {Promise<void>[]} tasks @param {unknown[]} errors */

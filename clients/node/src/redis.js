@@ -18,7 +18,7 @@ export { CacheError } from './redis-errors.js';
 const RESERVED = 'annulus:';
 const EMPTY = Buffer.alloc(0);
 /** @type {Required<RedisCacheOptions>} */
-const DEFAULTS = { timeoutMs: 5_000, attemptTimeoutMs: 1_000, redis: {}, addresses: {}, reportLoad: true };
+const DEFAULTS = { timeoutMs: 5_000, attemptTimeoutMs: 1_000, redis: {}, addresses: {}, reportLoad: true, missOnFailure: false };
 const REDIS_OPTIONS = ['username', 'password', 'db', 'tls', 'family', 'connectionName'];
 
 export class RedisCache {
@@ -136,7 +136,9 @@ function checked(options) {
   const all = withDefaults(DEFAULTS, options);
   needMs('timeoutMs', all.timeoutMs);
   needMs('attemptTimeoutMs', all.attemptTimeoutMs);
-  if (typeof all.reportLoad !== 'boolean') throw new TypeError(`reportLoad: a boolean, not ${typeof all.reportLoad}`);
+  for (const name of /** @type {const} */ (['reportLoad', 'missOnFailure'])) {
+    if (typeof all[name] !== 'boolean') throw new TypeError(`${name}: a boolean, not ${typeof all[name]}`);
+  }
   const unsupported = Object.keys(all.redis).find((name) => !REDIS_OPTIONS.includes(name));
   if (unsupported) throw new TypeError(`redis.${unsupported} is not supported; use ${REDIS_OPTIONS.join(', ')}`);
   for (const [nodeId, address] of Object.entries(all.addresses)) {

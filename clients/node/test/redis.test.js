@@ -8,7 +8,7 @@ import { inspect } from 'node:util';
 import { Connection } from '../src/redis-connection.js';
 import { RedisCache } from '../src/redis.js';
 import { NOBODY, until } from './common.js';
-import { COPY, FENCE, VALUE, fleet, proxyOf, skip } from './redis-fleet.js';
+import { COPY, FENCE, VALUE, fleet, proxyOf, skip, stopClock } from './redis-fleet.js';
 import { MOVING, REPLICATED, scriptedClient, tableOf } from './rings.js';
 
 describe('RedisCache', { skip }, () => {
@@ -51,6 +51,29 @@ describe('RedisCache', { skip }, () => {
     await Promise.all([a.mset(MOVING, 'v', REPLICATED, 'v'), c.hset(COPY, 3, 1)]);
     await open({}, [{ step: 3 }]).getMany([MOVING, REPLICATED]);
     assert.equal(await until(() => c.hget(COPY, 'misses')), '1');
+  });
+
+  test("a dead owner's keys miss once it is marked down, or with the option", async (t) => {
+    const { open } = await fleet(t);
+    const addresses = { a: NOBODY[0], b: NOBODY[0], c: NOBODY[0] };
+    await assert.rejects(open({ addresses }).get(REPLICATED), { kind: 'unavailable' });
+    await assert.rejects(open({ addresses }, [{ down: 'a' }]).get(REPLICATED), { kind: 'unavailable' });
+    assert.equal(await open({ addresses, missOnFailure: true }).get(REPLICATED), null);
+    const cache = open({ addresses, timeoutMs: 3_600_000 }, [{ down: 'abc' }]);
+    assert.equal(await cache.get(REPLICATED), null);
+    await assert.rejects(cache.set(REPLICATED, VALUE), { kind: 'unavailable' });
+  });
+
+  test('a failed owner that is down gets one probe per interval', async (t) => {
+    const { a, open } = await fleet(t);
+    const proxy = await proxyOf(t, a, (client) => client.destroy());
+    const cache = open({ addresses: { a: proxy.address } }, [{ down: 'abc' }]);
+    const advance = stopClock(t);
+    await cache.set(REPLICATED, VALUE);
+    await assert.rejects(cache.set(REPLICATED, 'held'));
+    assert.equal(await cache.get(REPLICATED), null);
+    advance(1_001);
+    assert.deepEqual(await cache.get(REPLICATED), VALUE);
   });
 
   test('a down replica is skipped, but a down owner is not', async (t) => {

@@ -58,11 +58,16 @@ class _Cache:
         timeout: float,
         addresses: Mapping[str, str] | None,
         report_load: bool,
+        miss_on_failure: bool,
         options: dict[str, Any],
     ) -> None:
         check_seconds("timeout", timeout)
-        if not isinstance(report_load, bool):
-            raise TypeError(f"report_load is True or False, not {report_load!r}")
+        for name, value in [
+            ("report_load", report_load),
+            ("miss_on_failure", miss_on_failure),
+        ]:
+            if not isinstance(value, bool):
+                raise TypeError(f"{name} is True or False, not {value!r}")
         addresses = dict(addresses or {})
         for node_id, address in addresses.items():
             if not endpoint_is_good(address):
@@ -89,7 +94,7 @@ class _Cache:
         # A write that redis-py replays could land after a later one.
         retry = Retry if driver is redis.Redis else redis.asyncio.retry.Retry
         options["retry"] = retry(NoBackoff(), 0)
-        self._ring = Ring(io, timeout, addresses, options, report_load)
+        self._ring = Ring(io, timeout, addresses, options, report_load, miss_on_failure)
 
     async def _read(self, keys: Iterable[Key]) -> list[Any]:
         names = _cache_keys("get_many", keys)
@@ -125,6 +130,9 @@ class RedisCache(_Cache):
     for example ``password``, ``ssl`` or ``socket_timeout`` (default 1 s). ``report_load``
     tells the agents which slots are in use, for hot-slot warnings and the balancer.
 
+    The keys of a server that cannot be reached miss once its node is marked down, or at once
+    with ``miss_on_failure``. Their writes then raise ``redis.ConnectionError`` without waiting.
+
     An operation sends nothing more after ``timeout`` seconds and raises
     ``redis.TimeoutError``. A write that raises may have been applied, or may still be.
     """
@@ -136,10 +144,13 @@ class RedisCache(_Cache):
         timeout: float = 5.0,
         addresses: Mapping[str, str] | None = None,
         report_load: bool = True,
+        miss_on_failure: bool = False,
         **options: Any,
     ) -> None:
         io = BlockingIo(require_sync(client, "RedisCache"))
-        super().__init__(io, redis.Redis, timeout, addresses, report_load, options)
+        super().__init__(
+            io, redis.Redis, timeout, addresses, report_load, miss_on_failure, options
+        )
 
     def __enter__(self) -> Self:
         """Returns the cache, which is closed on exit."""
@@ -154,7 +165,7 @@ class RedisCache(_Cache):
         complete(self._ring.close())
 
     def get(self, key: Key) -> Any:
-        """The value, or None on a miss; raises ``redis.ConnectionError`` if no replica answers."""
+        """The value, or None on a miss; raises ``redis.ConnectionError`` if no replica that is up answers."""
         return self.get_many([key])[0]
 
     def get_many(self, keys: Iterable[Key]) -> list[Any]:
@@ -221,11 +232,18 @@ class AsyncRedisCache(_Cache):
         timeout: float = 5.0,
         addresses: Mapping[str, str] | None = None,
         report_load: bool = True,
+        miss_on_failure: bool = False,
         **options: Any,
     ) -> None:
         io = AsyncIo(as_async(client))
         super().__init__(
-            io, redis.asyncio.Redis, timeout, addresses, report_load, options
+            io,
+            redis.asyncio.Redis,
+            timeout,
+            addresses,
+            report_load,
+            miss_on_failure,
+            options,
         )
 
     async def __aenter__(self) -> Self:

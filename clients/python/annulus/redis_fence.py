@@ -47,6 +47,10 @@ class Unreachable(Retryable):
     """The server did not answer."""
 
 
+class Disconnected(Unreachable):
+    """The connection to the server failed or timed out."""
+
+
 class Queued(Unreachable):
     """No connection to the server became free."""
 

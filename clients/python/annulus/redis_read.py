@@ -12,6 +12,7 @@ from .deadline import Deadline
 from .messages import COPYING
 from .redis_fence import (
     MAX_KEYS,
+    Disconnected,
     Entry,
     Queued,
     Request,
@@ -48,33 +49,40 @@ async def _attempt(
     values: dict[bytes, bytes | None] = {}
     unready: set[bytes] = set()
     dead: dict[Target, Unreachable] = {}
+    failures: dict[bytes, Unreachable] = {}
     while pending := [e for e in entries if e.key not in values and candidates[e.key]]:
         choices = ((candidates[entry.key].pop(0), entry) for entry in pending)
         for target, batch in _batches(view, choices):
-            if target in dead:
-                continue
-            _check(deadline, target)
             names = [entry.key for entry in batch]
-            try:
-                found = await ring.server(target).read(target, batch, deadline)
-                values.update(zip(names, found))
-            except Unready:
-                unready.update(names)
-            except Unreachable as error:
-                dead[target] = error
+            if target not in dead:
+                _check(deadline, target)
+                try:
+                    found = await ring.server(target).read(target, batch, deadline)
+                    values.update(zip(names, found))
+                except Unready:
+                    unready.update(names)
+                except Unreachable as error:
+                    dead[target] = error
+            if target in dead and not _is_miss(ring, target, dead[target]):
+                failures.update(dict.fromkeys(names, dead[target]))
     if unanswered := candidates.keys() - values.keys():
         if await ring.io.refresh(table.place, 0):
             raise Stale("the ring changed during the read")
-        for failure in dead.values():
+        for failure in failures.values():
             if isinstance(failure, Queued):
                 raise failure
-        if unanswered - unready:
+        if (unanswered & failures.keys()) - unready:
             raise redis.ConnectionError("; ".join(map(str, dead.values())))
     transition = table.snapshot.transition
     if transition is not None and transition.step == COPYING:
         hits = [entry for entry in entries if values.get(entry.key) is not None]
         await _probe(ring, view, deadline, hits)
     return values
+
+
+def _is_miss(ring: Ring, target: Target, error: Unreachable) -> bool:
+    """Whether a server's failure makes its keys miss, instead of failing the read."""
+    return isinstance(error, Disconnected) and (target.down or ring.miss_on_failure)
 
 
 async def _probe(ring: Ring, view: View, deadline: Deadline, hits: list[Entry]) -> None:

@@ -45,8 +45,10 @@ class Ring:
         addresses: Mapping[str, str],
         options: Mapping[str, Any],
         report_load: bool,
+        miss_on_failure: bool,
     ) -> None:
         self.io, self._timeout = io, timeout
+        self.miss_on_failure = miss_on_failure
         self._addresses, self._options = addresses, options
         self._report_load = report_load
         self._servers: dict[str, Server] = {}

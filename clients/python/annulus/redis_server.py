@@ -17,6 +17,7 @@ from .redis_fence import Entry, Request, Target
 from .redis_io import Io
 from .redis_link import Link, Unanswered
 from .redis_load import Tally
+from .redis_outage import Outage
 
 T = TypeVar("T")
 # A request's results, or its failure.
@@ -38,6 +39,10 @@ class WriteTimeout(redis.TimeoutError):
     """
 
 
+class ServerDown(redis.ConnectionError, redis.TimeoutError):
+    """A write was not sent, because its only server is dead. Earlier releases timed out."""
+
+
 class Server:
     """One server's pool, whose callers wait for a free connection."""
 
@@ -47,6 +52,7 @@ class Server:
         host, _, port = address.rpartition(":")
         self.pool = io.pool(host.strip("[]"), int(port), options)
         self._tally = Tally() if report_load else None
+        self._outage = Outage()
         self._database = options.get("db") or 0
         self._reconnected = self._fell_back = -math.inf
         # When reads began to find a node unfenced; infinity after the warning.
@@ -86,6 +92,23 @@ class Server:
         return outcomes
 
     async def _with_link(
+        self, target: Target, deadline: Deadline, use: Callable[[Link], Awaitable[T]]
+    ) -> T:
+        # A node whose agent has died is marked down while its server still works.
+        if target.down and not self._outage.admits():
+            raise fence.Disconnected(
+                f"{target} is marked down, and the last connection to it failed"
+            )
+        began = time.monotonic()
+        try:
+            result = await self._use_pool(target, deadline, use)
+        except (fence.Disconnected, WriteTimeout):
+            self._outage.note_failure(began)
+            raise
+        self._outage.note_answer()
+        return result
+
+    async def _use_pool(
         self, target: Target, deadline: Deadline, use: Callable[[Link], Awaitable[T]]
     ) -> T:
         pool = self.pool
@@ -188,9 +211,9 @@ class Server:
             failure = self._unfenced(target)
         elif isinstance(error, (redis.BusyLoadingError, NoScriptError)):
             failure = fence.Unready(f"{target}: {error}")
-        elif isinstance(error, (redis.ConnectionError, redis.TimeoutError)) or (
-            code == "BUSY"
-        ):
+        elif isinstance(error, (redis.ConnectionError, redis.TimeoutError)):
+            failure = fence.Disconnected(f"{target}: {error}")
+        elif code == "BUSY":
             failure = fence.Unreachable(f"{target}: {error}")
         else:
             return error

@@ -8,10 +8,18 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from .deadline import Deadline
-from .redis_fence import MAX_KEYS, Discarded, Entry, Request, Retryable, Target
+from .redis_fence import (
+    MAX_KEYS,
+    Discarded,
+    Disconnected,
+    Entry,
+    Request,
+    Retryable,
+    Target,
+)
 from .redis_io import Jobs
 from .redis_ring import Ring
-from .redis_server import Outcome, WriteTimeout
+from .redis_server import Outcome, ServerDown, WriteTimeout
 
 _MAX_PIPELINE_BYTES = 1 << 20
 
@@ -164,12 +172,19 @@ class Batch:
 
     async def _receive(self, target: Target, result: list[Outcome] | Exception) -> None:
         steps = self._in_flight.pop(target)
+        is_dead = (
+            target.down
+            and isinstance(result, Disconnected)
+            and not await self._ring.io.refresh(self._place, 0)
+        )
         if isinstance(result, Exception):
             # The server's other pipelines would fail in the same way.
             steps += [*self._copies.pop(target, ()), *self._queues.pop(target, ())]
             result = [result] * len(steps)
         for (attempt, version), outcome in zip(steps, result):
-            if isinstance(outcome, Exception):
+            if is_dead and self._is_stranded(attempt):
+                self._fail(attempt, ServerDown(str(outcome)))
+            elif isinstance(outcome, Exception):
                 self._fail(attempt, outcome)
             elif version is None:
                 self._forward(attempt, *outcome)
@@ -180,6 +195,13 @@ class Batch:
                 self._unfinished -= 1
             elif isinstance(attempt.error, Retryable):
                 await self._retry_later(attempt.entry.key)
+
+    def _is_stranded(self, attempt: _Attempt) -> bool:
+        """Whether the newest snapshot has no replica of the key that could take over."""
+        route = attempt.entry.route
+        return route.epoch == self._place.epoch and not any(
+            node.up for node in route.read_set
+        )
 
     def _forward(self, attempt: _Attempt, version: bytes, held: bytes = b"") -> None:
         """Passes the owner's decision on to the other servers."""

@@ -5,6 +5,7 @@ import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest import mock
 
 from .common import NOBODY, opened
 from .redis_case import Proxy, RedisCase, redis
@@ -73,6 +74,34 @@ class Cache(RedisCase):
         )
         cut_off = self.cache(snapshot, addresses={"n0": NOBODY[0], "n2": NOBODY[0]})
         self.assertRaises(redis.ConnectionError, cut_off.get, "a")
+
+    def test_a_dead_owners_keys_miss_once_it_is_marked_down_or_with_the_option(self):
+        dead = {"addresses": {"n0": NOBODY[0]}}
+        up, down = self.ring(10, [0]), self.ring(10, [0], down=[0])
+        self.assertRaises(redis.ConnectionError, self.cache(up, **dead).get, "a")
+        self.assertIsNone(self.cache(up, miss_on_failure=True, **dead).get("a"))
+        self.assertIsNone(self.cache(down, **dead).get("a"))
+        with self.assertRaisesRegex(redis.ConnectionError, "refused"):
+            self.cache(down, timeout=3_600, **dead).set("a", "1")
+
+    def test_a_write_waits_for_the_failover_of_a_dead_owner(self):
+        snapshot = self.ring(10, [0, 1], down=[0])
+        cache = self.cache(snapshot, timeout=0.2, addresses={"n0": NOBODY[0]})
+        self.assertRaisesRegex(redis.TimeoutError, "gave up", cache.set, "a", "1")
+
+    def test_a_failed_owner_that_is_down_gets_one_probe_per_interval(self):
+        proxy = Proxy(self, self.addresses[0], lambda client: client.close())
+        cache = self.cache(
+            self.ring(10, [0], down=[0]), addresses={"n0": proxy.address}
+        )
+        self.fence(0, 10, {0: "10 0", 1: "10 0"})
+        cache.set("a", "1")
+        with mock.patch("annulus.redis_outage.time") as clock:
+            clock.monotonic.return_value = 0.0
+            self.assertEqual([cache.get("held"), cache.get("a")], [None, None])
+            self.assertRaises(redis.ConnectionError, cache.delete, "a")
+            clock.monotonic.return_value = 1.0
+            self.assertEqual([cache.get("a"), cache.get("a")], [b"1", b"1"])
 
     def test_hits_probe_the_incoming_server(self):
         snapshot = self.ring(10, [0], [1])
