@@ -42,6 +42,7 @@ for await (const line of createInterface({ input: process.stdin })) {
   if (operation === 'delete') await cache.delete(keys[0]);
   if (operation === 'delete_many') await cache.deleteMany(keys);
   let applied = true;
+  if (operation === 'try_set') applied = await cache.set(keys[0], values[0]).then(() => true, () => false);
   if (operation === 'add') applied = await cache.add(keys[0], values[0]);
   if (operation === 'touch') applied = await cache.touch(keys[0], { ttlMs: ttl * 1_000 });
   console.log(JSON.stringify([found.map((entry) => entry?.toString() ?? null), applied, refreshed]));

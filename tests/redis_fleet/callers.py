@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple, cast
 
+import redis
 from annulus import Client, EpochRef
 from annulus.redis import RedisCache
 from annulus.table import Table
@@ -26,7 +27,7 @@ class Request(NamedTuple):
 
 class Reply(NamedTuple):
     values: list[str | None]
-    applied: bool  # False if `add` or `touch` declined.
+    applied: bool  # False if `add` or `touch` declined, or `try_set` failed.
     refreshed: bool
 
 
@@ -72,6 +73,11 @@ class PythonCaller:
                 found = self._cache.get_many(request.keys)
             case "set":
                 self._cache.set(key, written[0])
+            case "try_set":
+                try:
+                    self._cache.set(key, written[0])
+                except redis.ConnectionError:
+                    applied = False
             case "set_many":
                 self._cache.set_many(list(zip(request.keys, written, strict=True)))
             case "delete":

@@ -57,6 +57,7 @@ class Processes(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.redis: dict[int, subprocess.Popen[bytes]] = {}
 
     def spawn(
         self, name: str, port: int, command: Sequence[str]
@@ -83,11 +84,12 @@ class Processes(ExitStack):
         wait_until(f"{name} to listen", listens)
         return child
 
-    def start_redis(self, program: str) -> int:
-        """Starts a server without persistence and returns its port."""
-        port = free_port()
+    def start_redis(self, program: str, port: int = 0) -> int:
+        """Starts a server that saves only on request, and returns its port."""
+        port = port or free_port()
         command = [program, "--bind", HOST, "--port", str(port), "--save", ""]
-        self.spawn(f"redis-{port}", port, command)
+        command += ["--dbfilename", f"{port}.rdb"]
+        self.redis[port] = self.spawn(f"redis-{port}", port, command)
         return port
 
 
@@ -99,6 +101,8 @@ class Fleet:
         self._binary = os.path.abspath(os.environ["ANNULUS_BIN"])
         self.servers: dict[str, redis.Redis] = {}
         self.agents: dict[str, subprocess.Popen[bytes]] = {}
+        self._redis_ports: dict[str, int] = {}
+        self._agent_lines: dict[str, tuple[int, str]] = {}
         port = free_port()
         self.endpoint = f"{HOST}:{port}"
         self._start("annulus-server", port, "serve --id 1")
@@ -114,14 +118,14 @@ class Fleet:
         line += f" --listen {HOST}:{port} --data-dir {name} --until-stdin-closes"
         return self._processes.spawn(name, port, self._command(line))
 
-    def run(self, line: str) -> Any:
+    def run(self, line: str, timeout: float = TIMEOUT) -> Any:
         """Runs a command and returns its JSON output."""
         result = subprocess.run(
             self._command(f"{line} -o json"),
             capture_output=True,
             text=True,
             check=False,
-            timeout=TIMEOUT,
+            timeout=timeout,
         )
         if result.returncode != 0:
             raise RuntimeError(f"annulus {line}: {result.stderr}")
@@ -131,14 +135,13 @@ class Fleet:
         """Starts servers and their agents. Returns the names of the new nodes."""
         names = [f"n{len(self.servers) + 1 + index}" for index in range(count)]
         for name in names:
-            port = self._processes.start_redis(program)
+            port = self._redis_ports[name] = self._processes.start_redis(program)
             self.servers[name] = redis.Redis(HOST, port)
             self._processes.callback(self.servers[name].close)
             zone = f"z{len(self.servers) % self._rf + 1}"
             line = f"redis serve --ring {RING} --node {name} --zone {zone} {flags}"
-            self.agents[name] = self._start(
-                f"annulus-{name}", free_port(), f"{line} --server {HOST}:{port}"
-            )
+            self._agent_lines[name] = free_port(), f"{line} --server {HOST}:{port}"
+            self.start_agent(name)
 
         def connected() -> bool:
             nodes = self.run(f"ring show {RING}")["nodes"]
@@ -146,6 +149,25 @@ class Fleet:
 
         wait_until(f"{names} to connect", connected)
         return names
+
+    def start_agent(self, name: str) -> None:
+        self.agents[name] = self._start(f"annulus-{name}", *self._agent_lines[name])
+
+    def redis_process(self, name: str) -> subprocess.Popen[bytes]:
+        return self._processes.redis[self._redis_ports[name]]
+
+    def restart_redis(self, name: str) -> None:
+        """Kills the node's server if it runs, and starts it from its last dump file."""
+        self.redis_process(name).kill()
+        self.redis_process(name).wait()
+        self._processes.start_redis("redis-server", self._redis_ports[name])
+
+        def has_loaded() -> bool:
+            with suppress(redis.ConnectionError):
+                return bool(self.servers[name].ping())
+            return False
+
+        wait_until(f"{name} to load its file", has_loaded)
 
     def bootstrap(self, nodes: Sequence[str], entries: Mapping[str, str]) -> None:
         """Bootstraps the ring and writes `entries` directly to their owners."""
@@ -158,11 +180,11 @@ class Fleet:
             if share:
                 self.servers[node].mset(share)
 
-    def change(self, verb: str, nodes: Sequence[str]) -> None:
+    def change(self, verb: str, nodes: Sequence[str], timeout: float = TIMEOUT) -> None:
         """Joins or drains `nodes` in one change and waits for its end."""
         steps = " ".join(f"{verb} {node}" for node in nodes)
         plan = self.run(f"plan make {RING} {steps}")["plan"]
-        self.run(f"plan commit {RING} {plan}")
+        self.run(f"plan commit {RING} {plan}", timeout)
         self.wait_for_adoption()
 
     def wait_for_adoption(self) -> None:
