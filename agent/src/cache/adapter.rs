@@ -110,6 +110,10 @@ impl<C: CacheStore> RangeStore for C {
         if C::WARMS_ITSELF {
             return catalog.change(|replicas| replicas.extend(slots.iter().map(row)));
         }
+        // A retry may arrive just after the switch, and must not stage the promoted replica again.
+        if attempt > 1 {
+            return Ok(());
+        }
         let is_open = |copy| matches!(copy, Copy::Staging(of) if of >= session);
         let is_new = |slot: &Slot| !copies(&catalog.replicas(), *slot).any(is_open);
         let mut slots: Vec<Slot> = slots.iter().copied().filter(is_new).collect();

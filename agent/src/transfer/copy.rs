@@ -11,13 +11,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use annulus_ring::{Epoch, Position, SessionId, Slot, Step};
+use annulus_ring::{Availability, Epoch, MemberState, Position, SessionId, Slot, Step};
 use annulus_util::Backoff;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
 use crate::{
     context::{Shared, board::ReplicaProgress, read_back::Subject, space::Margin},
+    guard::NodeView,
     peer::fetch::{FetchError, Progress},
     store::{Copy, DigestAt, Holding, StoreError},
     transfer::repair::RepairOutcome,
@@ -32,6 +33,8 @@ const VERIFY_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::
 
 /// The delay before rechecking a state that one more write or acknowledgment will resolve.
 const RECHECK_DELAY: Duration = Duration::from_millis(20);
+/// How often a cache checks whether a leaving source is marked up again.
+const SOURCE_RECHECK_DELAY: Duration = Duration::from_secs(2);
 /// The backoff range after concurrent writes prevent a comparison, which may cost both nodes a scan.
 const OUTRUN_BACKOFF: (Duration, Duration) = (RECHECK_DELAY, Duration::from_secs(1));
 /// Lag is reported after concurrent writes have prevented this many comparisons in a row.
@@ -79,6 +82,15 @@ enum Next {
     NoSpace,
     /// Continue at once.
     Now,
+}
+
+/// Whether the slot's owner is leaving and marked down, as in the removal of a dead node. Thousands of failing
+/// copies would then only delay the switch.
+fn leaves_while_down(view: &NodeView, slot: Slot) -> bool {
+    let owner = (view.sets(slot).owner()).and_then(|owner| view.lookup.as_ref()?.member(owner));
+    owner.is_some_and(|one| {
+        one.state == MemberState::Draining && one.availability == Availability::Down
+    })
 }
 
 impl IncomingReplica {
@@ -151,6 +163,8 @@ impl IncomingReplica {
                 // A cache only warms up, during the copying step, and is never verified.
                 if self.complete || !terms.copies || step > Step::Copying {
                     Ok(Next::Wait)
+                } else if leaves_while_down(&view, self.slot) {
+                    Ok(Next::Until(Instant::now() + SOURCE_RECHECK_DELAY))
                 } else {
                     Box::pin(self.pull()).await
                 }
@@ -242,6 +256,8 @@ impl IncomingReplica {
                 debug!(slot = %self.slot, session = %self.session, %cut, "copied slot");
                 Ok(Next::Now)
             }
+            // The switch ends a cache's unfinished copies, by changing their owner.
+            Err(_) if self.shared.guard.view().step() >= Some(Step::Switched) => Ok(Next::Now),
             Err(error) => {
                 if error.spoils_attempt() {
                     self.start_next_attempt().await?;

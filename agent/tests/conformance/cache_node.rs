@@ -6,7 +6,7 @@ use annulus_agent::{
     AgentConfig, BindError, NodeServer, NodeView, Services, StoreError,
     cache::{CacheStore, Catalog, Entries, conformance},
 };
-use annulus_ring::{Slot, Weight};
+use annulus_ring::{SessionId, Slot, Weight};
 use bytes::Bytes;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -111,6 +111,18 @@ fn each_broken_cache_fails_the_checks_for_its_bug() {
         let failed = Vec::from_iter(report.failed.iter().map(|failure| failure.check));
         assert_eq!(failed.join(" "), expected, "{bug:?}: {report}");
     }
+}
+
+#[test]
+fn a_copy_that_is_retried_after_the_switch_stages_nothing() {
+    use annulus_agent::{Copy, RangeStore};
+
+    let (cache, session, slots) = (MemoryCache::default(), SessionId(1), [Slot(0)]);
+    cache.open_staging(session, 1, &slots).unwrap();
+    cache.promote(session, &slots).unwrap();
+    cache.open_staging(session, 2, &slots).unwrap();
+    let held = cache.holdings().unwrap().into_iter().map(|one| one.copy);
+    assert_eq!(Vec::from_iter(held), [Copy::Live]);
 }
 
 #[tokio::test]

@@ -89,7 +89,7 @@ async fn a_server_whose_voters_never_arrive_reports_that_it_is_not_initialized()
     let cluster = Cluster::start(1, |_| {}).await;
     testing::enlist(cluster.server(1).node(), ID).await.unwrap();
     let refused = cluster.admin(1).create_ring(create("r")).await.unwrap_err();
-    let expected = ("NotInitialised".to_owned(), Code::FailedPrecondition);
+    let expected = ("NotInitialised".to_owned(), Code::Unavailable);
     assert_eq!(cause(&refused), expected);
 }
 

@@ -81,7 +81,7 @@ pub(super) async fn set_replication(
 pub struct AutoRemoveArgs {
     /// Ring name
     pub ring: RingName,
-    /// Remove a node after it has been down this long: at least 10m, or 1s on a cache or exclusive ring
+    /// Remove a node after it has been down this long: at least 10m, or 1s on an exclusive ring or, from feature level 4, a cache
     #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "off")]
     pub after: Option<Duration>,
     /// Disable automatic removal (the default)

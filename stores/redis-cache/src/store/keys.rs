@@ -12,7 +12,7 @@ use bytes::{Buf as _, Bytes};
 use tracing::warn;
 
 /// Keys beyond this many bytes go to a file.
-const MEMORY_BYTES: usize = 16 << 20;
+const MEMORY_BYTES: usize = 8 << 20;
 /// A block ends after this many bytes. A reader holds one at a time.
 const BLOCK_BYTES: usize = 64 << 10;
 

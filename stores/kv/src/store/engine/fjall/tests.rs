@@ -41,8 +41,13 @@ fn snapshots_show_whole_commits_and_outlast_flushes_and_compactions() {
     assert_eq!(rounds(&*first), [0; KEYS as usize]);
     assert_eq!(first.get(&[0; 4]).unwrap().unwrap()[0], 0);
     // An old snapshot keeps none of the tables that were written and replaced since.
-    let tables = crate::store::file_system::used_bytes(&dir.path().join("keyspaces"));
-    assert!(tables < 6_000_000, "{tables} bytes");
+    let tables = || crate::store::file_system::used_bytes(&dir.path().join("keyspaces"));
+    let began = std::time::Instant::now();
+    // Compaction runs in the background, and may be behind the writes.
+    while tables() >= 6_000_000 {
+        assert!(began.elapsed().as_secs() < 60, "{} bytes", tables());
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
 }
 
 #[test]
