@@ -137,11 +137,12 @@ func TestMovesUnderLoadLoseNoRequest(t *testing.T) {
 	nodes[0].want(200, "gained", nil)
 	route(nodes[0], 1)
 	var acknowledged atomic.Int64
+	var byCaller [4]atomic.Int64
 	var stop atomic.Bool
 	var callers sync.WaitGroup
 	finish := func() { stop.Store(true); callers.Wait() }
 	defer finish()
-	for i := range 4 {
+	for i := range byCaller {
 		callers.Go(func() {
 			for !stop.Load() {
 				if got := nodes[i%2].request("/"); got.status != 200 {
@@ -149,14 +150,18 @@ func TestMovesUnderLoadLoseNoRequest(t *testing.T) {
 					return
 				}
 				acknowledged.Add(1)
+				byCaller[i].Add(1)
 			}
 		})
 	}
 	for move := range 10 {
 		source, target := nodes[move%2], nodes[1-move%2]
 		target.want(200, "prepare", source.asSource(nil))
-		before := acknowledged.Load()
-		await(t, func() bool { return acknowledged.Load() > before+4 })
+		// A request that three moves overtake would reach the hop limit.
+		for i := range byCaller {
+			before := byCaller[i].Load()
+			await(t, func() bool { return byCaller[i].Load() > before })
+		}
 		target.want(200, "catch_up", source.asSource(field(source.want(200, "release", nil), "cursor")))
 		route(target, move+2)
 		target.want(200, "gained", fields{"terms": []string{fmt.Sprint(move + 6)}})

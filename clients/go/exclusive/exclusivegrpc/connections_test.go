@@ -39,9 +39,10 @@ func TestForwardedCallNamesItsCallerAndFailsWhenTheOwnerIsMarkedDown(t *testing.
 		front, owner := startPair(t, nil)
 		callers := make(chan []string, 1)
 		owner.intercept(func(ctx context.Context) error {
-			callers <- metadata.ValueFromIncomingContext(ctx, "x-forwarded-for")
 			front.hook("routes", `{"generation": "1", "epoch": "8", "owners": [0, 0], "down": [0],
 				"nodes": [{"node": "n2", "service": %q}]}`, owner.address)
+			// The call fails before the hook has replied, and the test must not end until it has.
+			callers <- metadata.ValueFromIncomingContext(ctx, "x-forwarded-for")
 			<-ctx.Done()
 			return nil
 		})
