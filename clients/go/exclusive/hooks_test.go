@@ -84,8 +84,10 @@ func TestAttachWaitsForARunningCallbackAndEndsItsCall(t *testing.T) {
 	n.intercept(func(string) error { g.wait(); return nil })
 	lost := n.begin("lost", fields{"slots": []int{1, 2}})
 	receive(t, g.reached)
+	old := n.Service.session.Load()
 	attach := n.begin("attach", noSlots)
-	await(t, func() bool { return n.holds() })
+	// An attach stops the slots first, and ends the old session a moment later.
+	await(t, func() bool { return n.holds() && n.Service.session.Load() != old })
 	n.grant(0, 2000)
 	n.routeTo("n1", n.address(), 1, 1)
 	equal(t, len(attach), 0)
