@@ -1,7 +1,8 @@
 //! A cache with one replica whose servers die, or lose their entries during a warm-up.
 
 use annulus_membership::{
-    ChangeId, ChangePhase, ColdMove, Rejection, RingCommand, WarmUp, reports::WarmUpLoss,
+    Change, ChangeId, ChangePhase, ColdMove, ForcedRemoval, Rejection, RingCommand, WarmUp,
+    reports::WarmUpLoss,
 };
 use annulus_ring::{FeatureLevel, Step, TransitionId};
 
@@ -93,6 +94,32 @@ fn a_dead_owner_is_removed_within_20_s_also_during_another_changes_warm_up_or_so
         assert!(join.is_none() || world.owns(&id("x")));
         let mut changes = world.ring_state().changes.values();
         assert!(changes.all(|one| one.phase == ChangePhase::Done && one.cold.is_none()));
+    }
+}
+
+#[test]
+fn a_removal_that_a_second_death_holds_up_ends_when_that_node_returns_or_is_removed() {
+    for (step, returns) in [Step::Prepared, Step::Joint, Step::Switched]
+        .into_iter()
+        .flat_map(|step| [(step, false), (step, true)])
+    {
+        let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
+        world.ring_command(AFTER_5_S).unwrap();
+        world.falls_silent(&id("b"));
+        world.run_until("the step", |world| world.step() == Some(step));
+        world.falls_silent(&id("c"));
+        let until_ms = world.now_ms + 30_000;
+        world.run_until("c to be marked down", |world| world.now_ms >= until_ms);
+        if returns {
+            world.silent.remove(&id("c"));
+            world.link(&id("c")).unwrap();
+        } else {
+            let (node, removal) = (id("c"), ForcedRemoval::default());
+            world.change(Change::Remove { node, removal }).unwrap();
+        }
+        world.run_until(&format!("{step:?}, {returns}"), World::is_at_rest);
+        let is_member = |node| world.ring_state().members.contains_key(&id(node));
+        assert_eq!((is_member("b"), is_member("c")), (false, returns));
     }
 }
 
