@@ -58,6 +58,7 @@ def start_control_plane(network: Network) -> None:
     until("kube-apiserver", lambda: kubectl("get --raw /readyz"))
     common = (f"--kubeconfig={config}", "--leader-elect=false", "--secure-port=0")
     controllers = "statefulset,disruption,endpointslice,serviceaccount,pvc-protection"
+    controllers += ",deployment,replicaset"
     start("kube-controller-manager", *common, f"--controllers={controllers}")
     node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node"}}
     kubectl("create -f -", stdin=json.dumps(node))
@@ -67,7 +68,7 @@ def start_control_plane(network: Network) -> None:
 
 
 class Pod(Sandbox):
-    """Runs a pod that the StatefulSet controller created."""
+    """Runs a pod that a controller created."""
 
     def __init__(self, network: Network, name: str) -> None:
         super().__init__(network)
@@ -86,9 +87,14 @@ class Pod(Sandbox):
 
         self.set_variables(self.container)
         self._mount_volumes()
+        self.start_sidecars()
         self.start(*map(self._expand, self.container["args"]))
         until(f"{self.name} to start", lambda: self.probe("startup"))
         self.report(ready=False)
+
+    def start_sidecars(self) -> None:
+        """A subclass runs them."""
+        self.test.assertNotIn("initContainers", self.spec)
 
     def set_variables(self, container: Any) -> None:
         fields = {"metadata.name": self.name, "status.podIP": self.ip}
@@ -157,7 +163,9 @@ class Pod(Sandbox):
             elif source := volume.get("configMap"):
                 files = get(f"configmap/{source['name']}")["data"]
             else:
-                self.test.assertIn("persistentVolumeClaim", volume)
+                self.test.assertTrue(
+                    {"persistentVolumeClaim", "emptyDir"} & set(volume)
+                )
                 self.test.assertEqual(mount["mountPath"], IMAGE["WORKDIR"])
                 continue
             for name, text in files.items():

@@ -28,6 +28,7 @@ DOCKERFILE = (REPOSITORY / "deploy/container/Dockerfile").read_text()
 IMAGE: dict[str, str] = dict(re.findall(r"^([A-Z]+) (.*)", DOCKERFILE, re.MULTILINE))
 ENTRYPOINT: str = json.loads(IMAGE["ENTRYPOINT"])[0]
 UID, GID = map(int, IMAGE["USER"].split(":"))
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _host_numbers = itertools.count(2)
 
 
@@ -88,17 +89,28 @@ class Network:
 
 class Sandbox:
     def __init__(self, network: Network) -> None:
-        self.test = network.test
+        self.network, self.test = network, network.test
         self.env: dict[str, str] = {}
         self.renew_address()
         self.root = network.directory / self.namespace
         self.path(ENTRYPOINT).hardlink_to(BINARY)
         self.path("/etc/hosts").hardlink_to(network.hosts)
         self.path("/etc/nsswitch.conf").write_text("hosts: files\n")
-        for library in re.findall(r"/\S+", run("ldd", BINARY)):
-            shutil.copy(library, self.path(library))
+        self._copy_libraries(BINARY)
         self.path(IMAGE["WORKDIR"]).mkdir()
         os.chown(self.path(IMAGE["WORKDIR"]), UID, GID)
+
+    def install(self, *programs: str) -> None:
+        """Adds this host's programs, in place of an image's. Call it before any start."""
+        for program in programs:
+            source = shutil.which(program)
+            assert source, f"{program} is not installed"
+            shutil.copy(source, self.path(f"/usr/bin/{program}"))
+            self._copy_libraries(source)
+
+    def _copy_libraries(self, program: str | Path) -> None:
+        for library in re.findall(r"/\S+", run("ldd", program)):
+            shutil.copy(library, self.path(library))
 
     def renew_address(self) -> None:
         """Gives later commands a new IP address, as a recreated container has."""
@@ -120,18 +132,19 @@ class Sandbox:
         path.parent.mkdir(parents=True, exist_ok=True)
         return path
 
-    def _command(self, *args: str) -> list[str]:
+    def command(self, *args: str) -> list[str]:
+        """The host's command line that runs a program in the sandbox."""
         return [
-            *("env", *(f"{name}={value}" for name, value in self.env.items())),
+            *("env", f"PATH={PATH}", *map("=".join, self.env.items())),
             *("nsenter", f"--net=/run/netns/{self.namespace}"),
-            *("chroot", f"--userspec={UID}:{GID}", str(self.root), ENTRYPOINT, *args),
+            *("chroot", f"--userspec={UID}:{GID}", str(self.root), *args),
         ]
 
     def annulus(self, *args: str) -> str:
-        return run(*self._command(*args))
+        return run(*self.command(ENTRYPOINT, *args))
 
     def start(self, *args: str, stdout: int | None = None) -> None:
-        self.process = spawn(self.test, *self._command(*args), stdout=stdout)
+        self.process = spawn(self.test, *self.command(ENTRYPOINT, *args), stdout=stdout)
 
     def stop(self) -> None:
         self.process.terminate()

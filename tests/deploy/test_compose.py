@@ -1,7 +1,10 @@
 import json
+import subprocess
 import tomllib
 import unittest
 from functools import partial
+from graphlib import TopologicalSorter
+from typing import Any
 
 from sandbox import (
     BINARY,
@@ -13,15 +16,20 @@ from sandbox import (
     Network,
     Sandbox,
     run,
+    spawn,
     until,
 )
 
 
+def services(*options: str) -> Any:
+    file = REPOSITORY / "deploy/compose/compose.yaml"
+    config = run("docker-compose", "--file", file, *options, "config", "--format=json")
+    return json.loads(config)["services"]
+
+
 class Compose(unittest.TestCase):
     def setUp(self) -> None:
-        file = REPOSITORY / "deploy/compose/compose.yaml"
-        config = run("docker-compose", "--file", file, "config", "--format=json")
-        self.services = json.loads(config)["services"]
+        self.services = services()
 
     def test_image_tags_match_the_binary_and_the_toolchain(self) -> None:
         version = run(BINARY, "--version").split()[1]
@@ -70,3 +78,53 @@ class Compose(unittest.TestCase):
         servers["server1"].stop()
         up()
         self.assertIn("server3", servers["server1"].annulus("ring", "list"))
+
+    def test_the_redis_profile_serves_through_its_gateway(self) -> None:
+        self.assertEqual(list(self.services), ["server1", "server2", "server3"])
+        self.services = services("--profile=redis")
+        network = Network(self)
+        hosts = {name: Sandbox(network) for name in self.services}
+        network.publish({name: host.ip for name, host in hosts.items()})
+        needs = {name: s.get("depends_on", {}) for name, s in self.services.items()}
+        order = list(TopologicalSorter(needs).static_order())
+
+        def wait_healthy(name: str) -> None:
+            check = hosts[name].command(*self.services[name]["healthcheck"]["test"][1:])
+            until(f"{name} to be healthy", lambda: run(*check) is not None)
+
+        def start(name: str) -> None:
+            for other, need in needs[name].items():
+                if need["condition"] == "service_healthy":
+                    wait_healthy(other)
+                elif need["condition"] == "service_completed_successfully":
+                    self.assertEqual(hosts[other].process.wait(90), 0)
+            service, host = self.services[name], hosts[name]
+            is_ours = service["image"].startswith("annulus:")
+            entrypoint = service.get("entrypoint") or ([ENTRYPOINT] if is_ours else [])
+            host.env = service.get("environment", {}) | {"ANNULUS_LOG": "error"}
+            command = host.command(*entrypoint, *service["command"])
+            host.process = spawn(self, *command, stdout=subprocess.DEVNULL)
+
+        for name, host in hosts.items():
+            if name.startswith("redis"):
+                host.install("redis-server", "redis-cli")
+            else:
+                host.install("bash", "sleep")
+        for name in order:
+            start(name)
+        for name in ("agent1", "agent2", "agent3", "gateway"):
+            wait_healthy(name)
+        ports = self.services["gateway"]["ports"]
+        self.assertEqual({port["host_ip"] for port in ports}, {"127.0.0.1"})
+        url = f"redis://{hosts['gateway'].ip}:{ports[0]['target']}"
+        counts = "".join(f"INCR key-{n}\n" for n in range(100))
+        self.assertEqual(run("redis-cli", "-u", url, stdin=counts), "1\n" * 100)
+
+        # Each `up` runs this service again.
+        start("create-ring")
+        self.assertEqual(hosts["create-ring"].process.wait(90), 0)
+        self.assertEqual(run("redis-cli", "-u", url, stdin=counts), "2\n" * 100)
+        for n in "123":
+            self.assertIn(f"redis{n}", needs[f"agent{n}"])
+        for name in reversed(order):
+            hosts[name].stop()

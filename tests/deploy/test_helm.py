@@ -5,13 +5,25 @@ from helm_release import CHART, DOMAIN, IMAGE, ROLL, ReleaseTest
 from kube import Kubelet, Pod, dns_records, get, kubectl
 from sandbox import CommandFailed, run, until
 
+REDIS = "rings.r.zones.a=1,rings.r.redis.passwordSecretName=p"
+
 
 class Values(unittest.TestCase):
     def test_the_chart_passes_lint_with_its_pod_monitor(self) -> None:
         values = "--set=insecure=true,podMonitor.enabled=true,podMonitor.labels.a=b"
         values += ",rings.User_data.zones.1=2"
+        values += ",rings.c.zones.a=1,rings.c.redis.passwordSecretName=p"
         run("helm", "lint", "--strict", CHART, IMAGE, values)
         self.assertIn("kind: PodMonitor", run("helm", "template", CHART, IMAGE, values))
+
+    def test_a_redis_ring_needs_sidecars_but_no_gateway_or_join(self) -> None:
+        template = ("helm", "template", CHART, IMAGE, f"--set=insecure=true,{REDIS}")
+        with self.assertRaisesRegex(CommandFailed, "Kubernetes 1.29"):
+            run(*template, "--kube-version=1.28.0")
+        bare = run(*template, "--set=rings.r.join=false,rings.r.gateway.replicas=0")
+        for text in ("--join", "kind: Deployment"):
+            self.assertIn(text, run(*template, "--kube-version=1.29.0-eks"))
+            self.assertNotIn(text, bare)
 
     def test_bad_values_are_rejected_by_name(self) -> None:
         for value, message in {
@@ -32,6 +44,11 @@ class Values(unittest.TestCase):
             "rings.r.zones.a-b=1,rings.r-a.zones.b=1": "both need StatefulSet",
             "rings.r_a.zones.a=1,rings.r-a.zones.b=1": "both need Service",
             f"rings.r.zones.{'a' * 40}=1": "52 characters",
+            "rings.r.zones.a=1,rings.r.redis.maxMemory=1gb": "passwordSecretName",
+            "rings.r.zones.a=1,rings.r.gateway.replicas=1": "redis",
+            f"{REDIS},rings.r.redis.maxMemory=1Gi": "maxMemory",
+            f"{REDIS},rings.r.tlsSecretName=s,tls.secretName=s": "gateway.tlsSecretName",
+            f"{REDIS},rings.r-gateway.zones.a=1": "both need Service",
         }.items():
             with self.subTest(value), self.assertRaisesRegex(CommandFailed, message):
                 run("helm", "template", CHART, IMAGE, f"--set=insecure=true,{value}")

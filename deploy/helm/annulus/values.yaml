@@ -14,7 +14,7 @@ serverIds: [1, 2, 3]
 # RollingUpdate: Kubernetes restarts the servers, and may stop one while another is down.
 updateStrategy: OnDelete
 
-# Key-value nodes, by ring name. Only `zones` is required; the example shows the defaults.
+# Key-value nodes or Redis servers, by ring name. Only `zones` is required; the examples show the defaults.
 # They share image, imagePullSecrets, tls.mode, insecure, log, podSecurityContext, clusterDomain,
 # listenAddress and podMonitor with the servers.
 rings: {}
@@ -45,6 +45,46 @@ rings: {}
 #    tolerations: []
 #    priorityClassName: ""
 #    podAnnotations: {}
+#  cache:
+#    # With `redis`, each pod runs a Redis server and its agent, `annulus redis serve`. This needs Kubernetes 1.29.
+#    # The settings above apply to the agent, with three other defaults.
+#    zones: {us-east-1a: 1, us-east-1b: 1, us-east-1c: 1}
+#    # Under TLS this needs operatorSecretName, or `annulus ring self-service cache on`.
+#    join: true
+#    persistence: {size: 1Gi, storageClass: ""}
+#    resources: {requests: {cpu: 100m, memory: 128Mi}}
+#    # Redis then accepts only TLS, with the pod's certificate. If you set this on a running ring,
+#    # the new gateways reach each server only after its restart.
+#    tlsSecretName: ""
+#    redis:
+#      # Required. A Secret whose `password` has only letters, digits and ._~-
+#      passwordSecretName: ""
+#      # An image with `sh` and `redis-server`.
+#      image: docker.io/library/redis:8
+#      maxMemory: 256mb
+#      # This one evicts only keys with a TTL; see docs/guides/redis.md.
+#      maxMemoryPolicy: volatile-lru
+#      # More arguments of redis-server, such as [--io-threads, "2"].
+#      extraArgs: []
+#      # Request about twice maxMemory.
+#      resources: {requests: {cpu: 250m, memory: 512Mi}}
+#    gateway:
+#      # 0 leaves the gateway out.
+#      replicas: 2
+#      # A Secret with ca.crt, tls.crt and tls.key for the `client` role. Required with tls.secretName.
+#      tlsSecretName: ""
+#      # A Secret with tls.crt and tls.key for the gateway's Service name. Without it, applications use plaintext.
+#      listenSecretName: ""
+#      # A Secret with the applications' `password`. Empty selects redis.passwordSecretName.
+#      passwordSecretName: ""
+#      # More flags of `annulus redis proxy`, such as --near-cache=100ms.
+#      extraArgs: []
+#      # A gateway uses one core, and buffers up to --max-buffers, which is 512MiB by default.
+#      resources: {requests: {cpu: 250m, memory: 640Mi}}
+#      nodeSelector: {}
+#      tolerations: []
+#      priorityClassName: ""
+#      podAnnotations: {}
 
 tls:
   # A Secret with ca.crt, tls.crt and tls.key for the `server` role. Required unless `insecure` is true.

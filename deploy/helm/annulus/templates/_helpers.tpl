@@ -11,7 +11,7 @@
 {{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* Selects servers and data nodes. */}}
+{{/* Selects servers, data nodes and gateways. */}}
 {{- define "annulus.release" -}}
 app.kubernetes.io/name: annulus
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -47,6 +47,18 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- range $ordinal, $_ := .Values.serverIds -}}
 {{ if $ordinal }},{{ end }}{{ include "annulus.name" $ }}-{{ $ordinal }}.{{ include "annulus.domain" $ }}:7001
 {{- end -}}
+{{- end }}
+
+{{/* An environment variable with a Secret's password. Takes a list of their names. */}}
+{{- define "annulus.password" -}}
+- name: {{ index . 0 }}
+  valueFrom:
+    secretKeyRef: {name: {{ index . 1 | quote }}, key: password}
+{{- end }}
+
+{{/* The URL of a ring's Redis servers, up to the host. Takes the ring's values. */}}
+{{- define "annulus.redisUrl" -}}
+redis{{ if .tlsSecretName }}s{{ end }}://:$(REDIS_PASSWORD)@
 {{- end }}
 
 {{/* Fails if two settings need one object. Takes a list of the owners so far, the object and the setting. */}}

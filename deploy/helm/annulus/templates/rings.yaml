@@ -5,18 +5,31 @@
 {{- range $name, $values := .Values.rings }}
 {{- if $values }}
 {{- $ring := merge (deepCopy $values) (deepCopy $defaults) }}
+{{- if $ring.redis }}
+{{- if semverCompare "<1.29.0-0" $.Capabilities.KubeVersion.Version }}
+{{- fail (printf "rings.%s.redis needs the sidecar containers of Kubernetes 1.29 or later" $name) }}
+{{- end }}
+{{- /* An agent stores no entries, and must join again after an automatic removal. */}}
+{{- $_ := set $ring "join" (dig "join" true $values) }}
+{{- $_ := set $ring.persistence "size" (dig "persistence" "size" "1Gi" $values) }}
+{{- $_ := set $ring "resources" ($ring.resources | default (dict "requests" (dict "cpu" "100m" "memory" "128Mi"))) }}
+{{- end }}
 {{- $service := include "annulus.append" (list (include "annulus.name" $) $name) }}
 {{- $selector := merge (dict "app.kubernetes.io/component" "node" "annulus/ring" $name) (include "annulus.release" $ | fromYaml) }}
 {{- if ne (empty $ring.tlsSecretName) (empty $.Values.tls.secretName) }}
 {{- fail (printf "set both rings.%s.tlsSecretName and tls.secretName, or neither" $name) }}
 {{- end }}
-{{- if and $ring.join $ring.tlsSecretName (not $ring.operatorSecretName) }}
+{{- if and $ring.join $ring.tlsSecretName (not $ring.operatorSecretName) (not $ring.redis) }}
 {{- fail (printf "rings.%s.join needs rings.%s.operatorSecretName under TLS" $name $name) }}
 {{- end }}
 {{- if hasKey ($ring.nodeSelector | default dict) $ring.zoneLabel }}
 {{- fail (printf "remove %s from rings.%s.nodeSelector: rings.%s.zones sets it" $ring.zoneLabel $name $name) }}
 {{- end }}
 {{- include "annulus.claimName" (list $owners (print "Service " $service) (print "rings." $name)) }}
+{{- if and $ring.redis (dig "gateway" "replicas" 2 $ring | int) }}
+{{- include "annulus.claimName" (list $owners (printf "Service %s-gateway" $service) (printf "rings.%s.gateway" $name)) }}
+{{ include "annulus.gateway" (list $ $name $ring) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -33,6 +46,9 @@ spec:
   ports:
     - {name: data, port: 7101, targetPort: data}
     - {name: metrics, port: 9001, targetPort: metrics}
+    {{- if $ring.redis }}
+    - {name: redis, port: 6379}
+    {{- end }}
 ---
 # One budget for all zones: any two nodes of different zones may share a slot.
 apiVersion: policy/v1
@@ -103,12 +119,77 @@ spec:
             - weight: 100
               podAffinityTerm: {{ toJson $term }}
           {{- end }}
+      {{- with $ring.redis }}
+      # A sidecar container, so Kubernetes stops Redis only after the agent has exited.
+      initContainers:
+        - name: redis
+          restartPolicy: Always
+          image: {{ .image | default "docker.io/library/redis:8" | quote }}
+          # The password goes through standard input, because other users can see a command line.
+          command:
+            - sh
+            - -c
+            - |
+              case $REDIS_PASSWORD in "" | *[!A-Za-z0-9._~-]*)
+                echo "the password in Secret {{ .passwordSecretName }} goes into URLs: use only letters, digits and ._~- and no final newline" >&2
+                exit 2
+              esac
+              exec redis-server - "$@" <<EOF
+              requirepass $REDIS_PASSWORD
+              EOF
+            - sh
+          args:
+            # The agent would delete entries that Redis loaded from disk.
+            - --save
+            - ""
+            - --maxmemory
+            - {{ .maxMemory | default "256mb" | quote }}
+            - --maxmemory-policy
+            - {{ .maxMemoryPolicy | default "volatile-lru" | quote }}
+            {{- if $ring.tlsSecretName }}
+            - --port
+            - "0"
+            - --tls-port
+            - "6379"
+            - --tls-cert-file
+            - /etc/annulus/tls/$(POD_NAME).crt
+            - --tls-key-file
+            - /etc/annulus/tls/$(POD_NAME).key
+            - --tls-auth-clients
+            - "no"
+            {{- end }}
+            {{- range .extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            {{- include "annulus.password" (list "REDIS_PASSWORD" .passwordSecretName) | nindent 12 }}
+          ports:
+            - {name: redis, containerPort: 6379}
+          # Holds back the agent, which cannot start without Redis. A liveness probe's restart would lose the entries.
+          startupProbe:
+            tcpSocket: {port: 6379}
+            periodSeconds: 1
+            failureThreshold: 60
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources: {{- .resources | default $resources | toYaml | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          {{- if $ring.tlsSecretName }}
+          volumeMounts:
+            - {name: tls, mountPath: /etc/annulus/tls, readOnly: true}
+          {{- end }}
+      {{- end }}
       containers:
         - name: node
           image: {{ include "annulus.image" $ | quote }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args:
-            - kv
+            - {{ if $ring.redis }}redis{{ else }}kv{{ end }}
             - serve
             - --ring={{ $name }}
             - --node=$(POD_NAME)
@@ -121,6 +202,9 @@ spec:
             - --restart-window={{ $ring.restartWindow }}
             {{- if $ring.tlsSecretName }}
             - --tls-mode={{ $.Values.tls.mode }}
+            {{- if $ring.redis }}
+            - --server-ca=/etc/annulus/tls/ca.crt
+            {{- end }}
             {{- end }}
             {{- if $.Values.insecure }}
             - --insecure
@@ -150,6 +234,12 @@ spec:
             - {name: ANNULUS_TLS_CA, value: /etc/annulus/tls/ca.crt}
             - {name: ANNULUS_TLS_CERT, value: /etc/annulus/tls/$(POD_NAME).crt}
             - {name: ANNULUS_TLS_KEY, value: /etc/annulus/tls/$(POD_NAME).key}
+            {{- end }}
+            {{- with $ring.redis }}
+            {{- include "annulus.password" (list "REDIS_PASSWORD" .passwordSecretName) | nindent 12 }}
+            # The name in the certificate. The pod's hosts file resolves it without DNS.
+            - name: ANNULUS_REDIS_SERVER
+              value: {{ include "annulus.redisUrl" $ring }}$(POD_NAME).{{ $service }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:6379
             {{- end }}
           ports:
             - {name: data, containerPort: 7101}
