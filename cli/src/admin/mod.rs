@@ -69,12 +69,25 @@ impl Global {
 
     /// A client that watches `ring` in the background. Servers list it under `name`.
     pub(crate) fn watcher(&self, ring: impl std::fmt::Display, name: &str) -> Result<Client> {
+        self.cached_watcher(ring, name, None)
+    }
+
+    /// As [`Self::watcher`], for a client that keeps its last snapshot in `cache_dir`.
+    pub(crate) fn cached_watcher(
+        &self,
+        ring: impl std::fmt::Display,
+        name: &str,
+        cache_dir: Option<&std::path::Path>,
+    ) -> Result<Client> {
         let mut builder = Client::builder(ring)
             .endpoints(&self.endpoints)
             .dial(self.dial()?)
             .name(name);
         if let Some(cluster_id) = self.cluster_id {
             builder = builder.cluster_id(cluster_id);
+        }
+        if let Some(dir) = cache_dir {
+            builder = builder.cache_dir(dir);
         }
         builder
             .connect_lazy()

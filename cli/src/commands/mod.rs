@@ -135,7 +135,7 @@ pub enum Command {
     /// Run a node of the reference key-value store, or read and write keys
     #[command(subcommand)]
     Kv(kv::KvCommand),
-    /// Run an agent that adds a Redis server to a cache ring
+    /// Run the agent of a Redis server, or a gateway for Redis clients
     #[command(subcommand)]
     Redis(redis::RedisCommand),
     /// Run a sidecar that adds any service to a cache or exclusive ring

@@ -13,6 +13,9 @@ const COPYING: &str =
     "copy_bytes_per_second serve_bytes_per_second zone_bytes_per_second copy_streams serve_streams";
 const KV_ONLY: &str = "engine memory ease_copies shadow_reads replicate_delay_ms";
 const REDIS_ONLY: &str = "server server_ca server_cert server_key service";
+const GATEWAY_ONLY: &str = "ring databases password_file listen_cert listen_key listen_ca server_url \
+    server_ca server_cert server_key cache_dir near_cache strict_multi request_timeout max_clients \
+    max_message max_buffers";
 const AGENT_ONLY: &str = "service health hooks hook_timeout drain_on_exit";
 const JOIN: &str = "join operator_cert operator_key";
 const STOP: &str = "stop_timeout restart_window";
@@ -27,6 +30,7 @@ pub const REDIS: Keys = Keys(
     "redis serve",
     &[NODE, DAEMON, GLOBAL, COPYING, JOIN, STOP, REDIS_ONLY],
 );
+pub const GATEWAY: Keys = Keys("redis proxy", &[DAEMON, GLOBAL, GATEWAY_ONLY]);
 pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN]);
 pub const RELAY: Keys = Keys("relay", &[DAEMON, GLOBAL, RELAY_ONLY]);
 pub const HAPROXY: Keys = Keys("haproxy sync", &["ring dir socket probes", GLOBAL]);

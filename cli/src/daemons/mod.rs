@@ -13,6 +13,7 @@ pub mod closing;
 pub mod config;
 pub mod copying;
 mod flags;
+mod gateway;
 pub mod haproxy;
 mod hold_down;
 pub mod host;

@@ -13,6 +13,7 @@ use super::{
     config::{self, required},
     copying::CopyingArgs,
     flags::{Daemon, DaemonArgs, NodeArgs},
+    gateway::{self, GatewayArgs},
     hold_down::HoldDown,
     join::{JoinArgs, Joiner},
     keys, rejoin,
@@ -31,6 +32,9 @@ pub enum RedisCommand {
         after_help = "Example:\n  annulus redis serve --ring cache --node r1 --zone z1 --listen 127.0.0.1:7201 --data-dir data/r1"
     )]
     Serve(Box<RedisServeArgs>),
+    /// Serve a cache ring to any Redis client, as if it were one server
+    #[command(after_help = "Example:\n  annulus redis proxy --ring cache --listen 127.0.0.1:6380")]
+    Proxy(Box<GatewayArgs>),
 }
 
 /// `annulus redis serve`.
@@ -78,8 +82,15 @@ struct ServerArgs {
     service: Option<String>,
 }
 
-/// Runs `annulus redis serve` until a signal arrives.
-pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Result {
+/// Runs `annulus redis ..` until a signal arrives.
+pub async fn run(global: &Global, command: RedisCommand) -> Result {
+    match command {
+        RedisCommand::Serve(args) => serve(global, args).await,
+        RedisCommand::Proxy(args) => gateway::run(global, *args).await,
+    }
+}
+
+async fn serve(global: &Global, args: Box<RedisServeArgs>) -> Result {
     let daemon = Daemon::load(global, &args.daemon, keys::REDIS)?;
     let joining = args.joining.merge(&daemon.file)?;
     let stopping = Stopping::listen(&daemon, &args.stop).await?;

@@ -1,4 +1,4 @@
-//! Child processes of `annulus dev`. Each runs this same binary as one server or node.
+//! Child processes of `annulus dev`. Each runs this same binary as one server or node, or a Redis server.
 //!
 //! A child exits when the pipe on its standard input closes, so it never outlives its parent, even if the
 //! parent is killed.
@@ -18,10 +18,16 @@ use crate::exit::{Failure, Result};
 /// How long a child gets to exit after its pipe is closed.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 
+/// The shell becomes the program, and its child signals that at the end of the input.
+const UNTIL_STDIN_CLOSES: &str =
+    r#"exec 3<&0; (read -r _ <&3; kill $$ 2>/dev/null) & exec "$0" "$@" 3<&- </dev/null"#;
+
 /// A server or node: its command line and, while it runs, its process.
 pub struct Process {
     /// The process's name, which also names its log file.
     pub name: String,
+    /// Another program than this one.
+    program: Option<PathBuf>,
     args: Vec<String>,
     log: PathBuf,
     running: Option<(Child, ChildStdin)>,
@@ -32,10 +38,17 @@ impl Process {
     pub fn new(name: &str, log_dir: &Path, args: Vec<String>) -> Self {
         Self {
             name: name.to_owned(),
+            program: None,
             args,
             log: log_dir.join(format!("{name}.log")),
             running: None,
         }
+    }
+
+    /// Runs `program ARGS..` instead. A shell ends it when the pipe closes.
+    pub fn of_program(self, program: &Path) -> Self {
+        let program = Some(program.to_owned());
+        Self { program, ..self }
     }
 
     /// Starts the process, appending its output to its log file.
@@ -52,17 +65,35 @@ impl Process {
             .open(&self.log)
             .map_err(|error| failed(&format!("log {}", self.log.display()), error))?;
         let both = log.try_clone().map_err(|error| failed("log", error))?;
-        let binary = std::env::current_exe()
-            .map_err(|error| failed("cannot locate the executable", error))?;
-        let mut command = Command::new(binary);
+        let mut command = match &self.program {
+            Some(program) => {
+                let mut command = Command::new("sh");
+                command
+                    .args(["-c", UNTIL_STDIN_CLOSES])
+                    .arg(program)
+                    .args(&self.args);
+                command
+            }
+            None => {
+                let binary = std::env::current_exe()
+                    .map_err(|error| failed("cannot locate the executable", error))?;
+                let mut command = Command::new(binary);
+                command.args(&self.args).arg("--until-stdin-closes");
+                command
+            }
+        };
         // The user's credentials belong to another cluster.
         for variable in crate::input::tls::VARIABLES {
             command.env_remove(variable);
         }
-        command.env_remove("ANNULUS_CLUSTER_ID");
+        for variable in [
+            "ANNULUS_CLUSTER_ID",
+            "ANNULUS_REDIS_URL",
+            "ANNULUS_REDIS_PASSWORD",
+        ] {
+            command.env_remove(variable);
+        }
         let mut child = command
-            .args(&self.args)
-            .arg("--until-stdin-closes")
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(both)

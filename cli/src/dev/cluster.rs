@@ -24,7 +24,7 @@ use crate::{
 /// The ports of the default endpoints.
 pub const DEFAULT_PORTS: [u16; 3] = [7001, 7002, 7003];
 /// How long servers and nodes may take to come up.
-const START_LIMIT: Duration = Duration::from_secs(20);
+pub const START_LIMIT: Duration = Duration::from_secs(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -176,7 +176,11 @@ impl Cluster {
     }
 
     /// Sleeps before a retry. Fails instead at the deadline, on a usage error or if a child has exited.
-    async fn wait_to_retry(&mut self, failure: impl Into<Failure>, deadline: Instant) -> Result {
+    pub async fn wait_to_retry(
+        &mut self,
+        failure: impl Into<Failure>,
+        deadline: Instant,
+    ) -> Result {
         let failure: Failure = failure.into();
         self.check()?;
         if Instant::now() >= deadline || failure.kind() == Kind::Usage {
@@ -198,6 +202,13 @@ impl Cluster {
             .iter_mut()
             .chain(&mut self.nodes)
             .try_for_each(Process::check)
+    }
+
+    /// Starts a further process, which stops with the nodes.
+    pub fn add(&mut self, mut process: Process) -> Result {
+        process.start()?;
+        self.nodes.push(process);
+        Ok(())
     }
 
     /// Starts node `number`.

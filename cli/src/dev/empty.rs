@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// How often the server's process is checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs the server until a signal arrives.
 pub async fn run(global: &Global, args: &DevArgs) -> Result {
@@ -52,7 +52,7 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
 }
 
 /// The server's port. The default one is used only if no default endpoint leads to another cluster.
-fn choose_port(asked: Option<u16>) -> Result<u16> {
+pub fn choose_port(asked: Option<u16>) -> Result<u16> {
     match asked {
         Some(port) if free_ports(1, &[port])? == [port] => Ok(port),
         Some(port) => Err(Failure::failed(

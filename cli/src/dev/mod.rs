@@ -18,6 +18,7 @@ mod cluster;
 mod display;
 mod empty;
 mod plan;
+mod redis;
 mod scenario;
 mod summary;
 
@@ -52,10 +53,14 @@ const DEMO_ARGS: [&str; 6] = ["keys", "raw_keys", "key_count", "short", "layout"
 #[derive(Clone, Debug, Args)]
 pub struct DevArgs {
     /// Skip the demo: run one server without rings until Ctrl-C
-    #[arg(long, conflicts_with_all = DEMO_ARGS)]
+    #[arg(long, group = "mode", conflicts_with_all = DEMO_ARGS)]
     pub empty: bool,
-    /// With --empty: the server's port [default: 7001, or a free one if a default endpoint is in use]
-    #[arg(long, requires = "empty", conflicts_with_all = DEMO_ARGS)]
+    /// Skip the demo: run a ring of three Redis or Valkey servers and a gateway until Ctrl-C
+    #[arg(long, group = "mode", conflicts_with_all = DEMO_ARGS)]
+    pub redis: bool,
+    /// The server's port with --empty [default: 7001], or the gateway's with --redis [default: 6380]. A
+    /// default that is in use is replaced
+    #[arg(long, requires = "mode", conflicts_with_all = DEMO_ARGS)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
     /// Load keys from this file, one per line, instead of synthetic keys
@@ -96,6 +101,9 @@ const READY_LIMIT: Duration = Duration::from_secs(20);
 pub async fn run(global: &Global, args: &DevArgs) -> Result {
     if args.empty {
         return empty::run(global, args).await;
+    }
+    if args.redis {
+        return redis::run(global, args).await;
     }
     let start = Instant::now();
     let plan = Plan::new(args)?;

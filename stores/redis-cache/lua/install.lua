@@ -1,5 +1,5 @@
 -- Updates the fence, unless it has changed since the agent read it.
--- KEYS: annulus:fence, annulus:copy.
+-- KEYS: annulus:fence, annulus:copy, annulus:revision.
 -- ARGV: the expected revision, then edits as (key index, field, value).
 -- An empty field deletes the key, and an empty value deletes the field.
 if (redis.call('HGET', KEYS[1], 'revision') or '') ~= ARGV[1] then
@@ -7,6 +7,9 @@ if (redis.call('HGET', KEYS[1], 'revision') or '') ~= ARGV[1] then
 end
 -- After a deletion, Redis lets a script write even if memory is full.
 redis.call('HDEL', KEYS[1], 'revision')
+-- Aborts the transactions of gateways that have checked the former fence.
+redis.call('HSET', KEYS[3], '', '')
+redis.call('UNLINK', KEYS[3])
 for i = 2, #ARGV, 3 do
   local key, field, value = KEYS[tonumber(ARGV[i])], ARGV[i + 1], ARGV[i + 2]
   if field == '' then

@@ -18,9 +18,11 @@
 //!
 //! Keys that start with `annulus:` are reserved, and `serve_when_isolated` has no effect.
 //!
-//! Start with [`node`] (the agent process) and [`client`] (reads, writes and invalidations).
+//! Start with [`node`] (the agent process), [`gateway`] (a server for any Redis client) and [`client`]
+//! (reads, writes and invalidations).
 
 pub mod client;
+pub mod gateway;
 pub mod node;
 pub mod store;
 

@@ -259,6 +259,11 @@ impl Server {
         &self.url
     }
 
+    /// The parsed address, with its credentials.
+    pub(crate) fn info(&self) -> &ConnectionInfo {
+        &self.info
+    }
+
     pub(crate) fn database(&self) -> i64 {
         self.info.redis_settings().db()
     }

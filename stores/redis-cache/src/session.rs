@@ -7,7 +7,7 @@ use redis::{Cmd, Connection, ErrorKind, FromRedisValue as _, InfoDict, RedisResu
 use crate::load::CHANNEL;
 
 /// How long a connection sends no load reports after an ACL denied one.
-const DENIED_PAUSE: Duration = Duration::from_secs(60);
+pub(crate) const DENIED_PAUSE: Duration = Duration::from_secs(60);
 /// A request on a connection whose last check is this old also checks the server's role.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -43,7 +43,7 @@ impl RedisTls {
 }
 
 /// The error omits the path, which may be a private key passed by mistake.
-fn read(what: &str, path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read(what: &str, path: &Path) -> io::Result<Vec<u8>> {
     // Room for a system's whole bundle of roots.
     const MAX_BYTES: usize = 4 << 20;
     annulus_util::read_file_limited(path, MAX_BYTES)

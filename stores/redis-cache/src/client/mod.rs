@@ -25,7 +25,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_mi
 /// Keys in one request or pipeline.
 const BATCH: usize = 500;
 /// The placeholder for a node's service address in a URL.
-const SERVICE: &str = "{service}";
+pub(crate) const SERVICE: &str = "{service}";
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -424,13 +424,13 @@ fn check_key(key: &[u8]) -> Result<(), CacheError> {
     }
 }
 
-fn member(lookup: &Lookup, handle: Handle) -> &Member {
+pub(crate) fn member(lookup: &Lookup, handle: Handle) -> &Member {
     lookup
         .member(handle)
         .expect("a checked snapshot has a member for every handle")
 }
 
-fn is_down(lookup: &Lookup, handle: Handle) -> bool {
+pub(crate) fn is_down(lookup: &Lookup, handle: Handle) -> bool {
     member(lookup, handle).availability == Availability::Down
 }
 

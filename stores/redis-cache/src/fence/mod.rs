@@ -8,16 +8,18 @@ use std::{
 };
 
 use annulus_agent::NodeView;
-use annulus_ring::{Slot, Step};
+use annulus_ring::{Member, Slot, Snapshot, Step};
 use redis::{FromRedisValue as _, Value, cmd};
 use tracing::{info, warn};
 
-use self::{
-    marker::{Marker, Place},
-    state::{Fields, State},
+use self::marker::{Marker, Place};
+pub(crate) use self::{
+    head::{Head, Refusal},
+    state::{Fields, Open, State, moves_alone},
 };
 use crate::server::{Inspection, Server, ServerError};
 
+mod head;
 mod marker;
 mod state;
 
@@ -26,6 +28,10 @@ pub(crate) const FENCE_KEY: &str = "annulus:fence";
 /// The key of the Redis hash that lists the slots being copied to this server, and the keys that
 /// clients wrote meanwhile, which the copy must not overwrite.
 pub(crate) const COPY_KEY: &str = "annulus:copy";
+/// The key that gateways `WATCH`. Each edit of the fence creates and deletes it, so it never exists.
+pub(crate) const REVISION_KEY: &str = "annulus:revision";
+/// The field of [`FENCE_KEY`] that each edit sets to a random value. The revision restarts at 1.
+pub(crate) const TOKEN: &str = "token";
 /// The indexes of the two keys in `lua/install.lua`.
 const FENCE: u8 = 1;
 const COPY: u8 = 2;
@@ -67,6 +73,23 @@ fn read(server: &Server) -> Result<Fields, ServerError> {
     server.with("read the fence", |connection| {
         cmd("HGETALL").arg(FENCE_KEY).query(connection)
     })
+}
+
+/// How requests and the fence's head name `node`.
+pub(crate) fn addressee(snapshot: &Snapshot, node: &Member) -> String {
+    format!(
+        "{}/{} {} {}",
+        snapshot.ring, node.node_id, snapshot.cluster_id, node.incarnation.0
+    )
+}
+
+/// Deletes the fence of the node `holder` in `database`, or else in the server's own.
+fn retire(server: &Server, database: Option<i64>, holder: &str) -> Result<(), ServerError> {
+    let script = include_str!("../../lua/retire.lua");
+    let retire = cmd("EVAL")
+        .arg((script, 2, FENCE_KEY, REVISION_KEY, holder, database))
+        .take();
+    server.with("delete the fence", |connection| retire.exec(connection))
 }
 
 /// How a fence names the node of `view`.
@@ -126,8 +149,9 @@ impl Fence {
             return Ok(0);
         }
         // First the fence, so that clients which have not heard of the removal stop using the server.
-        server.with("delete the fence", |connection| {
-            cmd("UNLINK").arg((FENCE_KEY, COPY_KEY)).exec(connection)
+        retire(server, None, holder)?;
+        server.with("delete the write marks", |connection| {
+            cmd("UNLINK").arg(COPY_KEY).exec(connection)
         })?;
         Ok(server.purge(|_| true)?)
     }
@@ -233,8 +257,11 @@ impl Fence {
         if found.is_none() {
             clear.push(FENCE);
         }
-        let may_copy = view.step().is_some_and(|step| step < Step::Switched);
-        if !may_copy
+        // With one replica, the marks also hold the gateways' versions, which the soak needs.
+        let has_one_replica = lookup.snapshot().layout.replication.rf == 1;
+        let keeps_marks =
+            (view.step()).is_some_and(|step| step < Step::Switched || has_one_replica);
+        if !keeps_marks
             || found
                 .as_ref()
                 .is_none_or(|found| found.session != state.session)
@@ -247,7 +274,7 @@ impl Fence {
         };
         let plan = state.carry_over(view, earlier.as_ref(), !marked && stored.is_empty());
         self.has_spoiled_copy |= plan.spoils_copy;
-        self.write(server, stored, &state, &clear, &[])?;
+        self.write(server, stored, &state, &clear, &plan.track)?;
         if before.as_ref() != Some(&here) {
             self.marker.write(&here)?;
         }
@@ -278,7 +305,7 @@ impl Fence {
     }
 
     /// In one Lua call: deletes the Redis hashes in `clear`, changes the list of served slots from
-    /// `stored` to `state`, and lets the slots in `copy` accept copied entries.
+    /// `stored` to `state`, and lets the slots in `copy` keep write marks and accept copied entries.
     fn write(
         &mut self,
         server: &Server,
@@ -293,13 +320,15 @@ impl Fence {
             .parse()
             .map_or(1, |known: u64| known.wrapping_add(1));
         fields.insert(REVISION.to_owned(), next.to_string());
+        fields.insert(TOKEN.to_owned(), format!("{:016x}", fastrand::u64(..)));
 
         let mut command = cmd("EVAL");
         command.arg((
             include_str!("../../lua/install.lua"),
-            2,
+            3,
             FENCE_KEY,
             COPY_KEY,
+            REVISION_KEY,
             revision,
         ));
         for key in clear {
@@ -345,13 +374,7 @@ fn leave(
     }
     if before.run == here.run {
         // The published address stays the same, so clients would go on using the former database.
-        let script = include_str!("../../lua/retire.lua");
-        let retire = cmd("EVAL")
-            .arg((script, 1, FENCE_KEY, before.database, holder))
-            .take();
-        server.with("delete the fence in the former database", |connection| {
-            retire.exec(connection)
-        })?;
+        retire(server, Some(before.database), holder)?;
     }
     Ok(())
 }

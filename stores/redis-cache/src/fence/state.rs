@@ -4,24 +4,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_agent::NodeView;
-use annulus_ring::{Availability, Lookup, Slot, Step};
+use annulus_ring::{Availability, Lookup, RangeSets, Slot, Step};
 
 use super::{HEAD, holder_of};
 use crate::server::Inspection;
 
-pub(super) type Fields = BTreeMap<String, String>;
+pub(crate) type Fields = BTreeMap<String, String>;
 
 /// A slot that the server serves.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Open {
+pub(crate) struct Open {
     /// The oldest epoch that requests may carry.
-    floor: u64,
+    pub floor: u64,
     /// Whether the slot's writes also go to other servers.
     pub shared: bool,
 }
 
+impl Open {
+    /// Parses a slot's field.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (floor, shared) = text.split_once(' ')?;
+        Some(Self {
+            floor: floor.parse().ok()?,
+            shared: shared == "1",
+        })
+    }
+}
+
 #[derive(Clone, Debug)]
-pub(super) struct State {
+pub(crate) struct State {
     /// The server's `run_id`.
     pub run: String,
     /// The server's `master_replid`. Released agents do not record it.
@@ -33,10 +44,17 @@ pub(super) struct State {
     generation: u64,
     pub epoch: u64,
     pub session: u64,
+    /// Every listed slot has been served without a purge since this epoch.
+    pub opened: u64,
     bits: u8,
     down: bool,
     converting: bool,
     pub slots: BTreeMap<Slot, Open>,
+}
+
+/// Whether a slot moves from its only replica to another.
+pub(crate) fn moves_alone(sets: &RangeSets<'_>) -> bool {
+    matches!((sets.old, sets.new), ([old], [new]) if old != new)
 }
 
 /// The work needed for slots whose entries may be stale.
@@ -47,6 +65,8 @@ pub(super) struct Plan {
     pub open: BTreeMap<Slot, Open>,
     /// The slots in `open` that accept entries copied from another server.
     pub copy: Vec<Slot>,
+    /// The slots that start to move from here to a single other server, and so need write marks.
+    pub track: Vec<Slot>,
     /// Whether incoming slots lose their entries, too late to accept copied ones again.
     pub spoils_copy: bool,
 }
@@ -69,6 +89,7 @@ impl State {
             generation: snapshot.generation.0,
             epoch: snapshot.epoch.0,
             session: view.session().map_or(0, |session| session.0),
+            opened: snapshot.epoch.0,
             bits: layout.slots.bits(),
             down: member.is_some_and(|member| member.availability == Availability::Down),
             converting: view.converting,
@@ -141,6 +162,11 @@ impl State {
             if intact.is_some() || (first && owns) {
                 open.floor = open.floor.max(intact.map_or(0, |(_, open)| open.floor));
                 self.slots.insert(slot, open);
+                // Only at the start of a transition, because a lost mark would hide a write.
+                let is_new = intact.is_some_and(|(earlier, _)| earlier.session != self.session);
+                if is_new && owns && !incoming && moves_alone(&sets) {
+                    plan.track.push(slot);
+                }
             } else if self.down && !owns {
                 // Purge now, to shorten the purge that writers will wait for when the node is back up.
                 plan.purge.extend(before.map(|_| slot));
@@ -156,6 +182,9 @@ impl State {
                     plan.copy.push(slot);
                 }
             }
+        }
+        if let Some(earlier) = earlier.filter(|_| plan.open.is_empty()) {
+            self.opened = earlier.opened;
         }
         plan
     }
@@ -177,6 +206,7 @@ impl State {
             ("generation", self.generation.to_string()),
             ("epoch", self.epoch.to_string()),
             ("session", self.session.to_string()),
+            ("opened", self.opened.to_string()),
             ("bits", self.bits.to_string()),
             ("down", down.to_string()),
             ("converting", converting.to_string()),
@@ -193,13 +223,10 @@ impl State {
     }
 
     /// Parses the fields of the Redis hash. `None` if the hash is absent or incomplete.
-    pub(super) fn decode(fields: &Fields) -> Option<Self> {
+    pub(crate) fn decode(fields: &Fields) -> Option<Self> {
         let number = |field: &str| fields.get(field)?.parse::<u64>().ok();
-        let slots = fields.iter().filter_map(|(field, value)| {
-            let (floor, shared) = value.split_once(' ')?;
-            let (floor, shared) = (floor.parse().ok()?, shared == "1");
-            Some((Slot(field.parse().ok()?), Open { floor, shared }))
-        });
+        let slots = (fields.iter())
+            .filter_map(|(field, value)| Some((Slot(field.parse().ok()?), Open::parse(value)?)));
         Some(Self {
             run: fields.get("run")?.clone(),
             replid: fields.get("replid").cloned(),
@@ -208,6 +235,7 @@ impl State {
             generation: number("generation")?,
             epoch: number("epoch")?,
             session: number("session")?,
+            opened: number("opened").or(number("epoch"))?,
             bits: number("bits")?.try_into().ok()?,
             down: number("down")? == 1,
             converting: number("converting")? == 1,

@@ -34,8 +34,8 @@ impl Collector {
     }
 
     /// Reads the reports that have arrived. `total` is the server's running total of calls, or `None` if
-    /// it did not answer. Blocks.
-    pub(crate) fn collect(&self, server: &Server, total: Option<u64>) {
+    /// it did not answer. Returns the running total of gateway requests that `total` lacks. Blocks.
+    pub(crate) fn collect(&self, server: &Server, total: Option<u64>) -> u64 {
         let recipient = lock(&self.recipient).clone();
         let mut subscription = lock(&self.subscription);
         let load = match total {
@@ -46,6 +46,7 @@ impl Collector {
             }
         };
         lock(&self.load).merge(load);
+        subscription.uncounted
     }
 
     /// The load that was collected since the previous call.
@@ -59,6 +60,7 @@ struct Subscription {
     connection: Option<Connection>,
     is_refused: bool,
     coverage: Coverage,
+    uncounted: u64,
 }
 
 impl Subscription {
@@ -77,6 +79,7 @@ impl Subscription {
             Ok(_) => self.is_refused = false,
             Err(error) => debug!(%error, "lost the subscription to load reports"),
         }
+        self.uncounted += reports.uncounted;
         let was_unknown = self.coverage.is_unknown();
         let load = self
             .coverage

@@ -30,7 +30,8 @@ impl Coverage {
         let unreported = self.awaited.saturating_sub(reports.server_calls);
         self.awaited = counted.saturating_sub(reports.server_calls.saturating_sub(self.awaited));
 
-        let is_poor = unreported >= MIN_UNREPORTED_CALLS && unreported > reports.server_calls;
+        let reported = reports.server_calls + reports.uncounted;
+        let is_poor = unreported >= MIN_UNREPORTED_CALLS && unreported > reported;
         self.poor_samples = match is_poor {
             true => self.poor_samples.saturating_add(1),
             false => 0,
@@ -40,7 +41,8 @@ impl Coverage {
         let rest = estimate.max(unreported);
         let mut load = reports.load;
         load.add_rest(rest);
-        load.add_requests(reports.keys.saturating_add(rest), Duration::ZERO);
+        let keys = reports.keys + reports.gateway_keys;
+        load.add_requests(keys.saturating_add(rest), Duration::ZERO);
         if self.is_unknown() {
             load.merge(SlotLoad::unknown());
         }
@@ -61,10 +63,10 @@ mod tests {
         let (mut coverage, mut load) = (Coverage::default(), SlotLoad::new());
         for &(total, calls, transfers) in samples {
             let reports = Reports {
-                load: SlotLoad::new(),
                 keys: 2 * calls,
                 calls,
                 server_calls: calls,
+                ..Reports::default()
             };
             load = coverage.complete(reports, total, transfers);
         }

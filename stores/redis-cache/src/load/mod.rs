@@ -11,3 +11,5 @@ pub(crate) use tally::Tally;
 
 /// The pub/sub channel of load reports.
 pub(crate) const CHANNEL: &str = "annulus:load";
+/// Starts a gateway's report. The server counts few of a gateway's requests as calls.
+pub(crate) const GATEWAY_PREFIX: &str = "gateway ";

@@ -3,6 +3,8 @@
 use annulus_agent::{NodeView, SlotLoad};
 use annulus_ring::Slot;
 
+use super::GATEWAY_PREFIX;
+
 const MAX_REPORT_BYTES: usize = 16 << 10;
 
 /// What a report must name to count for this node.
@@ -79,28 +81,37 @@ impl Report {
 pub(super) struct Reports {
     /// This node's costs, one for each key.
     pub load: SlotLoad,
-    /// The sum of those costs.
+    /// The helpers' part of those costs.
     pub keys: u64,
     /// The calls that carried those keys.
     pub calls: u64,
     /// Also includes calls to the nodes in other databases, as the server's own count does.
     pub server_calls: u64,
+    /// The gateways' part of the costs, and by how much that exceeds their calls.
+    pub gateway_keys: u64,
+    pub uncounted: u64,
 }
 
 impl Reports {
     pub(super) fn add(&mut self, recipient: Option<&Recipient>, message: &[u8]) {
-        let Some(report) = Report::parse(message) else {
+        let of_gateway = message.strip_prefix(GATEWAY_PREFIX.as_bytes());
+        let Some(report) = Report::parse(of_gateway.unwrap_or(message)) else {
             return;
         };
         self.server_calls += u64::from(report.calls);
         if !recipient.is_some_and(|recipient| recipient.accepts(&report)) {
             return;
         }
-        self.calls += u64::from(report.calls);
-        self.keys += u64::from(report.fixed);
+        let keys = u64::from(report.fixed) + report.slots.len() as u64;
+        if of_gateway.is_some() {
+            self.gateway_keys += keys;
+            self.uncounted += keys.saturating_sub(report.calls.into());
+        } else {
+            self.calls += u64::from(report.calls);
+            self.keys += keys;
+        }
         self.load.add_fixed(report.fixed.into());
         for slot in report.slots {
-            self.keys += 1;
             self.load.add(Slot(slot), 1);
         }
     }
@@ -131,6 +142,14 @@ mod tests {
         }
         assert_eq!(reports.load, expected);
         assert_eq!((reports.keys, reports.calls), (8, 4));
+    }
+
+    #[test]
+    fn the_keys_of_a_gateway_do_not_count_as_those_of_its_calls() {
+        let reports = sum(b"gateway cache/a c1 1 2 10 1 2 0 3");
+        assert_eq!(reports.load, sum(b"cache/a c1 1 2 10 1 2 0 3").load);
+        assert_eq!((reports.keys, reports.calls), (0, 0));
+        assert_eq!((reports.gateway_keys, reports.uncounted), (4, 3));
     }
 
     #[test]

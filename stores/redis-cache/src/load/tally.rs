@@ -30,7 +30,18 @@ impl Tally {
         calls: usize,
         keys: impl Iterator<Item = Option<Slot>>,
     ) -> Option<String> {
-        if self.calls == 0 {
+        self.count_at(Instant::now(), header, calls, keys)
+    }
+
+    /// As [`Self::count`], for a caller that has read the clock.
+    pub(crate) fn count_at(
+        &mut self,
+        now: Instant,
+        header: impl FnOnce() -> String,
+        calls: usize,
+        keys: impl Iterator<Item = Option<Slot>>,
+    ) -> Option<String> {
+        if self.calls == 0 && self.fixed == 0 && self.slots.is_empty() {
             self.header = header();
         }
         self.calls += calls;
@@ -40,7 +51,9 @@ impl Tally {
                 None => self.fixed += 1,
             }
         }
-        let is_recent = self.reported.is_some_and(|at| at.elapsed() < INTERVAL);
+        let is_recent = self
+            .reported
+            .is_some_and(|at| now.saturating_duration_since(at) < INTERVAL);
         if is_recent && self.fixed + self.slots.len() < MAX_KEYS {
             return None;
         }
@@ -49,7 +62,7 @@ impl Tally {
             // Writing to a string cannot fail.
             let _ = write!(report, " {}", slot.0);
         }
-        (self.calls, self.fixed, self.reported) = (0, 0, Some(Instant::now()));
+        (self.calls, self.fixed, self.reported) = (0, 0, Some(now));
         Some(report)
     }
 }

@@ -7,7 +7,7 @@ use annulus_ring::{Lookup, Member, Slot};
 use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, Script, ToRedisArgs, Value, cmd};
 
 use crate::{
-    fence::{COPY_KEY, FENCE_KEY},
+    fence::{self, COPY_KEY, FENCE_KEY, Refusal},
     server::{Server, ServerError},
     session::{Build, Identity, Replies, Session},
 };
@@ -158,11 +158,7 @@ impl<'a> Stamped<'a> {
 
     /// The node that the requests are for, as the fence names it.
     fn addressee(self) -> Option<String> {
-        let (snapshot, node) = (self.lookup.snapshot(), self.node?);
-        Some(format!(
-            "{}/{} {} {}",
-            snapshot.ring, node.node_id, snapshot.cluster_id, node.incarnation.0
-        ))
+        Some(fence::addressee(self.lookup.snapshot(), self.node?))
     }
 
     /// Counts calls as load, and returns a report if one is due.
@@ -287,14 +283,6 @@ fn scripted(
         replies = send(session, build)?;
     }
     Ok(replies.map(|(_, replies)| replies))
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refusal {
-    Stale,
-    Unready,
-    /// The server holds no slot list for this node, so the connection may lead to the wrong server.
-    Unfenced,
 }
 
 fn decode<T: FromRedisValue>(reply: Value) -> RedisResult<Result<Vec<T>, Refusal>> {

@@ -1,47 +1,18 @@
-//! Reads the fence and the values in one transaction, and checks the fence here. The rules are those of
-//! `lua/fence.lua`, which costs Redis several times the CPU.
+//! Reads the fence and the values in one transaction, and checks the fence here, because
+//! `lua/fence.lua` costs Redis several times the CPU.
 
 use annulus_ring::Slot;
 use redis::{FromRedisValue as _, cmd};
 
-use super::{Refusal, Rejected, Stamped};
+use super::{Rejected, Stamped};
 use crate::{
-    fence::{FENCE_KEY, HEAD},
+    fence::{FENCE_KEY, HEAD, Head, Open, Refusal},
     session::Identity,
 };
 
 const DOING: &str = "get a key";
 
 type Values = Vec<Option<Vec<u8>>>;
-
-/// The fence's `head` field.
-struct Head<'a> {
-    run: &'a str,
-    replid: &'a str,
-    addressee: String,
-    generation: u64,
-    epoch: u64,
-    down: bool,
-    converting: bool,
-}
-
-impl<'a> Head<'a> {
-    fn parse(text: &'a str) -> Option<Self> {
-        let words = Vec::from_iter(text.split(' '));
-        let [run, replid, _, _, _, generation, epoch, down, converting] = words[..] else {
-            return None;
-        };
-        Some(Self {
-            run,
-            replid,
-            addressee: words[2..5].join(" "),
-            generation: generation.parse().ok()?,
-            epoch: epoch.parse().ok()?,
-            down: down == "1",
-            converting: converting == "1",
-        })
-    }
-}
 
 impl Stamped<'_> {
     /// Reads `keys`. `down` is whether the snapshot marks this server's node as down.
@@ -98,38 +69,17 @@ impl Stamped<'_> {
     fn check(
         self,
         identity: &Identity,
-        head: &Head<'_>,
+        head: &Head,
         slots: &[Option<String>],
         down: bool,
     ) -> Result<(), Refusal> {
-        let snapshot = self.lookup.snapshot();
-        let (generation, epoch) = (snapshot.generation.0, snapshot.epoch.0);
-        let is_foreign = self
-            .addressee()
-            .is_some_and(|addressee| addressee != head.addressee);
-        if is_foreign || head.run != identity.run || head.replid != identity.replid {
+        if !head.belongs_to(identity, self.addressee().as_deref()) {
             return Err(Refusal::Unfenced);
         }
-        if generation < head.generation {
-            return Err(Refusal::Stale);
-        }
-        if generation > head.generation || head.converting {
-            return Err(Refusal::Unready);
-        }
-        // Writers skip a replica that is down, and its agent may not know that yet.
-        let suspect = epoch > head.epoch && (head.down || down);
+        head.check(self.lookup.snapshot())?;
         slots.iter().try_for_each(|slot| {
-            let open = slot.as_ref().and_then(|slot| {
-                let (floor, shared) = slot.split_once(' ')?;
-                Some((floor.parse::<u64>().ok()?, shared == "1"))
-            });
-            match open {
-                None if epoch < head.epoch => Err(Refusal::Stale),
-                None => Err(Refusal::Unready),
-                Some((floor, _)) if epoch < floor => Err(Refusal::Stale),
-                Some((_, true)) if suspect => Err(Refusal::Unready),
-                Some(_) => Ok(()),
-            }
+            let open = slot.as_deref().and_then(Open::parse);
+            head.check_slot(open, self.lookup.epoch().0, down).map(drop)
         })
     }
 }

@@ -292,9 +292,10 @@ impl CacheStore for RedisStore {
 
     fn usage(&self) -> Option<Usage> {
         // `health` reports an unreachable server.
-        let (usage, calls) = self.inner.server.usage_and_calls().unwrap_or_default();
+        let (mut usage, calls) = self.inner.server.usage_and_calls().unwrap_or_default();
         // The agent calls this once per sample, and unlike `take_slot_load` it may block.
-        self.inner.collector.collect(&self.inner.server, calls);
+        let uncounted = self.inner.collector.collect(&self.inner.server, calls);
+        usage.requests = usage.requests.map(|counted| counted + uncounted);
         Some(usage)
     }
 

@@ -9,7 +9,7 @@ use crate::request::Write;
 const HANDLES: [Handle; 2] = [A, B];
 
 /// The next epoch, and the agents that must have adopted the current one first.
-fn advance(ring: &Ring, abort: bool) -> (Ring, Vec<Handle>) {
+pub(super) fn advance(ring: &Ring, abort: bool) -> (Ring, Vec<Handle>) {
     let sets = ring.lookup.sets(Slot(0));
     let (old, new) = (sets.old[0], sets.new[0]);
     match (sets.step, abort) {

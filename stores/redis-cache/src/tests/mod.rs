@@ -5,6 +5,7 @@
 mod conformance;
 mod entries;
 mod fence;
+mod gateway_model;
 mod health;
 mod interleavings;
 mod load;

@@ -17,6 +17,7 @@ use crate::{CacheClient, RedisNode, RedisNodeConfig};
 
 mod batches;
 mod dead;
+mod fuzz;
 mod sizes;
 mod unanswered;
 

@@ -1,0 +1,304 @@
+//! `annulus redis proxy`: serves a cache ring to any Redis client.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use annulus_redis_cache::gateway::{Gateway, GatewayConfig};
+use annulus_ring::RingName;
+use clap::Args;
+use serde::{Deserialize, Deserializer};
+
+use super::{
+    cannot_start,
+    closing::Closing,
+    config::{self, required},
+    flags::{Daemon, DaemonArgs},
+    keys,
+};
+use crate::{
+    exit::{Failure, Result},
+    input::{Global, values},
+};
+
+const WATCHER_NAME: &str = "annulus redis proxy";
+const PASSWORD_VARIABLE: &str = "ANNULUS_REDIS_PASSWORD";
+const MAX_PASSWORD_BYTES: usize = 4 << 10;
+/// The range of `--max-message`. Redis takes no longer string.
+const MESSAGE_BYTES: std::ops::RangeInclusive<usize> = 2 << 20..=512 << 20;
+
+/// `annulus redis proxy`.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
+#[command(mut_arg("listen", |arg| arg.help("Address for Redis clients")))]
+pub struct GatewayArgs {
+    /// Cache ring of database 0
+    #[arg(long)]
+    ring: Option<RingName>,
+    /// Rings of other databases that clients may SELECT
+    #[arg(long = "database", value_name = "N=RING,..", value_delimiter = ',')]
+    #[serde(deserialize_with = "config::list")]
+    databases: Option<Vec<String>>,
+    #[command(flatten)]
+    #[serde(skip)]
+    daemon: DaemonArgs,
+    /// File with the password that clients must give [default: $ANNULUS_REDIS_PASSWORD, or none]
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Certificate for TLS to clients
+    #[arg(long, value_name = "FILE")]
+    listen_cert: Option<PathBuf>,
+    /// Private key of --listen-cert
+    #[arg(long, value_name = "FILE")]
+    listen_key: Option<PathBuf>,
+    /// Require client certificates from these CAs
+    #[arg(long, value_name = "FILE")]
+    listen_ca: Option<PathBuf>,
+    /// URL of each Redis server, such as rediss://user:password@{service}. Pass a password through the
+    /// environment, because other users can see the command line [default: redis://{service}]
+    #[arg(long, value_name = "URL")]
+    #[arg(env = "ANNULUS_REDIS_URL", hide_env_values = true)]
+    server_url: Option<String>,
+    /// CA certificates for rediss:// servers [default: the system's]
+    #[arg(long, value_name = "FILE")]
+    server_ca: Option<PathBuf>,
+    /// Client certificate for rediss:// servers
+    #[arg(long, value_name = "FILE")]
+    server_cert: Option<PathBuf>,
+    /// Private key of --server-cert
+    #[arg(long, value_name = "FILE")]
+    server_key: Option<PathBuf>,
+    /// Cache snapshots in this directory, to start without the control plane
+    #[arg(long, value_name = "DIR")]
+    cache_dir: Option<PathBuf>,
+    /// Serve the hottest string keys from memory for this long, such as 100ms [default: off]
+    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
+    #[serde(deserialize_with = "config::duration")]
+    near_cache: Option<Duration>,
+    /// Refuse a transaction whose keys are in several slots, instead of splitting it
+    #[arg(long)]
+    strict_multi: bool,
+    /// How long a request waits for a server or a newer snapshot [default: 5s]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
+    #[serde(deserialize_with = "timeout")]
+    request_timeout: Option<Duration>,
+    /// Maximum number of clients [default: 20000]
+    #[arg(long, value_name = "N")]
+    max_clients: Option<std::num::NonZeroU32>,
+    /// Largest request or reply [default: 32MiB]
+    #[arg(long, value_name = "SIZE", value_parser = values::parse_size::<usize>)]
+    #[serde(deserialize_with = "size")]
+    max_message: Option<usize>,
+    /// Memory for all clients' large requests and replies [default: 16 times --max-message]
+    #[arg(long, value_name = "SIZE", value_parser = values::parse_size::<usize>)]
+    #[serde(deserialize_with = "size")]
+    max_buffers: Option<usize>,
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = values::parse_timeout(text)?;
+    let is_valid = timeout <= Duration::from_secs(3_600);
+    is_valid
+        .then_some(timeout)
+        .ok_or_else(|| "the timeout is at most 1h".to_owned())
+}
+
+fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    config::as_flag(from, parse_timeout)
+}
+
+fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
+    config::as_flag(from, values::parse_size)
+}
+
+/// Runs `annulus redis proxy` until a signal arrives.
+pub async fn run(global: &Global, args: GatewayArgs) -> Result {
+    let closing = Closing::listen()?;
+    let daemon = Daemon::load(global, &args.daemon, keys::GATEWAY)?;
+    let config = settings(
+        &daemon,
+        args,
+        std::env::var_os(PASSWORD_VARIABLE).map(|it| it.into_encoded_bytes()),
+    )?;
+    let metrics = match daemon.metrics {
+        Some(address) => Some(super::bind(daemon.allow("--metrics", address)?).await?),
+        None => None,
+    };
+    let mut gateway = Gateway::start(config).map_err(cannot_start)?;
+    if let Some(listener) = metrics {
+        gateway.serve_metrics(listener);
+    }
+    let address = gateway.local_addr();
+    let failure = async {
+        gateway.ended().await;
+        Failure::failed(
+            "the gateway stopped unexpectedly",
+            "restart it; no data is lost",
+        )
+    };
+    daemon.wait(closing, address, failure).await?;
+    gateway.shutdown().await;
+    Ok(())
+}
+
+/// `variable` is the password in the environment.
+fn settings(
+    daemon: &Daemon,
+    mut args: GatewayArgs,
+    variable: Option<Vec<u8>>,
+) -> Result<GatewayConfig> {
+    let file: GatewayArgs = daemon.file.parse()?;
+    fill!(args, file; ring, databases, password_file, listen_cert, listen_key, listen_ca, server_url);
+    fill!(args, file; server_ca, server_cert, server_key, cache_dir, near_cache, request_timeout);
+    fill!(args, file; max_clients, max_message, max_buffers);
+    let watch =
+        |ring| (daemon.global).cached_watcher(ring, WATCHER_NAME, args.cache_dir.as_deref());
+    let ring = required(args.ring, "--ring", "ring")?;
+    let mut config =
+        GatewayConfig::new(watch(ring)?, required(daemon.listen, "--listen", "listen")?);
+    for item in values::items(&args.databases.unwrap_or_default()) {
+        let parsed = item.split_once('=');
+        let parsed = parsed.and_then(|(number, ring)| number.parse().ok().zip(ring.parse().ok()));
+        let is_new =
+            |(number, _): &(u32, RingName)| *number != 0 && !config.databases.contains_key(number);
+        let (number, ring) = parsed.filter(is_new).ok_or_else(|| {
+            Failure::usage(
+                format!("--database {item} is invalid"),
+                "give each number from 1 once, as in 1=sessions",
+            )
+        })?;
+        let known = (config.databases.values().chain([&config.ring]))
+            .find(|client| *client.ring() == ring)
+            .cloned();
+        config
+            .databases
+            .insert(number, known.map_or_else(|| watch(ring), Ok)?);
+    }
+    config.password = password(args.password_file.as_deref(), variable)?;
+    config.listen_identity = config::pair("listen", args.listen_cert, args.listen_key)?;
+    let is_protected = config.password.is_some() || config.listen_identity.is_some();
+    if !is_protected && !daemon.insecure && !config.listen.ip().is_loopback() {
+        return Err(Failure::usage(
+            format!(
+                "--listen {} is not loopback, and any client could read and write the ring",
+                config.listen
+            ),
+            "pass --password-file, or --listen-cert and --listen-key, or --insecure on a trusted network",
+        ));
+    }
+    config.listen_ca = args.listen_ca;
+    config.server_url = args.server_url.unwrap_or(config.server_url);
+    config.server_tls.ca = args.server_ca;
+    config.server_tls.identity = config::pair("server", args.server_cert, args.server_key)?;
+    config.near_cache = args.near_cache.filter(|ttl| !ttl.is_zero());
+    config.strict_multi = args.strict_multi || file.strict_multi;
+    config.timeout = args.request_timeout.unwrap_or(config.timeout);
+    config.max_clients = args
+        .max_clients
+        .map_or(config.max_clients, |it| it.get() as usize);
+    config.max_message = args.max_message.unwrap_or(config.max_message);
+    config.max_buffers = args
+        .max_buffers
+        .unwrap_or(config.max_message.saturating_mul(16));
+    if !MESSAGE_BYTES.contains(&config.max_message) {
+        return Err(Failure::usage(
+            "--max-message is out of range",
+            "choose from 2MiB to 512MiB",
+        ));
+    }
+    if config.max_buffers < 2 * config.max_message {
+        return Err(Failure::usage(
+            "--max-buffers is too small",
+            "choose at least twice --max-message",
+        ));
+    }
+    Ok(config)
+}
+
+/// The errors omit the path, which may be a password passed by mistake.
+fn password(file: Option<&Path>, variable: Option<Vec<u8>>) -> Result<Option<String>> {
+    let source = file.map_or(PASSWORD_VARIABLE, |_| "--password-file");
+    let invalid = |why: &str| {
+        Failure::usage(
+            format!("{source}: {why}"),
+            "give a password as one line of text",
+        )
+    };
+    let read = file.map(|path| annulus_util::read_file_limited(path, MAX_PASSWORD_BYTES));
+    let Some(bytes) = read
+        .transpose()
+        .map_err(|error| invalid(&error.to_string()))?
+        .or(variable)
+    else {
+        return Ok(None);
+    };
+    let text = String::from_utf8(bytes).map_err(|_| invalid("it is not UTF-8"))?;
+    match text
+        .trim_start_matches('\u{feff}')
+        .trim_end_matches(['\r', '\n'])
+    {
+        "" => Err(invalid("it is empty")),
+        line if line.contains(char::is_control) => {
+            Err(invalid("it has several lines or a control character"))
+        }
+        line => Ok(Some(line.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::{file, parse};
+
+    fn settings(flags: &str, text: &str, variable: Option<&str>) -> Result<GatewayConfig> {
+        let (global, args, _file) = parse::<GatewayArgs>(flags, text);
+        let daemon = Daemon::load(&global, &args.daemon, keys::GATEWAY)?;
+        super::settings(&daemon, args, variable.map(Into::into))
+    }
+
+    #[tokio::test]
+    async fn flags_override_and_supplement_the_configuration_file() {
+        let text = "ring = 'a'\nlisten = '127.0.0.1:1'\ndatabases = ['1=b', '2=a']\nnear_cache = '1s'\n\
+                    max_message = '4MiB'";
+        let config = settings("--near-cache 100ms", text, None).expect("complete");
+        assert_eq!(config.near_cache, Some(Duration::from_millis(100)));
+        assert_eq!(config.databases[&1].ring().as_str(), "b");
+        assert_eq!(
+            (config.max_message, config.max_buffers),
+            (4 << 20, 64 << 20)
+        );
+        for flags in [
+            "--database 0=b",
+            "--database 1=b,1=c",
+            "--database b",
+            "--max-buffers 1",
+        ] {
+            assert!(settings(flags, text, None).is_err(), "{flags}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_non_loopback_address_needs_a_password_tls_or_insecure() {
+        for (flags, variable, is_allowed) in [
+            ("", None, false),
+            ("", Some(""), false),
+            ("", Some("secret"), true),
+            ("--listen-cert c --listen-key k", None, true),
+            ("--insecure", None, true),
+        ] {
+            let config = settings(flags, "ring = 'a'\nlisten = '192.0.2.1:1'", variable);
+            assert_eq!(config.is_ok(), is_allowed, "{flags} {variable:?}");
+        }
+    }
+
+    #[test]
+    fn a_password_file_may_have_a_byte_order_mark_and_a_line_end() {
+        let read = |text| password(Some(file(text).path()), Some("other".into()));
+        assert_eq!(
+            read("\u{feff}a b\r\n").expect("one line").as_deref(),
+            Some("a b")
+        );
+        assert!(read("\n").is_err() && read("a\nb").is_err());
+    }
+}

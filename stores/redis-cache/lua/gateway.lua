@@ -1,0 +1,120 @@
+-- The gateway's steps in a write to a slot that several servers share. See docs/internals/gateway.md.
+-- KEYS: annulus:fence, annulus:copy, then the entries, which are all in one slot.
+-- ARGV: the operation, its arguments, and last the token of the fence that the gateway has checked.
+local call, try = redis.call, redis.pcall
+local fence, copy, op, count = KEYS[1], KEYS[2], ARGV[1], #KEYS - 2
+local head = call('HMGET', fence, 'token', 'epoch', 'session')
+if head[1] ~= ARGV[#ARGV] then return redis.error_reply('TRYAGAIN the fence has changed') end
+
+-- For a server that refuses transactions. Arguments: the protocol version, then a command.
+if op == 'call' then
+  redis.setresp(tonumber(ARGV[2]))
+  return try(unpack(ARGV, 3, #ARGV - 1))
+end
+
+-- The other operations start with the slot, the gateway's epoch, and the transition, or 0 unless the
+-- slot is moving from one server to another. An image is a rule, a version, a TTL and a dump.
+local EXACT, LOOSE, REFUSED = 'E', 'L', 'R'
+local ABSENT, DROPPED = -2, -3
+local slot, epoch = ARGV[2], tonumber(ARGV[3])
+local marks = call('HEXISTS', copy, slot) == 1
+local tracks = marks and ARGV[4] ~= '0' and ARGV[4] == head[3]
+local last_epoch, last_version = string.match(call('HGET', fence, 'v' .. slot) or '0 0', '(%d+) (%d+)')
+last_epoch, last_version = tonumber(last_epoch), tonumber(last_version)
+
+local function failed(reply)
+  return type(reply) == 'table' and reply.err ~= nil
+end
+
+-- The field that the helpers set to 1, and a prefix that tells two keys with the same field apart.
+local function mark_of(key)
+  local digest = redis.sha1hex(key)
+  return 'w' .. string.sub(digest, 1, 12), string.sub(digest, 13, 24) .. ' '
+end
+
+-- 0 for a key that was not written in this transition, and nil for one that follows the rule per slot.
+local function version_of(key)
+  if not tracks then return nil end
+  local field, prefix = mark_of(key)
+  local mark = call('HGET', copy, field)
+  if not mark then return 0 end
+  return string.sub(mark, 1, #prefix) == prefix and tonumber(string.sub(mark, #prefix + 1)) or nil
+end
+
+-- Without a version, the key follows the rule per slot until the transition ends.
+local function mark(key, version)
+  if not marks then return end
+  local field, prefix = mark_of(key)
+  if failed(try('HSET', copy, field, version and prefix .. string.format('%.0f', version) or 1)) then
+    call('HDEL', copy, slot)
+    marks, tracks = false, false
+  end
+end
+
+local function raise(version)
+  -- After a deletion, Redis lets a script write even if memory is full.
+  call('HDEL', fence, '')
+  call('HSET', fence, 'v' .. slot,
+    string.format('%.0f %.0f', math.max(last_epoch, epoch), math.max(last_version, version)))
+end
+
+-- `peek` reads the former owner's images. `stamp` follows commands on the owner, and gives them a version.
+-- Arguments: the largest dump and the largest sum of them, in bytes. Result: an image of each entry.
+if op == 'peek' or op == 'stamp' then
+  local limit, budget, images = tonumber(ARGV[5]), tonumber(ARGV[6]), {}
+  local now = call('TIME')
+  local next_version = math.max(last_version + 1, now[1] * 1000000 + now[2])
+  -- A writer that is ahead of this fence may only invalidate, as in fence.lua.
+  local is_ahead = epoch > tonumber(head[2])
+  for i = 1, count do
+    local key, ttl, dump = KEYS[2 + i], DROPPED, ''
+    local version = not is_ahead and version_of(key) or nil
+    local rule, is_wanted = version and EXACT or LOOSE, version and version > 0
+    if op == 'stamp' then
+      if not version and epoch < last_epoch then rule = REFUSED end
+      mark(key, version and next_version)
+      version, is_wanted = next_version, rule ~= REFUSED and not is_ahead
+    end
+    -- Serializing a huge entry would block the server.
+    local memory = is_wanted and limit > 0 and try('MEMORY', 'USAGE', key)
+    if is_wanted and limit > 0 and (type(memory) ~= 'number' or memory <= 16 * limit) then
+      dump = call('DUMP', key) or ''
+      if #dump <= math.min(limit, budget) then ttl, budget = call('PTTL', key), budget - #dump else dump = '' end
+    end
+    images[i] = {rule, string.format('%.0f', version or 0), ttl, dump}
+  end
+  if op == 'stamp' then raise(next_version) end
+  return images
+end
+
+-- `store` applies the owner's images. `merge` applies the former owner's, before commands on the new one.
+-- Arguments: an image of each entry. Result: a letter for each: Stored or superseded, Dropped or Refused.
+local floor = tonumber(string.match(call('HGET', fence, slot), '%d+'))
+local outcomes, highest = {}, nil
+for i = 1, count do
+  local key, rule, version = KEYS[2 + i], ARGV[4 * i + 1], tonumber(ARGV[4 * i + 2])
+  local ttl, dump = tonumber(ARGV[4 * i + 3]), ARGV[4 * i + 4]
+  local held = rule == EXACT and version_of(key) or nil
+  local applies = held and version > held
+  outcomes[i] = 'S'
+  if op == 'merge' then
+    if not held then mark(key) end
+  elseif not held and epoch < math.max(floor, last_epoch) then
+    outcomes[i] = REFUSED
+  elseif not held then
+    applies = true
+    if version <= last_version and ttl ~= ABSENT then ttl = DROPPED end
+  end
+  if applies then
+    mark(key, held and version)
+    -- RESTORE takes 0 to mean no TTL.
+    local lifetime = ttl == -1 and '0' or string.format('%.0f', math.max(ttl, 1))
+    if ttl < -1 or failed(try('RESTORE', key, lifetime, dump, 'REPLACE')) then
+      outcomes[i] = ttl == ABSENT and 'S' or 'D'
+    end
+    if ttl == ABSENT or outcomes[i] == 'D' then call('UNLINK', key) end
+    highest = math.max(highest or 0, version)
+  end
+end
+if highest then raise(highest) end
+return table.concat(outcomes)

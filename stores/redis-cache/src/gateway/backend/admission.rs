@@ -1,0 +1,132 @@
+//! A connection's copy of its server's fence, and which units that admits.
+
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+
+use annulus_ring::{Lookup, Slot};
+use bytes::Bytes;
+
+use super::unit::{Access, Outcome, Unit};
+use crate::{
+    client::is_down,
+    fence::{Fields, HEAD, Head, Refusal, State, TOKEN},
+    gateway::resp,
+    session::Identity,
+};
+
+/// How long a write with several replicas waits for its owner's agent, before it invalidates the others.
+const LEAD_AFTER: Duration = Duration::from_millis(500);
+/// Refusals that are this far apart are unrelated.
+const MAX_REFUSAL_GAP: Duration = Duration::from_secs(5);
+pub(super) const UNFENCED: &str =
+    "it has no fence of its node; check the agent, and the server's address, database and role";
+const NO_TOKEN: &str = "its agent is too old for the gateway; upgrade `annulus redis serve`";
+const STALE: &str =
+    "it requires a newer snapshot; check the gateway's connection to the control plane";
+const UNREADY: &str = "it does not serve the slot yet; check that its agent is running";
+
+#[derive(Debug)]
+pub(super) struct Fence {
+    /// The token, as the server sends it.
+    pub token: Bytes,
+    head: Head,
+    state: State,
+    /// The last epoch at which the fence was found to admit all of its node's slots.
+    whole_at: Cell<Option<u64>>,
+}
+
+/// For how long a server has refused one epoch. Once that has lasted, requests fail without waiting, so
+/// that a broken server does not hold up its clients' other requests.
+#[derive(Debug, Default)]
+pub(super) struct Refusals(Option<((Option<Bytes>, u64), Instant, Instant)>);
+
+impl Refusals {
+    fn note(&mut self, fence: Option<&Fence>, epoch: u64) -> Duration {
+        let (cause, now) = ((fence.map(|it| it.token.clone()), epoch), Instant::now());
+        let first = match &self.0 {
+            Some((known, first, last)) if *known == cause && now - *last < MAX_REFUSAL_GAP => {
+                *first
+            }
+            _ => now,
+        };
+        self.0 = Some((cause, first, now));
+        now - first
+    }
+
+    pub(super) fn refuse(&mut self, fence: Option<&Fence>, unit: &Unit, reason: &str) -> Outcome {
+        Outcome::Refused {
+            is_stale: reason == STALE,
+            reason: reason.to_owned(),
+            waited: self.note(fence, unit.lookup.epoch().0),
+        }
+    }
+}
+
+impl Fence {
+    /// Reads the reply to `HGETALL`, or says why the fence is unusable.
+    pub(super) fn parse(
+        reply: &[u8],
+        identity: &Identity,
+        addressee: &str,
+    ) -> Result<Self, String> {
+        let fields: Fields = resp::decode(reply).ok_or_else(|| resp::error_text(reply))?;
+        let state = State::decode(&fields).ok_or(UNFENCED)?;
+        let token = fields.get(TOKEN).ok_or(NO_TOKEN)?;
+        let head = fields.get(HEAD).and_then(|head| Head::parse(head));
+        let head = head.filter(|head| head.belongs_to(identity, Some(addressee)));
+        Ok(Self {
+            token: resp::string(token),
+            head: head.ok_or(UNFENCED)?,
+            state,
+            whole_at: Cell::new(None),
+        })
+    }
+
+    pub(super) fn shares(&self, slot: Slot) -> bool {
+        self.state.slots.get(&slot).is_some_and(|open| open.shared)
+    }
+
+    /// `None` if the unit may run.
+    pub(super) fn refusal(&self, unit: &Unit, refusals: &mut Refusals) -> Option<Outcome> {
+        match self.check(unit, refusals) {
+            Ok(()) if (unit.kept_since).is_some_and(|epoch| self.state.opened > epoch) => Some(
+                Outcome::Failed("it may have replaced the slot's entries".into()),
+            ),
+            Ok(()) => None,
+            Err(Refusal::Stale) => Some(refusals.refuse(Some(self), unit, STALE)),
+            Err(_) => Some(refusals.refuse(Some(self), unit, UNREADY)),
+        }
+    }
+
+    fn check(&self, unit: &Unit, refusals: &mut Refusals) -> Result<(), Refusal> {
+        let lookup: &Lookup = &unit.lookup;
+        let (epoch, down) = (lookup.epoch().0, is_down(lookup, unit.node));
+        self.head.check(lookup.snapshot())?;
+        let open = |slot| self.state.slots.get(&slot).copied();
+        let check = |slot| self.head.check_slot(open(slot), epoch, down);
+        let is_ahead = epoch > self.head.epoch;
+        let waits = match unit.access {
+            Access::Scan if self.whole_at.get() == Some(epoch) => false,
+            Access::Scan => {
+                let slots = lookup.snapshot().layout.slots.slots();
+                (slots.filter(|slot| lookup.read_list(*slot).first() == Some(&unit.node)))
+                    .try_for_each(|slot| check(slot).map(drop))?;
+                self.whole_at.set(Some(epoch));
+                false
+            }
+            Access::Store if open(unit.slot).is_some() => false,
+            Access::Read | Access::Store => check(unit.slot).map(|_| false)?,
+            // A late image from another gateway could replace a write that has no version.
+            Access::Write => check(unit.slot)?.shared,
+            // The former owner admits writes until its fence has the new term.
+            Access::Peek => check(unit.slot).map(|_| is_ahead)?,
+            Access::Stamp { may_lead } => {
+                check(unit.slot)?;
+                is_ahead && !(may_lead && refusals.note(Some(self), epoch) >= LEAD_AFTER)
+            }
+        };
+        (!waits).then_some(()).ok_or(Refusal::Unready)
+    }
+}

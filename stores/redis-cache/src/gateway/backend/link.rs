@@ -1,0 +1,378 @@
+//! Runs batches on one connection, so that each runs under the fence that admitted it or not at all.
+//! See `docs/internals/gateway.md`.
+
+use std::{
+    io,
+    rc::Rc,
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use redis::InfoDict;
+
+use super::{
+    Target,
+    admission::{Fence, UNFENCED},
+    unit::{Command, Job, Kind, Outcome, Unit},
+    wire::{Wire, replica},
+};
+use crate::{
+    fence::{FENCE_KEY, REVISION_KEY, TOKEN},
+    gateway::{
+        failure::Failure,
+        resp::{self, Protocol},
+        steps,
+    },
+    session::{Identity, RECHECK_INTERVAL},
+};
+
+/// How often one batch is sent again because the fence has changed.
+const MAX_RETRIES: usize = 4;
+/// A connection without a fence is replaced after this time, because DNS may have led it astray.
+const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
+
+static WATCH: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["WATCH", REVISION_KEY]));
+static READ_TOKEN: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["HGET", FENCE_KEY, TOKEN]));
+/// This deletion changes nothing, but fails wherever writes do.
+static TRY_WRITE: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["HDEL", FENCE_KEY, ""]));
+
+pub(super) struct Link {
+    pub wire: Wire,
+    target: Rc<Target>,
+    protocol: Protocol,
+    identity: Identity,
+    opened: Instant,
+    role_checked: Instant,
+    /// The fence, or why there is none.
+    fence: Result<Fence, String>,
+    /// Whether the fence had this token after the last `WATCH`.
+    is_watched: bool,
+}
+
+/// The units that are yet to run.
+fn pending(jobs: &mut [Job]) -> impl Iterator<Item = &mut Unit> {
+    let units = jobs.iter_mut().flat_map(|job| &mut job.units);
+    units.filter(|unit| unit.outcome == Outcome::Pending)
+}
+
+/// The units of the current batch. [`Link::put_commands`] gives its writes an unknown outcome.
+fn sent(units: &mut [Unit]) -> impl Iterator<Item = &mut Unit> {
+    units.iter_mut().filter(|unit| match &unit.outcome {
+        Outcome::Unknown(reason) => reason.is_empty(),
+        outcome => *outcome == Outcome::Pending,
+    })
+}
+
+fn all_sent(jobs: &mut [Job]) -> impl Iterator<Item = &mut Unit> {
+    jobs.iter_mut().flat_map(|job| sent(&mut job.units))
+}
+
+impl Link {
+    pub(super) async fn open(target: Rc<Target>, protocol: Protocol) -> io::Result<Self> {
+        let opened = Instant::now();
+        let (wire, identity) = Wire::connect(&target.context, &target.info, protocol).await?;
+        Ok(Self {
+            wire,
+            target,
+            protocol,
+            identity,
+            opened,
+            role_checked: opened,
+            fence: Err(UNFENCED.into()),
+            is_watched: false,
+        })
+    }
+
+    pub(super) fn should_redial(&self) -> bool {
+        self.fence.is_err() && self.opened.elapsed() >= REDIAL_INTERVAL
+    }
+
+    /// Gives each unit an outcome. If this fails or is cancelled, the outcomes are still true, and the
+    /// connection must be closed.
+    pub(super) async fn run(&mut self, jobs: &mut [Job]) -> io::Result<()> {
+        let (mut retries, mut is_full) = (0, false);
+        while retries < MAX_RETRIES {
+            if !self.is_watched || pending(jobs).any(|unit| self.refusal(unit).is_some()) {
+                self.synchronize().await?;
+                for unit in pending(jobs) {
+                    unit.outcome = self.refusal(unit).unwrap_or(Outcome::Pending);
+                }
+            }
+            if pending(jobs).next().is_none() {
+                return Ok(());
+            }
+            let is_atomic = |unit: &mut Unit| unit.writes() || unit.is_atomic;
+            if is_full || !pending(jobs).any(is_atomic) {
+                self.run_in_sequence(jobs).await?;
+                retries += 1;
+            } else if let Some(refusal) = self.run_in_transaction(jobs, &mut retries).await? {
+                refuse_writes(jobs, &refusal);
+                is_full = true;
+            }
+            if pending(jobs).next().is_none() {
+                return Ok(());
+            }
+        }
+        for unit in pending(jobs) {
+            unit.outcome = self.refuse(unit, "its fence keeps changing");
+        }
+        Ok(())
+    }
+
+    fn refusal(&self, unit: &Unit) -> Option<Outcome> {
+        match &self.fence {
+            Ok(fence) => fence.refusal(unit, &mut self.target.refusals.borrow_mut()),
+            Err(reason) => Some(self.refuse(unit, reason)),
+        }
+    }
+
+    fn refuse(&self, unit: &Unit, reason: &str) -> Outcome {
+        (self.target.refusals.borrow_mut()).refuse(self.fence.as_ref().ok(), unit, reason)
+    }
+
+    fn has_token(&self, reply: &[u8]) -> bool {
+        self.fence.as_ref().is_ok_and(|fence| fence.token == reply)
+    }
+
+    /// Watches the fence, and reads it again if it has changed.
+    async fn synchronize(&mut self) -> io::Result<()> {
+        self.wire.put(&["UNWATCH"]);
+        self.put_watch();
+        let checks_role = self.flush().await?;
+        self.wire.reply().await?;
+        let watched = self.read_watch().await?;
+        self.read_role(checks_role).await?;
+        if resp::is_error(&watched) {
+            self.fence = Err(resp::error_text(&watched));
+        } else if !self.is_watched {
+            self.wire.put(&["HGETALL", FENCE_KEY]);
+            self.wire.flush().await?;
+            let fields = self.wire.reply().await?;
+            self.fence = Fence::parse(&fields, &self.identity, &self.target.addressee);
+            self.is_watched = self.fence.is_ok();
+        }
+        Ok(())
+    }
+
+    fn put_watch(&mut self) {
+        self.wire.out.extend_from_slice(&WATCH);
+        self.wire.out.extend_from_slice(&READ_TOKEN);
+    }
+
+    /// Returns the reply to `WATCH`.
+    async fn read_watch(&mut self) -> io::Result<Bytes> {
+        let (watched, token) = (self.wire.reply().await?, self.wire.reply().await?);
+        self.is_watched = watched == resp::OK && self.has_token(&token);
+        Ok(watched)
+    }
+
+    /// Sends the buffered commands, and a check of the server's role if one is due.
+    async fn flush(&mut self) -> io::Result<bool> {
+        let now = Instant::now();
+        let checks_role = now - self.role_checked >= RECHECK_INTERVAL;
+        if checks_role {
+            self.wire.put(&["INFO", "replication"]);
+            self.role_checked = now;
+        }
+        self.wire.flush().await?;
+        Ok(checks_role)
+    }
+
+    async fn read_role(&mut self, checks_role: bool) -> io::Result<()> {
+        if !checks_role {
+            return Ok(());
+        }
+        let reply = self.wire.reply().await?;
+        let Some(info) = resp::decode::<InfoDict>(&reply) else {
+            return Err(io::Error::other(resp::error_text(&reply)));
+        };
+        let now = Identity::of(self.identity.run.clone(), &info);
+        (now.as_ref() == Some(&self.identity))
+            .then_some(())
+            .ok_or_else(replica)
+    }
+
+    /// Buffers the pending commands, after the script that they need. Returns whether they need it.
+    fn put_commands(&mut self, jobs: &mut [Job], in_transaction: bool) -> bool {
+        let Ok(Fence { token, .. }) = &self.fence else {
+            return false;
+        };
+        // Outside a transaction, only the script can make a write depend on the fence.
+        let is_wrapped = |command: &Command| command.writes() && !in_transaction;
+        let is_scripted = |command: &mut Command| command.kind == Kind::Step || is_wrapped(command);
+        let loads_script = pending(jobs).any(|unit| unit.live().any(is_scripted));
+        let out = &mut self.wire.out;
+        if loads_script {
+            out.extend_from_slice(&steps::LOAD);
+        }
+        for unit in pending(jobs) {
+            for command in unit.live() {
+                match is_wrapped(command) {
+                    true => steps::put_call(out, &command.bytes, self.protocol),
+                    false => out.extend_from_slice(&command.bytes),
+                }
+                if is_scripted(command) {
+                    out.extend_from_slice(token);
+                }
+            }
+            if unit.writes() {
+                unit.outcome = Outcome::Unknown(String::new());
+            }
+        }
+        loads_script
+    }
+
+    async fn read_replies(&mut self, jobs: &mut [Job]) -> io::Result<()> {
+        for Job { units, lease } in jobs {
+            for command in sent(units).flat_map(Unit::live) {
+                let reply = self.wire.paid_reply(lease).await?;
+                command.reply = Some(reply.map_err(|limit| Failure::Limit(limit, "reply")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a batch that has run, with the server's replies to [`TRY_WRITE`] and [`READ_TOKEN`].
+    fn conclude(&mut self, jobs: &mut [Job], tried: &[u8], token: &[u8]) -> io::Result<()> {
+        if resp::error_code(tried) == b"READONLY" {
+            return Err(replica());
+        }
+        let is_valid = self.has_token(token);
+        self.is_watched &= is_valid;
+        for unit in all_sent(jobs) {
+            // The agent of a server that refuses writes cannot record a failover.
+            let is_suspect = || self.fence.as_ref().is_ok_and(|it| it.shares(unit.slot));
+            unit.outcome = match (is_valid, unit.writes()) {
+                (false, true) => Outcome::Unknown("it has lost or changed its fence".into()),
+                (false, false) => Outcome::Pending,
+                (true, false) if resp::is_error(tried) && is_suspect() => {
+                    self.refuse(unit, &resp::error_text(tried))
+                }
+                (true, _) => Outcome::Done,
+            };
+        }
+        Ok(())
+    }
+
+    /// A token never returns, so the fence was the same throughout if it is the same afterward.
+    async fn run_in_sequence(&mut self, jobs: &mut [Job]) -> io::Result<()> {
+        let reports = self.target.put_reports(&mut self.wire, pending(jobs));
+        let loads_script = self.put_commands(jobs, false);
+        self.wire.out.extend_from_slice(&TRY_WRITE);
+        self.wire.out.extend_from_slice(&READ_TOKEN);
+        let checks_role = self.flush().await?;
+        self.target.read_reports(&mut self.wire, reports).await?;
+        if loads_script {
+            self.wire.reply().await?;
+        }
+        self.read_replies(jobs).await?;
+        let (tried, token) = (self.wire.reply().await?, self.wire.reply().await?);
+        self.read_role(checks_role).await?;
+        self.conclude(jobs, &tried, &token)
+    }
+
+    /// Returns the server's error if it refuses all transactions. Counts a changed fence in `retries`.
+    async fn run_in_transaction(
+        &mut self,
+        jobs: &mut [Job],
+        retries: &mut usize,
+    ) -> io::Result<Option<Bytes>> {
+        let reports = self.target.put_reports(&mut self.wire, pending(jobs));
+        self.wire.out.extend_from_slice(b"*1\r\n$5\r\nMULTI\r\n");
+        self.wire.out.extend_from_slice(&TRY_WRITE);
+        self.wire.out.extend_from_slice(&READ_TOKEN);
+        let loads_script = self.put_commands(jobs, true);
+        self.wire.out.extend_from_slice(b"*1\r\n$4\r\nEXEC\r\n");
+        self.put_watch();
+        let checks_role = self.flush().await?;
+
+        self.target.read_reports(&mut self.wire, reports).await?;
+        let begun = self.wire.reply().await?;
+        if begun != resp::OK {
+            return Err(io::Error::other(resp::error_text(&begun)));
+        }
+        let (mut refusal, mut rejections) = (None, Vec::new());
+        for _ in 0..2 + usize::from(loads_script) {
+            let queued = self.wire.reply().await?;
+            refusal = refusal.or(resp::is_error(&queued).then_some(queued));
+        }
+        let mut commands = 0;
+        for _ in all_sent(jobs).flat_map(Unit::live) {
+            let queued = self.wire.reply().await?;
+            rejections.extend(resp::is_error(&queued).then_some((commands, queued)));
+            commands += 1;
+        }
+        let aborted = match self.wire.executed().await? {
+            Ok(count) if count == commands + 2 + usize::from(loads_script) => {
+                let (tried, token) = (self.wire.reply().await?, self.wire.reply().await?);
+                if loads_script {
+                    self.wire.reply().await?;
+                }
+                self.read_replies(jobs).await?;
+                self.read_watch().await?;
+                self.read_role(checks_role).await?;
+                *retries += 1;
+                return self.conclude(jobs, &tried, &token).map(|()| None);
+            }
+            Err(reply) if reply == self.protocol.null() || reply == b"*-1\r\n"[..] => None,
+            Err(reply) if resp::error_code(&reply) == b"EXECABORT" => Some(reply),
+            _ => return Err(io::Error::other("unexpected reply to EXEC")),
+        };
+        all_sent(jobs).for_each(|unit| unit.outcome = Outcome::Pending);
+        self.read_watch().await?;
+        self.read_role(checks_role).await?;
+        if aborted.is_none() {
+            *retries += 1;
+        } else if refusal.is_none() && !rejections.is_empty() {
+            reject(jobs, rejections);
+            return Ok(None);
+        }
+        match refusal.or(aborted.map(cause_of_abort)) {
+            Some(error) if resp::error_code(&error) == b"READONLY" => Err(replica()),
+            refusal => Ok(refusal),
+        }
+    }
+}
+
+/// The error within `EXECABORT Transaction discarded because of: ERROR`.
+fn cause_of_abort(reply: Bytes) -> Bytes {
+    let text = resp::error_text(&reply);
+    (text.split_once(": ")).map_or(reply, |(_, cause)| resp::error(cause))
+}
+
+/// Takes the commands that the server did not queue out of the batch. Each error has its command's position.
+fn reject(jobs: &mut [Job], errors: Vec<(usize, Bytes)>) {
+    let (mut errors, mut position) = (errors.into_iter().peekable(), 0);
+    for unit in pending(jobs) {
+        let (is_atomic, mut fatal) = (unit.is_atomic, None);
+        for command in unit.live() {
+            if let Some((_, error)) = errors.next_if(|(at, _)| *at == position) {
+                if is_atomic || command.kind == Kind::Step {
+                    fatal.get_or_insert(error.clone());
+                }
+                command.reject(Ok(error));
+            }
+            position += 1;
+        }
+        if let Some(error) = fatal {
+            unit.reject(&error);
+        }
+    }
+}
+
+/// Prepares a batch for a server that refuses transactions with `error`. At `maxmemory`, Redis 7.0 refuses
+/// them whatever they hold, but still runs single commands that free memory.
+fn refuse_writes(jobs: &mut [Job], error: &Bytes) {
+    let code = resp::error_code(error);
+    for unit in pending(jobs).filter(|unit| unit.writes()) {
+        if unit.is_atomic {
+            unit.reject(error);
+        }
+        for command in unit.live().filter(|command| command.kind != Kind::Read) {
+            if code != b"OOM" || command.kind == Kind::Script {
+                command.reject(Ok(error.clone()));
+            }
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! A gateway's settings.
+
+use std::{collections::BTreeMap, fmt, io, net::SocketAddr, path::PathBuf, time::Duration};
+
+use annulus_client::Client;
+use annulus_security::tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::tls::{self, Reloading};
+use crate::{CacheError, RedisTls, client::SERVICE, server::Server};
+
+/// Settings of a [`Gateway`](super::Gateway).
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct GatewayConfig {
+    /// The ring of database 0.
+    pub ring: Client,
+    /// The rings of other numbers that clients may `SELECT`.
+    pub databases: BTreeMap<u32, Client>,
+    /// The address for clients. Port 0 picks a free port.
+    pub listen: SocketAddr,
+    /// The password that clients must give with `AUTH`.
+    pub password: Option<String>,
+    /// PEM files with a certificate and its key. With them, clients must use TLS.
+    pub listen_identity: Option<(PathBuf, PathBuf)>,
+    /// A PEM file with the roots of the certificates that clients must then present.
+    pub listen_ca: Option<PathBuf>,
+    /// The URL of each server, such as `rediss://user:password@{service}`. The default is `{service}`.
+    pub server_url: String,
+    /// Certificates for `rediss://` servers.
+    pub server_tls: RedisTls,
+    /// How long hot string keys are served from memory. The default is not at all.
+    pub near_cache: Option<Duration>,
+    /// Whether a transaction with keys in several slots is refused instead of split.
+    pub strict_multi: bool,
+    /// How long a request waits for a server, a fence or a snapshot. The default is 5 s.
+    pub timeout: Duration,
+    /// The most clients. The default is 20,000.
+    pub max_clients: usize,
+    /// The largest request or reply in bytes. The default is 32 MiB.
+    pub max_message: usize,
+    /// The bytes that all clients may have buffered, beyond 32 KiB each. The default is 512 MiB.
+    pub max_buffers: usize,
+}
+
+impl fmt::Debug for GatewayConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GatewayConfig")
+            .field("ring", self.ring.ring())
+            .field("listen", &self.listen)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Why a gateway did not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum GatewayError {
+    /// The servers' URL is invalid, or does not fit their certificates.
+    #[error(transparent)]
+    Url(#[from] CacheError),
+    /// A certificate or key is unusable.
+    #[error("cannot set up TLS to the {peers}: {source}")]
+    Tls {
+        /// "clients" or "servers".
+        peers: &'static str,
+        /// What is wrong with the files.
+        source: io::Error,
+    },
+    /// The listen address is in use, or belongs to another host.
+    #[error("cannot listen on {address}: {source}")]
+    Listen {
+        /// The configured address.
+        address: SocketAddr,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The system is short of threads or file descriptors.
+    #[error("cannot start the gateway's thread: {0}")]
+    Thread(#[source] io::Error),
+}
+
+impl GatewayConfig {
+    /// The default settings.
+    #[must_use]
+    pub fn new(ring: Client, listen: SocketAddr) -> Self {
+        Self {
+            ring,
+            databases: BTreeMap::new(),
+            listen,
+            password: None,
+            listen_identity: None,
+            listen_ca: None,
+            server_url: SERVICE.to_owned(),
+            server_tls: RedisTls::default(),
+            near_cache: None,
+            strict_multi: false,
+            timeout: Duration::from_secs(5),
+            max_clients: 20_000,
+            max_message: 32 << 20,
+            max_buffers: 512 << 20,
+        }
+    }
+
+    pub(super) fn acceptor(&self) -> Result<Option<Reloading<TlsAcceptor>>, GatewayError> {
+        let loaded = match (self.listen_identity.clone(), self.listen_ca.clone()) {
+            (Some(own), ca) => Reloading::new(move || tls::acceptor(&own, ca.as_deref())).map(Some),
+            (None, Some(_)) => Err(io::Error::other("a CA needs a certificate and a key too")),
+            (None, None) => Ok(None),
+        };
+        loaded.map_err(|source| GatewayError::Tls {
+            peers: "clients",
+            source,
+        })
+    }
+
+    /// Also checks the URL.
+    pub(super) fn connector(&self) -> Result<Option<Reloading<TlsConnector>>, GatewayError> {
+        if !self.server_url.contains(SERVICE) {
+            return Err(CacheError::NoPlaceholder.into());
+        }
+        let url = self.server_url.replace(SERVICE, "service:6379");
+        let server = Server::new(&url, &self.server_tls).map_err(CacheError::from)?;
+        let files = self.server_tls.clone();
+        let loaded = server
+            .uses_tls()
+            .then(|| Reloading::new(move || tls::connector(&files)));
+        loaded.transpose().map_err(|source| GatewayError::Tls {
+            peers: "servers",
+            source,
+        })
+    }
+}

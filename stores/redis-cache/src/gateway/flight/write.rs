@@ -1,0 +1,317 @@
+//! A write to a slot that several servers share. The owner runs the commands once, and the others get an
+//! image of each key.
+
+use std::sync::Arc;
+
+use annulus_ring::{Handle, Lookup, Step};
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::{Clock, Flight, Op};
+use crate::{
+    client::{is_down, member},
+    fence::{addressee, moves_alone},
+    gateway::{
+        backend::{Access, Command, Kind, Unit},
+        resp,
+        steps::{Image, Steps},
+    },
+};
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    /// The keys that the commands may write, each once.
+    keys: Vec<Bytes>,
+    attempt: Attempt,
+    /// Where the commands ran, once they have.
+    run: Option<Run>,
+}
+
+/// The steps under one snapshot.
+#[derive(Debug)]
+struct Attempt {
+    lookup: Arc<Lookup>,
+    owner: Handle,
+    /// The other servers that are up, and have yet to accept the images.
+    peers: SmallVec<[Handle; 2]>,
+    is_exact: bool,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// Nothing is left of the attempt.
+    Start,
+    /// The former owner's images, which the owner must merge first.
+    Peeked(Vec<Image>),
+    /// The owner's images, for the peers. The flag says whether one of them was not ready.
+    Stamped(Vec<Image>, bool),
+    /// A server requires a newer snapshot.
+    Outdated,
+}
+
+#[derive(Debug)]
+struct Run {
+    owner: String,
+    generation: u64,
+    epoch: u64,
+    /// Whether a key has a version of its own, and so must not be dropped.
+    is_exact: bool,
+}
+
+impl Attempt {
+    fn new(lookup: &Arc<Lookup>, flight: &Flight, owner: Handle) -> Self {
+        let sets = lookup.sets(flight.slot);
+        let others = sets.write_set().into_iter();
+        let peers = SmallVec::from_iter(others.filter(|it| *it != owner && !is_down(lookup, *it)));
+        Self {
+            lookup: lookup.clone(),
+            owner,
+            is_exact: moves_alone(&sets) && !peers.is_empty(),
+            peers,
+            stage: Stage::Start,
+        }
+    }
+
+    fn owner_name(&self) -> String {
+        addressee(self.lookup.snapshot(), member(&self.lookup, self.owner))
+    }
+}
+
+impl Shared {
+    pub(super) fn has_run(&self) -> bool {
+        self.run.is_some()
+    }
+
+    pub(super) fn is_fresh(&self) -> bool {
+        !self.has_run() && matches!(self.attempt.stage, Stage::Start)
+    }
+
+    /// Takes note of a step that did not run.
+    pub(super) fn note_refusal(&mut self, is_stale: bool) {
+        match &mut self.attempt.stage {
+            Stage::Stamped(..) if is_stale => self.attempt.stage = Stage::Outdated,
+            Stage::Stamped(_, is_refused) => *is_refused = true,
+            Stage::Outdated => {}
+            stage => *stage = Stage::Start,
+        }
+    }
+
+    fn steps<'a>(&'a self, flight: &Flight) -> Steps<'a> {
+        Steps {
+            lookup: &self.attempt.lookup,
+            slot: flight.slot,
+            is_exact: self.attempt.is_exact,
+            keys: &self.keys,
+        }
+    }
+
+    fn unit(&self, flight: &Flight, node: Handle, access: Access, step: Command) -> Unit {
+        let mut unit = Unit::new(self.attempt.lookup.clone(), node, flight.slot, access);
+        unit.keys = self.keys.len();
+        unit.commands.push(step);
+        unit
+    }
+
+    /// The first unit of an attempt. After a change of owner, the former one may hold writes whose images
+    /// are still on their way.
+    fn first_unit(&self, flight: &Flight, ops: &[Op]) -> Unit {
+        let step = self.attempt.lookup.sets(flight.slot).step;
+        match self.attempt.is_exact && step >= Some(Step::Switched) {
+            true => self.unit(
+                flight,
+                self.attempt.peers[0],
+                Access::Peek,
+                self.steps(flight).peek(),
+            ),
+            false => self.owner_unit(flight, ops, None),
+        }
+    }
+
+    /// The owner's commands. If they have run before, this only takes new images, or deletes the keys on
+    /// another owner.
+    fn owner_unit(&self, flight: &Flight, ops: &[Op], peeked: Option<&[Image]>) -> Unit {
+        let (attempt, steps) = (&self.attempt, self.steps(flight));
+        let sets = attempt.lookup.sets(flight.slot);
+        let may_lead = sets.old.len() > 1;
+        let mut unit = flight.unit(
+            &attempt.lookup,
+            attempt.owner,
+            Access::Stamp { may_lead },
+            ops,
+        );
+        if let Some(run) = &self.run {
+            unit.commands.clear();
+            unit.is_atomic = false;
+            unit.kept_since = run.is_exact.then_some(run.epoch);
+            if run.owner != attempt.owner_name() {
+                let unlink = [&[Bytes::from("UNLINK")], &self.keys[..]].concat();
+                unit.commands
+                    .push(Command::new(resp::strings(&unlink), Kind::Write));
+            }
+        }
+        if sets.write_set().len() == 1 {
+            // A stamp would put the keys under the rule per slot for the next transition.
+            unit.access = Access::Write;
+            return unit;
+        }
+        unit.commands
+            .insert_many(0, peeked.map(|images| steps.merge(images)));
+        unit.commands.push(steps.stamp(!attempt.peers.is_empty()));
+        unit
+    }
+}
+
+impl Flight {
+    pub(super) fn begin_write(
+        &mut self,
+        lookup: &Arc<Lookup>,
+        ops: &[Op],
+        send: &mut dyn FnMut(Unit),
+    ) {
+        let writes = self
+            .ops
+            .iter()
+            .map(|at| &ops[*at])
+            .filter(|op| op.command.writes());
+        let mut keys = Vec::from_iter(writes.flat_map(|op| op.keys.iter().cloned()));
+        keys.sort_unstable();
+        keys.dedup();
+        let attempt = Attempt::new(lookup, self, lookup.read_list(self.slot)[0]);
+        let shared = Shared {
+            keys,
+            attempt,
+            run: None,
+        };
+        send(shared.first_unit(self, ops));
+        self.shared = Some(shared.into());
+    }
+
+    pub(super) fn continue_write(
+        &mut self,
+        lookup: &Arc<Lookup>,
+        ops: &mut [Op],
+        clock: Clock,
+        send: &mut dyn FnMut(Unit),
+    ) {
+        let Some(mut shared) = self.shared.take() else {
+            return;
+        };
+        let is_newer = lookup.epoch() != shared.attempt.lookup.epoch();
+        match &shared.attempt.stage {
+            Stage::Peeked(images) => send(shared.owner_unit(self, ops, Some(images))),
+            // A newer snapshot may mark the peer as down.
+            Stage::Stamped(images, is_refused) if !(*is_refused && is_newer) => {
+                let store = shared.steps(self).store(images);
+                for peer in &shared.attempt.peers {
+                    send(shared.unit(self, *peer, Access::Store, store.clone()));
+                }
+            }
+            Stage::Outdated if !is_newer && clock.elapsed < clock.timeout => {
+                (self.waits, self.is_stale) = (true, true);
+            }
+            Stage::Outdated if !is_newer => {
+                self.give_up(
+                    ops,
+                    "a server requires a newer snapshot, and none arrived".into(),
+                );
+            }
+            _ => match self.resume(&shared, lookup) {
+                Some(attempt) => {
+                    shared.attempt = attempt;
+                    send(shared.first_unit(self, ops));
+                }
+                None => self.give_up(ops, "its slot changed owner meanwhile".into()),
+            },
+        }
+        self.shared = Some(shared);
+    }
+
+    /// The attempt that completes commands which have run, unless their outcome can no longer be known.
+    fn resume(&self, shared: &Shared, lookup: &Arc<Lookup>) -> Option<Attempt> {
+        let run = shared.run.as_ref()?;
+        let is_same_slot = lookup.snapshot().generation.0 == run.generation
+            && shared.keys.iter().all(|key| lookup.slot(key) == self.slot);
+        let owner = is_same_slot.then(|| lookup.read_list(self.slot).first())??;
+        let attempt = Attempt::new(lookup, self, *owner);
+        (!run.is_exact || run.owner == attempt.owner_name()).then_some(attempt)
+    }
+
+    /// Takes a unit that the server has answered.
+    pub(super) fn finish_step(&mut self, unit: Unit, ops: &mut [Op]) {
+        let Some(mut shared) = self.shared.take() else {
+            return;
+        };
+        let node = member(&unit.lookup, unit.node).node_id.clone();
+        if let Err(reason) = self.advance(&mut shared, unit, ops) {
+            let reason = format!("the server of node {node}: {reason}");
+            match shared.has_run() {
+                true => self.give_up(ops, reason),
+                false => self.fail(ops, reason, false),
+            }
+        }
+        self.shared = Some(shared);
+    }
+
+    fn advance(&mut self, shared: &mut Shared, unit: Unit, ops: &mut [Op]) -> Result<(), String> {
+        let (steps, commands): (Vec<_>, Vec<_>) = unit
+            .commands
+            .into_iter()
+            .partition(|it| it.kind == Kind::Step);
+        let (attempt, count) = (&mut shared.attempt, shared.keys.len());
+        let images = |reply: Bytes| Image::parse_all(&reply, count).ok_or("unexpected images");
+        if unit.access == Access::Peek {
+            attempt.stage = Stage::Peeked(images(last_reply(&steps)?)?);
+            return Ok(());
+        }
+        if unit.access == Access::Store {
+            let letters: String = resp::decode(&last_reply(&steps)?).ok_or("unexpected reply")?;
+            self.dropped += letters.matches('D').count() as u64;
+            attempt.peers.retain(|peer| *peer != unit.node);
+            if letters.contains('R') {
+                attempt.stage = Stage::Outdated;
+            }
+            self.is_done = attempt.peers.is_empty() && matches!(attempt.stage, Stage::Stamped(..));
+            return Ok(());
+        }
+        if shared.run.is_some() {
+            last_reply(&commands)?;
+            self.is_done = unit.access == Access::Write;
+        } else {
+            self.is_done = !commands.iter().any(|it| it.writes() && !it.is_rejected);
+            self.keep_replies(commands.into_iter(), ops);
+        }
+        if self.is_done {
+            return Ok(());
+        }
+        let was_exact = shared.run.as_ref().is_some_and(|run| run.is_exact);
+        let run = shared.run.insert(Run {
+            owner: attempt.owner_name(),
+            generation: attempt.lookup.snapshot().generation.0,
+            epoch: attempt.lookup.epoch().0,
+            is_exact: was_exact,
+        });
+        let images = images(last_reply(&steps)?)?;
+        run.is_exact |= images.iter().any(Image::is_exact);
+        if images.iter().any(Image::is_refused) {
+            attempt.stage = Stage::Outdated;
+        } else {
+            self.is_done = attempt.peers.is_empty();
+            attempt.stage = Stage::Stamped(images, false);
+        }
+        Ok(())
+    }
+}
+
+/// The last command's reply, or the first error.
+fn last_reply(commands: &[Command]) -> Result<Bytes, String> {
+    let mut last = None;
+    for command in commands {
+        match &command.reply {
+            Some(Ok(reply)) if resp::is_error(reply) => return Err(resp::error_text(reply)),
+            Some(Ok(reply)) => last = Some(reply.clone()),
+            _ => return Err("its reply was too large".into()),
+        }
+    }
+    Ok(last.unwrap_or_default())
+}

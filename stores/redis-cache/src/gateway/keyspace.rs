@@ -1,0 +1,336 @@
+//! The commands that cover a whole ring: `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB`.
+//!
+//! They visit the servers in turn, and start again if ownership changes, because a key could otherwise move
+//! to a server that they have passed.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use annulus_ring::{Handle, Lookup, Slot};
+use annulus_util::Backoff;
+use bytes::Bytes;
+
+use super::{
+    backend::{Access, Command, Kind, Outcome, Unit},
+    failure::Failure,
+    flight::Op,
+    resp,
+    ring::{Caller, RETRY, Ring, View},
+};
+use crate::{
+    client::{is_down, member},
+    server::RESERVED_PREFIX,
+};
+
+/// The parts of a cursor, from the lowest bit. Together they fit a signed 64-bit number.
+const POSITION_BITS: u32 = 32;
+const NODE_BITS: u32 = 12;
+const FINGERPRINT_BITS: u32 = 19;
+const PAGE: [&[u8]; 2] = [b"COUNT", b"1000"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Each key on its owner.
+    Owners,
+    /// Also the copies that could become visible.
+    Holders,
+}
+
+impl Scope {
+    fn nodes(self, lookup: &Lookup, slot: Slot) -> annulus_ring::List {
+        match self {
+            Self::Owners => lookup.read_list(slot).iter().take(1).copied().collect(),
+            Self::Holders => lookup.sets(slot).write_set(),
+        }
+    }
+}
+
+/// The servers to visit.
+pub(super) struct Tour {
+    nodes: Vec<Handle>,
+    /// Of the slots' assignment. It is never 0, and the same in every gateway.
+    fingerprint: u64,
+}
+
+impl Tour {
+    fn of(view: &View, scope: Scope) -> &Self {
+        let lookup = &view.lookup;
+        let cell = if scope == Scope::Owners {
+            &view.owners
+        } else {
+            &view.holders
+        };
+        cell.get_or_init(|| {
+            let (mut nodes, mut digest) = (BTreeSet::new(), sha1_smol::Sha1::new());
+            digest.update(&lookup.hash(b"annulus").to_be_bytes());
+            for slot in lookup.snapshot().layout.slots.slots() {
+                for node in scope.nodes(lookup, slot) {
+                    nodes.insert(node);
+                    digest.update(&node.0.to_be_bytes());
+                }
+            }
+            let [a, b, c, ..] = digest.digest().bytes();
+            let fingerprint = u64::from_be_bytes([0, 0, 0, 0, 0, a, b, c]);
+            Self {
+                nodes: nodes.into_iter().collect(),
+                fingerprint: fingerprint % ((1 << FINGERPRINT_BITS) - 1) + 1,
+            }
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Cursor {
+    fingerprint: u64,
+    node: u64,
+    /// The server's own cursor.
+    position: u64,
+}
+
+impl Cursor {
+    fn decode(number: u64) -> Self {
+        Self {
+            fingerprint: number >> (POSITION_BITS + NODE_BITS),
+            node: (number >> POSITION_BITS) % (1 << NODE_BITS),
+            position: number % (1 << POSITION_BITS),
+        }
+    }
+
+    fn encode(self) -> Option<u64> {
+        let number = (self.fingerprint << NODE_BITS | self.node) << POSITION_BITS | self.position;
+        (Self::decode(number) == self).then_some(number)
+    }
+}
+
+#[derive(Default)]
+struct Page {
+    keys: Vec<Bytes>,
+    /// `None` at the end.
+    next: Option<Cursor>,
+    /// Whether this is the first page.
+    is_first: bool,
+    /// Why the server was skipped, and whether its node is marked down.
+    skipped: Option<(Failure, bool)>,
+}
+
+impl Page {
+    /// Fails if a server was skipped, unless reads treat it as empty too.
+    fn whole(self) -> Result<Self, Failure> {
+        match self.skipped {
+            Some((failure, false)) => Err(failure),
+            _ => Ok(self),
+        }
+    }
+}
+
+impl Ring {
+    /// Runs one read on the server that `choose` picks from the newest snapshot.
+    async fn ask<T>(
+        &self,
+        caller: Caller<'_>,
+        choose: impl Fn(&View) -> Option<(Handle, Bytes, T)>,
+    ) -> Result<(std::rc::Rc<View>, T, Result<Bytes, Failure>), Failure> {
+        let (start, mut pauses) = (Instant::now(), Backoff::new(RETRY.0, RETRY.1));
+        loop {
+            let view = self.view()?;
+            let (node, command, chosen) = choose(&view).ok_or_else(|| {
+                Failure::Unavailable("no slot has an owner; bootstrap the ring".into())
+            })?;
+            let mut unit = Unit::new(view.lookup.clone(), node, Slot(0), Access::Scan);
+            unit.commands.push(Command::new(command, Kind::Read));
+            let (mut outcome, mut reply) = (Outcome::Pending, None);
+            let keep =
+                |mut unit: Unit| (outcome, reply) = (unit.outcome, unit.commands[0].reply.take());
+            self.exchange(
+                &view,
+                [unit],
+                (caller.protocol, &mut caller.lease.sibling()),
+                keep,
+            )
+            .await;
+            let is_late = |waited| start.elapsed().max(waited) >= self.context.timeout;
+            let reason = match (outcome, reply) {
+                (Outcome::Done, Some(reply)) => return Ok((view, chosen, Ok(reply?))),
+                (
+                    Outcome::Refused {
+                        is_stale,
+                        reason,
+                        waited,
+                    },
+                    _,
+                ) => {
+                    if is_stale {
+                        self.client.refresh(view.lookup.epoch());
+                    }
+                    is_late(waited).then_some(reason)
+                }
+                (Outcome::Failed(reason), _) => Some(reason),
+                _ => is_late(Default::default()).then(|| "it keeps closing the connection".into()),
+            };
+            if let Some(reason) = reason {
+                let node = &member(&view.lookup, node).node_id;
+                let failure = Failure::Unavailable(format!("the server of node {node}: {reason}"));
+                return Ok((view, chosen, Err(failure)));
+            }
+            tokio::time::sleep(pauses.next_delay()).await;
+        }
+    }
+
+    /// Passes a command that reads no key to a server that is up.
+    pub(super) async fn ask_any(
+        &self,
+        command: &Bytes,
+        caller: Caller<'_>,
+    ) -> Result<Bytes, Failure> {
+        let choose = |view: &View| {
+            let mut nodes = Tour::of(view, Scope::Owners).nodes.iter();
+            let node = nodes.find(|node| !is_down(&view.lookup, **node))?;
+            Some((*node, command.clone(), ()))
+        };
+        self.ask(caller, choose).await?.2
+    }
+
+    async fn page(
+        &self,
+        from: Cursor,
+        scope: Scope,
+        options: &[&[u8]],
+        caller: Caller<'_>,
+    ) -> Result<Page, Failure> {
+        let choose = |view: &View| {
+            let Tour { nodes, fingerprint } = Tour::of(view, scope);
+            let is_valid = from.fingerprint == *fingerprint && from.node < nodes.len() as u64;
+            let start = Cursor {
+                fingerprint: *fingerprint,
+                ..Cursor::default()
+            };
+            let cursor = if is_valid { from } else { start };
+            let (node, position) = (
+                *nodes.get(cursor.node as usize)?,
+                cursor.position.to_string(),
+            );
+            let command = resp::strings(&[&[b"SCAN", position.as_bytes()], options].concat());
+            Some((node, command, (node, cursor, !is_valid)))
+        };
+        let (view, (node, cursor, is_first), reply) = self.ask(caller, choose).await?;
+        let (lookup, mut page, mut position) = (&view.lookup, Page::default(), 0);
+        match reply {
+            Ok(reply) => {
+                let keys: Vec<Vec<u8>>;
+                (position, keys) = resp::decode(&reply)
+                    .ok_or_else(|| Failure::Refused(resp::error_text(&reply)))?;
+                let is_listed = |key: &Vec<u8>| {
+                    !key.starts_with(RESERVED_PREFIX)
+                        && scope.nodes(lookup, lookup.slot(key)).contains(&node)
+                };
+                page.keys
+                    .extend(keys.into_iter().filter(is_listed).map(Bytes::from));
+            }
+            // A node that is down returns empty, except for the slots that it owns.
+            Err(_)
+                if is_down(lookup, node)
+                    && !Tour::of(&view, Scope::Owners).nodes.contains(&node) => {}
+            Err(failure) => page.skipped = Some((failure, is_down(lookup, node))),
+        }
+        let node = cursor.node + u64::from(position == 0);
+        let has_more = node < Tour::of(&view, scope).nodes.len() as u64;
+        page.next = has_more.then_some(Cursor {
+            node,
+            position,
+            ..cursor
+        });
+        Ok(Page { is_first, ..page })
+    }
+
+    /// `args` are the cursor and the options.
+    pub(super) async fn scan(&self, args: &[Bytes], caller: Caller<'_>) -> Result<Bytes, Failure> {
+        let cursor =
+            resp::number(&args[0]).ok_or_else(|| Failure::refused("ERR invalid cursor"))?;
+        let options = Vec::from_iter(args[1..].iter().map(|word| &word[..]));
+        let count = (options
+            .chunks_exact(2)
+            .rfind(|pair| pair[0].eq_ignore_ascii_case(b"count")))
+        .and_then(|pair| resp::number(pair[1]));
+        let (mut next, mut keys) = (Some(Cursor::decode(cursor)), Vec::new());
+        while let Some(from) = next {
+            let page = self
+                .page(from, Scope::Owners, &options, caller)
+                .await?
+                .whole()?;
+            keys.extend(page.keys);
+            next = page.next;
+            // A small ring takes one call, as a small server does.
+            if keys.len() >= count.unwrap_or(10) || next.is_some_and(|it| it.position != 0) {
+                break;
+            }
+        }
+        let next = next.map_or(Some(0), Cursor::encode);
+        let next =
+            next.ok_or_else(|| Failure::unsupported("scan", "the ring is too large for a cursor"))?;
+        let mut reply = resp::array(2);
+        resp::put_string(&mut reply, next.to_string());
+        resp::put_strings(&mut reply, &keys);
+        Ok(reply.into())
+    }
+
+    pub(super) async fn keys(&self, pattern: &[u8], caller: Caller<'_>) -> Result<Bytes, Failure> {
+        /// What a key costs besides its name.
+        const KEY_BYTES: usize = 16;
+        let options = [PAGE[0], PAGE[1], b"MATCH", pattern];
+        let (mut next, mut keys) = (Some(Cursor::default()), BTreeSet::new());
+        let mut lease = caller.lease.sibling();
+        while let Some(from) = next {
+            let page = self
+                .page(from, Scope::Owners, &options, caller)
+                .await?
+                .whole()?;
+            for key in page.keys {
+                let size = lease.bytes() + key.len() + KEY_BYTES;
+                if keys.insert(key) {
+                    lease
+                        .fit(0, size)
+                        .map_err(|limit| Failure::Limit(limit, "reply"))?;
+                }
+            }
+            next = page.next;
+        }
+        Ok(resp::strings(&Vec::from_iter(keys)))
+    }
+
+    /// Scans, because a server's own count includes copies of slots that it does not own.
+    pub(super) async fn size(&self, caller: Caller<'_>) -> Result<Bytes, Failure> {
+        let (mut next, mut count) = (Some(Cursor::default()), 0);
+        while let Some(from) = next {
+            let page = self
+                .page(from, Scope::Owners, &PAGE, caller)
+                .await?
+                .whole()?;
+            count = if page.is_first { 0 } else { count } + page.keys.len();
+            next = page.next;
+        }
+        Ok(resp::integer(count))
+    }
+
+    /// Deletes each key like a client, because a real flush would erase the fence. A server that fails does
+    /// not keep the others' keys alive.
+    pub(super) async fn flush(&self, caller: Caller<'_>) -> Result<Bytes, Failure> {
+        let (mut next, mut result) = (Some(Cursor::default()), Ok(resp::OK));
+        while let Some(from) = next {
+            let page = self.page(from, Scope::Holders, &PAGE, caller).await?;
+            let mut ops = Vec::from_iter(page.keys.into_iter().map(|key| Op {
+                command: Command::new(resp::strings(&[b"UNLINK", &key[..]]), Kind::Write),
+                keys: [key].into(),
+                miss: None,
+            }));
+            self.run(&mut ops, false, caller).await;
+            let replies = ops.into_iter().filter_map(|op| op.command.reply);
+            let mut replies = replies.chain(page.skipped.map(|(failure, _)| Err(failure)));
+            let failed = replies.find(|reply| reply.as_ref().map_or(true, |it| resp::is_error(it)));
+            (result, next) = (failed.unwrap_or(result), page.next);
+        }
+        self.near_cache.iter().for_each(|cache| cache.clear());
+        result.map_err(|failure| match failure {
+            Failure::Unavailable(why) => Failure::Unknown(format!("some keys remain: {why}")),
+            failure => failure,
+        })
+    }
+}

@@ -1,0 +1,248 @@
+//! One ring's snapshot and servers. It runs commands until each has a reply.
+
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::HashMap,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use annulus_client::Client;
+use annulus_ring::{Endpoint, Handle, Lookup};
+use annulus_util::Backoff;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use smallvec::SmallVec;
+use tokio::time::sleep;
+
+use super::{
+    Context,
+    backend::{Backend, Job, Outcome, Unit},
+    budget::Lease,
+    failure::Failure,
+    flight::{Clock, Flight, Op},
+    keyspace::Tour,
+    near::NearCache,
+    resp::Protocol,
+};
+use crate::{
+    client::{SERVICE, member},
+    fence::addressee,
+    server::Server,
+    tls::RedisTls,
+};
+
+/// The pauses of a request that waits for a snapshot or a fence.
+pub(super) const RETRY: (Duration, Duration) =
+    (Duration::from_millis(1), Duration::from_millis(40));
+
+/// The client that commands run for.
+#[derive(Clone, Copy)]
+pub(super) struct Caller<'a> {
+    pub protocol: Protocol,
+    /// Any of its leases.
+    pub lease: &'a Lease,
+}
+
+/// A snapshot, and what is derived from it on first use.
+pub(super) struct View {
+    pub lookup: Arc<Lookup>,
+    /// By handle.
+    backends: RefCell<Vec<Option<Rc<Backend>>>>,
+    pub owners: OnceCell<Tour>,
+    pub holders: OnceCell<Tour>,
+}
+
+pub(super) struct Ring {
+    pub context: Rc<Context>,
+    pub client: Client,
+    pub near_cache: Option<NearCache>,
+    view: RefCell<Option<Rc<View>>>,
+    /// By addressee and address.
+    backends: RefCell<HashMap<(String, Endpoint), Rc<Backend>>>,
+}
+
+fn place(lookup: &Lookup, node: Handle) -> Option<(String, Endpoint)> {
+    let node = member(lookup, node);
+    let service = lookup.service(&node.node_id)?.clone();
+    Some((addressee(lookup.snapshot(), node), service))
+}
+
+impl Ring {
+    pub(super) fn new(context: Rc<Context>, client: Client, near_cache: Option<Duration>) -> Self {
+        Self {
+            near_cache: near_cache.map(|ttl| NearCache::new(ttl, &context.metrics)),
+            context,
+            client,
+            view: RefCell::default(),
+            backends: RefCell::default(),
+        }
+    }
+
+    /// The newest snapshot.
+    pub(super) fn view(&self) -> Result<Rc<View>, Failure> {
+        let Some(lookup) = self.client.current() else {
+            let (ring, error) = (self.client.ring(), self.client.status().last_error);
+            let error = error.unwrap_or_else(|| "the control plane has not answered".into());
+            let why = format!("the gateway has no snapshot of ring {ring}: {error}");
+            return Err(Failure::Unavailable(why));
+        };
+        let mut view = self.view.borrow_mut();
+        if let Some(view) = view.as_ref().filter(|it| Arc::ptr_eq(&it.lookup, &lookup)) {
+            return Ok(view.clone());
+        }
+        let members = lookup.snapshot().members.iter();
+        let places = Vec::from_iter(members.filter_map(|node| place(&lookup, node.handle)));
+        (self.backends.borrow_mut()).retain(|known, _| places.contains(known));
+        let ring = [("ring", self.client.ring().to_string())];
+        let epoch = i64::try_from(lookup.epoch().0).unwrap_or(i64::MAX);
+        self.context.metrics.epoch.get_or_create(&ring).set(epoch);
+        let new = Rc::new(View {
+            lookup,
+            backends: RefCell::default(),
+            owners: OnceCell::new(),
+            holders: OnceCell::new(),
+        });
+        Ok(view.insert(new).clone())
+    }
+
+    fn backend(
+        &self,
+        view: &View,
+        lookup: &Arc<Lookup>,
+        node: Handle,
+    ) -> Result<Rc<Backend>, String> {
+        let (mut known, at) = (view.backends.borrow_mut(), node.0 as usize);
+        let is_current = Arc::ptr_eq(&view.lookup, lookup);
+        if let (true, Some(Some(backend))) = (is_current, known.get(at)) {
+            return Ok(backend.clone());
+        }
+        let place = place(lookup, node).ok_or("its agent publishes no address; set --service")?;
+        let found = self.backends.borrow().get(&place).cloned();
+        let backend = match found {
+            Some(backend) => backend,
+            None => {
+                let url = self.context.url.replace(SERVICE, place.1.as_str());
+                let server =
+                    Server::new(&url, &RedisTls::default()).map_err(|it| it.to_string())?;
+                let backend = Rc::new(Backend::new(self.context.clone(), &server, place.0.clone()));
+                self.backends.borrow_mut().insert(place, backend.clone());
+                backend
+            }
+        };
+        if is_current {
+            let length = known.len().max(at + 1);
+            known.resize(length, None);
+            known[at] = Some(backend.clone());
+        }
+        Ok(backend)
+    }
+
+    /// Connects to the members until one has listed its commands.
+    pub(super) async fn learn_commands(&self, lease: &Lease) -> Result<(), Failure> {
+        let view = self.view()?;
+        let members = view.lookup.snapshot().members.iter();
+        let backends =
+            members.filter_map(|node| self.backend(&view, &view.lookup, node.handle).ok());
+        let mut connections = FuturesUnordered::from_iter(backends.map(|backend| {
+            let (units, lease) = (Vec::new(), lease.sibling());
+            backend.submit(Job { units, lease }, Protocol::Resp2)
+        }));
+        while self.context.table.borrow().is_empty() {
+            if connections.next().await.is_none() {
+                return Err(Failure::Unavailable(format!(
+                    "no server of ring {} has answered; see `annulus status` and the gateway's log",
+                    self.client.ring()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the units, each server's in one job, and returns them to `each`. `paid` takes over the
+    /// replies' memory.
+    pub(super) async fn exchange(
+        &self,
+        view: &View,
+        units: impl IntoIterator<Item = Unit>,
+        (protocol, paid): (Protocol, &mut Lease),
+        mut each: impl FnMut(Unit),
+    ) {
+        let mut jobs: SmallVec<[(Rc<Backend>, Vec<Unit>); 4]> = SmallVec::new();
+        for mut unit in units {
+            match self.backend(view, &unit.lookup, unit.node) {
+                Ok(backend) => match jobs.iter_mut().find(|(it, _)| Rc::ptr_eq(it, &backend)) {
+                    Some((_, units)) => units.push(unit),
+                    None => jobs.push((backend, vec![unit])),
+                },
+                Err(reason) => {
+                    unit.outcome = Outcome::Failed(reason);
+                    each(unit);
+                }
+            }
+        }
+        let submitted: SmallVec<[_; 4]> =
+            SmallVec::from_iter(jobs.iter_mut().map(|(backend, units)| {
+                let (units, lease) = (std::mem::take(units), paid.sibling());
+                backend.submit(Job { units, lease }, protocol)
+            }));
+        for job in submitted {
+            let job = job.await.expect("a backend returns every job");
+            paid.set(paid.bytes() + job.lease.bytes());
+            job.units.into_iter().for_each(&mut each);
+        }
+    }
+
+    /// Gives a reply to each command that has none. Returns the size of what the servers sent.
+    pub(super) async fn run(&self, ops: &mut [Op], is_atomic: bool, caller: Caller<'_>) -> usize {
+        let (start, mut pauses, mut paid) = (Instant::now(), None, caller.lease.sibling());
+        let (timeout, mut elapsed) = (self.context.timeout, Duration::ZERO);
+        let mut open = Vec::from_iter((0..ops.len()).filter(|at| ops[*at].command.reply.is_none()));
+        let (mut flights, mut units) = (Vec::<Flight>::new(), Vec::new());
+        let mut last = None::<Rc<View>>;
+        while !(flights.is_empty() && open.is_empty()) {
+            let view = match (self.view(), &last) {
+                (Ok(view), _) => view,
+                (Err(_), Some(last)) => last.clone(),
+                (Err(failure), None) => {
+                    open.iter()
+                        .for_each(|at| ops[*at].command.reject(Err(failure.clone())));
+                    break;
+                }
+            };
+            if last.as_ref().is_none_or(|last| !Rc::ptr_eq(last, &view)) {
+                // The slots may have been renumbered.
+                let restarted = flights.extract_if(.., |flight| flight.can_restart());
+                open.extend(restarted.flat_map(|flight| flight.ops));
+                Flight::group(&view.lookup, ops, open.drain(..), is_atomic, &mut flights);
+            }
+            let clock = Clock { timeout, elapsed };
+            for (id, flight) in flights.iter_mut().enumerate() {
+                flight.next(&view.lookup, ops, clock, &mut |unit| {
+                    units.push(Unit { id, ..unit })
+                });
+            }
+            let feed = |unit: Unit| flights[unit.id].feed(unit, ops, clock);
+            self.exchange(&view, units.drain(..), (caller.protocol, &mut paid), feed)
+                .await;
+            if flights.iter().any(|flight| flight.is_stale) {
+                self.client.refresh(view.lookup.epoch());
+            }
+            flights.retain_mut(|flight| {
+                if flight.dropped > 0 {
+                    (self.context.metrics.dropped_keys).inc_by(std::mem::take(&mut flight.dropped));
+                }
+                !flight.is_done
+            });
+            if !flights.is_empty() {
+                if flights.iter().all(|flight| flight.waits) {
+                    let pauses = pauses.get_or_insert_with(|| Backoff::new(RETRY.0, RETRY.1));
+                    sleep(pauses.next_delay()).await;
+                }
+                elapsed = start.elapsed();
+            }
+            last = Some(view);
+        }
+        paid.bytes()
+    }
+}

@@ -1,0 +1,380 @@
+//! A model of gateways on a changing ring. It runs the real protocol steps, scripts and agents' fences on real
+//! servers, and a seeded scheduler delays every message. Gateways lag, stall and crash, while helpers write
+//! and the bulk copy runs.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use annulus_client::testing::TestRing;
+use annulus_ring::{Handle, Slot, Step};
+use bytes::Bytes;
+use fastrand::Rng;
+
+use self::history::History;
+use super::{
+    interleavings::advance,
+    node::{A, B, Node, Ring},
+};
+use crate::{
+    entry::Entry,
+    fence::addressee,
+    gateway::{
+        Context, GatewayConfig,
+        backend::{Access, Backend, Command, Job, Kind, Unit},
+        budget::Lease,
+        flight::{Clock, Flight, Op},
+        resp::{self, Protocol},
+    },
+};
+
+mod history;
+
+const HANDLES: [Handle; 2] = [A, B];
+const GATEWAYS: usize = 5;
+const PATIENT: Clock = Clock {
+    timeout: Duration::MAX,
+    elapsed: Duration::ZERO,
+};
+
+fn index(handle: Handle) -> usize {
+    usize::from(handle == B)
+}
+
+/// Only gateways write keys that start with `list`. Helpers write the others too.
+struct Call {
+    key: String,
+    began: usize,
+    ops: [Op; 1],
+    flight: Flight,
+    /// Sent, and not yet at their servers.
+    units: Vec<Unit>,
+}
+
+#[derive(Default)]
+struct Gateway {
+    held: usize,
+    stalled_until: usize,
+    call: Option<Call>,
+}
+
+struct World {
+    random: Rng,
+    tick: usize,
+    rf: usize,
+    nodes: [Node; 2],
+    backends: [Backend; 2],
+    lease: Lease,
+    rings: Vec<Ring>,
+    adopted: [usize; 2],
+    /// The keys that the bulk copy has yet to deliver, once it has scanned.
+    uncopied: Option<Vec<String>>,
+    dumps: Vec<(usize, (Bytes, Entry))>,
+    /// What crashed gateways had sent.
+    orphans: Vec<Unit>,
+    /// A helper's write that only the owner has: the ring, key, value and version.
+    half_written: Option<(usize, String, usize, String)>,
+    history: History,
+    seen: BTreeMap<&'static str, usize>,
+}
+
+impl World {
+    fn new(seed: u64, rf: usize) -> Self {
+        let (nodes, ring) = (HANDLES.map(Node::start), Ring::new(&HANDLES[..rf]));
+        nodes.iter().for_each(|node| node.adopt(&ring));
+        let config = GatewayConfig::new(TestRing::new(["a"]).client(), ([127, 0, 0, 1], 0).into());
+        let context = Context::new(&config, None, Default::default());
+        let backend = |handle| {
+            let name = addressee(ring.lookup.snapshot(), ring.lookup.member(handle).unwrap());
+            Backend::new(context.clone(), &nodes[index(handle)].server, name)
+        };
+        Self {
+            random: Rng::with_seed(seed),
+            tick: 0,
+            rf,
+            backends: HANDLES.map(backend),
+            nodes,
+            lease: Lease::new(context.budget.clone()),
+            rings: vec![ring],
+            adopted: [0, 0],
+            uncopied: None,
+            dumps: Vec::new(),
+            orphans: Vec::new(),
+            half_written: None,
+            history: History::new(rf == 1),
+            seen: BTreeMap::new(),
+        }
+    }
+
+    fn note(&mut self, event: &'static str) {
+        *self.seen.entry(event).or_default() += 1;
+    }
+
+    fn newest(&self) -> usize {
+        self.rings.len() - 1
+    }
+
+    fn lead(&mut self) {
+        let (newest, ring) = (self.newest(), &self.rings[self.newest()]);
+        let sets = ring.lookup.sets(Slot(0));
+        if self.rf == 2 {
+            if self.random.usize(..4) == 0 {
+                self.rings.push(ring.assign(&[sets.old[1], sets.old[0]]));
+            }
+            return;
+        }
+        let odds = if sets.step == Some(Step::Switched) {
+            4
+        } else {
+            30
+        };
+        let aborts = self.random.usize(..odds) == 0;
+        let is_copied = self.uncopied.as_ref().is_some_and(Vec::is_empty);
+        let (next, barrier) = advance(ring, aborts);
+        if barrier
+            .iter()
+            .all(|node| self.adopted[index(*node)] == newest)
+            && (aborts || is_copied || sets.step != Some(Step::Copying))
+        {
+            self.rings.push(next);
+            self.uncopied = None;
+        }
+    }
+
+    /// Scans the source once, and then dumps its keys. A dump can be delivered twice, or much later.
+    fn copy(&mut self) {
+        let (newest, ring) = (self.newest(), &self.rings[self.newest()]);
+        if !self.dumps.is_empty() && self.random.bool() {
+            let at = self.random.usize(..self.dumps.len());
+            let (held, entry) = self.dumps[at].clone();
+            let to = &self.nodes[1 - index(self.rings[held].owner())];
+            if to.restore(&self.rings[held], entry.clone()).is_ok() && held == newest {
+                (self.uncopied.iter_mut()).for_each(|keys| keys.retain(|key| *key != entry.0));
+            }
+            if self.random.usize(..4) > 0 {
+                self.dumps.swap_remove(at);
+            }
+        } else if ring.lookup.sets(Slot(0)).step == Some(Step::Copying) {
+            let source = &self.nodes[index(ring.owner())];
+            let keys = self
+                .uncopied
+                .get_or_insert_with(|| source.redis.query("KEYS [lv]*"));
+            if !keys.is_empty() {
+                let at = self.random.usize(..keys.len());
+                match source.dump(ring, &keys[at]) {
+                    Some(entry) => self.dumps.push((newest, entry)),
+                    None => drop(keys.swap_remove(at)),
+                }
+            }
+        }
+    }
+
+    fn help(&mut self) {
+        if let Some((held, key, value, version)) = self.half_written.take() {
+            let other = &self.nodes[1 - index(self.rings[held].owner())];
+            if other
+                .write(&self.rings[held], &key, &value.to_string(), &version)
+                .is_ok()
+            {
+                self.history.acknowledge(&key, value, self.tick);
+            }
+            return;
+        }
+        let held = self.newest().saturating_sub(self.random.usize(..2));
+        let (ring, key) = (
+            &self.rings[held],
+            format!("value{}", self.random.usize(..2)),
+        );
+        let is_alone = ring.lookup.sets(Slot(0)).write_set().len() == 1;
+        let (owner, order) = (
+            &self.nodes[index(ring.owner())],
+            if is_alone { "only" } else { "first" },
+        );
+        match owner.write(ring, &key, &self.tick.to_string(), order) {
+            Ok(_) if is_alone => self.history.acknowledge(&key, self.tick, self.tick),
+            Ok(version) => self.half_written = Some((held, key, self.tick, version)),
+            Err(_) => {}
+        }
+    }
+
+    fn begin(&mut self, held: usize) -> Call {
+        let key = match self.random.usize(..10) {
+            0..4 => "list0".to_owned(),
+            // Most transitions see few writes of these, or none.
+            4..6 => format!("list{}", self.random.usize(1..8)),
+            _ => format!("value{}", self.random.usize(..2)),
+        };
+        let value = self.tick.to_string();
+        let (words, kind) = match (key.starts_with("list"), self.random.bool()) {
+            (true, true) => (vec!["RPUSH", &key, &value], Kind::Write),
+            (true, false) => (vec!["LRANGE", &key, "0", "-1"], Kind::Read),
+            (false, true) => (vec!["SET", &key, &value], Kind::Write),
+            (false, false) => (vec!["GET", &key], Kind::Read),
+        };
+        let mut ops = [Op {
+            command: Command::new(resp::strings(&words), kind),
+            keys: [key.clone().into()].into(),
+            miss: None,
+        }];
+        let mut flights = Vec::new();
+        Flight::group(
+            &self.rings[held].lookup,
+            &mut ops,
+            0..1,
+            false,
+            &mut flights,
+        );
+        Call {
+            key,
+            began: self.tick,
+            ops,
+            flight: flights.remove(0),
+            units: Vec::new(),
+        }
+    }
+
+    async fn deliver(&mut self, unit: Unit) -> Unit {
+        let (node, is_late) = (
+            index(unit.node),
+            unit.lookup.epoch() < self.rings[self.newest()].lookup.epoch(),
+        );
+        match unit.access {
+            Access::Peek => self.note("peek"),
+            Access::Store if is_late => self.note("late image"),
+            _ if unit.kept_since.is_some() => self.note("resumed write"),
+            _ => {}
+        }
+        let (units, lease) = (vec![unit], self.lease.sibling());
+        let job = self.backends[node].submit(Job { units, lease }, Protocol::Resp2);
+        job.await.unwrap().units.remove(0)
+    }
+
+    async fn step(&mut self, gateway: &mut Gateway) {
+        if self.random.usize(..3) == 0 {
+            gateway.held = self.newest();
+        }
+        let mut call = gateway
+            .call
+            .take()
+            .unwrap_or_else(|| self.begin(gateway.held));
+        if let Some(unit) = call.units.pop() {
+            call.flight
+                .feed(self.deliver(unit).await, &mut call.ops, PATIENT);
+        }
+        if call.units.is_empty() && !call.flight.is_done {
+            let lookup = &self.rings[gateway.held].lookup;
+            (call.flight).next(lookup, &mut call.ops, PATIENT, &mut |unit| {
+                call.units.push(unit)
+            });
+        }
+        if call.flight.is_done {
+            return self.finish(call);
+        }
+        match self.random.usize(..200) {
+            0 => return self.orphans.extend(call.units),
+            1 => gateway.stalled_until = self.tick + self.random.usize(..1_500),
+            2..20 => gateway.stalled_until = self.tick + self.random.usize(..80),
+            _ => {}
+        }
+        gateway.call = Some(call);
+    }
+
+    fn finish(
+        &mut self,
+        Call {
+            key,
+            began,
+            ops: [op],
+            ..
+        }: Call,
+    ) {
+        match (op.command.reply.unwrap(), op.command.kind) {
+            (Ok(reply), Kind::Write) => {
+                assert!(!resp::is_error(&reply), "{reply:?}");
+                self.history.acknowledge(&key, began, self.tick);
+                self.note("write");
+            }
+            (Ok(reply), _) => {
+                let values: Vec<usize> = resp::decode(&reply).unwrap();
+                self.history.check(&key, &values, began, self.tick);
+                self.note(if values.is_empty() { "miss" } else { "hit" });
+            }
+            (Err(_), _) => self.note("unknown"),
+        }
+    }
+
+    async fn run(mut self, ticks: usize) -> BTreeMap<&'static str, usize> {
+        let mut gateways: [Gateway; GATEWAYS] = Default::default();
+        for tick in 1..ticks {
+            self.tick = tick;
+            match self.random.usize(..100) {
+                0..6 => self.lead(),
+                6..14 => {
+                    let (node, newest) = (self.random.usize(..2), self.newest());
+                    if std::mem::replace(&mut self.adopted[node], newest) != newest {
+                        self.nodes[node].adopt(&self.rings[newest]);
+                    }
+                }
+                14..18 => self.help(),
+                18 if !self.orphans.is_empty() => {
+                    let unit = self
+                        .orphans
+                        .swap_remove(self.random.usize(..self.orphans.len()));
+                    self.deliver(unit).await;
+                }
+                18..45 => self.copy(),
+                _ => {
+                    let gateway = &mut gateways[self.random.usize(..GATEWAYS)];
+                    if gateway.stalled_until <= tick {
+                        self.step(gateway).await;
+                    }
+                }
+            }
+        }
+        self.seen.insert("epoch", self.rings.len());
+        self.seen
+    }
+}
+
+/// Runs `ANNULUS_SIM_SEEDS` seeds, by default one, and requires that each saw `expected` events.
+fn sweep(rf: usize, ticks: usize, expected: &[(&str, usize)]) {
+    let seeds = std::env::var("ANNULUS_SIM_SEEDS").map_or(1, |text| text.parse().unwrap());
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    for seed in 0..seeds {
+        let seen = tokio::task::LocalSet::new()
+            .block_on(&runtime, async { World::new(seed, rf).run(ticks).await });
+        println!("seed {seed}: {seen:?}");
+        for (event, least) in expected {
+            assert!(seen.get(event) >= Some(least), "{event}: {seen:?}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
+    let expected = [
+        ("epoch", 300),
+        ("write", 1_000),
+        ("peek", 100),
+        ("late image", 100),
+        ("resumed write", 10),
+    ];
+    sweep(1, 30_000, &expected);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn with_two_replicas_no_handover_repeats_a_command_or_revives_a_value() {
+    sweep(
+        2,
+        12_000,
+        &[
+            ("epoch", 100),
+            ("write", 300),
+            ("hit", 300),
+            ("late image", 50),
+        ],
+    );
+}

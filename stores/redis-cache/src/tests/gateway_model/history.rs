@@ -1,0 +1,73 @@
+//! What reads may return. A write's value is the tick at which it began.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+struct Writes {
+    /// When each write was acknowledged.
+    acknowledged: BTreeMap<usize, usize>,
+    /// From when each value is known to be replaced.
+    replaced: BTreeMap<usize, usize>,
+}
+
+impl Writes {
+    /// Records at `now` that `value` follows the writes that were acknowledged before `before`.
+    fn replace(&mut self, value: usize, before: usize, now: usize) {
+        for (other, acknowledged) in &self.acknowledged {
+            if *other != value && *acknowledged < before {
+                self.replaced.entry(*other).or_insert(now);
+            }
+        }
+    }
+}
+
+pub(super) struct History {
+    /// Whether lists must keep every acknowledged element.
+    is_exact: bool,
+    keys: BTreeMap<String, Writes>,
+}
+
+impl History {
+    pub(super) fn new(is_exact: bool) -> Self {
+        let keys = BTreeMap::new();
+        Self { is_exact, keys }
+    }
+
+    pub(super) fn acknowledge(&mut self, key: &str, value: usize, now: usize) {
+        let writes = self.keys.entry(key.to_owned()).or_default();
+        if !key.starts_with("list") {
+            writes.replace(value, value, now);
+        }
+        writes.acknowledged.insert(value, now);
+    }
+
+    /// Checks a read that ran from `began` to `now`.
+    pub(super) fn check(&mut self, key: &str, values: &[usize], began: usize, now: usize) {
+        let writes = self.keys.entry(key.to_owned()).or_default();
+        if key.starts_with("list") {
+            let distinct = BTreeSet::from_iter(values);
+            assert_eq!(
+                distinct.len(),
+                values.len(),
+                "tick {now}: {key} repeats a command"
+            );
+            let mut earlier = writes.acknowledged.iter().filter(|(_, at)| **at < began);
+            let lost = earlier.find(|(value, _)| self.is_exact && !distinct.contains(value));
+            assert_eq!(lost, None, "tick {now}: {key} lost an acknowledged command");
+        } else if let [value] = *values {
+            let is_stale = writes.replaced.get(&value).is_some_and(|at| *at < began);
+            assert!(
+                !is_stale,
+                "tick {now}: {key} returned {value}, which was replaced"
+            );
+            // Until a write is acknowledged, reads may return either value.
+            if writes
+                .acknowledged
+                .get(&value)
+                .is_some_and(|at| *at < began)
+            {
+                writes.replace(value, began, now);
+            }
+        }
+    }
+}
