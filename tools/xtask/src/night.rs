@@ -49,6 +49,8 @@ enum Part {
     Dependencies,
     /// Release packages, `cargo package` and `cargo install --git`
     Install,
+    /// The Redis gateway under the Java clients, and under django-redis's tests at other settings
+    Gateway,
     /// The snapshot decoder's fuzz target
     Fuzz,
     /// The randomized model test of the state machine
@@ -188,6 +190,7 @@ impl Part {
             Self::Api => "library APIs",
             Self::Dependencies => "dependencies",
             Self::Install => "installation",
+            Self::Gateway => "Redis gateway",
             Self::Fuzz => "fuzzing",
             Self::Model => "model",
             Self::Seeds => "simulated clusters",
@@ -207,6 +210,7 @@ impl Part {
             Self::Api => check("api"),
             Self::Dependencies => check("dependencies"),
             Self::Install => check("install"),
+            Self::Gateway => check("gateway_java").and(check("gateway_settings")),
             Self::Fuzz => check("fuzz"),
             Self::Model => {
                 let seed = night.model_seed.map_or_else(days, Ok)?;
