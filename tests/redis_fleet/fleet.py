@@ -92,24 +92,43 @@ class Processes(ExitStack):
         self.redis[port] = self.spawn(f"redis-{port}", port, command)
         return port
 
+    def print_logs(self) -> None:
+        """Prints the end of each Annulus log."""
+        for log in sorted(self.directory.glob("annulus-*.log")):
+            tail = log.read_text().splitlines()[-10:]
+            print(f"---- {log.stem}", *tail, sep="\n", file=sys.stderr)
+
 
 class Fleet:
     """One cache ring with a warm-up."""
 
-    def __init__(self, processes: Processes, slot_bits: int, rf: int) -> None:
+    def __init__(
+        self,
+        processes: Processes,
+        slot_bits: int,
+        rf: int,
+        ring_flags: str = "",
+        voters: int = 1,
+    ) -> None:
         self._processes, self._rf = processes, rf
         self._binary = os.path.abspath(os.environ["ANNULUS_BIN"])
         self.servers: dict[str, redis.Redis] = {}
         self.agents: dict[str, subprocess.Popen[bytes]] = {}
         self._redis_ports: dict[str, int] = {}
         self._agent_lines: dict[str, tuple[int, str]] = {}
-        port = free_port()
-        self.endpoint = f"{HOST}:{port}"
-        self._start("annulus-server", port, "serve --id 1")
-        self.run(f"cluster init 1={self.endpoint}")
-        shape = f"--slot-bits {slot_bits} --rf {rf}"
+        self.gateways: dict[int, subprocess.Popen[bytes]] = {}
+        self.voters: dict[int, subprocess.Popen[bytes]] = {}
+        ports = {voter: free_port() for voter in range(1, voters + 1)}
+        self._voter_ports = ports
+        endpoints = [f"{HOST}:{port}" for port in ports.values()]
+        self.endpoint = ",".join(endpoints)
+        for voter in ports:
+            self.start_voter(voter)
+        members = " ".join(f"{voter}={HOST}:{port}" for voter, port in ports.items())
+        self.run(f"cluster init {members}")
+        shape = f"--slot-bits {slot_bits} --rf {rf} {ring_flags}"
         self.run(f"ring create {RING} --kind cache {shape} --warm-up 10m")
-        self.client = processes.enter_context(Client([self.endpoint], RING))
+        self.client = processes.enter_context(Client(endpoints, RING))
 
     def _command(self, line: str) -> list[str]:
         return [self._binary, *line.split(), "--endpoints", self.endpoint]
@@ -131,7 +150,9 @@ class Fleet:
             raise RuntimeError(f"annulus {line}: {result.stderr}")
         return json.loads(result.stdout)
 
-    def add(self, program: str, count: int, flags: str = "") -> list[str]:
+    def add(
+        self, program: str, count: int, flags: str = "", ring: str = RING
+    ) -> list[str]:
         """Starts servers and their agents. Returns the names of the new nodes."""
         names = [f"n{len(self.servers) + 1 + index}" for index in range(count)]
         for name in names:
@@ -139,19 +160,32 @@ class Fleet:
             self.servers[name] = redis.Redis(HOST, port)
             self._processes.callback(self.servers[name].close)
             zone = f"z{len(self.servers) % self._rf + 1}"
-            line = f"redis serve --ring {RING} --node {name} --zone {zone} {flags}"
+            line = f"redis serve --ring {ring} --node {name} --zone {zone} {flags}"
             self._agent_lines[name] = free_port(), f"{line} --server {HOST}:{port}"
             self.start_agent(name)
 
         def connected() -> bool:
-            nodes = self.run(f"ring show {RING}")["nodes"]
+            nodes = self.run(f"ring show {ring}")["nodes"]
             return set(names) <= {node["node"] for node in nodes if node["linked"]}
 
         wait_until(f"{names} to connect", connected)
         return names
 
+    def start_voter(self, voter: int) -> None:
+        name, port = f"annulus-server{voter}", self._voter_ports[voter]
+        self.voters[voter] = self._start(name, port, f"serve --id {voter}")
+
     def start_agent(self, name: str) -> None:
         self.agents[name] = self._start(f"annulus-{name}", *self._agent_lines[name])
+
+    def start_gateway(self, flags: str = "", port: int = 0) -> int:
+        """Starts a gateway of the ring, and returns its port."""
+        port = port or free_port()
+        line = f"redis proxy --ring {RING} --listen {HOST}:{port} {flags}"
+        command = self._command(f"{line} --until-stdin-closes")
+        name = f"annulus-gateway{port}"
+        self.gateways[port] = self._processes.spawn(name, port, command)
+        return port
 
     def redis_process(self, name: str) -> subprocess.Popen[bytes]:
         return self._processes.redis[self._redis_ports[name]]
@@ -202,13 +236,13 @@ class Fleet:
 
 
 @contextmanager
-def running_fleet(slot_bits: int = 14, rf: int = 1) -> Iterator[Fleet]:
+def running_fleet(
+    slot_bits: int = 14, rf: int = 1, ring_flags: str = "", voters: int = 1
+) -> Iterator[Fleet]:
     """Prints the end of each Annulus log if the block fails."""
     with Processes() as processes:
         try:
-            yield Fleet(processes, slot_bits, rf)
+            yield Fleet(processes, slot_bits, rf, ring_flags, voters)
         except Exception:
-            for log in sorted(processes.directory.glob("annulus-*.log")):
-                tail = log.read_text().splitlines()[-10:]
-                print(f"---- {log.stem}", *tail, sep="\n", file=sys.stderr)
+            processes.print_logs()
             raise

@@ -1,0 +1,79 @@
+"""The gateway reports hot slots, and its near cache takes their reads off the server."""
+
+from fleet import RING, wait_until
+from gateway_case import REDIS, GatewayCase
+from gateway_wire import Command, Connection
+
+READS = 200
+
+
+class HotKeyTest(GatewayCase):
+    @classmethod
+    def setUpClass(cls) -> None:
+        fleet = cls.start_fleet()
+        fleet.bootstrap(fleet.add(REDIS, 2), {})
+
+    def server_reads(self, client: Connection, key: str, expected: str | None) -> int:
+        """Reads a key of n1 repeatedly, and returns how often that server saw a GET."""
+
+        def calls() -> int:
+            statistics = self.fleet.servers["n1"].info("commandstats")
+            return int(statistics.get("cmdstat_get", {"calls": 0})["calls"])
+
+        before = calls()
+        self.assertEqual({client.call("GET", key) for _ in range(READS)}, {expected})
+        return calls() - before
+
+    def test_near_cache_is_off_by_default_and_saves_most_reads_when_on(self) -> None:
+        plain, key = self.connect(self.gateway()), self.key_on("n1")
+        plain.call("SET", key, "value")
+        self.assertGreaterEqual(self.server_reads(plain, key, "value"), READS)
+        gateway = self.gateway("--near-cache 10s")
+        reads = self.server_reads(self.connect(gateway), key, "value")
+        self.assertLess(reads, READS / 4)
+        self.assertGreater(gateway.metric("near_cache_hits_total"), READS * 3 / 4)
+
+    def test_connection_sees_its_own_writes_through_the_near_cache(self) -> None:
+        client, key = self.connect(self.gateway("--near-cache 10s")), self.key_on("n1")
+        source, script = f"{{{key}}}source", "redis.call('SET', KEYS[1], 'script')"
+        writes: list[tuple[list[Command], str | None]] = [
+            ([("SET", key, "a")], "a"),
+            ([("APPEND", key, "b")], "ab"),
+            ([("MSET", self.key_on("n2"), "c", key, "c")], "c"),
+            ([("EVAL", script, 1, key)], "script"),
+            ([("MULTI",), ("SET", key, "d"), ("EXEC",)], "d"),
+            ([("DEL", key)], None),
+            ([("SET", source, "e"), ("RENAME", source, key)], "e"),
+            ([("FLUSHDB",)], None),
+        ]
+        before = None
+        for commands, after in writes:
+            self.server_reads(client, key, before)
+            replies = client.pipeline([("GET", key), *commands, ("GET", key)])
+            self.assertEqual((replies[0], replies[-1]), (before, after), commands)
+            before = after
+
+    def test_near_cache_expires_so_that_other_gateways_writes_appear(self) -> None:
+        gateway, key = self.gateway("--near-cache 200ms"), self.key_on("n1")
+        reader, writer = self.connect(gateway), self.connect(self.gateway())
+
+        def values() -> set[str]:
+            return {reader.call("GET", key) for _ in range(20)}
+
+        writer.call("SET", key, "old")
+        wait_until("hits", lambda: values() and gateway.metric("near_cache_hits_total"))
+        writer.call("SET", key, "new")
+        wait_until("the new value", lambda: values() == {"new"})
+
+    def test_node_list_shows_the_request_rate_and_the_hot_slot(self) -> None:
+        client, key = self.connect(self.gateway()), self.key_on("n2")
+        slot = self.fleet.client.lookup(key.encode()).slot
+
+        def shown() -> bool:
+            client.pipeline([("GET", key), ("INCR", key)] * 100)
+            nodes = self.fleet.run(f"node list {RING}")["nodes"]
+            load = next(node["load"] for node in nodes if node["node"] == "n2") or {}
+            hot = [one["slot"] for one in load.get("hot_ranges", [])]
+            return hot == [slot] and (load["requests_per_second"] or 0) > 20
+
+        wait_until(f"the rate of n2 and its hot slot {slot}", shown)

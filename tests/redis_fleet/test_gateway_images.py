@@ -1,0 +1,90 @@
+"""During a move, the incoming server gets an image of each key that is written."""
+
+import random
+from contextlib import ExitStack
+
+from fleet import RING, wait_until
+from gateway_case import Gateway, GatewayCase, frozen
+from gateway_move import BALLAST, Move, bootstrap, shared_step
+from gateway_wire import Connection, Error
+
+
+class ImageTest(GatewayCase):
+    @classmethod
+    def setUpClass(cls) -> None:
+        bootstrap(cls.start_fleet(slot_bits=10))
+
+    def setUp(self) -> None:
+        self.proxy = self.gateway()
+        self.client = self.connect(self.proxy)
+        self.client.pipeline([("SET", *entry) for entry in BALLAST.items()])
+
+    def test_key_above_1_mib_that_is_written_during_a_move_is_dropped(self) -> None:
+        move = Move(self.fleet, "join")
+        large, small, *_ = move.pause_after_first_keys()
+        sizes = {large: 1_100_000, small: 900_000}
+        for key, size in sizes.items():
+            self.assertEqual(self.client.call("SET", key, random.randbytes(size)), "OK")
+            self.assertEqual(self.client.call("STRLEN", key), size)
+        move.resume()
+        move.finish()
+        self.assertEqual(self.client.call("EXISTS", large), 0)
+        self.assertEqual(self.client.call("STRLEN", small), sizes[small])
+        self.assertEqual(self.proxy.metric("dropped_keys_total"), 1)
+
+    def test_write_that_stalls_across_the_switch_is_applied_once(self) -> None:
+        move = Move(self.fleet, "join")
+        copied = move.pause_after_first_keys()
+        waiting = [k for k in BALLAST if shared_step(self.fleet, k) and k not in copied]
+        last = max(waiting, key=lambda key: self.fleet.client.route(key).slot)
+        keys = [last, *copied[:2]]
+        size, incoming = len(BALLAST[last]), self.fleet.servers[move.node]
+        gateways = [self.gateway("--request-timeout 2m") for _ in keys]
+        with ExitStack() as stalls:
+            clients = [
+                self.stall_append(gateway, key, stalls)
+                for gateway, key in zip(gateways, keys, strict=True)
+            ]
+            move.resume()
+            move.wait_for_soak()
+            # The bulk copy has delivered only the first of the writes.
+            lengths = [incoming.strlen(key) for key in keys]
+            self.assertEqual(lengths, [size + 1, size, size])
+            # Another gateway writes to each slot at the new epoch, and to one of the keys.
+            self.wait_for_epoch(self.proxy)
+            for key in keys:
+                self.assertEqual(self.client.call("INCR", f"{{{key}}}neighbor"), 1)
+            self.assertGreater(self.client.call("APPEND", keys[2], "y"), size)
+            # The gateways hear of the switch while their images are on the way.
+            with frozen(self.fleet.redis_process(move.node)):
+                stalls.close()
+                for gateway in gateways:
+                    self.wait_for_epoch(gateway)
+        replies = [client.read() for client in clients]
+        move.finish()
+        self.assertEqual([reply for reply in replies if isinstance(reply, Error)], [])
+        tails = [sorted(value[size:]) for value in self.client.call("MGET", *keys)]
+        self.assertEqual(tails, [["x"], ["x"], ["x", "y"]])
+
+    def wait_for_epoch(self, gateway: Gateway) -> None:
+        epoch, name = self.fleet.client.table().place.epoch, f'epoch{{ring="{RING}"}}'
+        wait_until(f"epoch {epoch}", lambda: gateway.metric(name) >= epoch)
+
+    def stall_append(self, gateway: Gateway, key: str, stalls: ExitStack) -> Connection:
+        """Freezes the gateway between the owner's write and its reply."""
+        client, owner = self.connect(gateway), self.fleet.servers[self.owner(key)]
+        # This also opens the gateway's connection to the incoming server.
+        self.assertEqual(client.call("SET", f"{{{key}}}earlier", 1), "OK")
+
+        def is_held() -> bool:
+            """Whether a client is blocked in a transaction."""
+            return any({"b", "x"} <= set(one["flags"]) for one in owner.client_list())
+
+        size = owner.strlen(key)
+        owner.client_pause(60_000, all=False)
+        client.send([("APPEND", key, "x")])
+        wait_until("the write to reach the owner", is_held)
+        stalls.enter_context(frozen(gateway.process))
+        owner.client_unpause()
+        wait_until("the owner to apply it", lambda: owner.strlen(key) > size)
+        return client
