@@ -59,9 +59,10 @@ local function raise(version)
 end
 
 -- `peek` reads the former owner's images. `stamp` follows commands on the owner, and gives them a version.
--- Arguments: the largest dump and the largest sum of them, in bytes. Result: an image of each entry.
+-- Argument: the largest dump in bytes, or 0 for none. Result: an image of each entry, up to the one at which
+-- the dumps reach that size together.
 if op == 'peek' or op == 'stamp' then
-  local limit, budget, images = tonumber(ARGV[5]), tonumber(ARGV[6]), {}
+  local limit, bytes, images = tonumber(ARGV[5]), 0, {}
   local now = call('TIME')
   local next_version = math.max(last_version + 1, now[1] * 1000000 + now[2])
   -- A writer that is ahead of this fence may only invalidate, as in fence.lua.
@@ -75,13 +76,16 @@ if op == 'peek' or op == 'stamp' then
       mark(key, version and next_version)
       version, is_wanted = next_version, rule ~= REFUSED and not is_ahead
     end
-    -- Serializing a huge entry would block the server.
-    local memory = is_wanted and limit > 0 and try('MEMORY', 'USAGE', key)
-    if is_wanted and limit > 0 and (type(memory) ~= 'number' or memory <= 16 * limit) then
-      dump = call('DUMP', key) or ''
-      if #dump <= math.min(limit, budget) then ttl, budget = call('PTTL', key), budget - #dump else dump = '' end
+    if bytes <= limit then
+      -- Serializing a huge entry would block the server.
+      local memory = is_wanted and limit > 0 and try('MEMORY', 'USAGE', key)
+      if is_wanted and limit > 0 and (type(memory) ~= 'number' or memory <= 16 * limit) then
+        dump = call('DUMP', key) or ''
+        bytes = bytes + #dump
+        if #dump <= limit then ttl = call('PTTL', key) else dump = '' end
+      end
+      images[i] = {rule, string.format('%.0f', version or 0), ttl, dump}
     end
-    images[i] = {rule, string.format('%.0f', version or 0), ttl, dump}
   end
   if op == 'stamp' then raise(next_version) end
   return images

@@ -20,7 +20,7 @@ pub(crate) enum Limit {
 }
 
 impl Limit {
-    /// The error for a client. `what` is "request" or "reply".
+    /// The error for a client. `what` names the message.
     pub(super) fn explain(self, what: &str) -> String {
         match self {
             Self::Size(bytes) => {

@@ -15,7 +15,7 @@ pub(crate) enum Failure {
     Unavailable(String),
     /// A write may have been applied.
     Unknown(String),
-    /// A "request" or "reply" was too large.
+    /// The named message was too large.
     Limit(Limit, &'static str),
 }
 

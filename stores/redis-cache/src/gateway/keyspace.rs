@@ -21,10 +21,10 @@ use crate::{
     server::RESERVED_PREFIX,
 };
 
-/// The parts of a cursor, from the lowest bit. Together they fit a signed 64-bit number.
-const POSITION_BITS: u32 = 32;
-const NODE_BITS: u32 = 12;
-const FINGERPRINT_BITS: u32 = 19;
+/// The parts of a cursor, from the lowest bit. Some clients keep it in a double, which has 53 bits.
+const POSITION_BITS: u32 = 28;
+const NODE_BITS: u32 = 10;
+const FINGERPRINT_BITS: u32 = 15;
 const PAGE: [&[u8]; 2] = [b"COUNT", b"1000"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -332,5 +332,29 @@ impl Ring {
             Failure::Unavailable(why) => Failure::Unknown(format!("some keys remain: {why}")),
             failure => failure,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_cursor_survives_a_conversion_to_a_double() {
+        let largest = Cursor {
+            fingerprint: (1 << FINGERPRINT_BITS) - 1,
+            node: 1_023,
+            position: (1 << POSITION_BITS) - 1,
+        };
+        let number = largest.encode().expect("it fits");
+        assert_eq!(Cursor::decode(number as f64 as u64), largest);
+        assert_eq!(
+            Cursor {
+                node: 1_024,
+                ..largest
+            }
+            .encode(),
+            None
+        );
     }
 }

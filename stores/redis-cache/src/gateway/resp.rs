@@ -3,7 +3,8 @@
 use std::{fmt::Display, io::Write as _};
 
 use bytes::Bytes;
-use redis::FromRedisValue;
+use redis::{FromRedisValue, Value};
+use resp_rs::resp3::{Frame, parse_frame};
 
 pub(super) const OK: Bytes = Bytes::from_static(b"+OK\r\n");
 /// The most bytes of a client's text in an error.
@@ -105,6 +106,27 @@ pub(super) fn number<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
 }
 
 /// `None` for an error, or a reply of another shape.
-pub(crate) fn decode<T: FromRedisValue>(reply: &[u8]) -> Option<T> {
-    T::from_redis_value(redis::parse_redis_value(reply).ok()?.extract_error().ok()?).ok()
+pub(crate) fn decode<T: FromRedisValue>(reply: &Bytes) -> Option<T> {
+    // The `redis` crate's own parser is several times slower, and a fence has thousands of fields.
+    let (frame, _) = parse_frame(reply.clone()).ok()?;
+    T::from_redis_value(value(frame)?).ok()
+}
+
+fn value(frame: Frame) -> Option<Value> {
+    Some(match frame {
+        Frame::SimpleString(text) | Frame::BulkString(Some(text)) => Value::BulkString(text.into()),
+        Frame::VerbatimString { payload } => Value::BulkString(payload.get(4..)?.into()),
+        Frame::Integer(number) => Value::Int(number),
+        Frame::Null | Frame::BulkString(None) | Frame::Array(None) => Value::Nil,
+        Frame::Array(Some(items)) | Frame::Set(items) => {
+            Value::Array(items.into_iter().map(value).collect::<Option<_>>()?)
+        }
+        Frame::Map(pairs) => {
+            let pairs = pairs
+                .into_iter()
+                .map(|(key, item)| value(key).zip(value(item)));
+            Value::Map(pairs.collect::<Option<_>>()?)
+        }
+        _ => return None,
+    })
 }

@@ -36,6 +36,9 @@ use crate::{
 pub(super) const RETRY: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(40));
 
+/// The most slots whose images one client holds at a time, at up to 2 MiB each.
+const MAX_SHARED_WRITES: usize = 32;
+
 /// The client that commands run for.
 #[derive(Clone, Copy)]
 pub(super) struct Caller<'a> {
@@ -195,7 +198,7 @@ impl Ring {
 
     /// Gives a reply to each command that has none. Returns the size of what the servers sent.
     pub(super) async fn run(&self, ops: &mut [Op], is_atomic: bool, caller: Caller<'_>) -> usize {
-        let (start, mut pauses, mut paid) = (Instant::now(), None, caller.lease.sibling());
+        let (mut start, mut pauses, mut paid) = (Instant::now(), None, caller.lease.sibling());
         let (timeout, mut elapsed) = (self.context.timeout, Duration::ZERO);
         let mut open = Vec::from_iter((0..ops.len()).filter(|at| ops[*at].command.reply.is_none()));
         let (mut flights, mut units) = (Vec::<Flight>::new(), Vec::new());
@@ -210,14 +213,19 @@ impl Ring {
                     break;
                 }
             };
-            if last.as_ref().is_none_or(|last| !Rc::ptr_eq(last, &view)) {
-                // The slots may have been renumbered.
-                let restarted = flights.extract_if(.., |flight| flight.can_restart());
-                open.extend(restarted.flat_map(|flight| flight.ops));
-                Flight::group(&view.lookup, ops, open.drain(..), is_atomic, &mut flights);
-            }
+            let outdated = flights.extract_if(.., |flight| flight.is_outdated(&view.lookup));
+            open.extend(outdated.flat_map(|flight| flight.ops));
+            Flight::group(&view.lookup, ops, open.drain(..), is_atomic, &mut flights);
             let clock = Clock { timeout, elapsed };
+            let (count, mut shared) = (flights.len(), 0);
             for (id, flight) in flights.iter_mut().enumerate() {
+                shared += usize::from(
+                    count > MAX_SHARED_WRITES && flight.needs_images(&view.lookup, ops),
+                );
+                if shared > MAX_SHARED_WRITES && flight.can_restart() {
+                    flight.waits = true;
+                    continue;
+                }
                 flight.next(&view.lookup, ops, clock, &mut |unit| {
                     units.push(Unit { id, ..unit })
                 });
@@ -235,9 +243,13 @@ impl Ring {
                 !flight.is_done
             });
             if !flights.is_empty() {
-                if flights.iter().all(|flight| flight.waits) {
+                if flights.len() == count && flights.iter().all(|flight| flight.waits) {
                     let pauses = pauses.get_or_insert_with(|| Backoff::new(RETRY.0, RETRY.1));
                     sleep(pauses.next_delay()).await;
+                }
+                // The flights that had to wait for their turn get the whole timeout.
+                if shared > MAX_SHARED_WRITES && flights.len() < count {
+                    start = Instant::now();
                 }
                 elapsed = start.elapsed();
             }

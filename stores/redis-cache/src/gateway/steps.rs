@@ -15,9 +15,8 @@ use crate::{
 };
 
 const SCRIPT: &str = include_str!("../../lua/gateway.lua");
-/// The largest dump of an image, and the most that one call returns.
+/// The largest dump of an image. One call returns at most twice as much.
 const MAX_IMAGE_BYTES: usize = 1 << 20;
-const MAX_CALL_BYTES: usize = 16 << 20;
 
 static DIGEST: LazyLock<String> =
     LazyLock::new(|| sha1_smol::Sha1::from(SCRIPT).digest().to_string());
@@ -35,8 +34,8 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// Reads the result of `peek` or `stamp` for `count` keys.
-    pub(super) fn parse_all(reply: &[u8], count: usize) -> Option<Vec<Self>> {
+    /// Reads the result of `peek` or `stamp` for `count` keys: the images of the first ones.
+    pub(super) fn parse_all(reply: &Bytes, count: usize) -> Option<Vec<Self>> {
         let image = |value| {
             let (rule, version, ttl, dump): (_, _, _, Vec<u8>) =
                 redis::from_redis_value(value).ok()?;
@@ -55,7 +54,9 @@ impl Image {
             })
         };
         let values = resp::decode::<redis::Value>(reply)?.into_sequence().ok()?;
-        (values.len() == count).then(|| values.into_iter().map(image).collect())?
+        (1..=count)
+            .contains(&values.len())
+            .then(|| values.into_iter().map(image).collect())?
     }
 
     /// Whether the key has a version of its own.
@@ -96,14 +97,13 @@ impl Steps<'_> {
     }
 
     fn dump(&self, operation: &str, limit: usize) -> Command {
-        let mut out = self.start(operation, 2);
+        let mut out = self.start(operation, self.keys, 1);
         put_string(&mut out, limit.to_string());
-        put_string(&mut out, MAX_CALL_BYTES.to_string());
         Command::new(out.into(), Kind::Step)
     }
 
     fn restore(&self, operation: &str, images: &[Image]) -> Command {
-        let mut out = self.start(operation, 4 * images.len());
+        let mut out = self.start(operation, &self.keys[..images.len()], 4 * images.len());
         for image in images {
             put_string(&mut out, &image.rule);
             put_string(&mut out, &image.version);
@@ -113,11 +113,11 @@ impl Steps<'_> {
         Command::new(out.into(), Kind::Step)
     }
 
-    fn start(&self, operation: &str, arguments: usize) -> Vec<u8> {
+    fn start(&self, operation: &str, keys: &[Bytes], arguments: usize) -> Vec<u8> {
         let transition = self.lookup.snapshot().transition.as_ref();
         let session = transition.filter(|_| self.is_exact).map_or(0, |it| it.id.0);
         let mut out = Vec::new();
-        put_head(&mut out, self.keys, operation, 3 + arguments);
+        put_head(&mut out, keys, operation, 3 + arguments);
         for number in [self.slot.0.into(), self.lookup.epoch().0, session] {
             put_string(&mut out, number.to_string());
         }

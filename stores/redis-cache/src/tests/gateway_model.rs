@@ -19,7 +19,7 @@ use crate::{
     fence::addressee,
     gateway::{
         Context, GatewayConfig,
-        backend::{Access, Backend, Command, Job, Kind, Unit},
+        backend::{Access, Backend, Command, Job, Kind, Outcome, Unit},
         budget::Lease,
         flight::{Clock, Flight, Op},
         resp::{self, Protocol},
@@ -27,6 +27,7 @@ use crate::{
 };
 
 mod history;
+mod scripted;
 
 const HANDLES: [Handle; 2] = [A, B];
 const GATEWAYS: usize = 5;

@@ -56,6 +56,9 @@ impl Refusals {
     }
 
     pub(super) fn refuse(&mut self, fence: Option<&Fence>, unit: &Unit, reason: &str) -> Outcome {
+        if reason == NO_TOKEN {
+            return Outcome::Failed(reason.to_owned());
+        }
         Outcome::Refused {
             is_stale: reason == STALE,
             reason: reason.to_owned(),
@@ -67,7 +70,7 @@ impl Refusals {
 impl Fence {
     /// Reads the reply to `HGETALL`, or says why the fence is unusable.
     pub(super) fn parse(
-        reply: &[u8],
+        reply: &Bytes,
         identity: &Identity,
         addressee: &str,
     ) -> Result<Self, String> {

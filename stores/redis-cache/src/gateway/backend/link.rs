@@ -32,6 +32,8 @@ const MAX_RETRIES: usize = 4;
 /// A connection without a fence is replaced after this time, because DNS may have led it astray.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
+const WRITE_REPLY: &str = "reply of a command that has run";
+
 static WATCH: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["WATCH", REVISION_KEY]));
 static READ_TOKEN: LazyLock<Bytes> = LazyLock::new(|| resp::strings(&["HGET", FENCE_KEY, TOKEN]));
 /// This deletion changes nothing, but fails wherever writes do.
@@ -66,6 +68,11 @@ fn sent(units: &mut [Unit]) -> impl Iterator<Item = &mut Unit> {
 
 fn all_sent(jobs: &mut [Job]) -> impl Iterator<Item = &mut Unit> {
     jobs.iter_mut().flat_map(|job| sent(&mut job.units))
+}
+
+/// Some servers let a script put a line break into an error, which then reads as two replies.
+fn out_of_step() -> io::Error {
+    io::Error::other("its replies do not match the commands")
 }
 
 impl Link {
@@ -163,6 +170,9 @@ impl Link {
     /// Returns the reply to `WATCH`.
     async fn read_watch(&mut self) -> io::Result<Bytes> {
         let (watched, token) = (self.wire.reply().await?, self.wire.reply().await?);
+        if watched != resp::OK && !resp::is_error(&watched) {
+            return Err(out_of_step());
+        }
         self.is_watched = watched == resp::OK && self.has_token(&token);
         Ok(watched)
     }
@@ -226,8 +236,17 @@ impl Link {
     async fn read_replies(&mut self, jobs: &mut [Job]) -> io::Result<()> {
         for Job { units, lease } in jobs {
             for command in sent(units).flat_map(Unit::live) {
-                let reply = self.wire.paid_reply(lease).await?;
-                command.reply = Some(reply.map_err(|limit| Failure::Limit(limit, "reply")));
+                let reply = match command.kind {
+                    // Without its images, a write would leave the other servers outdated.
+                    Kind::Step => Ok(self.wire.reply().await?),
+                    _ => self.wire.paid_reply(lease).await?,
+                };
+                let what = if command.writes() {
+                    WRITE_REPLY
+                } else {
+                    "reply"
+                };
+                command.reply = Some(reply.map_err(|limit| Failure::Limit(limit, what)));
             }
         }
         Ok(())
@@ -237,6 +256,9 @@ impl Link {
     fn conclude(&mut self, jobs: &mut [Job], tried: &[u8], token: &[u8]) -> io::Result<()> {
         if resp::error_code(tried) == b"READONLY" {
             return Err(replica());
+        }
+        if self.wire.has_input() || !(tried == b":0\r\n" || resp::is_error(tried)) {
+            return Err(out_of_step());
         }
         let is_valid = self.has_token(token);
         self.is_watched &= is_valid;
@@ -281,8 +303,9 @@ impl Link {
         let reports = self.target.put_reports(&mut self.wire, pending(jobs));
         self.wire.out.extend_from_slice(b"*1\r\n$5\r\nMULTI\r\n");
         self.wire.out.extend_from_slice(&TRY_WRITE);
-        self.wire.out.extend_from_slice(&READ_TOKEN);
         let loads_script = self.put_commands(jobs, true);
+        // Last, so that it also proves that each command got its own reply.
+        self.wire.out.extend_from_slice(&READ_TOKEN);
         self.wire.out.extend_from_slice(b"*1\r\n$4\r\nEXEC\r\n");
         self.put_watch();
         let checks_role = self.flush().await?;
@@ -293,7 +316,7 @@ impl Link {
             return Err(io::Error::other(resp::error_text(&begun)));
         }
         let (mut refusal, mut rejections) = (None, Vec::new());
-        for _ in 0..2 + usize::from(loads_script) {
+        for _ in 0..1 + usize::from(loads_script) {
             let queued = self.wire.reply().await?;
             refusal = refusal.or(resp::is_error(&queued).then_some(queued));
         }
@@ -303,13 +326,16 @@ impl Link {
             rejections.extend(resp::is_error(&queued).then_some((commands, queued)));
             commands += 1;
         }
+        let queued = self.wire.reply().await?;
+        refusal = refusal.or(resp::is_error(&queued).then_some(queued));
         let aborted = match self.wire.executed().await? {
             Ok(count) if count == commands + 2 + usize::from(loads_script) => {
-                let (tried, token) = (self.wire.reply().await?, self.wire.reply().await?);
+                let tried = self.wire.reply().await?;
                 if loads_script {
                     self.wire.reply().await?;
                 }
                 self.read_replies(jobs).await?;
+                let token = self.wire.reply().await?;
                 self.read_watch().await?;
                 self.read_role(checks_role).await?;
                 *retries += 1;

@@ -48,6 +48,8 @@ struct Target {
     addressee: String,
     /// Why the server is unreachable. Jobs fail at once until a probe reaches it.
     failure: RefCell<Option<String>>,
+    /// The number of batches that the server has answered.
+    answers: Cell<u64>,
     refusals: RefCell<Refusals>,
     reports: RefCell<Reports>,
 }
@@ -82,6 +84,7 @@ impl Backend {
             url: server.url().to_owned(),
             addressee,
             failure: RefCell::default(),
+            answers: Cell::new(0),
             refusals: RefCell::default(),
             reports: RefCell::default(),
         });
@@ -208,6 +211,9 @@ impl Pool {
             for (job, done) in jobs.drain(..).zip(senders.drain(..)) {
                 self.target.finish(job, done, result.as_ref().err());
             }
+            if result.is_err() && self.connections.get() > 1 {
+                return self.connections.update(|count| count - 1);
+            }
         }
     }
 
@@ -232,10 +238,18 @@ impl Pool {
             Some(link) => link,
             None => {
                 let opened = Box::pin(Link::open(self.target.clone(), self.protocol)).await;
-                link.insert(opened.inspect_err(|error| self.target.fail(error))?)
+                // The other connections may still work, as at the server's `maxclients`.
+                let is_last = || self.connections.get() == 1;
+                link.insert(opened.inspect_err(|error| {
+                    if is_last() {
+                        self.target.fail(error)
+                    }
+                })?)
             }
         };
-        link.run(jobs).await
+        link.run(jobs).await?;
+        self.target.answers.update(|count| count + 1);
+        Ok(())
     }
 
     async fn finish_slowly(
@@ -245,10 +259,13 @@ impl Pool {
         if self.spare.get() == 0 && self.connections.get() < MAX_CONNECTIONS {
             self.add_connection();
         }
-        let limit = self.target.context.timeout;
+        let (limit, answers) = (self.target.context.timeout, self.target.answers.get());
         timeout(limit, batch).await.unwrap_or_else(|_| {
             let error = io::Error::other(format!("it did not answer within {limit:?}"));
-            self.target.fail(&error);
+            // One heavy batch does not make the server unreachable for the others.
+            if self.target.answers.get() == answers {
+                self.target.fail(&error);
+            }
             Err(error)
         })
     }

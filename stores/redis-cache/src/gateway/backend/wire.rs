@@ -121,6 +121,10 @@ impl Wire {
         }
     }
 
+    pub(super) fn has_input(&self) -> bool {
+        !self.frames.buffered().is_empty()
+    }
+
     /// Waits until an idle connection ends.
     pub(super) async fn closed(&mut self) {
         // Unrequested data ends it too.

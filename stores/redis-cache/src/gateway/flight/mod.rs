@@ -5,7 +5,7 @@ mod write;
 
 use std::{sync::Arc, time::Duration};
 
-use annulus_ring::{Handle, Lookup, Slot};
+use annulus_ring::{Epoch, Generation, Handle, Lookup, Slot};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -20,7 +20,7 @@ use crate::client::{is_down, member};
 /// How long reads that can miss wait for a fence. An agent restores a lost one within 500 ms.
 const MISS_AFTER: Duration = Duration::from_secs(1);
 /// How often commands that did not run are sent again after a lost connection.
-const MAX_LOSSES: u8 = 2;
+const MAX_LOSSES: u8 = 5;
 
 /// One command whose keys share a slot.
 #[derive(Clone, Debug)]
@@ -41,6 +41,8 @@ pub(crate) struct Clock {
 #[derive(Debug)]
 pub(crate) struct Flight {
     slot: Slot,
+    /// The snapshot that numbered the slot.
+    grouped_at: (Generation, Epoch),
     /// The positions of its commands, in the client's order.
     pub ops: SmallVec<[usize; 2]>,
     is_atomic: bool,
@@ -82,6 +84,7 @@ impl Flight {
         sorted.sort_unstable();
         flights.extend(sorted.chunk_by(|a, b| a.0 == b.0).map(|run| Self {
             slot: run[0].0,
+            grouped_at: (lookup.snapshot().generation, lookup.epoch()),
             ops: run.iter().map(|(_, at)| *at).collect(),
             is_atomic,
             shared: None,
@@ -95,9 +98,19 @@ impl Flight {
         }));
     }
 
-    /// Whether it has sent nothing that matters, so that its commands may be grouped again.
+    /// Whether its commands must be grouped again, because `lookup` may number the slots differently.
+    pub(crate) fn is_outdated(&self, lookup: &Lookup) -> bool {
+        self.can_restart() && self.grouped_at != (lookup.snapshot().generation, lookup.epoch())
+    }
+
+    /// Whether it has sent nothing that matters.
     pub(crate) fn can_restart(&self) -> bool {
         self.shared.as_ref().is_none_or(|shared| shared.is_fresh())
+    }
+
+    /// Whether its next step may fetch or carry images.
+    pub(crate) fn needs_images(&self, lookup: &Lookup, ops: &[Op]) -> bool {
+        !self.can_restart() || (self.writes(ops) && lookup.sets(self.slot).write_set().len() > 1)
     }
 
     fn writes(&self, ops: &[Op]) -> bool {

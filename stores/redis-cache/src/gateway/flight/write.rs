@@ -20,7 +20,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// The keys that the commands may write, each once.
+    /// The keys that the commands may write, each once, until the peers have their images.
     keys: Vec<Bytes>,
     attempt: Attempt,
     /// Where the commands ran, once they have.
@@ -35,6 +35,8 @@ struct Attempt {
     /// The other servers that are up, and have yet to accept the images.
     peers: SmallVec<[Handle; 2]>,
     is_exact: bool,
+    /// How many keys the owner has merged ahead of the commands, because one call held no more.
+    merged: usize,
     stage: Stage,
 }
 
@@ -44,6 +46,8 @@ enum Stage {
     Start,
     /// The former owner's images, which the owner must merge first.
     Peeked(Vec<Image>),
+    /// The owner has merged some keys, and the others follow.
+    Merged,
     /// The owner's images, for the peers. The flag says whether one of them was not ready.
     Stamped(Vec<Image>, bool),
     /// A server requires a newer snapshot.
@@ -69,6 +73,7 @@ impl Attempt {
             owner,
             is_exact: moves_alone(&sets) && !peers.is_empty(),
             peers,
+            merged: 0,
             stage: Stage::Start,
         }
     }
@@ -97,6 +102,12 @@ impl Shared {
         }
     }
 
+    /// Whether a peer that has yet to accept the images no longer needs them under `lookup`.
+    fn has_lost_peer(&self, lookup: &Lookup) -> bool {
+        let writers = lookup.sets(lookup.slot(&self.keys[0])).write_set();
+        (self.attempt.peers.iter()).any(|peer| !writers.contains(peer) || is_down(lookup, *peer))
+    }
+
     fn steps<'a>(&'a self, flight: &Flight) -> Steps<'a> {
         Steps {
             lookup: &self.attempt.lookup,
@@ -104,6 +115,20 @@ impl Shared {
             is_exact: self.attempt.is_exact,
             keys: &self.keys,
         }
+    }
+
+    /// The steps for the keys that the owner has yet to merge.
+    fn unmerged<'a>(&'a self, flight: &Flight) -> Steps<'a> {
+        let keys = &self.keys[self.attempt.merged..];
+        Steps {
+            keys,
+            ..self.steps(flight)
+        }
+    }
+
+    /// Whether the former owner has further images than `images`.
+    fn has_more(&self, images: &[Image]) -> bool {
+        self.attempt.merged + images.len() < self.keys.len()
     }
 
     fn unit(&self, flight: &Flight, node: Handle, access: Access, step: Command) -> Unit {
@@ -122,7 +147,7 @@ impl Shared {
                 flight,
                 self.attempt.peers[0],
                 Access::Peek,
-                self.steps(flight).peek(),
+                self.unmerged(flight).peek(),
             ),
             false => self.owner_unit(flight, ops, None),
         }
@@ -156,7 +181,7 @@ impl Shared {
             return unit;
         }
         unit.commands
-            .insert_many(0, peeked.map(|images| steps.merge(images)));
+            .insert_many(0, peeked.map(|images| self.unmerged(flight).merge(images)));
         unit.commands.push(steps.stamp(!attempt.peers.is_empty()));
         unit
     }
@@ -199,9 +224,18 @@ impl Flight {
         };
         let is_newer = lookup.epoch() != shared.attempt.lookup.epoch();
         match &shared.attempt.stage {
+            Stage::Peeked(images) if shared.has_more(images) => {
+                let (access, merge) = (
+                    Access::Stamp { may_lead: false },
+                    shared.unmerged(self).merge(images),
+                );
+                send(shared.unit(self, shared.attempt.owner, access, merge));
+            }
+            Stage::Merged => send(shared.first_unit(self, ops)),
             Stage::Peeked(images) => send(shared.owner_unit(self, ops, Some(images))),
-            // A newer snapshot may mark the peer as down.
-            Stage::Stamped(images, is_refused) if !(*is_refused && is_newer) => {
+            Stage::Stamped(images, is_refused)
+                if !(*is_refused && shared.has_lost_peer(lookup)) =>
+            {
                 let store = shared.steps(self).store(images);
                 for peer in &shared.attempt.peers {
                     send(shared.unit(self, *peer, Access::Store, store.clone()));
@@ -258,10 +292,19 @@ impl Flight {
             .commands
             .into_iter()
             .partition(|it| it.kind == Kind::Step);
+        if let Stage::Peeked(images) = &shared.attempt.stage
+            && shared.has_more(images)
+        {
+            last_reply(&steps)?;
+            shared.attempt.merged += images.len();
+            shared.attempt.stage = Stage::Merged;
+            return Ok(());
+        }
         let (attempt, count) = (&mut shared.attempt, shared.keys.len());
-        let images = |reply: Bytes| Image::parse_all(&reply, count).ok_or("unexpected images");
+        let images =
+            |reply: Bytes, count| Image::parse_all(&reply, count).ok_or("unexpected images");
         if unit.access == Access::Peek {
-            attempt.stage = Stage::Peeked(images(last_reply(&steps)?)?);
+            attempt.stage = Stage::Peeked(images(last_reply(&steps)?, count - attempt.merged)?);
             return Ok(());
         }
         if unit.access == Access::Store {
@@ -271,7 +314,11 @@ impl Flight {
             if letters.contains('R') {
                 attempt.stage = Stage::Outdated;
             }
-            self.is_done = attempt.peers.is_empty() && matches!(attempt.stage, Stage::Stamped(..));
+            if let (true, Stage::Stamped(images, _)) = (attempt.peers.is_empty(), &attempt.stage) {
+                // The images of any further keys take another attempt.
+                shared.keys.drain(..images.len());
+                (self.is_done, attempt.stage) = (shared.keys.is_empty(), Stage::Start);
+            }
             return Ok(());
         }
         if shared.run.is_some() {
@@ -291,8 +338,9 @@ impl Flight {
             epoch: attempt.lookup.epoch().0,
             is_exact: was_exact,
         });
-        let images = images(last_reply(&steps)?)?;
-        run.is_exact |= images.iter().any(Image::is_exact);
+        let images = images(last_reply(&steps)?, count)?;
+        run.is_exact |=
+            images.iter().any(Image::is_exact) || (attempt.is_exact && images.len() < count);
         if images.iter().any(Image::is_refused) {
             attempt.stage = Stage::Outdated;
         } else {
@@ -310,7 +358,7 @@ fn last_reply(commands: &[Command]) -> Result<Bytes, String> {
         match &command.reply {
             Some(Ok(reply)) if resp::is_error(reply) => return Err(resp::error_text(reply)),
             Some(Ok(reply)) => last = Some(reply.clone()),
-            _ => return Err("its reply was too large".into()),
+            _ => return Err("it gave no reply".into()),
         }
     }
     Ok(last.unwrap_or_default())

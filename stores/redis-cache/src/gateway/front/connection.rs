@@ -37,8 +37,8 @@ pub(super) async fn serve(
     let (mut has_input, mut may_read, mut is_flushed) = (false, true, true);
     loop {
         // Without room, the client must read before it gets more.
-        let has_room = session.output.len() < max_output
-            && (session.output.len() <= FREE_BYTES || !output.is_short());
+        let may_grow = session.is_authenticated && !output.is_short();
+        let has_room = session.output.len() < if may_grow { max_output } else { FREE_BYTES };
         if has_input && has_room {
             has_input = session.advance().await;
             // The buffer keeps its largest size until it is empty.

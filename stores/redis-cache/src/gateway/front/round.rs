@@ -84,8 +84,14 @@ impl Round {
         }
         let mut added = 0;
         if let Some(suffix) = name.strip_prefix("evalsha") {
-            let unknown = || Failure::refused("NOSCRIPT No matching script. Please use EVAL.");
-            args[1] = scripts.get(&args[1]).ok_or_else(unknown)?.clone();
+            let Some(body) = scripts.get(&args[1]) else {
+                // This error does not abort a transaction.
+                self.answer(Err(Failure::refused(
+                    "NOSCRIPT No matching script. Please use EVAL.",
+                )));
+                return Ok(0);
+            };
+            args[1] = body.clone();
             args[0] = format!("eval{suffix}").into();
             (bytes, added) = (resp::strings(&args), args[1].len());
         } else if name.starts_with("eval") {

@@ -9,13 +9,14 @@ use super::{Shared, local, request::Request, round::Round};
 use crate::gateway::{
     budget::{FREE_BYTES, Lease, Limit},
     failure::Failure,
+    flight::Op,
     frames::{Frames, Malformed, Next},
     resp::{self, OK, Protocol, quoted},
     ring::{Caller, Ring},
 };
 
 /// The first and the largest number of requests in a round.
-const WINDOW: (usize, usize) = (16, 256);
+const WINDOW: (usize, usize) = (16, 64);
 /// The window shrinks so that a round's replies take about this much.
 const ROUND_BYTES: usize = 4 << 20;
 /// What a queued command costs besides its bytes.
@@ -117,6 +118,14 @@ impl Session {
             };
             match request {
                 Ok(Some(request)) => {
+                    // The parts of a request with many keys take more than its bytes.
+                    let parts = request.args.len() * size_of::<Bytes>();
+                    if parts > FREE_BYTES
+                        && let Err(limit) = self.lease.grow_to(self.lease.bytes() + 2 * parts)
+                    {
+                        self.refuse(Failure::Limit(limit, "request"));
+                        continue;
+                    }
                     held += request.bytes.len();
                     held += self.dispatch(request).await;
                 }
@@ -146,6 +155,12 @@ impl Session {
             };
             let size = self.ring.serve(&mut self.round.ops, false, caller).await;
             let fitting = count * ROUND_BYTES / size.max(1);
+            let is_refused = |op: &Op| matches!(op.command.reply, Some(Err(Failure::Limit(..))));
+            let fitting = if self.round.ops.iter().any(is_refused) {
+                1
+            } else {
+                fitting
+            };
             self.window = fitting.min(self.window.max(4 * count)).clamp(1, WINDOW.1);
         }
         self.round
