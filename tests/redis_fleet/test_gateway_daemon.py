@@ -12,6 +12,7 @@ REFUSALS = {
     "it names no key": "RANDOMKEY, EVAL return 0",
     "it uses keys that it does not name": "SORT k BY w*, SORT k GET w*",
     "it uses another database": "MOVE k 1, COPY {k}a {k}b DB 1",
+    "clients must use standalone mode": "CLUSTER SLOTS, READONLY",
     "functions are not loaded on the servers": "FCALL f 1 k",
 }
 
@@ -39,6 +40,18 @@ class DaemonTest(GatewayCase):
         for line in ("GET {}", "DEL k {}", "RENAME k {}", "EVAL return 1 {}"):
             reply = client.call(*line.format("annulus:fence").split())
             self.assert_error(reply, "ERR keys that start with 'annulus:' are reserved")
+
+    def test_gateway_with_the_wrong_database_is_unready_and_logs_why(self) -> None:
+        gateway = self.gateway("--server-url redis://{service}/3", ready=False)
+        log = self.processes.directory / f"annulus-gateway{gateway.port}.log"
+        wait_until("a warning", lambda: "has no fence of its node" in log.read_text())
+        self.assertEqual(gateway.get("/readyz")[0], 503)
+
+    def test_missing_ring_of_another_database_leaves_the_gateway_ready(self) -> None:
+        client = self.connect(self.gateway("--database 1=none --request-timeout 1s"))
+        first, _, second = client.pipeline([("GET", "k"), ("SELECT", 1), ("GET", "k")])
+        self.assertIsNone(first)
+        self.assert_error(second, "UNAVAILABLE .* no snapshot of ring none")
 
     def test_select_uses_the_ring_of_each_database(self) -> None:
         self.fleet.run("ring create other --kind cache --rf 1 --slot-bits 4")

@@ -117,3 +117,18 @@ class ServerFaultTest(GatewayCase):
             )
         self.assert_error(reply, "UNAVAILABLE .*n7.*upgrade")
         self.assertEqual(server.get(key), b"old")
+
+
+class DeadReplicaTest(GatewayCase):
+    def test_write_that_cannot_reach_a_replica_has_no_effect(self) -> None:
+        fleet = self.start_fleet(rf=2)
+        fleet.bootstrap(fleet.add(REDIS, 2), {})
+        client, key = self.connect(self.gateway()), self.key_on("n1")
+        self.assertEqual(client.call("INCR", key), 1)
+        # Without a leader, the node is not marked down.
+        with frozen(fleet.voters[1]):
+            fleet.redis_process("n2").kill()
+            fleet.redis_process("n2").wait()
+            self.assertIsNone(client.call("GET", self.key_on("n2")))
+            self.assert_error(client.call("INCR", key), "UNAVAILABLE .* node n2")
+            self.assertEqual(client.call("GET", key), "1")

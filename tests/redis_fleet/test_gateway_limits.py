@@ -22,6 +22,7 @@ MALFORMED = {
     "a string that is longer than its length": b"*1\r\n$4\r\nPINGPONG\r\n",
     "an integer as an argument": b"*2\r\n$3\r\nGET\r\n:1\r\n",
     "deep nesting": b"*1\r\n" * 100_000,
+    "an inline command without an end": b"x" * 40 * MIB,
     "a header without an end": b"*1\r\n$" + b"1" * 40 * MIB,
 }
 
@@ -100,14 +101,6 @@ class LimitsTest(GatewayCase):
             client.socket.sendall(b"\r\n")
             self.assertEqual(client.call("EXISTS", key), 0)
             self.assertEqual(gateway.metric('errors_total{kind="limit"}'), 1)
-
-    def test_inline_command_without_an_end_is_refused_and_skipped(self) -> None:
-        with self.bounded(100) as gateway:
-            client = self.connect(gateway)
-            client.socket.sendall(b"x" * 200 * MIB)
-            self.assert_error(client.read(), "ERR the request exceeds")
-            client.socket.sendall(b"\r\nPING\r\n")
-            self.assertEqual(client.read(), "PONG")
 
     def test_reply_of_512_mb_is_refused(self) -> None:
         key, size = self.key_on("n1"), 512 * MIB

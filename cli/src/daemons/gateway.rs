@@ -222,7 +222,7 @@ fn password(file: Option<&Path>, variable: Option<Vec<u8>>) -> Result<Option<Str
     let invalid = |why: &str| {
         Failure::usage(
             format!("{source}: {why}"),
-            "give a password as one line of text",
+            "give a readable file or a variable with the password on one line",
         )
     };
     let read = file.map(|path| annulus_util::read_file_limited(path, MAX_PASSWORD_BYTES));

@@ -17,6 +17,7 @@ const STATEFUL: &str = "it needs a connection of its own";
 const ADMINISTERS: &str = "it administers a server";
 const HIDDEN_KEYS: &str = "it uses keys that it does not name";
 const OTHER_DATABASE: &str = "it uses another database";
+const STANDALONE: &str = "clients must use standalone mode";
 const FUNCTIONS: &str = "functions are not loaded on the servers";
 
 pub(crate) type Keys = SmallVec<[Bytes; 1]>;
@@ -107,6 +108,8 @@ impl Spec {
         let is_sort = matches!(&name[..], "sort" | "sort_ro");
         let refusal = match &name[..] {
             "move" | "migrate" | "swapdb" => Some(OTHER_DATABASE),
+            "readonly" | "readwrite" | "asking" => Some(STANDALONE),
+            _ if name.starts_with("cluster|") => Some(STANDALONE),
             "wait" | "waitaof" => Some(BLOCKS),
             "fcall" | "fcall_ro" => Some(FUNCTIONS),
             "watch" | "unwatch" | "client|tracking" | "client|caching" | "client|reply" => {

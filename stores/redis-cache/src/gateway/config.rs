@@ -58,6 +58,9 @@ pub enum GatewayError {
     /// The servers' URL is invalid, or does not fit their certificates.
     #[error(transparent)]
     Url(#[from] CacheError),
+    /// The servers' URL has an unknown scheme.
+    #[error("the servers' URL must start with redis:// or rediss://")]
+    Scheme,
     /// A certificate or key is unusable.
     #[error("cannot set up TLS to the {peers}: {source}")]
     Tls {
@@ -118,7 +121,21 @@ impl GatewayConfig {
         if !self.server_url.contains(SERVICE) {
             return Err(CacheError::NoPlaceholder.into());
         }
+        let scheme = self.server_url.split_once("://").map(|(scheme, _)| scheme);
+        if !matches!(
+            scheme,
+            None | Some("redis" | "rediss" | "valkey" | "valkeys")
+        ) {
+            return Err(GatewayError::Scheme);
+        }
         let url = self.server_url.replace(SERVICE, "service:6379");
+        if url.starts_with("rediss://") {
+            // Before the URL's check, whose error would name its placeholder host.
+            tls::connector(&self.server_tls).map_err(|source| GatewayError::Tls {
+                peers: "servers",
+                source,
+            })?;
+        }
         let server = Server::new(&url, &self.server_tls).map_err(CacheError::from)?;
         let files = self.server_tls.clone();
         let loaded = server

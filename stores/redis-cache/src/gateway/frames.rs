@@ -9,6 +9,8 @@ use super::budget::Limit;
 
 /// The most arguments of a request.
 const MAX_ARGUMENTS: usize = 1 << 20;
+/// The longest request that is a line of words.
+const MAX_INLINE_BYTES: usize = 64 << 10;
 /// The longest line that holds a length.
 const MAX_HEADER_BYTES: usize = 24;
 /// The least and the most that one read asks for, unless a message needs more.
@@ -132,6 +134,9 @@ impl Frames {
                 let end = rest.iter().position(|byte| *byte == b'\n');
                 self.at += end.map_or(rest.len(), |end| end + 1);
                 self.is_in_line = end.is_none();
+                if self.has_requests && self.at > MAX_INLINE_BYTES {
+                    return Err(Malformed("too big inline request"));
+                }
                 if self.is_in_line {
                     return Ok(false);
                 }

@@ -26,7 +26,14 @@ mod scripts;
 mod steps;
 mod tls;
 
-use std::{cell::RefCell, collections::BTreeSet, io, net::SocketAddr, rc::Rc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    io,
+    net::SocketAddr,
+    rc::Rc,
+    time::Duration,
+};
 
 use annulus_daemon::Health;
 use annulus_security::tokio_rustls::TlsConnector;
@@ -43,6 +50,7 @@ pub use self::config::{GatewayConfig, GatewayError};
 use self::{
     budget::{Budget, Lease},
     commands::Table,
+    failure::Failure,
     front::Shared,
     metrics::Metrics,
     ring::Ring,
@@ -62,6 +70,8 @@ pub(crate) struct Context {
     pub budget: Rc<Budget>,
     metrics: Metrics,
     table: RefCell<Table>,
+    /// Whether any server has had a valid fence, which shows that the settings are right.
+    has_seen_fence: Cell<bool>,
     /// The Redis and Valkey versions whose commands are in `table`.
     versions: RefCell<BTreeSet<(String, String)>>,
 }
@@ -84,6 +94,7 @@ impl Context {
             budget: budget.into(),
             metrics,
             table: RefCell::default(),
+            has_seen_fence: Cell::new(false),
             versions: RefCell::default(),
         })
     }
@@ -220,22 +231,27 @@ fn share(config: &GatewayConfig, context: Rc<Context>) -> Rc<Shared> {
     })
 }
 
-/// A dead server does not make a gateway unready, because every other gateway would be too.
+/// Readiness depends only on database 0, and is never lost to a dead server: every other gateway would be
+/// unready too.
 async fn report_readiness(shared: Rc<Shared>, health: Health) {
-    let lease = Lease::new(shared.context.budget.clone());
+    let (lease, ring) = (
+        Lease::new(shared.context.budget.clone()),
+        &shared.databases[&0],
+    );
+    let (is_ready, mut logged) = (|| shared.context.has_seen_fence.get(), None);
     loop {
-        let has_snapshots = shared
-            .rings
-            .iter()
-            .filter(|ring| ring.view().is_err())
-            .count()
-            == 0;
-        if !shared.is_ready() {
-            drop(shared.become_ready(&shared.databases[&0], &lease).await);
+        // This also updates the metrics, and closes the connections to removed nodes.
+        shared.rings.iter().for_each(|ring| drop(ring.view()));
+        if !is_ready()
+            && let Err(Failure::Unavailable(reason)) = ring.connect(&lease, is_ready).await
+            && Instant::now() >= shared.starting_until
+            && logged.replace(reason.clone()).as_ref() != Some(&reason)
+        {
+            tracing::warn!(reason, "the gateway is not ready");
         }
-        health.set_ready(match (has_snapshots, shared.is_ready()) {
+        health.set_ready(match (ring.view().is_ok(), is_ready()) {
             (false, _) => Err("no snapshot of the ring has arrived"),
-            (_, false) => Err("no Redis server has answered"),
+            (_, false) => Err("no Redis server serves the ring; see the gateway's log"),
             _ => Ok(()),
         });
         sleep(READINESS_INTERVAL).await;

@@ -14,6 +14,7 @@ use annulus_util::Backoff;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use smallvec::SmallVec;
 use tokio::time::sleep;
+use tracing::warn;
 
 use super::{
     Context,
@@ -23,7 +24,7 @@ use super::{
     flight::{Clock, Flight, Op},
     keyspace::Tour,
     near::NearCache,
-    resp::Protocol,
+    resp::{self, Protocol},
 };
 use crate::{
     client::{SERVICE, member},
@@ -38,6 +39,9 @@ pub(super) const RETRY: (Duration, Duration) =
 
 /// The most slots whose images one client holds at a time, at up to 2 MiB each.
 const MAX_SHARED_WRITES: usize = 32;
+
+const NO_ADDRESS: &str =
+    "its agent publishes no Redis address; a gateway needs a cache ring of `annulus redis serve`";
 
 /// The client that commands run for.
 #[derive(Clone, Copy)]
@@ -120,7 +124,7 @@ impl Ring {
         if let (true, Some(Some(backend))) = (is_current, known.get(at)) {
             return Ok(backend.clone());
         }
-        let place = place(lookup, node).ok_or("its agent publishes no address; set --service")?;
+        let place = place(lookup, node).ok_or(NO_ADDRESS)?;
         let found = self.backends.borrow().get(&place).cloned();
         let backend = match found {
             Some(backend) => backend,
@@ -141,8 +145,26 @@ impl Ring {
         Ok(backend)
     }
 
-    /// Connects to the members until one has listed its commands.
-    pub(super) async fn learn_commands(&self, lease: &Lease) -> Result<(), Failure> {
+    /// A write that cannot reach all of its servers fails before it has any effect.
+    fn destination(&self, view: &View, unit: &Unit) -> Result<Rc<Backend>, String> {
+        for peer in &unit.peers {
+            let backend = self.backend(view, &unit.lookup, *peer);
+            if let Some(reason) = backend.map_or_else(Some, |backend| backend.failure()) {
+                let peer = &member(&unit.lookup, *peer).node_id;
+                return Err(format!(
+                    "it shares the slot with that of node {peer}: {reason}"
+                ));
+            }
+        }
+        self.backend(view, &unit.lookup, unit.node)
+    }
+
+    /// Connects to the members until `is_done`. Otherwise, says what is wrong with one of them.
+    pub(super) async fn connect(
+        &self,
+        lease: &Lease,
+        is_done: impl Fn() -> bool,
+    ) -> Result<(), Failure> {
         let view = self.view()?;
         let members = view.lookup.snapshot().members.iter();
         let backends =
@@ -151,12 +173,12 @@ impl Ring {
             let (units, lease) = (Vec::new(), lease.sibling());
             backend.submit(Job { units, lease }, Protocol::Resp2)
         }));
-        while self.context.table.borrow().is_empty() {
+        while !is_done() {
             if connections.next().await.is_none() {
-                return Err(Failure::Unavailable(format!(
-                    "no server of ring {} has answered; see `annulus status` and the gateway's log",
-                    self.client.ring()
-                )));
+                let (ping, protocol) = (resp::strings(&["PING"]), Protocol::Resp2);
+                return Box::pin(self.ask_any(&ping, Caller { protocol, lease }))
+                    .await
+                    .map(drop);
             }
         }
         Ok(())
@@ -173,7 +195,7 @@ impl Ring {
     ) {
         let mut jobs: SmallVec<[(Rc<Backend>, Vec<Unit>); 4]> = SmallVec::new();
         for mut unit in units {
-            match self.backend(view, &unit.lookup, unit.node) {
+            match self.destination(view, &unit) {
                 Ok(backend) => match jobs.iter_mut().find(|(it, _)| Rc::ptr_eq(it, &backend)) {
                     Some((_, units)) => units.push(unit),
                     None => jobs.push((backend, vec![unit])),
@@ -238,6 +260,7 @@ impl Ring {
             }
             flights.retain_mut(|flight| {
                 if flight.dropped > 0 {
+                    warn!(ring = %self.client.ring(), "another server deleted a written key instead of storing it; see dropped_keys_total");
                     (self.context.metrics.dropped_keys).inc_by(std::mem::take(&mut flight.dropped));
                 }
                 !flight.is_done

@@ -7,6 +7,7 @@ use std::{
 
 use annulus_ring::{Lookup, Slot};
 use bytes::Bytes;
+use tracing::warn;
 
 use super::unit::{Access, Outcome, Unit};
 use crate::{
@@ -18,6 +19,8 @@ use crate::{
 
 /// How long a write with several replicas waits for its owner's agent, before it invalidates the others.
 const LEAD_AFTER: Duration = Duration::from_millis(500);
+/// An agent restores a fence in less time.
+const WARN_AFTER: Duration = Duration::from_secs(2);
 /// Refusals that are this far apart are unrelated.
 const MAX_REFUSAL_GAP: Duration = Duration::from_secs(5);
 pub(super) const UNFENCED: &str =
@@ -39,30 +42,59 @@ pub(super) struct Fence {
 
 /// For how long a server has refused one epoch. Once that has lasted, requests fail without waiting, so
 /// that a broken server does not hold up its clients' other requests.
-#[derive(Debug, Default)]
-pub(super) struct Refusals(Option<((Option<Bytes>, u64), Instant, Instant)>);
+#[derive(Debug)]
+pub(super) struct Refusals {
+    url: String,
+    current: Option<Period>,
+}
+
+#[derive(Debug)]
+struct Period {
+    /// The fence's token, and the epoch.
+    cause: (Option<Bytes>, u64),
+    first: Instant,
+    last: Instant,
+    is_logged: bool,
+}
 
 impl Refusals {
+    pub(super) fn of(url: &str) -> Self {
+        let url = url.to_owned();
+        Self { url, current: None }
+    }
+
     fn note(&mut self, fence: Option<&Fence>, epoch: u64) -> Duration {
         let (cause, now) = ((fence.map(|it| it.token.clone()), epoch), Instant::now());
-        let first = match &self.0 {
-            Some((known, first, last)) if *known == cause && now - *last < MAX_REFUSAL_GAP => {
-                *first
-            }
-            _ => now,
-        };
-        self.0 = Some((cause, first, now));
-        now - first
+        (self.current).take_if(|it| it.cause != cause || now - it.last >= MAX_REFUSAL_GAP);
+        let period = self.current.get_or_insert(Period {
+            cause,
+            first: now,
+            last: now,
+            is_logged: false,
+        });
+        period.last = now;
+        now - period.first
     }
 
     pub(super) fn refuse(&mut self, fence: Option<&Fence>, unit: &Unit, reason: &str) -> Outcome {
+        let waited = self.note(fence, unit.lookup.epoch().0);
+        // Reads only miss, so this may be the only sign.
+        if let Some(period) = &mut self.current
+            && (waited >= WARN_AFTER || reason == NO_TOKEN)
+            && !std::mem::replace(&mut period.is_logged, true)
+        {
+            warn!(
+                server = self.url,
+                reason, "a Redis server does not admit requests"
+            );
+        }
         if reason == NO_TOKEN {
             return Outcome::Failed(reason.to_owned());
         }
         Outcome::Refused {
             is_stale: reason == STALE,
             reason: reason.to_owned(),
-            waited: self.note(fence, unit.lookup.epoch().0),
+            waited,
         }
     }
 }

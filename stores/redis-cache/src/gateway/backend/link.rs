@@ -158,6 +158,7 @@ impl Link {
             let fields = self.wire.reply().await?;
             self.fence = Fence::parse(&fields, &self.identity, &self.target.addressee);
             self.is_watched = self.fence.is_ok();
+            (self.target.context.has_seen_fence).update(|seen| seen || self.is_watched);
         }
         Ok(())
     }

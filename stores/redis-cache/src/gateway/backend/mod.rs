@@ -85,11 +85,16 @@ impl Backend {
             addressee,
             failure: RefCell::default(),
             answers: Cell::new(0),
-            refusals: RefCell::default(),
+            refusals: RefCell::new(Refusals::of(server.url())),
             reports: RefCell::default(),
         });
         let queues = Default::default();
         Self { target, queues }
+    }
+
+    /// Why the server is known to be unreachable.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.target.failure.borrow().clone()
     }
 
     /// Queues `job` at once. It comes back with its outcomes within the timeout of its batch.

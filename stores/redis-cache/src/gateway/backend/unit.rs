@@ -92,6 +92,8 @@ pub(crate) struct Unit {
     pub access: Access,
     /// The epoch since which the server must have kept the slot's entries.
     pub kept_since: Option<u64>,
+    /// The other nodes that must get the commands' images.
+    pub peers: SmallVec<[Handle; 2]>,
     /// Whether the commands are a client's transaction.
     pub is_atomic: bool,
     /// The keys that count as load.
@@ -109,6 +111,7 @@ impl Unit {
             slot,
             access,
             kept_since: None,
+            peers: SmallVec::new(),
             is_atomic: false,
             keys: 0,
             commands: SmallVec::new(),

@@ -203,7 +203,9 @@ impl Flight {
                     false => clock.timeout,
                 };
                 self.is_stale |= is_stale;
-                (why(reason), clock.elapsed.max(*waited) < limit)
+                // The agent of a node that is marked down is unlikely to update its fence soon.
+                let has_hope = *is_stale || !is_down(&unit.lookup, unit.node);
+                (why(reason), has_hope && clock.elapsed.max(*waited) < limit)
             }
         };
         if let Some(shared) = &mut self.shared {

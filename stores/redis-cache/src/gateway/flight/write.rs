@@ -165,6 +165,7 @@ impl Shared {
             Access::Stamp { may_lead },
             ops,
         );
+        unit.peers.clone_from(&attempt.peers);
         if let Some(run) = &self.run {
             unit.commands.clear();
             unit.is_atomic = false;

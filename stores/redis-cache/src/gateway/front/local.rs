@@ -185,10 +185,9 @@ pub(super) fn select(session: &mut Session, args: &[Bytes]) -> Result<Bytes, Fai
     };
     let number: u32 = resp::number(number).ok_or_else(Failure::not_an_integer)?;
     let ring = session.shared.databases.get(&number).ok_or_else(|| {
-        let reason = format!(
-            "database {number} has no ring; start the gateway with --database {number}=RING"
-        );
-        Failure::unsupported("select", &reason)
+        Failure::Refused(format!(
+            "ERR database {number} has no ring; start the gateway with --database {number}=RING"
+        ))
     })?;
     session.ring = ring.clone();
     Ok(OK)

@@ -55,20 +55,18 @@ impl Shared {
         !self.context.table.borrow().is_empty()
     }
 
-    /// Learns the servers' commands. Just after the start, it first waits for the snapshots.
+    /// Waits for a ring's first snapshot, but only just after the start. Each request reports a missing one.
+    pub(super) async fn await_snapshot(&self, ring: &Ring) {
+        let left = self
+            .starting_until
+            .saturating_duration_since(Instant::now());
+        drop(ring.client.ready(left).await);
+    }
+
+    /// Learns the servers' commands.
     pub(super) async fn become_ready(&self, ring: &Ring, lease: &Lease) -> Result<(), Failure> {
-        for ring in &self.rings {
-            // A ring without a snapshot reports that with each request.
-            drop(
-                ring.client
-                    .ready(
-                        self.starting_until
-                            .saturating_duration_since(Instant::now()),
-                    )
-                    .await,
-            );
-        }
-        ring.learn_commands(lease).await
+        self.await_snapshot(ring).await;
+        ring.connect(lease, || self.is_ready()).await
     }
 }
 

@@ -5,9 +5,6 @@ use resp_rs::resp2::{Frame, parse_frame};
 
 use crate::gateway::{frames::Malformed, resp};
 
-/// The longest request that is a line of words.
-const MAX_INLINE_BYTES: usize = 64 << 10;
-
 #[derive(Debug)]
 pub(super) struct Request {
     /// The request as an array of strings.
@@ -38,9 +35,6 @@ impl Request {
     }
 
     fn parse_inline(line: &Bytes) -> Result<Option<Self>, Malformed> {
-        if line.len() > MAX_INLINE_BYTES {
-            return Err(Malformed("too big inline request"));
-        }
         if line.iter().any(|byte| matches!(byte, b'"' | b'\'')) {
             return Err(Malformed("an inline request cannot have quotes"));
         }

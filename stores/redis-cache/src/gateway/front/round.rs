@@ -125,7 +125,11 @@ impl Round {
         let width = match &spec.name[..] {
             "mget" | "del" | "unlink" | "exists" | "touch" => 1,
             "mset" if args.len() % 2 == 1 => 2,
-            "mset" => return Err(Failure::arity("mset")),
+            "mset" => {
+                // Redis finds this only when it runs the command, so a transaction goes on.
+                self.answer(Err(Failure::arity("mset")));
+                return Ok(());
+            }
             name => return Err(Failure::cross_slot(name)),
         };
         let items = Vec::from_iter(args[1..].chunks(width));

@@ -312,7 +312,11 @@ impl Session {
             )),
             (b"hello", _) => local::hello(self, args),
             (b"auth", _) => local::authenticate(self, args),
-            (b"select", _) => local::select(self, args),
+            (b"select", _) => {
+                local::select(self, args)?;
+                self.shared.await_snapshot(&self.ring).await;
+                Ok(OK)
+            }
             (b"command", _) => self.ring.ask_any(&request.bytes, caller).await,
             (b"scan", [_, ..]) => self.ring.scan(args, caller).await,
             (b"keys", [pattern]) => self.ring.keys(pattern, caller).await,

@@ -101,3 +101,24 @@ async fn an_image_that_was_refused_before_the_switch_is_sent_again() {
     };
     tokio::task::LocalSet::new().run_until(test).await;
 }
+
+#[tokio::test]
+#[ignore = "needs redis-server"]
+async fn a_write_does_not_run_under_a_fence_that_has_changed() {
+    let test = async {
+        let mut world = World::new(0, 1);
+        let lookup = world.rings[0].lookup.clone();
+        let increment = || {
+            let mut unit = Unit::new(lookup.clone(), A, lookup.slot(b"k"), Access::Write);
+            let command = Command::new(resp::strings(&["INCR", "k"]), Kind::Write);
+            unit.commands.push(command);
+            unit
+        };
+        assert_eq!(world.deliver(increment()).await.outcome, Outcome::Done);
+        move_to(&mut world, Step::Writing);
+        let outcome = world.deliver(increment()).await.outcome;
+        assert!(matches!(outcome, Outcome::Refused { is_stale: true, .. }));
+        assert_eq!(world.nodes[0].redis.query::<u8>("GET k"), 1);
+    };
+    tokio::task::LocalSet::new().run_until(test).await;
+}
