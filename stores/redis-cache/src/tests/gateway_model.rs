@@ -30,7 +30,7 @@ mod history;
 mod scripted;
 
 const HANDLES: [Handle; 2] = [A, B];
-const GATEWAYS: usize = 5;
+const GATEWAYS: usize = 12;
 const PATIENT: Clock = Clock {
     timeout: Duration::MAX,
     elapsed: Duration::ZERO,
@@ -40,14 +40,20 @@ fn index(handle: Handle) -> usize {
     usize::from(handle == B)
 }
 
-/// Only gateways write keys that start with `list`. Helpers write the others too.
 struct Call {
-    key: String,
     began: usize,
     ops: [Op; 1],
     flight: Flight,
     /// Sent, and not yet at their servers.
     units: Vec<Unit>,
+}
+
+impl Call {
+    fn next(&mut self, ring: &Ring) {
+        let mut send = |unit| self.units.push(unit);
+        self.flight
+            .next(&ring.lookup, &mut self.ops, PATIENT, &mut send);
+    }
 }
 
 #[derive(Default)]
@@ -196,6 +202,7 @@ impl World {
         }
     }
 
+    /// Only gateways write keys that start with `list`. Helpers write the others too.
     fn begin(&mut self, held: usize) -> Call {
         let key = match self.random.usize(..10) {
             0..4 => "list0".to_owned(),
@@ -210,12 +217,17 @@ impl World {
             (false, true) => (vec!["SET", &key, &value], Kind::Write),
             (false, false) => (vec!["GET", &key], Kind::Read),
         };
+        let command = Command::new(resp::strings(&words), kind);
+        self.call(held, command, &[key.into()])
+    }
+
+    fn call(&self, held: usize, command: Command, keys: &[Bytes]) -> Call {
+        let (keys, mut flights) = (keys.into(), Vec::new());
         let mut ops = [Op {
-            command: Command::new(resp::strings(&words), kind),
-            keys: [key.clone().into()].into(),
+            command,
+            keys,
             miss: None,
         }];
-        let mut flights = Vec::new();
         Flight::group(
             &self.rings[held].lookup,
             &mut ops,
@@ -224,7 +236,6 @@ impl World {
             &mut flights,
         );
         Call {
-            key,
             began: self.tick,
             ops,
             flight: flights.remove(0),
@@ -261,32 +272,26 @@ impl World {
                 .feed(self.deliver(unit).await, &mut call.ops, PATIENT);
         }
         if call.units.is_empty() && !call.flight.is_done {
-            let lookup = &self.rings[gateway.held].lookup;
-            (call.flight).next(lookup, &mut call.ops, PATIENT, &mut |unit| {
-                call.units.push(unit)
-            });
+            call.next(&self.rings[gateway.held]);
         }
         if call.flight.is_done {
             return self.finish(call);
         }
+        let has_images = call.units.iter().any(|unit| unit.access == Access::Store);
         match self.random.usize(..200) {
             0 => return self.orphans.extend(call.units),
             1 => gateway.stalled_until = self.tick + self.random.usize(..1_500),
             2..20 => gateway.stalled_until = self.tick + self.random.usize(..80),
+            // Late images are what the protocol is about.
+            20..100 if has_images => gateway.stalled_until = self.tick + self.random.usize(..200),
             _ => {}
         }
         gateway.call = Some(call);
     }
 
-    fn finish(
-        &mut self,
-        Call {
-            key,
-            began,
-            ops: [op],
-            ..
-        }: Call,
-    ) {
+    fn finish(&mut self, call: Call) {
+        let ([op], began) = (call.ops, call.began);
+        let key = op.keys[0].escape_ascii().to_string();
         match (op.command.reply.unwrap(), op.command.kind) {
             (Ok(reply), Kind::Write) => {
                 assert!(!resp::is_error(&reply), "{reply:?}");
@@ -335,16 +340,16 @@ impl World {
     }
 }
 
+fn run_locally<T>(test: impl Future<Output = T>) -> T {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    tokio::task::LocalSet::new().block_on(&runtime.enable_all().build().unwrap(), test)
+}
+
 /// Runs `ANNULUS_SIM_SEEDS` seeds, by default one, and requires that each saw `expected` events.
 fn sweep(rf: usize, ticks: usize, expected: &[(&str, usize)]) {
     let seeds = std::env::var("ANNULUS_SIM_SEEDS").map_or(1, |text| text.parse().unwrap());
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
     for seed in 0..seeds {
-        let seen = tokio::task::LocalSet::new()
-            .block_on(&runtime, async { World::new(seed, rf).run(ticks).await });
+        let seen = run_locally(async { World::new(seed, rf).run(ticks).await });
         println!("seed {seed}: {seen:?}");
         for (event, least) in expected {
             assert!(seen.get(event) >= Some(least), "{event}: {seen:?}");
@@ -362,7 +367,7 @@ fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
         ("late image", 100),
         ("resumed write", 10),
     ];
-    sweep(1, 30_000, &expected);
+    sweep(1, 40_000, &expected);
 }
 
 #[test]
@@ -370,7 +375,7 @@ fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
 fn with_two_replicas_no_handover_repeats_a_command_or_revives_a_value() {
     sweep(
         2,
-        12_000,
+        15_000,
         &[
             ("epoch", 100),
             ("write", 300),

@@ -1,112 +1,135 @@
-//! Sequences that the random scheduler does not reach.
+//! Sequences that the random scheduler rarely reaches.
 
 use super::*;
+use crate::gateway::failure::Failure;
 
-/// Takes the ring and its agents to `step` of a move from the first node to the second.
-fn move_to(world: &mut World, step: Step) {
-    while world.rings[world.newest()].lookup.sets(Slot(0)).step != Some(step) {
-        let (next, _) = advance(&world.rings[world.newest()], false);
-        world.nodes.iter().for_each(|node| node.adopt(&next));
-        world.rings.push(next);
-    }
+fn script(rf: usize, test: impl AsyncFnOnce(World)) {
+    run_locally(async { test(World::new(0, rf)).await });
 }
 
-/// Runs one command under the newest snapshot. The gateway dies before it sends a unit with `fatal` access.
-async fn call(world: &mut World, words: &[Bytes], keys: &[Bytes], fatal: Option<Access>) {
-    let command = Command::new(resp::strings(words), Kind::Write);
-    let mut ops = [Op {
-        command,
-        keys: keys.into(),
-        miss: None,
-    }];
-    let (lookup, mut flights) = (world.rings[world.newest()].lookup.clone(), Vec::new());
-    Flight::group(&lookup, &mut ops, 0..1, false, &mut flights);
-    while !flights[0].is_done {
-        let mut units = Vec::new();
-        flights[0].next(&lookup, &mut ops, PATIENT, &mut |unit| units.push(unit));
-        for unit in units {
-            if Some(unit.access) == fatal {
-                return;
-            }
-            flights[0].feed(world.deliver(unit).await, &mut ops, PATIENT);
+impl World {
+    /// Takes the ring and its agents to `step` of a move to the other node, or to its end.
+    fn move_to(&mut self, step: Option<Step>) {
+        while self.rings[self.newest()].lookup.sets(Slot(0)).step != step {
+            let (next, _) = advance(&self.rings[self.newest()], false);
+            self.nodes.iter().for_each(|node| node.adopt(&next));
+            self.rings.push(next);
         }
     }
-    assert!(matches!(&ops[0].command.reply, Some(Ok(reply)) if !resp::is_error(reply)));
+
+    /// Runs a write until it has sent its first images, which have yet to arrive.
+    async fn write(&mut self, words: &[impl AsRef<[u8]>], keys: &[Bytes]) -> Call {
+        let command = Command::new(resp::strings(words), Kind::Write);
+        let mut call = self.call(self.newest(), command, keys);
+        self.drive(&mut call, Some(Access::Store)).await;
+        call
+    }
+
+    async fn finish_write(&mut self, mut call: Call) -> Result<Bytes, Failure> {
+        self.drive(&mut call, None).await;
+        call.ops[0].command.reply.take().unwrap()
+    }
+
+    async fn drive(&mut self, call: &mut Call, until: Option<Access>) {
+        while !call.flight.is_done {
+            match call.units.pop() {
+                Some(unit) if Some(unit.access) == until => return call.units.push(unit),
+                Some(unit) => call
+                    .flight
+                    .feed(self.deliver(unit).await, &mut call.ops, PATIENT),
+                None => call.next(&self.rings[self.newest()]),
+            }
+        }
+    }
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs redis-server"]
-async fn images_that_exceed_one_call_together_all_arrive() {
-    let test = async {
-        let mut world = World::new(0, 1);
+fn images_that_exceed_one_call_together_all_arrive() {
+    script(1, async |mut world| {
         let lookup = world.rings[0].lookup.clone();
         let keys = (0..).map(|number| Bytes::from(format!("k{number}")));
         let keys = Vec::from_iter(keys.filter(|key| lookup.slot(key) == Slot(0)).take(12));
         let value = Bytes::from_iter((0..400 << 10).map(|_| world.random.u8(..)));
         let pairs = keys.iter().flat_map(|key| [key.clone(), value.clone()]);
         let mset = Vec::from_iter(["MSET".into()].into_iter().chain(pairs));
-        let script = "for _, key in ipairs(KEYS) do redis.call('APPEND', key, '!') end";
-        let append = [&["EVAL", script, "12"].map(Bytes::from)[..], &keys].concat();
+        let body = "for _, key in ipairs(KEYS) do redis.call('APPEND', key, '!') end";
+        let append = [&["EVAL", body, "12"].map(Bytes::from)[..], &keys].concat();
         let lengths = |node: &Node| {
             let length = |key: &Bytes| node.redis.query(&format!("STRLEN {}", key.escape_ascii()));
             Vec::<usize>::from_iter(keys.iter().map(length))
         };
 
-        move_to(&mut world, Step::Joint);
-        call(&mut world, &mset, &keys, None).await;
+        world.move_to(Some(Step::Joint));
+        let call = world.write(&mset, &keys).await;
+        world.finish_write(call).await.unwrap();
         assert_eq!(lengths(&world.nodes[1]), [value.len(); 12]);
-        call(&mut world, &append, &keys, Some(Access::Store)).await;
-        move_to(&mut world, Step::Switched);
-        call(&mut world, &append, &keys, None).await;
+        // This gateway dies, so the next one must fetch its images.
+        drop(world.write(&append, &keys).await);
+        world.move_to(Some(Step::Switched));
+        let call = world.write(&append, &keys).await;
+        world.finish_write(call).await.unwrap();
         assert_eq!(
             world.nodes.each_ref().map(lengths),
             [[value.len() + 2; 12]; 2]
         );
-    };
-    tokio::task::LocalSet::new().run_until(test).await;
+    });
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs redis-server"]
-async fn an_image_that_was_refused_before_the_switch_is_sent_again() {
-    let test = async {
-        let mut world = World::new(0, 1);
-        move_to(&mut world, Step::Joint);
-        let mut call = std::iter::repeat_with(|| world.begin(world.newest()))
-            .find(|call| call.ops[0].command.writes())
-            .unwrap();
-        while !call.flight.is_done {
-            let lookup = world.rings[world.newest()].lookup.clone();
-            (call.flight).next(&lookup, &mut call.ops, PATIENT, &mut |unit| {
-                call.units.push(unit)
-            });
-            let Some(mut unit) = call.units.pop() else {
-                break;
-            };
-            if unit.access == Access::Store && lookup.sets(Slot(0)).step == Some(Step::Joint) {
-                let (is_stale, reason, waited) = (false, String::new(), Duration::ZERO);
-                unit.outcome = Outcome::Refused {
-                    is_stale,
-                    reason,
-                    waited,
-                };
-                move_to(&mut world, Step::Switched);
-            } else {
-                unit = world.deliver(unit).await;
-            }
-            call.flight.feed(unit, &mut call.ops, PATIENT);
+fn an_image_that_was_refused_before_the_switch_is_sent_again() {
+    script(1, async |mut world| {
+        world.move_to(Some(Step::Joint));
+        let mut call = world.write(&["INCR", "k"], &["k".into()]).await;
+        let outcome = Outcome::Refused {
+            is_stale: false,
+            reason: String::new(),
+            waited: Duration::ZERO,
+        };
+        let refused = Unit {
+            outcome,
+            ..call.units.remove(0)
+        };
+        call.flight.feed(refused, &mut call.ops, PATIENT);
+        world.move_to(Some(Step::Switched));
+        assert_eq!(world.finish_write(call).await, Ok(":1\r\n".into()));
+        assert_eq!(world.nodes[1].redis.query::<u8>("GET k"), 1);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_write_whose_slot_has_left_and_returned_is_not_acknowledged() {
+    script(1, async |mut world| {
+        world.move_to(Some(Step::Joint));
+        let call = world.write(&["INCR", "k"], &["k".into()]).await;
+        for step in [None, Some(Step::Switched), None] {
+            world.move_to(step);
         }
-        assert!(matches!(call.ops[0].command.reply, Some(Ok(_))));
-        assert_eq!(world.nodes[1].redis.keys(), [call.key]);
-    };
-    tokio::task::LocalSet::new().run_until(test).await;
+        let reply = world.finish_write(call).await;
+        assert!(world.nodes[0].redis.keys().is_empty());
+        assert!(matches!(reply, Err(Failure::Unknown(_))), "{reply:?}");
+    });
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs redis-server"]
-async fn a_write_does_not_run_under_a_fence_that_has_changed() {
-    let test = async {
-        let mut world = World::new(0, 1);
+fn with_two_replicas_an_image_that_arrives_out_of_order_deletes_its_key() {
+    script(2, async |mut world| {
+        let first = world.write(&["SET", "k", "old"], &["k".into()]).await;
+        let second = world.write(&["SET", "k", "new"], &["k".into()]).await;
+        world.finish_write(second).await.unwrap();
+        assert_eq!(world.nodes[1].redis.query::<String>("GET k"), "new");
+        world.finish_write(first).await.unwrap();
+        assert!(world.nodes[1].redis.keys().is_empty());
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_write_does_not_run_under_a_fence_that_has_changed() {
+    script(1, async |mut world| {
         let lookup = world.rings[0].lookup.clone();
         let increment = || {
             let mut unit = Unit::new(lookup.clone(), A, lookup.slot(b"k"), Access::Write);
@@ -114,11 +137,33 @@ async fn a_write_does_not_run_under_a_fence_that_has_changed() {
             unit.commands.push(command);
             unit
         };
-        assert_eq!(world.deliver(increment()).await.outcome, Outcome::Done);
-        move_to(&mut world, Step::Writing);
+        // After a slow first batch, a new connection takes over, which has yet to watch the fence.
+        for _ in 0..5 {
+            assert_eq!(world.deliver(increment()).await.outcome, Outcome::Done);
+        }
+        world.move_to(Some(Step::Writing));
         let outcome = world.deliver(increment()).await.outcome;
         assert!(matches!(outcome, Outcome::Refused { is_stale: true, .. }));
-        assert_eq!(world.nodes[0].redis.query::<u8>("GET k"), 1);
-    };
-    tokio::task::LocalSet::new().run_until(test).await;
+        assert_eq!(world.nodes[0].redis.query::<u8>("GET k"), 5);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_write_without_a_version_waits_until_its_server_accepts_no_more_images() {
+    script(1, async |mut world| {
+        world.move_to(Some(Step::Switched));
+        let (end, _) = advance(&world.rings[world.newest()], false);
+        let unit = || Unit::new(end.lookup.clone(), B, Slot(0), Access::Write);
+        let outcome = world.deliver(unit()).await.outcome;
+        assert!(matches!(
+            outcome,
+            Outcome::Refused {
+                is_stale: false,
+                ..
+            }
+        ));
+        world.nodes[1].adopt(&end);
+        assert_eq!(world.deliver(unit()).await.outcome, Outcome::Done);
+    });
 }
