@@ -83,7 +83,10 @@ impl Round {
             }
         }
         let mut added = 0;
-        if let Some(suffix) = name.strip_prefix("evalsha") {
+        // A server checks the number of keys before it looks for the script.
+        let has_keys =
+            || resp::number(&args[2]).is_some_and(|count: usize| count <= args.len() - 3);
+        if let Some(suffix) = name.strip_prefix("evalsha").filter(|_| has_keys()) {
             let Some(body) = scripts.get(&args[1]) else {
                 // This error does not abort a transaction.
                 self.answer(Err(Failure::refused(
@@ -94,7 +97,7 @@ impl Round {
             args[1] = body.clone();
             args[0] = format!("eval{suffix}").into();
             (bytes, added) = (resp::strings(&args), args[1].len());
-        } else if name.starts_with("eval") {
+        } else if matches!(name, "eval" | "eval_ro") {
             scripts.load(&args[1]);
         }
         self.push(bytes, keys, spec, protocol);
