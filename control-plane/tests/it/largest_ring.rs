@@ -208,6 +208,13 @@ async fn the_largest_ring_bootstraps_grows_and_replicates_to_a_new_server() {
         async move { testing::add_learner(&leader, LEARNER, address).await }
     });
     timed("a new server", added).await;
+    // openraft counts a learner as caught up within its lag threshold, even before the snapshot is installed.
+    let learner = other.server(1).node();
+    let installed = answered(|| async {
+        let has_state = learner.shared().read(|state, _| state.cluster_id.is_some());
+        (has_state && learner.standing().initialised()).then_some(())
+    });
+    timed("its log snapshot", installed).await;
     let (_, snapshot) = timed("a reader of it", read_once(&other, 1, is_growing)).await;
     assert_eq!(snapshot.members.len(), MAX_MEMBERS);
 }
