@@ -154,6 +154,11 @@ type watchedBody struct {
 }
 
 func (b *watchedBody) Read(data []byte) (int, error) {
+	// The transport reads once more after the end. By then the server may have closed the body, and that
+	// error would cut the response short.
+	if b.ended.Load() {
+		return 0, io.EOF
+	}
 	n, err := b.ReadCloser.Read(data)
 	if err == io.EOF {
 		b.ended.Store(true)
