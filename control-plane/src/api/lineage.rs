@@ -3,7 +3,7 @@
 
 use annulus_membership::{
     BatchId, Hello, RingCommand, State,
-    recovery::{HeldView, Mark, NodeState, Standing},
+    recovery::{HeldView, NodeState, Standing, ViewId},
 };
 use annulus_proto::{
     convert,
@@ -87,7 +87,7 @@ impl Claim {
         lineage: v1::Lineage,
     ) -> Result<Self, ApiError> {
         check_cluster(context, lineage.cluster_id.as_deref())?;
-        let mark = Mark {
+        let view_id = ViewId {
             generation: Generation(lineage.generation),
             epoch: Epoch(lineage.epoch),
             checksum: lineage
@@ -97,18 +97,18 @@ impl Claim {
         };
         let node = NodeState {
             hello,
-            mark,
+            view_id,
             published: annulus_publish::Source::checksum(
                 context,
                 ring,
-                (mark.generation, mark.epoch),
+                (view_id.generation, view_id.epoch),
             ),
             last_batch: BatchId(lineage.last_wave),
             last_session: SessionId(lineage.last_session),
         };
         let view = lineage
             .view
-            .map(|view| held_view(context, ring, mark, &view))
+            .map(|view| held_view(context, ring, view_id, &view))
             .transpose()?;
         Ok(Self {
             report: Report {
@@ -126,7 +126,7 @@ impl Claim {
     fn ahead(&self, state: &State, ring: &RingName) -> Result<Option<String>, HandshakeError> {
         let NodeState {
             hello,
-            mark,
+            view_id,
             published,
             last_batch,
             ..
@@ -135,15 +135,18 @@ impl Claim {
         let newest = known.map_or(state.generation_floor, |known| {
             known.generation.max(state.generation_floor)
         });
-        let seen = match state.standing(ring, hello, *mark, *published) {
+        let seen = match state.standing(ring, hello, *view_id, *published) {
             Standing::Refused(rejection) => return Err(HandshakeError::Refused(rejection)),
-            Standing::Ahead => format!("epoch {} of generation {}", mark.epoch, mark.generation),
+            Standing::Ahead => format!(
+                "epoch {} of generation {}",
+                view_id.epoch, view_id.generation
+            ),
             Standing::Known if known.is_some() && self.report.history > newest => {
                 "a restore".to_owned()
             }
             Standing::Known
                 if known.is_some_and(|known| {
-                    known.generation == mark.generation && known.last_batch < *last_batch
+                    known.generation == view_id.generation && known.last_batch < *last_batch
                 }) =>
             {
                 format!("handover batch {}", last_batch.0)
@@ -164,7 +167,7 @@ impl Claim {
         ring: &RingName,
     ) -> Result<Screened, HandshakeError> {
         let shared = context.node.shared();
-        let generation = self.report.node.mark.generation.max(self.report.history);
+        let generation = self.report.node.view_id.generation.max(self.report.history);
         let (screened, begins) = shared.read(|state, _| {
             let known = state.rings.get(ring);
             let (ahead, running) = (self.ahead(state, ring)?, context.recoveries.reason(state, ring));
@@ -193,7 +196,7 @@ impl Claim {
 fn held_view(
     context: &Context,
     ring: &RingName,
-    mark: Mark,
+    view_id: ViewId,
     view: &v1::View,
 ) -> Result<HeldView, ApiError> {
     let invalid = |reason: String| ApiError::field("lineage.view", reason);
@@ -211,7 +214,7 @@ fn held_view(
         &bytes.checksum,
     )?);
     if (snapshot.generation, snapshot.epoch, checksum)
-        != (mark.generation, mark.epoch, mark.checksum)
+        != (view_id.generation, view_id.epoch, view_id.checksum)
     {
         return Err(invalid(
             "differs from the generation, epoch and checksum in the lineage".to_owned(),

@@ -10,7 +10,7 @@ use std::{
 
 use annulus_membership::{
     Rejection, State,
-    recovery::{self, Assessment, HeldView, Mark, NodeState},
+    recovery::{self, Assessment, HeldView, NodeState, ViewId},
 };
 use annulus_proto::v1;
 use annulus_ring::{Generation, NodeId, RingName};
@@ -46,7 +46,7 @@ struct Survey {
     nodes: Vec<NodeState>,
     /// The time of each node's last report, and its build.
     seen: BTreeMap<NodeId, (u64, v1::Build)>,
-    view: Option<(Mark, HeldView)>,
+    view: Option<(ViewId, HeldView)>,
     /// The cached assessment of the current reports.
     assessment: Option<Assessment>,
     next_assessment_ms: u64,
@@ -63,7 +63,7 @@ fn id(node: &NodeState) -> &NodeId {
 impl Survey {
     fn insert(&mut self, node: NodeState, build: v1::Build, now_ms: u64) {
         let name = id(&node).clone();
-        let order = |one: &NodeState| (one.mark.generation, one.mark.epoch);
+        let order = |one: &NodeState| (one.view_id.generation, one.view_id.epoch);
         match self.nodes.binary_search_by(|one| id(one).cmp(&name)) {
             Ok(at) if self.nodes[at] == node => {}
             // A report from an older data directory with the same node ID must not replace the newer one.
@@ -87,17 +87,20 @@ impl Survey {
     }
 
     /// Identifies the newest view that any node holds, if that view has not been received yet.
-    fn missing_view(&self, state: &State, ring: &RingName) -> Option<Mark> {
-        let newest = recovery::newest(state, ring, &self.nodes)?.mark;
+    fn missing_view(&self, state: &State, ring: &RingName) -> Option<ViewId> {
+        let newest = recovery::newest(state, ring, &self.nodes)?.view_id;
         self.view
             .as_ref()
-            .is_none_or(|(mark, _)| *mark != newest)
+            .is_none_or(|(view_id, _)| *view_id != newest)
             .then_some(newest)
     }
 
     fn assess(&self, state: &State, ring: &RingName) -> Result<Assessment, Rejection> {
-        let newest = recovery::newest(state, ring, &self.nodes).map(|node| node.mark);
-        let view = self.view.as_ref().filter(|(mark, _)| Some(*mark) == newest);
+        let newest = recovery::newest(state, ring, &self.nodes).map(|node| node.view_id);
+        let view = self
+            .view
+            .as_ref()
+            .filter(|(view_id, _)| Some(*view_id) == newest);
         recovery::assess(state, ring, &self.nodes, view.map(|(_, view)| view))
     }
 }
@@ -150,9 +153,9 @@ impl Recoveries {
         survey.history = survey.history.max(report.history);
         let node = report.node;
         survey.insert(node.clone(), report.build, now_ms);
-        let mut send_view = survey.missing_view(state, ring) == Some(node.mark);
+        let mut send_view = survey.missing_view(state, ring) == Some(node.view_id);
         if let Some(view) = report.view.filter(|_| send_view) {
-            survey.view = Some((node.mark, view));
+            survey.view = Some((node.view_id, view));
             send_view = false;
         }
         if report.has_safety_window
@@ -167,7 +170,7 @@ impl Recoveries {
             .as_ref()
             .is_some_and(|found| found.may_renew(id(&node), node.hello.incarnation));
         v1::RecoveryAck {
-            send_view: send_view && node.mark.checksum.is_some(),
+            send_view: send_view && node.view_id.checksum.is_some(),
             renewed,
         }
     }

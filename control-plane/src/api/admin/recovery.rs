@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_membership::{
     Command, Rejection, RingCommand,
-    recovery::{Assessment, Mark, NodeState},
+    recovery::{Assessment, NodeState, ViewId},
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::RingName;
@@ -85,8 +85,8 @@ pub(super) async fn status(
     let reported = found.nodes.iter().map(|node| v1::recovery_status::Node {
         node_id: node.hello.registration.node.to_string(),
         incarnation: node.hello.incarnation.0,
-        generation: node.mark.generation.0,
-        epoch: node.mark.epoch.0,
+        generation: node.view_id.generation.0,
+        epoch: node.view_id.epoch.0,
         member: assessment.reported.contains(&node.hello.registration.node),
     });
     Ok(v1::RecoveryStatus {
@@ -143,11 +143,11 @@ pub(super) async fn adopt(
     admin.propose(call, request_id, ring, last).await
 }
 
-fn reference(mark: Mark) -> Option<v1::EpochRef> {
-    (!mark.epoch.is_zero()).then(|| v1::EpochRef {
-        generation: mark.generation.0,
-        epoch: mark.epoch.0,
-        checksum: mark
+fn reference(view_id: ViewId) -> Option<v1::EpochRef> {
+    (!view_id.epoch.is_zero()).then(|| v1::EpochRef {
+        generation: view_id.generation.0,
+        epoch: view_id.epoch.0,
+        checksum: view_id
             .checksum
             .map(|sum| Bytes::copy_from_slice(&sum.0))
             .unwrap_or_default(),

@@ -8,7 +8,7 @@ use annulus_ring::{
     TransitionId,
 };
 
-use super::{HeldView, MAX_COUNTER, Mark, Standing, cannot_adopt, clock_generation};
+use super::{HeldView, MAX_COUNTER, Standing, ViewId, cannot_adopt, clock_generation};
 use crate::{
     decide::recovery as commit,
     model::{BatchId, Rejection, RingCommand, RingState, State},
@@ -31,7 +31,7 @@ pub struct NodeState {
     pub hello: Hello,
     /// The node's newest persisted view. After reporting it, the node must not adopt a newer view of the
     /// lost history.
-    pub mark: Mark,
+    pub view_id: ViewId,
     /// See [`State::standing`].
     pub published: Option<Checksum>,
     /// The highest batch ID that it has seen.
@@ -46,9 +46,9 @@ pub struct Assessment {
     /// The node from whose view the ring is recovered; `None` if the servers' state is the newest.
     pub source: Option<NodeId>,
     /// The servers' state. Its epoch is 0 if they never knew the ring.
-    pub servers: Mark,
+    pub servers: ViewId,
     /// The generation and epoch of the state to recover.
-    pub newest: Mark,
+    pub newest: ViewId,
     /// The members of the recovered state that have reported.
     pub reported: Vec<NodeId>,
     /// The members of the recovered state that have not reported, except those declared dead.
@@ -78,13 +78,13 @@ pub struct Assessment {
 #[must_use]
 pub fn newest<'a>(state: &State, name: &RingName, nodes: &'a [NodeState]) -> Option<&'a NodeState> {
     let is_ahead = |node: &&NodeState| {
-        state.standing(name, &node.hello, node.mark, node.published) == Standing::Ahead
+        state.standing(name, &node.hello, node.view_id, node.published) == Standing::Ahead
     };
     // A node without a checksum has no persisted view to offer.
     nodes
         .iter()
         .filter(is_ahead)
-        .max_by_key(|node| (node.mark.order(), node.mark.checksum.is_some()))
+        .max_by_key(|node| (node.view_id.order(), node.view_id.checksum.is_some()))
 }
 
 /// Compares the servers' state with what the nodes hold. `view` is that of [`newest`]. O(slots x rf).
@@ -114,13 +114,13 @@ pub fn assess(
         .filter(|node| !reported.contains(*node) && !ring.is_force_removed(node))
         .cloned()
         .collect();
-    let newest = Mark::of(&ring);
+    let newest = ViewId::of(&ring);
     raise_counters(&mut ring, known, nodes);
     ring.generation = ring.generation.max(state.generation_floor);
     let (slots_changed, owners_changed) = changed_slots(known, &ring);
     Ok(Assessment {
         source: source.map(|node| node.hello.registration.node.clone()),
-        servers: known.map(Mark::of).unwrap_or_default(),
+        servers: known.map(ViewId::of).unwrap_or_default(),
         newest,
         reported: reported.into_iter().collect(),
         changed_members: known.map_or_else(Vec::new, |known| changed_members(known, &ring)),
@@ -141,20 +141,20 @@ fn rebuild(
     source: &NodeState,
     view: Option<&HeldView>,
 ) -> Result<RingState, Rejection> {
-    let (node, mark) = (&source.hello.registration.node, source.mark);
+    let (node, view_id) = (&source.hello.registration.node, source.view_id);
     let matches = |HeldView { snapshot, .. }: &&HeldView| {
-        (snapshot.generation, snapshot.epoch) == mark.order()
+        (snapshot.generation, snapshot.epoch) == view_id.order()
             && snapshot.ring == *name
             && Some(snapshot.cluster_id) == state.cluster_id
     };
     let missing = || {
         cannot_adopt(format!(
             "{node} is at epoch {}, but has not sent that view",
-            mark.epoch
+            view_id.epoch
         ))
     };
     let mut ring = view.filter(matches).ok_or_else(missing)?.rebuild()?;
-    ring.checksum = mark.checksum.unwrap_or_default();
+    ring.checksum = view_id.checksum.unwrap_or_default();
     commit::check(state, name, &ring)?;
     Ok(ring)
 }
@@ -162,8 +162,8 @@ fn rebuild(
 /// Returns the members that reported with their registered directory and a view from this ring's history.
 fn take_reports(ring: &mut RingState, nodes: &[NodeState]) -> BTreeSet<NodeId> {
     let mut reported = BTreeSet::new();
-    for NodeState { hello, mark, .. } in nodes {
-        if ring.standing(hello, *mark, None) != Standing::Known {
+    for NodeState { hello, view_id, .. } in nodes {
+        if ring.standing(hello, *view_id, None) != Standing::Known {
             continue;
         }
         ring.recognize(hello);
@@ -187,7 +187,7 @@ fn raise_counters(ring: &mut RingState, known: Option<&RingState>, nodes: &[Node
     }
     let servers = known.map(|known| {
         (
-            Mark::of(known),
+            ViewId::of(known),
             known.last_batch,
             known.last_transition.0,
             known.highest_incarnation(),
@@ -195,15 +195,15 @@ fn raise_counters(ring: &mut RingState, known: Option<&RingState>, nodes: &[Node
     });
     let nodes = nodes.iter().map(|node| {
         (
-            node.mark,
+            node.view_id,
             node.last_batch,
             node.last_session.0,
             node.hello.incarnation,
         )
     });
-    for (mark, batch, transition, incarnation) in nodes.chain(servers) {
-        ring.generation = ring.generation.max(mark.generation);
-        ring.epoch = ring.epoch.max(mark.epoch);
+    for (view_id, batch, transition, incarnation) in nodes.chain(servers) {
+        ring.generation = ring.generation.max(view_id.generation);
+        ring.epoch = ring.epoch.max(view_id.epoch);
         ring.last_batch = ring.last_batch.max(batch);
         ring.last_transition = ring.last_transition.max(TransitionId(transition));
         ring.incarnation_floor = ring.incarnation_floor.max(incarnation);

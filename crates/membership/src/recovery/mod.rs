@@ -18,7 +18,7 @@ use annulus_ring::{FeatureLevel, Generation};
 
 pub use assess::{Assessment, NodeState, assess, newest};
 pub use manifest::HeldView;
-pub use standing::{Mark, Standing};
+pub use standing::{Standing, ViewId};
 
 pub use crate::model::{Part, Recovery};
 use crate::{

@@ -9,7 +9,7 @@ use crate::{
 
 /// Identifies a view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct ViewId {
     /// Its generation.
     pub generation: Generation,
     /// Its epoch; 0 if there is no view.
@@ -18,7 +18,7 @@ pub struct Mark {
     pub checksum: Option<Checksum>,
 }
 
-impl Mark {
+impl ViewId {
     pub(super) fn of(ring: &RingState) -> Self {
         let checksum = (!ring.epoch.is_zero()).then_some(ring.checksum);
         Self {
@@ -52,18 +52,18 @@ impl State {
         &self,
         name: &RingName,
         hello: &Hello,
-        mark: Mark,
+        view_id: ViewId,
         published: Option<Checksum>,
     ) -> Standing {
-        if mark.epoch.is_zero() {
+        if view_id.epoch.is_zero() {
             return Standing::Known;
         }
         let deleted = self.deleted_generation(name);
-        if !deleted.is_zero() && mark.generation <= deleted {
+        if !deleted.is_zero() && view_id.generation <= deleted {
             return Standing::Refused(Rejection::RingDeleted { ring: name.clone() });
         }
         self.rings.get(name).map_or(Standing::Ahead, |ring| {
-            ring.standing(hello, mark, published)
+            ring.standing(hello, view_id, published)
         })
     }
 }
@@ -72,18 +72,18 @@ impl RingState {
     pub(super) fn standing(
         &self,
         hello: &Hello,
-        mark: Mark,
+        view_id: ViewId,
         published: Option<Checksum>,
     ) -> Standing {
-        let Mark {
+        let ViewId {
             generation,
             epoch,
             checksum,
-        } = mark;
+        } = view_id;
         if epoch.is_zero() {
             return Standing::Known;
         }
-        if mark.order() > Mark::of(self).order() {
+        if view_id.order() > ViewId::of(self).order() {
             return Standing::Ahead;
         }
         if generation == self.generation {

@@ -3,7 +3,7 @@
 use annulus_membership::{
     BatchId, Birth, Command, Entry, HandshakeAction, Hello, Outcome, Rejection, Reports,
     RingCommand, State, handshake, next_step,
-    recovery::{Assessment, HeldView, Mark, NodeState, Standing, assess},
+    recovery::{Assessment, HeldView, NodeState, Standing, ViewId, assess},
 };
 use annulus_ring::{
     Checksum, Epoch, FeatureLevel, Generation, Incarnation, NodeId, RingName, SessionId, Step,
@@ -51,7 +51,7 @@ fn report(world: &World, node: &str) -> NodeState {
             incarnation: node.incarnation,
             empty: node.is_empty(),
         },
-        mark: Mark {
+        view_id: ViewId {
             generation: ring.generation,
             epoch: ring.epoch,
             checksum: Some(ring.checksum),
@@ -83,7 +83,7 @@ fn assessed(state: &State, world: &World, nodes: &str) -> Assessment {
 }
 
 fn standing(state: &State, node: &NodeState) -> Standing {
-    state.standing(&name(), &node.hello, node.mark, node.published)
+    state.standing(&name(), &node.hello, node.view_id, node.published)
 }
 
 /// Returns the name of the rejection, if any.
@@ -230,7 +230,7 @@ fn a_member_absent_from_ring_recovery_can_return_unless_wiped_or_ahead_of_the_ri
         handshake(ring, &node.hello),
         HandshakeAction::Welcome { discard: false, .. }
     ));
-    node.mark.epoch = node.mark.epoch.next();
+    node.view_id.epoch = node.view_id.epoch.next();
     assert!(matches!(
         standing(&state, &node),
         Standing::Refused(Rejection::AbandonedHistory { .. })

@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Command, Hello, RingCommand, RingState, State,
-    recovery::{HeldView, Mark, NodeState, assess, newest},
+    recovery::{HeldView, NodeState, ViewId, assess, newest},
 };
 use annulus_ring::{SessionId, Slot};
 
@@ -10,7 +10,7 @@ use super::{node::Node, world::World};
 
 fn report(node: &Node) -> NodeState {
     let disk = &node.sidecar.disk;
-    let mark = |view: &RingState| Mark {
+    let view_id = |view: &RingState| ViewId {
         generation: view.generation,
         epoch: view.epoch,
         checksum: Some(view.checksum),
@@ -21,7 +21,7 @@ fn report(node: &Node) -> NodeState {
             incarnation: disk.incarnation,
             empty: true,
         },
-        mark: disk.view.as_deref().map(mark).unwrap_or_default(),
+        view_id: disk.view.as_deref().map(view_id).unwrap_or_default(),
         published: None,
         last_batch: disk.horizon,
         last_session: SessionId(0),

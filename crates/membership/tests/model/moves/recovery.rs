@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Command, Entry, Outcome, RingCommand, RingState, State,
-    recovery::{self, HeldView, Mark, NodeState},
+    recovery::{self, HeldView, NodeState, ViewId},
 };
 use annulus_ring::SessionId;
 
@@ -50,14 +50,14 @@ pub const VERBS: &[Verb] = &[
 ];
 
 fn report(node: &Node) -> NodeState {
-    let mark = node.persisted.as_ref().map(|ring| Mark {
+    let view_id = node.persisted.as_ref().map(|ring| ViewId {
         generation: ring.generation,
         epoch: ring.epoch,
         checksum: Some(ring.checksum),
     });
     NodeState {
         hello: node.hello(),
-        mark: mark.unwrap_or_default(),
+        view_id: view_id.unwrap_or_default(),
         published: None,
         last_batch: node.horizon,
         last_session: SessionId(0),
