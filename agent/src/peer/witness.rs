@@ -74,15 +74,15 @@ fn newest_above(
 ) -> Result<Option<v1::NewerRecord>, StoreError> {
     let (slot, term) = (Slot(owned.slot), Epoch(owned.term));
     let from = owned.held.map(Position::from);
-    let mark = store.watermark(slot, Copy::Live)?;
-    if mark.held <= from && !mark.pending {
+    let watermark = store.watermark(slot, Copy::Live)?;
+    if watermark.held <= from && !watermark.pending {
         return Ok(None);
     }
     // Until a replica has caught up to the owner's term, its older records may be divergent ones.
-    let joined = mark.held.is_some_and(|held| held.reign == term);
+    let joined = watermark.held.is_some_and(|held| held.reign == term);
     // The owner may lack a whole slot, whose scan would outlast the call's timeout. If any recent write
     // qualifies, the newest one is among them.
-    let recent = (mark.held)
+    let recent = (watermark.held)
         .map(|held| Position::new(held.reign, held.seq.saturating_sub(RECENT_WRITES)))
         .filter(|recent| Some(*recent) > from);
     let mut newest = None;

@@ -159,30 +159,32 @@ async fn find_lagging(
     slots.retain(|slot| {
         lookup.read_list(*slot).first() != Some(&own) && !view.unheld.contains(slot)
     });
-    let marks = shared
+    let watermarks = shared
         .store
         .call(move |store| {
-            let mut marks = Vec::new();
+            let mut watermarks = Vec::new();
             for slot in slots {
                 match store.watermark(slot, Copy::Live) {
-                    Ok(mark) => marks.push((slot, mark)),
+                    Ok(watermark) => watermarks.push((slot, watermark)),
                     // The replica was demoted or retained meanwhile.
                     Err(StoreError::Missing { .. }) => {}
                     Err(error) => return Err(error),
                 }
             }
-            Ok(marks)
+            Ok(watermarks)
         })
         .await?;
     let mut lagging = Vec::new();
     let mut gaps = BTreeMap::new();
-    for (slot, mark) in marks {
-        let base = mark.held.is_some_and(|held| held.reign >= view.reign(slot));
-        let stuck = mark.pending && seen.get(&slot) == Some(&mark);
-        if !base || stuck || (mark.pending && requested.contains(&slot)) {
-            lagging.push((slot, mark.held));
-        } else if mark.pending {
-            gaps.insert(slot, mark);
+    for (slot, watermark) in watermarks {
+        let base = watermark
+            .held
+            .is_some_and(|held| held.reign >= view.reign(slot));
+        let stuck = watermark.pending && seen.get(&slot) == Some(&watermark);
+        if !base || stuck || (watermark.pending && requested.contains(&slot)) {
+            lagging.push((slot, watermark.held));
+        } else if watermark.pending {
+            gaps.insert(slot, watermark);
         }
     }
     *seen = gaps;
@@ -236,8 +238,8 @@ async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, B
 
 /// Fetches the owner's tail, and with it the owner's collection floor.
 pub(super) async fn catch_up(shared: &Arc<Shared>, slot: Slot) -> Result<(), FetchError> {
-    let mark = shared.store.watermark(slot, Copy::Live).await?;
-    shared.repair(slot, Copy::Live, mark.held).await?;
+    let watermark = shared.store.watermark(slot, Copy::Live).await?;
+    shared.repair(slot, Copy::Live, watermark.held).await?;
     Ok(())
 }
 

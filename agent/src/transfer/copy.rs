@@ -397,16 +397,16 @@ impl IncomingReplica {
         late: bool,
     ) -> Result<bool, FetchError> {
         let (slot, copy) = (self.slot, self.copy());
-        let mut mark = self.shared.store.watermark(slot, copy).await?;
+        let mut watermark = self.shared.store.watermark(slot, copy).await?;
         let term = self.shared.guard.view().reign(slot);
-        let base_missing = mark.held.is_none_or(|held| held.reign < term);
-        let short = joint.is_some_and(|joint| mark.held.is_none_or(|held| held < joint));
+        let base_missing = watermark.held.is_none_or(|held| held.reign < term);
+        let short = joint.is_some_and(|joint| watermark.held.is_none_or(|held| held < joint));
         self.lag = 0;
         // Missing the last writes leaves no gap, but the owner may no longer digest at this older cut.
-        let is_outrun = mark.pending || self.prevented > 0;
+        let is_outrun = watermark.pending || self.prevented > 0;
         if base_missing || short || (verify && is_outrun) {
-            let cut = Box::pin(self.shared.repair(slot, copy, mark.held)).await?;
-            if mark.held > Some(cut) {
+            let cut = Box::pin(self.shared.repair(slot, copy, watermark.held)).await?;
+            if watermark.held > Some(cut) {
                 // An owner commits before it replicates, so it is behind only if it has lost writes and an
                 // operator accepted that. It could never verify this replica.
                 warn!(%slot, %cut, "the owner is behind its staging replica, copying the slot again");
@@ -414,15 +414,15 @@ impl IncomingReplica {
                 return Ok(false);
             }
             // Sequence numbers are comparable only within one ownership term.
-            let held = mark.held.filter(|held| held.reign == cut.reign);
+            let held = watermark.held.filter(|held| held.reign == cut.reign);
             self.lag = cut.seq.saturating_sub(held.map_or(0, |held| held.seq));
-            mark = self.shared.store.watermark(slot, copy).await?;
+            watermark = self.shared.store.watermark(slot, copy).await?;
         }
         if !late {
-            self.reported = mark.held;
-            self.report(|progress| progress.watermark = progress.watermark.max(mark.held));
+            self.reported = watermark.held;
+            self.report(|progress| progress.watermark = progress.watermark.max(watermark.held));
         }
-        Ok(mark.held >= joint)
+        Ok(watermark.held >= joint)
     }
 
     /// Updates the progress that this replica reports to the leader.

@@ -64,9 +64,9 @@ async fn try_store_tail(
     node: &NodeId,
     slot: Slot,
 ) -> Result<(), FetchError> {
-    let mark = shared.store.watermark(slot, Copy::Live).await?;
+    let watermark = shared.store.watermark(slot, Copy::Live).await?;
     // This node already has every write up to its own watermark, unless it has lost some to damage.
-    let from = mark
+    let from = watermark
         .held
         .filter(|_| !shared.damaged_slots().contains(&slot));
     shared.fenced_tail(batch, node, slot, from).await

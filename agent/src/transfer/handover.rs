@@ -30,7 +30,7 @@ pub(super) async fn confirm(shared: Arc<Shared>, batch: HandoverBatch) {
         let lags = |(slot, last): &(Slot, Position)| {
             !store
                 .watermark(*slot, Copy::Live)
-                .is_ok_and(|mark| mark.held >= Some(*last))
+                .is_ok_and(|watermark| watermark.held >= Some(*last))
         };
         Ok(Vec::from_iter(all.into_iter().filter(lags)))
     });

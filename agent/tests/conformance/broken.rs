@@ -382,7 +382,7 @@ impl RangeStore for Broken {
         }
         self.distort(slot, copy, &mut records);
         let held = self.store().watermark(slot, copy).ok();
-        let held = held.and_then(|mark| mark.held);
+        let held = held.and_then(|watermark| watermark.held);
         let mut through = through;
         match self.bug {
             Some(Bug::AwaitsNoBase) => {
@@ -393,7 +393,7 @@ impl RangeStore for Broken {
             Some(Bug::LowersTheWatermark) => {
                 let older = through.filter(|at| held.is_some_and(|held| at.reign < held.reign));
                 if older.is_some() {
-                    self.distortions().marks.insert((slot, copy), older);
+                    self.distortions().watermarks.insert((slot, copy), older);
                 }
             }
             Some(Bug::NeedsRecordsToMove) if records.is_empty() => through = None,
@@ -403,7 +403,7 @@ impl RangeStore for Broken {
                 }
             }
             Some(Bug::PromotesWithoutWatermark) => {
-                self.distortions().marks.remove(&(slot, copy));
+                self.distortions().watermarks.remove(&(slot, copy));
             }
             _ => {}
         }
@@ -443,7 +443,7 @@ impl RangeStore for Broken {
         let copy = Copy::Staging(session);
         if self.has(Bug::MarkerMovesNothing) {
             let held = self.watermark(slot, copy)?.held;
-            self.distortions().marks.insert((slot, copy), held);
+            self.distortions().watermarks.insert((slot, copy), held);
         }
         self.distortions().unmarked.remove(&(slot, session));
         self.store().mark_complete(slot, session, cut)
@@ -508,24 +508,24 @@ impl RangeStore for Broken {
     }
 
     fn watermark(&self, slot: Slot, copy: Copy) -> Result<Watermark, StoreError> {
-        let mut mark = self.store().watermark(slot, copy)?;
-        if let Some(returned) = self.distortions().marks.get(&(slot, copy)) {
-            mark.held = *returned;
+        let mut watermark = self.store().watermark(slot, copy)?;
+        if let Some(returned) = self.distortions().watermarks.get(&(slot, copy)) {
+            watermark.held = *returned;
         }
         if self.has(Bug::HidesHoles) {
-            mark.pending = false;
+            watermark.pending = false;
         }
         if self.has(Bug::JumpsOverHoles)
-            && let Some(held) = mark.held
+            && let Some(held) = watermark.held
         {
             let newest = self.store().newest(slot, copy);
             let positions = newest.values().map(|(at, _)| *at);
-            mark.held = positions
+            watermark.held = positions
                 .filter(|at| at.reign == held.reign)
                 .max()
-                .max(mark.held);
+                .max(watermark.held);
         }
-        Ok(mark)
+        Ok(watermark)
     }
 
     fn begin_reign(&self, slots: &[(Slot, Epoch)]) -> Result<(), StoreError> {
@@ -536,10 +536,10 @@ impl RangeStore for Broken {
             let held = self.store().watermark(*slot, Copy::Live)?.held;
             let again = held.is_some_and(|held| held.reign == *reign);
             let mut distortions = self.distortions();
-            distortions.marks.remove(&(*slot, Copy::Live));
+            distortions.watermarks.remove(&(*slot, Copy::Live));
             if again && self.has(Bug::BeginsAReignTwice) {
                 let base = Some(Position::new(*reign, 0));
-                distortions.marks.insert((*slot, Copy::Live), base);
+                distortions.watermarks.insert((*slot, Copy::Live), base);
             }
         }
         self.store().begin_reign(slots)
@@ -565,10 +565,10 @@ impl RangeStore for Broken {
                 return Err(StoreError::Missing { slot: *slot, copy });
             }
             let mut distortions = self.distortions();
-            distortions.marks.remove(&(*slot, copy));
+            distortions.watermarks.remove(&(*slot, copy));
             distortions.unmarked.remove(&(*slot, session));
             if self.has(Bug::PromotesWithoutWatermark) {
-                distortions.marks.insert((*slot, Copy::Live), None);
+                distortions.watermarks.insert((*slot, Copy::Live), None);
             }
         }
         self.store().promote(session, slots)?;
@@ -596,7 +596,7 @@ impl RangeStore for Broken {
         if self.has(Bug::RetainsWithoutWatermark) {
             let copies = slots.iter().map(|slot| (*slot, Copy::Retained(session)));
             self.distortions()
-                .marks
+                .watermarks
                 .extend(copies.map(|copy| (copy, None)));
         }
         self.store().retain(session, slots)

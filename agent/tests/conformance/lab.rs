@@ -26,7 +26,7 @@ pub struct Disk {
 #[derive(Clone, Default)]
 pub struct Distortions {
     /// Watermarks that are returned instead of the true ones.
-    pub marks: BTreeMap<(Slot, Copy), Option<Position>>,
+    pub watermarks: BTreeMap<(Slot, Copy), Option<Position>>,
     /// Staging replicas that have lost their completion marker.
     pub unmarked: BTreeSet<(Slot, SessionId)>,
     /// Values that are returned instead of the newest ones.
@@ -105,7 +105,7 @@ impl Lab for MemoryLab {
             distortions.unmarked.extend(staging);
         }
         for replica in std::mem::take(&mut distortions.unsynced) {
-            distortions.marks.insert(replica, None);
+            distortions.watermarks.insert(replica, None);
         }
         distortions.restarted = self.bug == Some(Bug::AssignsPositionsAnew);
         drop(distortions);

@@ -66,8 +66,8 @@ async fn a_slot_that_lost_all_replicas_restarts_empty_and_accepts_writes() {
         let node = ring.node(name);
         for slot in [SLOT, OTHER] {
             assert!(live(node, slot).is_empty(), "{name} slot {slot}");
-            let mark = node.store.watermark(slot, Copy::Live).unwrap();
-            assert_eq!(mark.held, Some(Position::new(Epoch(begun), 0)));
+            let watermark = node.store.watermark(slot, Copy::Live).unwrap();
+            assert_eq!(watermark.held, Some(Position::new(Epoch(begun), 0)));
         }
     }
     ring.nodes.write("g", SLOT, "new", Some("y")).await.unwrap();

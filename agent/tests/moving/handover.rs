@@ -164,8 +164,8 @@ async fn a_handover_seals_drains_confirms_and_begins_a_new_term() {
     assert_eq!(version, Position::new(Epoch(committed), 1));
     // The old owner catches up with the new term and its write.
     eventually("the old owner follows", || {
-        let mark = owner.store.watermark(SLOT, Copy::Live).unwrap();
-        mark.held == Some(version) && !mark.pending
+        let watermark = owner.store.watermark(SLOT, Copy::Live).unwrap();
+        watermark.held == Some(version) && !watermark.pending
     })
     .await;
     assert_eq!(live(owner, SLOT), live(successor, SLOT));

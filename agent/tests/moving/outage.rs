@@ -62,8 +62,8 @@ async fn a_gap_in_a_live_replica_is_repaired_from_the_owner() {
     let version = ring.nodes.write("a", SLOT, "k", Some("y")).await.unwrap();
     assert_eq!(version.seq, 2);
     eventually("the hole is closed", || {
-        let mark = replica.store.watermark(SLOT, Copy::Live).unwrap();
-        mark.held == Some(version) && !mark.pending
+        let watermark = replica.store.watermark(SLOT, Copy::Live).unwrap();
+        watermark.held == Some(version) && !watermark.pending
     })
     .await;
     assert_eq!(live(replica, SLOT), live(owner, SLOT));
@@ -135,8 +135,8 @@ async fn bootstrap_starts_every_replica_at_the_beginning_of_the_first_term() {
     let bootstrapped = Position::new(Epoch(ring.leader.script().epoch), 0);
     for name in ["a", "b"] {
         for slot in [SLOT, OTHER] {
-            let mark = ring.node(name).store.watermark(slot, Copy::Live).unwrap();
-            assert_eq!(mark.held, Some(bootstrapped), "{name} {slot}");
+            let watermark = ring.node(name).store.watermark(slot, Copy::Live).unwrap();
+            assert_eq!(watermark.held, Some(bootstrapped), "{name} {slot}");
         }
     }
 }

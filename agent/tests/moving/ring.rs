@@ -85,8 +85,8 @@ impl Ring {
         // the writes that the scenario keeps from it.
         let has_caught_up = |name: &&str| {
             let node = nodes.get(name);
-            let mark = node.store.watermark(SLOT, Copy::Live);
-            mark.is_ok_and(|mark| mark.held.is_some()) && node.guard.is_trusted(SLOT)
+            let watermark = node.store.watermark(SLOT, Copy::Live);
+            watermark.is_ok_and(|watermark| watermark.held.is_some()) && node.guard.is_trusted(SLOT)
         };
         eventually("the replicas' first catch-up", || {
             initial_members.iter().all(has_caught_up)

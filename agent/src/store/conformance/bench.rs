@@ -216,7 +216,7 @@ pub(super) fn held(store: &dyn Subject, slot: Slot) -> Result<Vec<Copy>, StoreEr
 }
 
 /// The watermark of the given replica of `SLOT`.
-pub(super) fn mark(store: &dyn Subject, copy: Copy) -> Result<Option<Position>, StoreError> {
+pub(super) fn watermark(store: &dyn Subject, copy: Copy) -> Result<Option<Position>, StoreError> {
     Ok(store.watermark(SLOT, copy)?.held)
 }
 

@@ -3,7 +3,7 @@
 use annulus_ring::{Epoch, SessionId, Slot};
 
 use super::bench::{
-    Bench, Done, OTHER, SESSION, SLOT, STAGING, at, bytes, held, mark, missing, put, same,
+    Bench, Done, OTHER, SESSION, SLOT, STAGING, at, bytes, held, missing, put, same, watermark,
 };
 use crate::store::Copy;
 
@@ -44,7 +44,11 @@ pub(super) fn promote_brings(bench: &Bench<'_>) -> Done {
     store.promote(SESSION, &[SLOT])?;
     same("replicas held", vec![Copy::Live], held(&*store, SLOT)?)?;
     same("the staged key", bytes("v"), store.read(SLOT, b"k")?)?;
-    same("its position", Some(at(1, 1)), mark(&*store, Copy::Live)?)
+    same(
+        "its position",
+        Some(at(1, 1)),
+        watermark(&*store, Copy::Live)?,
+    )
 }
 
 pub(super) fn promote_needs_a_copy(bench: &Bench<'_>) -> Done {
@@ -61,7 +65,11 @@ pub(super) fn demote_keeps(bench: &Bench<'_>) -> Done {
     same("replicas held", vec![STAGING], held(&*store, SLOT)?)?;
     let complete = store.holdings()?.iter().all(|holding| holding.complete);
     same("complete", true, complete)?;
-    same("its watermark", Some(at(1, 2)), mark(&*store, STAGING)?)?;
+    same(
+        "its watermark",
+        Some(at(1, 2)),
+        watermark(&*store, STAGING)?,
+    )?;
     store.promote(SESSION, &[SLOT])?;
     same(
         "staged records after a second promote",
@@ -81,7 +89,11 @@ pub(super) fn retain_keeps(bench: &Bench<'_>) -> Done {
     store.retain(SESSION, &[SLOT])?;
     let retained = Copy::Retained(SESSION);
     same("replicas held", vec![retained], held(&*store, SLOT)?)?;
-    same("its watermark", Some(at(1, 1)), mark(&*store, retained)?)
+    same(
+        "its watermark",
+        Some(at(1, 1)),
+        watermark(&*store, retained)?,
+    )
 }
 
 pub(super) fn retained_by_name(bench: &Bench<'_>) -> Done {

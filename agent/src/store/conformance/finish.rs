@@ -8,7 +8,7 @@ use std::{
 use super::{
     Subject,
     bench::{
-        Bench, Done, SESSION, SLOT, STAGING, Stop, at, bytes, mark, missing, opened, put, same,
+        Bench, Done, SESSION, SLOT, STAGING, Stop, at, bytes, missing, opened, put, same, watermark,
     },
 };
 use crate::store::{Copy, Finish, Record, StoreError};
@@ -53,7 +53,11 @@ pub(super) fn merges_and_marks(bench: &Bench<'_>) -> Done {
         for (records, value) in [(Vec::new(), None), (one_record(), bytes("v"))] {
             let store = bench.staging()?;
             wait(&start(&*store, STAGING, records, completes))??;
-            same("the watermark", Some(at(1, 5)), mark(&*store, STAGING)?)?;
+            same(
+                "the watermark",
+                Some(at(1, 5)),
+                watermark(&*store, STAGING)?,
+            )?;
             same("the marker", completes, store.holdings()?[0].complete)?;
             if completes {
                 store.promote(SESSION, &[SLOT])?;
@@ -66,7 +70,7 @@ pub(super) fn merges_and_marks(bench: &Bench<'_>) -> Done {
     same(
         "the live watermark",
         Some(at(1, 5)),
-        mark(&*store, Copy::Live)?,
+        watermark(&*store, Copy::Live)?,
     )?;
     same("the live key", bytes("v"), store.read(SLOT, b"k")?)
 }
@@ -99,7 +103,7 @@ pub(super) fn is_durable(bench: &Bench<'_>) -> Done {
     same(
         "the watermark after a crash",
         Some(at(1, 5)),
-        mark(&*store, STAGING)?,
+        watermark(&*store, STAGING)?,
     )?;
     store.promote(SESSION, &[SLOT])?;
     same("the key after a crash", bytes("v"), store.read(SLOT, b"k")?)

@@ -5,8 +5,8 @@ use annulus_ring::{Epoch, Slot};
 use super::{
     Subject,
     bench::{
-        Bench, Done, MAX_WRITES, OTHER, SESSION, SLOT, STAGING, Stop, at, bytes, held, mark,
-        missing, opened, put, records, same, sorted, tombstone,
+        Bench, Done, MAX_WRITES, OTHER, SESSION, SLOT, STAGING, Stop, at, bytes, held, missing,
+        opened, put, records, same, sorted, tombstone, watermark,
     },
 };
 use crate::store::{Copy, Record, StoreError};
@@ -74,7 +74,7 @@ pub(super) fn swaps_replicas(bench: &Bench<'_>) -> Done {
     same(
         "the watermark",
         Some(at(TERM.0, 0)),
-        mark(&*store, Copy::Live)?,
+        watermark(&*store, Copy::Live)?,
     )
 }
 

@@ -47,7 +47,7 @@ pub(super) fn distributes_records(bench: &Bench<'_>) -> Done {
     let store = bench.empty()?;
     fill(&*store)?;
     let [even, odd] = expected_halves(&records(store.read_cut(SLOT)?)?);
-    let mark = store.watermark(SLOT, Copy::Live)?;
+    let watermark = store.watermark(SLOT, Copy::Live)?;
     store.split(3, by_last_byte(SLOT))?;
     let whole = held(&*store, SLOT)?;
     same("replicas of the split slot's number", Vec::new(), whole)?;
@@ -61,7 +61,7 @@ pub(super) fn distributes_records(bench: &Bench<'_>) -> Done {
     same("the second half", odd, came)?;
     for half in [EVEN, ODD] {
         let came = store.watermark(half, Copy::Live)?;
-        same("the watermark of a half", mark.held, came.held)?;
+        same("the watermark of a half", watermark.held, came.held)?;
     }
     Ok(())
 }

@@ -26,8 +26,8 @@ pub struct Staged {
     pub cursor: Option<Position>,
     /// The cut at which the slot was copied, once the copy is complete.
     pub cut: Option<Position>,
-    /// The watermark: the replica has every write up to this position.
-    pub mark: Option<Position>,
+    /// The replica has every write up to this position.
+    pub watermark: Option<Position>,
     /// A record was lost during the copy. Only a digest reveals this.
     pub damaged: bool,
 }
@@ -269,7 +269,7 @@ impl Node {
             Copy::Live => self.live.get_mut(&slot),
             Copy::Staging(session) => {
                 let staged = self.staging.get_mut(&(session, slot));
-                staged.and_then(|staged| staged.mark.as_mut())
+                staged.and_then(|staged| staged.watermark.as_mut())
             }
             Copy::Retained(_) => None,
         };
@@ -372,8 +372,8 @@ impl Node {
         for (session, slots) in asked.promote {
             for slot in slots {
                 let staged = self.staging.remove(&(session, slot));
-                let mark = staged.and_then(|staged| staged.mark);
-                self.live.insert(slot, mark.unwrap_or_default());
+                let watermark = staged.and_then(|staged| staged.watermark);
+                self.live.insert(slot, watermark.unwrap_or_default());
             }
         }
         if let Some((session, slots)) = asked.demote {
@@ -383,7 +383,7 @@ impl Node {
                     attempt: 1,
                     cursor: None,
                     cut: at,
-                    mark: at,
+                    watermark: at,
                     damaged: false,
                 };
                 self.staging.insert((session, slot), staged);
@@ -484,8 +484,8 @@ impl Node {
                 slot: *slot,
                 copy: Copy::Staging(*session),
                 attempt: staged.attempt,
-                watermark: staged.mark,
-                complete: staged.mark.is_some(),
+                watermark: staged.watermark,
+                complete: staged.watermark.is_some(),
             });
         let copies: Vec<Holding> = live.chain(staged).collect();
         Held {
@@ -554,7 +554,7 @@ impl Node {
     pub fn last(&self, ring: &RingState, slot: Slot) -> Option<Position> {
         let staged = ring.transition.as_ref().and_then(|running| {
             let staged = self.staging.get(&(running.session(), slot))?;
-            staged.mark.filter(|_| !staged.damaged)
+            staged.watermark.filter(|_| !staged.damaged)
         });
         staged.or(self.live.get(&slot).copied())
     }
@@ -562,7 +562,7 @@ impl Node {
     /// Whether the node has all of the slot, in a live replica or in staging that it will promote.
     pub fn holds(&self, slot: Slot) -> bool {
         let whole = |((_, of), staged): (&(SessionId, Slot), &Staged)| {
-            *of == slot && staged.mark.is_some() && !staged.damaged
+            *of == slot && staged.watermark.is_some() && !staged.damaged
         };
         self.live.contains_key(&slot) || self.staging.iter().any(whole)
     }
@@ -606,7 +606,7 @@ impl Node {
                     staged.cut = Some(held);
                     staged.damaged = std::mem::take(drops);
                 }
-                staged.mark = staged.mark.max(Some(held));
+                staged.watermark = staged.watermark.max(Some(held));
             }
         }
     }
@@ -719,14 +719,14 @@ impl Node {
         for ((session, slot), staged) in &self.staging {
             let cut = heads[slot.index()]
                 .and_then(|head| head.cut)
-                .filter(|cut| staged.cut.is_some() && staged.mark >= Some(*cut));
+                .filter(|cut| staged.cut.is_some() && staged.watermark >= Some(*cut));
             report.slots.push(SlotReport {
                 slot: *slot,
                 session: *session,
                 attempt: staged.attempt,
                 staged: true,
                 copied: staged.cut,
-                watermark: staged.mark,
+                watermark: staged.watermark,
                 digest: cut.map(|cut| (cut, digest(*slot, staged.damaged), 1)),
                 ..SlotReport::default()
             });

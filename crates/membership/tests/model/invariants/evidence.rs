@@ -327,12 +327,12 @@ fn truly_held(
             ensure(copied, || lacks("copied"))
         }
         Step::CatchingUp => {
-            let good = staged.is_some_and(|one| !one.damaged && one.mark >= one.cut);
+            let good = staged.is_some_and(|one| !one.damaged && one.watermark >= one.cut);
             ensure(good, || lacks("verified"))
         }
         Step::Joint => {
             let joint = from.joint.get(&key);
-            let good = staged.is_some_and(|one| !one.damaged && one.mark.as_ref() >= joint);
+            let good = staged.is_some_and(|one| !one.damaged && one.watermark.as_ref() >= joint);
             ensure(joint.is_some() && good, || lacks("merged up to J of"))
         }
         Step::Writing | Step::Verified | Step::Switched | Step::FlippingBack => Ok(()),
