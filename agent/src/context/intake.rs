@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Only `Verified` proves that the data is complete, and it is never persisted. The saved position of
-//! each slot, its *mark*, only avoids resending records after a restart.
+//! each slot only avoids resending records after a restart.
 
 use std::{
     collections::BTreeMap,
@@ -34,15 +34,15 @@ enum Check {
 #[derive(Clone, Copy, Debug, Default)]
 struct Received {
     /// The owner has sent every record up to here.
-    mark: Option<Position>,
+    through: Option<Position>,
     check: Check,
 }
 
 impl Received {
     /// The state in `term`. A new term resets it: the new owner may lack records sent by the old one.
     fn check_in(&self, term: Epoch) -> Check {
-        match self.mark {
-            Some(mark) if mark.reign == term => self.check,
+        match self.through {
+            Some(through) if through.reign == term => self.check,
             _ => Check::Open,
         }
     }
@@ -56,7 +56,7 @@ struct State {
     owners: Option<(u64, BTreeMap<Handle, Vec<Slot>>)>,
     /// How many slots are copied and verified, in the view with this sequence number.
     counts: Option<(u64, u32, u32)>,
-    marks_changed: bool,
+    positions_changed: bool,
     copied_bytes: u64,
     /// The epoch under which this node's outgoing streams have caught up.
     sent: Epoch,
@@ -97,21 +97,21 @@ pub(crate) struct Intake {
 }
 
 impl Intake {
-    /// `marks` holds, for each slot, the position up to which it was already received.
+    /// `positions` holds, for each slot, the position up to which it was already received.
     pub(crate) fn new(
         session: SessionId,
         target: Lookup,
         hosted: Vec<Slot>,
-        marks: Vec<Option<Position>>,
+        positions: Vec<Option<Position>>,
     ) -> Self {
-        let received = |mark| Received {
-            mark,
+        let received = |through| Received {
+            through,
             check: Check::Open,
         };
         let state = State {
             // The revision is random, so that senders notice a restart. It is never 0.
             revision: (simulated::unique() as u64 >> 1) + 1,
-            slots: marks.into_iter().map(received).collect(),
+            slots: positions.into_iter().map(received).collect(),
             ..State::default()
         };
         Self {
@@ -146,7 +146,7 @@ impl Intake {
             };
             Some(v1::StagedSlot {
                 slot: slot.0,
-                mark: Some(received.mark?.into()),
+                mark: Some(received.through?.into()),
                 state: state.into(),
             })
         });
@@ -169,17 +169,17 @@ impl Intake {
         if revision != state.revision {
             return;
         }
-        state.marks_changed |= !cuts.is_empty();
+        state.positions_changed |= !cuts.is_empty();
         if cuts.iter().any(|(_, _, digest)| digest.is_some()) {
             state.counts = None;
         }
         for (slot, position, digest) in cuts {
             let received = &mut state.slots[slot.index()];
             if let Some(digest) = digest {
-                (received.mark, received.check) = (Some(position), Check::Claimed(digest));
+                (received.through, received.check) = (Some(position), Check::Claimed(digest));
                 self.claimed.notify_one();
             } else if received.check_in(position.reign) == Check::Verified {
-                received.mark = received.mark.max(Some(position));
+                received.through = received.through.max(Some(position));
             }
         }
     }
@@ -217,14 +217,14 @@ impl Intake {
         }
         state.revision += 1;
         state.counts = None;
-        state.marks_changed = true;
+        state.positions_changed = true;
     }
 
     /// Each slot's received position, if any changed since the last call.
-    pub(crate) fn changed_marks(&self) -> Option<Vec<Option<Position>>> {
+    pub(crate) fn changed_positions(&self) -> Option<Vec<Option<Position>>> {
         let mut state = lock(&self.state);
-        let changed = std::mem::take(&mut state.marks_changed);
-        changed.then(|| state.slots.iter().map(|one| one.mark).collect())
+        let changed = std::mem::take(&mut state.positions_changed);
+        changed.then(|| state.slots.iter().map(|one| one.through).collect())
     }
 
     /// Notes the epoch under which this node's streams are current (0 if they are not), and any error.
@@ -244,7 +244,7 @@ impl Intake {
             // A member without slots receives nothing.
             let verified =
                 self.hosted.is_empty() || received.check_in(view.reign(slot)) == Check::Verified;
-            copied_slots += u32::from(verified || received.mark.is_some());
+            copied_slots += u32::from(verified || received.through.is_some());
             verified_slots += u32::from(verified);
         }
         (copied_slots, verified_slots)

@@ -51,7 +51,7 @@ impl Adopter {
             self.work.close_session().await;
         }
         if view.repartition.is_none() {
-            repartition::marks::remove(&self.shared.config.dir);
+            repartition::checkpoint::remove(&self.shared.config.dir);
         }
         self.reconciled = Some((session, step, own));
         Ok(())

@@ -13,7 +13,7 @@ use crate::{
     types::{repartition::Repartition, simulated},
 };
 
-pub(crate) mod marks;
+pub(crate) mod checkpoint;
 mod pace;
 mod read;
 mod send;
@@ -31,10 +31,13 @@ pub(crate) async fn open(
     let slots = snapshot.layout.slots.slot_count();
     let target = Lookup::compile(Arc::new(snapshot))?;
     let dir = shared.config.dir.clone();
-    let saved = simulated::blocking(move || marks::load(&dir, running.session)).await;
-    let marks = saved.ok().flatten().filter(|marks| marks.len() == slots);
-    let marks = marks.unwrap_or_else(|| vec![None; slots]);
-    Ok(Intake::new(running.session, target, hosted, marks))
+    let saved = simulated::blocking(move || checkpoint::load(&dir, running.session)).await;
+    let positions = saved
+        .ok()
+        .flatten()
+        .filter(|positions| positions.len() == slots);
+    let positions = positions.unwrap_or_else(|| vec![None; slots]);
+    Ok(Intake::new(running.session, target, hosted, positions))
 }
 
 /// Sends and verifies until it is canceled.

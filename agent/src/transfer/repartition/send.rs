@@ -234,15 +234,17 @@ impl Sender<'_> {
             let (mut wants, mut is_settled) = (Wants::new(), true);
             for &(handle, stream) in streams {
                 let known = stream.slots.get(&slot).copied();
-                let above = known.map(|(mark, _)| mark);
-                let digest = match known.filter(|(mark, _)| mark.reign == term) {
-                    Some((mark, _)) if mark > last => {
+                let above = known.map(|(through, _)| through);
+                let digest = match known.filter(|(through, _)| through.reign == term) {
+                    Some((through, _)) if through > last => {
                         return Err(StoreError::Damaged {
                             slot,
-                            what: format!("the replica, which has sent {mark} but ends at {last},"),
+                            what: format!(
+                                "the replica, which has sent {through} but ends at {last},"
+                            ),
                         });
                     }
-                    Some((mark, State::Verified)) if mark == last => continue,
+                    Some((through, State::Verified)) if through == last => continue,
                     Some((_, State::Verified)) if above >= floor => None,
                     Some((_, State::Verifying)) => continue,
                     _ => Some(Sum::new()),

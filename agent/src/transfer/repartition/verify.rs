@@ -10,7 +10,7 @@ use annulus_ring::Slot;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{marks, pace::RECEIVERS_AT_ONCE, report};
+use super::{checkpoint, pace::RECEIVERS_AT_ONCE, report};
 use crate::{
     context::{Shared, intake::Intake},
     guard::NodeView,
@@ -21,7 +21,7 @@ use crate::{
     types::simulated,
 };
 
-/// How often progress is reported, and how often the marks are saved in a small ring.
+/// How often progress is reported, and how often the checkpoint is saved in a small ring.
 const TICK: Duration = Duration::from_secs(1);
 /// The most staging replicas opened in one store call.
 const SLOTS_PER_CALL: usize = 32;
@@ -32,7 +32,7 @@ const RECORDS_PER_CALL: usize = 32_768;
 
 pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
     let mut reported = Instant::now();
-    // Every sender changes the marks, and each save writes all of them.
+    // Every sender changes the positions, and each save writes all of them.
     let members = intake.target.snapshot().members.len();
     let ticks = (members / RECEIVERS_AT_ONCE).max(1);
     // All nodes start together, so each saves in another tick.
@@ -45,10 +45,10 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
             reported = Instant::now();
         }
         if Instant::now() >= save_at
-            && let Some(marks) = intake.changed_marks()
+            && let Some(positions) = intake.changed_positions()
         {
             let (dir, session) = (shared.config.dir.clone(), intake.session);
-            let save = simulated::blocking(move || marks::save(&dir, session, &marks));
+            let save = simulated::blocking(move || checkpoint::save(&dir, session, &positions));
             if let Ok(Err(error)) = save.await {
                 warn!(%error, "cannot save the repartition's progress");
             }

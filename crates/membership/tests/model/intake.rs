@@ -20,7 +20,7 @@ enum Check {
 
 #[derive(Clone, Copy, Debug)]
 struct Received {
-    mark: Position,
+    through: Position,
     /// A record is missing, or a divergent record is present. Only a digest reveals this.
     differs: bool,
     check: Check,
@@ -44,11 +44,14 @@ impl Intake {
     /// The position up to which the staging of `session` really equals the old slot.
     pub fn holds(&self, session: SessionId, slot: Slot) -> Option<Position> {
         let received = self.slots.get(&slot)?;
-        (self.session == session && !received.differs).then_some(received.mark)
+        (self.session == session && !received.differs).then_some(received.through)
     }
 
     fn check(&self, slot: Slot, term: Epoch) -> Check {
-        let received = self.slots.get(&slot).filter(|one| one.mark.reign == term);
+        let received = self
+            .slots
+            .get(&slot)
+            .filter(|one| one.through.reign == term);
         received.map_or(Check::Open, |one| one.check)
     }
 
@@ -143,10 +146,10 @@ impl World {
             for (slot, last) in &owned {
                 let known = intake.slots.get(slot).copied();
                 let (differs, check) = match (intake.check(*slot, last.reign), known) {
-                    (Check::Verified, Some(known)) if known.mark == *last => continue,
+                    (Check::Verified, Some(known)) if known.through == *last => continue,
                     (Check::Verified, Some(known)) if reached => (known.differs, Check::Verified),
                     (Check::Open, _) if reached && copies => {
-                        let stale = |one: Received| one.differs || one.mark.reign != last.reign;
+                        let stale = |one: Received| one.differs || one.through.reign != last.reign;
                         let drops = std::mem::take(&mut node.drops_a_record);
                         (drops || known.is_some_and(stale), Check::Claimed)
                     }
@@ -157,7 +160,7 @@ impl World {
                 };
                 is_current &= check == Check::Verified;
                 let received = Received {
-                    mark: *last,
+                    through: *last,
                     differs,
                     check,
                 };

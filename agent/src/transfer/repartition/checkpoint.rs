@@ -13,14 +13,20 @@ const TEMPORARY: &str = "repartition.new";
 type Saved = (u64, Vec<Option<(u64, u64)>>);
 
 pub(super) fn load(dir: &Path, session: SessionId) -> Option<Vec<Option<Position>>> {
-    let (of, marks): Saved = serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()?;
+    let (of, pairs): Saved = serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()?;
     let position = |(term, seq)| Position::new(Epoch(term), seq);
-    (of == session.0).then(|| marks.into_iter().map(|mark| mark.map(position)).collect())
+    (of == session.0).then(|| pairs.into_iter().map(|pair| pair.map(position)).collect())
 }
 
-pub(super) fn save(dir: &Path, session: SessionId, marks: &[Option<Position>]) -> io::Result<()> {
-    let marks = marks.iter().map(|mark| mark.map(|at| (at.reign.0, at.seq)));
-    let bytes = serde_json::to_vec::<Saved>(&(session.0, marks.collect()))?;
+pub(super) fn save(
+    dir: &Path,
+    session: SessionId,
+    positions: &[Option<Position>],
+) -> io::Result<()> {
+    let pairs = positions
+        .iter()
+        .map(|one| one.map(|at| (at.reign.0, at.seq)));
+    let bytes = serde_json::to_vec::<Saved>(&(session.0, pairs.collect()))?;
     annulus_util::write_atomically(&dir.join(FILE), &dir.join(TEMPORARY), |file| {
         file.write_all(&bytes)
     })?;
