@@ -150,7 +150,7 @@ impl Fence {
         }
         // First the fence, so that clients which have not heard of the removal stop using the server.
         retire(server, None, holder)?;
-        server.with("delete the write marks", |connection| {
+        server.with("stop tracking writes", |connection| {
             cmd("UNLINK").arg(COPY_KEY).exec(connection)
         })?;
         Ok(server.purge(|_| true)?)
@@ -257,11 +257,11 @@ impl Fence {
         if found.is_none() {
             clear.push(FENCE);
         }
-        // With one replica, the marks also hold the gateways' versions, which the soak needs.
+        // With one replica, the written fields also hold the gateways' versions, which the soak needs.
         let has_one_replica = lookup.snapshot().layout.replication.rf == 1;
-        let keeps_marks =
+        let tracks_writes =
             (view.step()).is_some_and(|step| step < Step::Switched || has_one_replica);
-        if !keeps_marks
+        if !tracks_writes
             || found
                 .as_ref()
                 .is_none_or(|found| found.session != state.session)
@@ -305,7 +305,7 @@ impl Fence {
     }
 
     /// In one Lua call: deletes the Redis hashes in `clear`, changes the list of served slots from
-    /// `stored` to `state`, and lets the slots in `copy` keep write marks and accept copied entries.
+    /// `stored` to `state`, and lets the slots in `copy` track writes and accept copied entries.
     fn write(
         &mut self,
         server: &Server,

@@ -65,7 +65,7 @@ pub(super) struct Plan {
     pub open: BTreeMap<Slot, Open>,
     /// The slots in `open` that accept entries copied from another server.
     pub copy: Vec<Slot>,
-    /// The slots that start to move from here to a single other server, and so need write marks.
+    /// The slots that start to move from here to a single other server, and so need write tracking.
     pub track: Vec<Slot>,
     /// Whether incoming slots lose their entries, too late to accept copied ones again.
     pub spoils_copy: bool,
@@ -162,7 +162,7 @@ impl State {
             if intact.is_some() || (first && owns) {
                 open.floor = open.floor.max(intact.map_or(0, |(_, open)| open.floor));
                 self.slots.insert(slot, open);
-                // Only at the start of a transition, because a lost mark would hide a write.
+                // Only at the start of a transition, because a copy could undo an untracked write.
                 let is_new = intact.is_some_and(|(earlier, _)| earlier.session != self.session);
                 if is_new && owns && !incoming && moves_alone(&sets) {
                     plan.track.push(slot);

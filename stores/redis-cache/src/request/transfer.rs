@@ -107,7 +107,7 @@ impl Stamped<'_> {
             let mut command = self.start(identity, "restore", &keys);
             command.arg((self.lookup.slot(keys[0]).0, option(&entries[0].1).0, bytes));
             for key in &keys {
-                command.arg(write_mark(key));
+                command.arg(written_field(key));
             }
             for (_, entry) in entries {
                 command.arg((entry.ttl_ms, &entry.dump[..], option(entry).1));
@@ -136,7 +136,7 @@ fn option(entry: &Entry) -> (&'static str, u64) {
 }
 
 /// The field that a client's write of `key` sets, as `written_field` in `lua/fence.lua` computes it.
-fn write_mark(key: &[u8]) -> String {
+fn written_field(key: &[u8]) -> String {
     let [a, b, c, d, e, f, ..] = sha1_smol::Sha1::from(key).digest().bytes();
     format!("w{:012x}", u64::from_be_bytes([0, 0, a, b, c, d, e, f]))
 }

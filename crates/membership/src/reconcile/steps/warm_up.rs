@@ -1,7 +1,7 @@
 //! A cache's warm-up that falls short: the leader repeats it while time remains, and otherwise records what is
 //! missing.
 //!
-//! A purge also deletes the marks that keep a copied entry from undoing a client's write. Only a new session
+//! A purge also deletes the fields that keep a copied entry from undoing a client's write. Only a new session
 //! rejects every entry that was read before the purge, so the whole transition starts again.
 
 use annulus_ring::{NodeId, Step};
