@@ -274,12 +274,12 @@ impl TestRing {
 
     /// Marks a member down. It keeps its slots, and a router tries it last.
     pub fn mark_down(&self, name: &str) -> Epoch {
-        self.mark(name, Availability::Down)
+        self.set_availability(name, Availability::Down)
     }
 
     /// Marks a member up.
     pub fn mark_up(&self, name: &str) -> Epoch {
-        self.mark(name, Availability::Up)
+        self.set_availability(name, Availability::Up)
     }
 
     /// Publishes an epoch that changes nothing else.
@@ -287,7 +287,7 @@ impl TestRing {
         self.publish(|_| {})
     }
 
-    fn mark(&self, name: &str, availability: Availability) -> Epoch {
+    fn set_availability(&self, name: &str, availability: Availability) -> Epoch {
         self.publish(|draft| {
             let at = draft.position(name);
             draft.snapshot.members[at].availability = availability;

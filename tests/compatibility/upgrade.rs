@@ -106,10 +106,10 @@ async fn cluster_init_rejects_a_lower_feature_level_for_an_existing_cluster() {
 
 /// Waits until an agent has stored the newest feature level in its directory.
 async fn wait_until_marked(data_dir: &Path) {
-    let mark = format!("\"format\":{}", FeatureLevel::NEWEST);
+    let format_field = format!("\"format\":{}", FeatureLevel::NEWEST);
     until_true(STARTUP_TIMEOUT, "the agent to mark its directory", || {
         let identity = std::fs::read(data_dir.join("agent/identity")).unwrap();
-        String::from_utf8_lossy(&identity).contains(&mark)
+        String::from_utf8_lossy(&identity).contains(&format_field)
     })
     .await;
 }

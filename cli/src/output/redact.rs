@@ -5,7 +5,11 @@ const PEM_STARTS: [&str; 2] = ["---BEGIN", "LS0tLS1CRUdJTi"];
 
 /// Removes the credentials of URLs, and everything from the first PEM block on.
 pub fn redact(text: &str) -> String {
-    if let Some(start) = PEM_STARTS.iter().filter_map(|mark| text.find(mark)).min() {
+    if let Some(start) = PEM_STARTS
+        .iter()
+        .filter_map(|prefix| text.find(prefix))
+        .min()
+    {
         let before = redact(text[..start].trim_end_matches('-'));
         return format!("{before}(PEM text hidden); pass the path of a file instead");
     }

@@ -130,7 +130,7 @@ struct Bars<'a> {
     unit: &'a str,
     rows: Vec<String>,
     series: Vec<Series>,
-    marks: Vec<ReferenceLine>,
+    references: Vec<ReferenceLine>,
     /// The axis maximum. Longer bars are clipped, and their label shows the true value.
     most: f64,
 }
@@ -154,7 +154,7 @@ fn bars(path: &Path, chart: &Bars<'_>) -> DrawResult {
     let caption = ((left + right) / 2, bottom + 31);
     write(&area, chart.unit, caption, 13, HPos::Center, INK)?;
     // Draw reference lines before the bars, so that they do not strike through the labels.
-    for &(value, label) in &chart.marks {
+    for &(value, label) in &chart.references {
         let at = x(value);
         line(&area, vec![(at, top - 8), (at, bottom)], LIMIT, 1)?;
         write(&area, label, (at, top - 17), 12, HPos::Center, LIMIT)?;
@@ -201,7 +201,7 @@ struct Curves<'a> {
     unit: &'a str,
     steps: Vec<String>,
     series: Vec<Series>,
-    marks: Vec<ReferenceLine>,
+    references: Vec<ReferenceLine>,
     /// The maximum of the y axis, which starts at 0.
     most: f64,
 }
@@ -233,7 +233,7 @@ fn curves(path: &Path, chart: &Curves<'_>) -> DrawResult {
     }
     let caption = ((left + right) / 2, bottom + 42);
     write(&area, chart.across, caption, 13, HPos::Center, INK)?;
-    for &(value, label) in &chart.marks {
+    for &(value, label) in &chart.references {
         let at = y(value);
         line(&area, vec![(left, at), (right, at)], LIMIT, 1)?;
         write(&area, label, (right + 8, at), 12, HPos::Left, LIMIT)?;
@@ -320,7 +320,7 @@ fn movement(report: &Simulation, path: &Path) -> DrawResult {
             series("moved", events, |event| event.keys * 100.0),
             series("minimum", events, |event| event.least * 100.0),
         ],
-        marks: Vec::new(),
+        references: Vec::new(),
         most: most(fractions.map(|fraction| fraction * 100.0), 1.0),
     };
     bars(path, &chart)
@@ -333,9 +333,9 @@ fn sweep(report: &Simulation, name: &str, points: &[&SweepPoint], path: &Path) -
         (_, true) => ("token", "tokens at weight 100"),
         (_, false) => ("token", "tokens per unit of weight"),
     };
-    let mut marks = vec![(1.0, "fair share")];
+    let mut references = vec![(1.0, "fair share")];
     if report.hot_key.floor > 1.0 {
-        marks.push((report.hot_key.floor, "the hottest key alone"));
+        references.push((report.hot_key.floor, "the hottest key alone"));
     }
     let loads = points
         .iter()
@@ -353,7 +353,7 @@ fn sweep(report: &Simulation, name: &str, points: &[&SweepPoint], path: &Path) -
             series("by keys", points, |point| point.keys.max_over_mean),
             series("by requests", points, |point| point.requests_max_over_mean),
         ],
-        marks,
+        references,
         most: most(loads, report.hot_key.floor.max(1.2)) * 1.05,
     };
     curves(path, &chart)
@@ -373,7 +373,7 @@ fn store_load(report: &Simulation, path: &Path) -> DrawResult {
             .iter()
             .map(|load| series(&load.name, &load.later, |later| later.factor))
             .collect(),
-        marks: vec![(1.0, "before")],
+        references: vec![(1.0, "before")],
         most: most(loads.iter().map(|load| load.factor), 1.2) * 1.05,
     };
     curves(path, &chart)
@@ -405,7 +405,7 @@ fn shares(report: &Simulation, path: &Path) -> DrawResult {
                 series("before", nodes, |node| node.before),
                 series("after", nodes, |node| node.after),
             ],
-            marks: FAIR_SHARE_LINES.to_vec(),
+            references: FAIR_SHARE_LINES.to_vec(),
             most,
         };
         return bars(path, &chart);
@@ -424,7 +424,7 @@ fn shares(report: &Simulation, path: &Path) -> DrawResult {
         unit,
         steps: (1..=count).map(|at| at.to_string()).collect(),
         series: vec![before, after],
-        marks: FAIR_SHARE_LINES.to_vec(),
+        references: FAIR_SHARE_LINES.to_vec(),
         most: most * 1.05,
     };
     curves(path, &chart)
@@ -442,7 +442,7 @@ pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<St
             series("fullest", layouts, |layout| layout.keys.max_over_mean),
             series("emptiest", layouts, |layout| layout.keys.min_over_mean),
         ],
-        marks: FAIR_SHARE_LINES.to_vec(),
+        references: FAIR_SHARE_LINES.to_vec(),
         most: most(peaks.map(|peak| peak.min(3.0)), 1.5),
     };
     let departure = format!("node {} leaves", report.leaves);
@@ -454,7 +454,7 @@ pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<St
             series("a node joins", layouts, |layout| layout.join * 100.0),
             series(&departure, layouts, |layout| layout.leave * 100.0),
         ],
-        marks: vec![(report.least_join.max(report.least_leave) * 100.0, "least")],
+        references: vec![(report.least_join.max(report.least_leave) * 100.0, "least")],
         most: 100.0,
     };
     let mut writer = ChartWriter::new(directory)?;
@@ -473,7 +473,7 @@ pub(crate) fn hashes(report: &HashComparison, directory: &Path) -> Result<Vec<St
             series("mean of all rings", hashes, |hash| hash.ring_max_over_mean),
             series("worst ring", hashes, |hash| hash.ring_worst),
         ],
-        marks: FAIR_SHARE_LINES.to_vec(),
+        references: FAIR_SHARE_LINES.to_vec(),
         most: most(hashes.iter().map(|hash| hash.ring_worst), 1.5),
     };
     let mut writer = ChartWriter::new(directory)?;

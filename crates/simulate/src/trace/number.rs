@@ -19,13 +19,13 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn is_grouped(text: &str, marks: &[char]) -> bool {
-    text.split_once(marks).is_some_and(|(first, rest)| {
+fn is_grouped(text: &str, separators: &[char]) -> bool {
+    text.split_once(separators).is_some_and(|(first, rest)| {
         is_digits(first)
             && first.len() <= 3
             && !first.starts_with('0')
             && rest
-                .split(marks)
+                .split(separators)
                 .all(|group| group.len() == 3 && is_digits(group))
     })
 }
@@ -34,9 +34,9 @@ fn decimal(text: &str) -> Option<u64> {
     if is_ambiguous(text) {
         return None;
     }
-    for mark in [' ', '\u{a0}', '\u{202f}', '\'', ',', '.'] {
-        if is_grouped(text, &[mark]) {
-            return text.replace(mark, "").parse().ok();
+    for separator in [' ', '\u{a0}', '\u{202f}', '\'', ',', '.'] {
+        if is_grouped(text, &[separator]) {
+            return text.replace(separator, "").parse().ok();
         }
     }
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));

@@ -307,7 +307,7 @@ impl Committer {
             return (shared.engine.reopen_if_quiet(upkeep.wants_reopening)).map_err(fail);
         };
         *lock(&shared.damaged_file) = upkeep.unreadable_file;
-        let mark = || {
+        let damage_jobs = || {
             let lost = lost.clone();
             let work = Work::Other(Box::new(move |batch| {
                 batch.mark_damaged(&lost);
@@ -316,10 +316,10 @@ impl Committer {
             let done: Done = Box::new(|_| {});
             vec![Job { work, done }]
         };
-        self.execute(mark())?;
+        self.execute(damage_jobs())?;
         shared.engine.discard_unreadable().map_err(fail)?;
         // A read-back may have found the rows in a cache just before.
-        self.execute(mark())
+        self.execute(damage_jobs())
     }
 }
 

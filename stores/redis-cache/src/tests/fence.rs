@@ -69,12 +69,12 @@ fn entries_loaded_from_an_old_dump_file_are_never_served() {
 fn a_sole_owner_keeps_its_entries_if_its_agent_restarts_or_redis_loses_the_slot_list() {
     let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
     a.adopt(&ring);
-    let down = ring.mark(A, Down);
+    let down = ring.with_availability(A, Down);
     a.write(&down, "k", "v", "only").unwrap();
     assert_eq!(a.get(&down, "k"), "v");
     a.restart_agent();
     a.adopt(&down);
-    a.adopt(&down.mark(A, Up));
+    a.adopt(&down.with_availability(A, Up));
     a.redis.run("DEL annulus:fence");
     assert_eq!(a.get(&ring, "k"), "unready");
     a.store.check().unwrap();
@@ -89,7 +89,7 @@ fn a_failover_keeps_entries_and_the_failed_replica_rejoins_empty() {
     b.adopt(&ring);
     let version = a.write(&ring, "k", "old", "first").unwrap();
     b.write(&ring, "k", "old", &version).unwrap();
-    let down = ring.mark(A, Down);
+    let down = ring.with_availability(A, Down);
     assert_eq!(a.get(&down, "k"), "unready");
     a.adopt(&down);
     let failed_over = down.assign(&[B, A]);
@@ -97,7 +97,7 @@ fn a_failover_keeps_entries_and_the_failed_replica_rejoins_empty() {
     assert_eq!(b.get(&failed_over, "k"), "old");
     b.write(&failed_over, "k", "new", "only").unwrap();
 
-    let back = failed_over.mark(A, Up).assign(&[A, B]);
+    let back = failed_over.with_availability(A, Up).assign(&[A, B]);
     assert_eq!(a.get(&back, "k"), "unready");
     a.adopt(&back);
     assert_eq!(a.get(&back, "k"), "miss");
@@ -122,7 +122,7 @@ fn a_move_to_a_recovering_node_waits_and_then_copies() {
     let (a, b, down) = (
         Node::start(A),
         Node::start(B),
-        Ring::new(&[A]).mark(B, Down),
+        Ring::new(&[A]).with_availability(B, Down),
     );
     let prepared = down.prepare(B);
     a.adopt(&prepared);
@@ -136,9 +136,12 @@ fn a_move_to_a_recovering_node_waits_and_then_copies() {
         health(&prepared.step(Step::Writing), B, true),
         Health::Healthy
     );
-    assert_eq!(health(&prepared.mark(A, Down), A, true), Health::Healthy);
+    assert_eq!(
+        health(&prepared.with_availability(A, Down), A, true),
+        Health::Healthy
+    );
 
-    let up = prepared.mark(B, Up);
+    let up = prepared.with_availability(B, Up);
     b.adopt(&up);
     assert_eq!(health(&up, B, true), Health::Healthy);
     let ring = up.step(Step::Writing).step(Step::Copying);

@@ -60,8 +60,11 @@ fn a_source_reports_the_entries_that_a_purge_kept_from_moving() {
 #[test]
 #[ignore = "needs redis-server"]
 fn a_node_that_is_down_holds_up_a_move_only_if_there_is_something_to_copy() {
-    let ring = Ring::new(&[A]).mark(B, Availability::Down);
-    for (ring, blocks) in [(ring.mark(A, Availability::Down), false), (ring, true)] {
+    let ring = Ring::new(&[A]).with_availability(B, Availability::Down);
+    for (ring, blocks) in [
+        (ring.with_availability(A, Availability::Down), false),
+        (ring, true),
+    ] {
         let (to, prepared) = (Node::start(B), ring.prepare(B));
         to.store.follow(EpochGuard::detached(prepared.view(B)));
         to.adopt(&prepared);

@@ -128,7 +128,7 @@ impl Ring {
         })
     }
 
-    pub(super) fn mark(&self, node: Handle, availability: Availability) -> Self {
+    pub(super) fn with_availability(&self, node: Handle, availability: Availability) -> Self {
         self.next(false, |snapshot| {
             snapshot.members[usize::from(node == B)].availability = availability
         })
