@@ -108,7 +108,7 @@ pub(crate) struct Shared {
     pub rejected: Notify,
     /// Signals that the store lacks a write that this node acknowledged.
     pub step_back: Notify,
-    /// Signals that the directory was restored from an old copy, so missing replicas may be rebuilt.
+    /// Signals that the directory was restored from an old copy, so missing replicas may be recreated.
     pub found_old: Notify,
     pub status: watch::Sender<AgentStatus>,
     /// The error that epoch adoption is retrying, if any.

@@ -573,7 +573,7 @@ impl Shared {
         };
         let End { collected, .. } = merge.run(stream, &mut Progress::Nothing).await?;
         if let Some(floor) = collected.filter(|_| collected > from) {
-            // The replica was rebuilt, so it now holds everything up to the floor.
+            // After a full repair, the replica holds everything up to the floor.
             let finish = Finish {
                 slot,
                 copy: Copy::Live,

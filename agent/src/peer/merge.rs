@@ -8,8 +8,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use super::{
     Chunks,
     fetch::{FetchError, Progress, Source, record},
+    full_repair::FullRepair,
     pages,
-    rebuild::Rebuild,
 };
 use crate::{
     context::{
@@ -90,9 +90,9 @@ impl Merge<'_> {
         // If the stream breaks, the chunks that arrived before are still stored.
         let receive = async { Ok::<_, StoreError>(self.receive(&mut stream, sender).await) };
         let (received, ()) = try_join(receive, self.store_all(arrived, progress)).await?;
-        let (mut end, rebuild) = received?;
-        if let Some(rebuild) = rebuild {
-            rebuild.end(self.shared).await?;
+        let (mut end, full_repair) = received?;
+        if let Some(full_repair) = full_repair {
+            full_repair.end(self.shared).await?;
         }
         let bytes = end.records.iter().map(Record::payload_bytes).sum();
         end.claim = self.claim(bytes).await?;
@@ -105,7 +105,7 @@ impl Merge<'_> {
         self,
         stream: &mut Chunks,
         sender: mpsc::Sender<Arrived>,
-    ) -> Result<(End, Option<Rebuild>), FetchError> {
+    ) -> Result<(End, Option<FullRepair>), FetchError> {
         let Self {
             shared,
             source,
@@ -114,7 +114,7 @@ impl Merge<'_> {
             purpose,
         } = self;
         let wrong = |error| source.invalid_message(error);
-        let mut rebuild: Option<Rebuild> = None;
+        let mut full_repair: Option<FullRepair> = None;
         loop {
             let chunk = source.received(stream.try_next().await)?;
             let chunk = chunk.ok_or_else(|| source.incomplete())?;
@@ -139,12 +139,12 @@ impl Merge<'_> {
             }
             let collected = chunk.collected.map(Position::from);
             if let Purpose::Repair(from) | Purpose::Fenced(from) = purpose
-                && let Some(floor) = collected.filter(|_| collected > from && rebuild.is_none())
+                && let Some(floor) = collected.filter(|_| collected > from && full_repair.is_none())
             {
-                rebuild = Some(Rebuild::begin(shared, slot, copy, floor).await?);
+                full_repair = Some(FullRepair::begin(shared, slot, copy, floor).await?);
             }
-            if let Some(running) = rebuild.take() {
-                rebuild = Some(running.compare(shared, records.clone()).await?);
+            if let Some(running) = full_repair.take() {
+                full_repair = Some(running.compare(shared, records.clone()).await?);
             }
             let completes_copy = purpose == Purpose::Copy && cut.is_some();
             if !completes_copy && (cursor.is_some() || !records.is_empty()) {
@@ -170,7 +170,7 @@ impl Merge<'_> {
                     records,
                     claim: None,
                 };
-                return Ok((end, rebuild));
+                return Ok((end, full_repair));
             }
         }
     }

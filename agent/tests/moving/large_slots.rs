@@ -227,7 +227,7 @@ async fn pages_that_arrive_during_a_sync_share_the_next_store_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rebuild_with_more_keys_than_it_keeps_in_memory_drops_exactly_the_deleted_ones() {
+async fn a_full_repair_with_more_keys_than_it_keeps_in_memory_drops_exactly_the_deleted_ones() {
     let ring = Ring::bootstrapped(&["a", "b"]).await;
     let (a, b) = (ring.node("a"), ring.node("b"));
     ring.nodes.write("a", SLOT, "k", Some("v")).await.unwrap();
@@ -244,7 +244,7 @@ async fn a_rebuild_with_more_keys_than_it_keeps_in_memory_drops_exactly_the_dele
     // The next write shows b its gap.
     let last = ring.nodes.write("a", SLOT, "k", Some("w")).await.unwrap();
     let caught_up = || b.store.watermark(SLOT, Copy::Live).unwrap().held == Some(last);
-    eventually("the rebuild", caught_up).await;
+    eventually("the repair", caught_up).await;
     assert_eq!(live(b, SLOT).len(), 101);
     assert!(live(b, SLOT) == live(a, SLOT));
 }

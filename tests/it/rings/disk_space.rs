@@ -212,7 +212,7 @@ async fn a_node_restored_from_before_tombstone_collection_resurrects_no_key() {
     let snapshot = kv.ring().current().expect("a ring").snapshot().clone();
     let (probe, n3) = (Probe::of(&snapshot), NodeId::new("n3").expect("a name"));
     for key in &deleted {
-        until(CHANGE_TIMEOUT, "n3 to rebuild its replica", || async {
+        until(CHANGE_TIMEOUT, "n3 to refill its replica", || async {
             let now = kv.ring().current().expect("a ring");
             let answer = probe.read(&n3, now.snapshot(), key, ReadMode::Any).await?;
             (answer.found == Ok(None))

@@ -203,7 +203,7 @@ impl Adopter {
                     self.uncommitted = true;
                     self.retry().await
                 }
-                () = shared.found_old.notified() => self.rebuild_missing().await,
+                () = shared.found_old.notified() => self.recreate_missing().await,
                 batches = self.seals.drained() => self.batches_drained(batches).await,
                 _ = stuck.tick() => {
                     self.warn_if_stalled();
@@ -286,7 +286,7 @@ impl Adopter {
     }
 
     /// Adopts the current view again, which opens the replicas that a restored directory lacks.
-    async fn rebuild_missing(&mut self) -> Result<(), StepError> {
+    async fn recreate_missing(&mut self) -> Result<(), StepError> {
         let member = self.current.clone().filter(|one| one.own.is_some());
         match member.filter(|_| !self.unheld.is_empty() && self.failed_view.is_none()) {
             Some(current) => self.adopt(current.view).await,

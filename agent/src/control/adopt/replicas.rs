@@ -26,23 +26,23 @@ impl Adopter {
         // A directory restored from a backup may predate the transition that gave it a slot. The empty
         // replica stays untrusted until it has been filled from the owner.
         let (next, trust) = (self.node_view(view, Some(own)), self.shared.guard.trust());
-        let rebuilds = |slot: &Slot| {
+        let can_recreate = |slot: &Slot| {
             trust.is_old(&next, *slot)
                 && !next.owns(*slot)
                 && next.sets(*slot).read_set().contains(&own)
                 && !held.live.contains_key(slot)
         };
-        let rebuilt = BTreeSet::from_iter(plan.unheld.iter().copied().filter(rebuilds));
+        let recreated = BTreeSet::from_iter(plan.unheld.iter().copied().filter(can_recreate));
         // After the switch, a leftover staging replica would be mistaken for a newer copy than the
-        // rebuilt one, so it is dropped below.
+        // recreated one, so it is dropped below.
         let running = (view.lookup.snapshot().transition.as_ref())
             .filter(|transition| transition.step == Step::Switched)
             .map(|transition| SessionId::from(transition.id));
         let unfinished = running.filter(|session| {
-            (rebuilt.iter()).any(|slot| held.staging.contains_key(&(*session, *slot)))
+            (recreated.iter()).any(|slot| held.staging.contains_key(&(*session, *slot)))
         });
-        plan.found.extend(&rebuilt);
-        plan.unheld.retain(|slot| !rebuilt.contains(slot));
+        plan.found.extend(&recreated);
+        plan.unheld.retain(|slot| !recreated.contains(slot));
         if !view.is_provisional {
             self.retain(plan.retain, view.epoch()).await?;
         }

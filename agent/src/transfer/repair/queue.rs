@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_rebuild_is_started_once_and_delays_no_other_repair() {
+    async fn a_long_repair_is_started_once_and_delays_no_other() {
         let mut queue = RepairQueue::new(1);
         for _ in 0..3 {
             queue.push(Slot(0), true, pending());

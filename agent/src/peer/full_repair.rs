@@ -1,8 +1,8 @@
-//! Rebuilds a replica that is older than its source's collection floor.
+//! Repairs a replica that is older than its source's collection floor.
 //!
 //! Such a replica has missed deletes whose tombstones are gone, so merging a tail would keep their
 //! keys. The source sends all its records instead, and the replica drops the keys that are not among
-//! them. Its watermark passes the floor only afterward, so an interrupted rebuild starts again.
+//! them. Its watermark passes the floor only afterward, so an interrupted repair starts again.
 
 use annulus_ring::{Position, Slot};
 use tracing::info;
@@ -13,7 +13,7 @@ use crate::{
     store::{Copy, Record, StoreError, Stray},
 };
 
-pub(super) struct Rebuild {
+pub(super) struct FullRepair {
     slot: Slot,
     copy: Copy,
     floor: Position,
@@ -23,7 +23,7 @@ pub(super) struct Rebuild {
     replaced: u64,
 }
 
-impl Rebuild {
+impl FullRepair {
     pub(super) async fn begin(
         shared: &Shared,
         slot: Slot,
@@ -81,7 +81,7 @@ impl Rebuild {
         let (slot, copy) = (self.slot, self.copy);
         let dropped = self.replaced + self.unconfirmed.discard(shared, slot, copy).await?;
         if dropped > 0 {
-            info!(%slot, %copy, dropped, "rebuilt a replica that predates a tombstone collection");
+            info!(%slot, %copy, dropped, "repaired a replica that predates a tombstone collection");
         }
         Ok(())
     }
