@@ -1,4 +1,4 @@
-//! The last view on disk, from which a restored control plane can rebuild the ring, and from which the
+//! The last view on disk, from which a restored control plane can recover the ring, and from which the
 //! node can resume without a leader.
 //!
 //! The file holds a full view followed by the views received since, most of them deltas. Each record

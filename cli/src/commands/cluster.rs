@@ -39,7 +39,7 @@ pub enum ClusterCommand {
     /// Change the servers
     #[command(flatten)]
     Servers(servers::ServerCommand),
-    /// Rebuild the control plane from one surviving server's directory (offline)
+    /// Recover the control plane from one surviving server's directory (offline)
     Recover(super::backup::RecoverArgs),
     /// Monitor and finalize a rolling upgrade
     #[command(subcommand)]

@@ -53,7 +53,7 @@ pub enum NodeCommand {
     /// other replicas, and no slot moves. If its old directory connects first, nothing changes.
     #[command(after_help = "Example:\n  annulus node rebuild users n3")]
     Rebuild(rebuild::RebuildArgs),
-    /// Force the removal of a dead node and rebuild its data from other replicas
+    /// Force the removal of a dead node and copy its data from other replicas
     ///
     /// On an exclusive ring, the node's state is lost. Its slots restart empty once the safety window has
     /// run out, even with --stopped.

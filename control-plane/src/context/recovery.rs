@@ -184,7 +184,7 @@ impl Recoveries {
         .is_some()
     }
 
-    /// Works out what rebuilding the ring from its nodes' reports would do now. Also returns the nodes'
+    /// Works out what recovering the ring from its nodes' reports would do now. Also returns the nodes'
     /// reports.
     pub(crate) fn assess(
         &self,

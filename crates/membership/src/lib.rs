@@ -28,7 +28,7 @@
 //! | `plan/` | Previews of changes ([`plan`]) |
 //! | `condition/` | Typed status conditions and their sentences ([`condition`]) |
 //! | `query/` | What a change, a deletion or a restart waits for |
-//! | `recovery/` | Rebuilding a ring from what its nodes hold ([`recovery`]) |
+//! | `recovery/` | Recovering a ring from what its nodes hold ([`recovery`]) |
 
 // These lints and the lists in `clippy.toml` keep the state machine deterministic.
 #![deny(

@@ -88,7 +88,7 @@ fn members(ring: &Value) -> Vec<[&Value; 3]> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: rebuilds the control plane under load"]
+#[ignore = "slow: restores the control plane under load"]
 async fn a_cluster_is_recovered_from_one_survivor_and_grows_again() {
     let mut site = Deployment::with_ring(3).await;
     let traffic = Traffic::start(&site.cluster).await;

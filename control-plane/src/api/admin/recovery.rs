@@ -21,7 +21,7 @@ use crate::{
     context::Context,
 };
 
-/// How long to wait for a node to send the view from which the ring will be rebuilt, and how often to
+/// How long to wait for a node to send the view from which the ring will be recovered, and how often to
 /// check.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 const VIEW_POLL: Duration = Duration::from_millis(20);

@@ -100,7 +100,7 @@ pub fn assess(
     let known = state.rings.get(name).filter(|ring| !ring.epoch.is_zero());
     let source = newest(state, name, nodes);
     let mut ring = match (source, known) {
-        (Some(source), _) => rebuild(state, name, source, view)?,
+        (Some(source), _) => ring_from_view(state, name, source, view)?,
         (None, Some(known)) => known.clone(),
         (None, None) if state.rings.contains_key(name) => {
             return Err(cannot_adopt("no node has reported a view yet"));
@@ -135,7 +135,7 @@ pub fn assess(
     })
 }
 
-fn rebuild(
+fn ring_from_view(
     state: &State,
     name: &RingName,
     source: &NodeState,
@@ -153,7 +153,7 @@ fn rebuild(
             view_id.epoch
         ))
     };
-    let mut ring = view.filter(matches).ok_or_else(missing)?.rebuild()?;
+    let mut ring = view.filter(matches).ok_or_else(missing)?.to_ring()?;
     ring.checksum = view_id.checksum.unwrap_or_default();
     commit::check(state, name, &ring)?;
     Ok(ring)

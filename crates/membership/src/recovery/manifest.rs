@@ -162,7 +162,7 @@ impl RingState {
 
 impl HeldView {
     /// The ring at this view's epoch.
-    pub(super) fn rebuild(&self) -> Result<RingState, Rejection> {
+    pub(super) fn to_ring(&self) -> Result<RingState, Rejection> {
         let manifest: Manifest = serde_json::from_slice(&self.manifest).map_err(|error| {
             cannot_adopt(format!(
                 "the newest view has no readable manifest ({error})"

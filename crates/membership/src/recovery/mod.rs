@@ -1,4 +1,4 @@
-//! Rebuilding a ring after the servers have lost part of its history.
+//! Recovering a ring after the servers have lost part of its history.
 //!
 //! ```text
 //!   restore, or a node that is ahead --> frozen --> nodes report --> adopt --> paused and held

@@ -55,7 +55,7 @@ impl Roster {
         }
     }
 
-    /// Rebuilds the registrations of a ring whose members are already restored.
+    /// Restores the registrations of a ring whose members are already restored.
     pub(super) fn restore(mut self, ring: &mut RingState, services: &Services) {
         let birth = Birth::UNKNOWN;
         ring.incarnation_floor = self.highest;

@@ -85,7 +85,7 @@ pub(crate) fn fold_of<'a>(
     let changes: Vec<(ChangeId, &Change)> = changes.collect();
     let mut fold = Fold::default();
     let mut expected = current(ring);
-    // Dead members' slots are rebuilt first. A node that holds a slot's last live replica leaves later.
+    // Dead members' slots are copied first. A node that holds a slot's last live replica leaves later.
     let is_force_removed: BTreeSet<&NodeId> = changes
         .iter()
         .filter_map(|(_, change)| Some(change.forced_removal()?.0))

@@ -1,4 +1,4 @@
-//! Rebuilding the control plane from state that is older than the nodes' layout.
+//! Restoring the control plane from state that is older than the nodes' layout.
 
 use std::{collections::BTreeSet, time::Duration};
 
