@@ -131,11 +131,12 @@ pub(crate) enum ApiError {
     /// The leader does not implement a forwarded call.
     #[error("the leader at {0} runs an older version that lacks this call; upgrade it first")]
     LeaderTooOld(String),
-    /// This server belongs to no cluster yet.
+    /// This server belongs to no cluster yet, or was just added and is catching up.
     #[error(
-        "this server belongs to no cluster; run `annulus cluster init` once to create one, or, \
-         if the server was in a cluster before, restart it with its original data directory. If \
-         that is lost, see `annulus cluster replace --help` or `annulus backup restore --help`"
+        "this server belongs to no cluster yet; if it was just added to one, it is still catching \
+         up, so try again. For a new cluster, run `annulus cluster init` once. If the server \
+         was in a cluster before, restart it with its original data directory. If that is lost, \
+         see `annulus cluster replace --help` or `annulus backup restore --help`"
     )]
     NotInitialised,
     /// The command may or may not have been committed.
@@ -604,6 +605,13 @@ mod tests {
         };
         assert_eq!(sent(3), "0,2,4");
         assert!(sent(3_000).starts_with("sha256:"));
+    }
+
+    #[test]
+    fn a_server_without_a_cluster_advises_a_retry_before_a_new_cluster() {
+        let message = ApiError::NotInitialised.to_string();
+        let (before, _) = message.split_once("annulus cluster init").unwrap();
+        assert!(before.contains("catching up, so try again"), "{message}");
     }
 
     #[test]
