@@ -80,7 +80,7 @@ pub(super) fn begin(
         CONVERSION_BUDGET_MS / 1000
     )];
     if ring.config.is_cache() {
-        notes.push("the cache starts cold".to_owned());
+        notes.push(conversion::COLD_CACHE_NOTE.to_owned());
     }
     if reassigns {
         let note = match ring.config.strategy {

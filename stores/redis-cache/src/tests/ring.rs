@@ -309,12 +309,16 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
         double,
         ..v1::ConvertRequest::default()
     };
-    fleet.admin.convert_ring(convert(true, None)).await.unwrap();
+    let accepted = fleet.admin.convert_ring(convert(true, None)).await.unwrap();
+    let notes = accepted.notes.concat();
+    assert!(notes.contains("Redis cache keeps its entries"), "{notes}");
     let doubled = fleet.converted(&client, drained.epoch).await;
     assert_eq!(doubled.slot_bits, 6);
     all_found(&fleet, &client, &cache, 2 * KEYS);
     let hash = convert(false, Some("md5-64"));
-    fleet.admin.convert_ring(hash).await.unwrap();
+    let accepted = fleet.admin.convert_ring(hash).await.unwrap();
+    let notes = accepted.notes.concat();
+    assert!(notes.contains("the cache starts cold"), "{notes}");
     let rehashed = fleet.converted(&client, doubled.epoch).await;
     assert_eq!(rehashed.hash, "md5-64");
     assert!(
