@@ -1,8 +1,7 @@
 //! Calls about a ring as a whole.
 
 use annulus_membership::{
-    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command,
-    conversion::COLD_CACHE_NOTE, founders,
+    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command, founders,
 };
 use annulus_proto::{
     convert::{self, EpochRef},
@@ -70,17 +69,8 @@ pub(super) async fn convert(
         let current = ring.map(|ring| (layout::eventual(ring), ring.config.clone()));
         (state.answer(request_id).cloned(), current)
     });
-    let only_doubles = request.double && request.hash.is_none();
-    let reword = |mut response: v1::MutationResponse| {
-        for note in &mut response.notes {
-            if only_doubles && note.as_str() == COLD_CACHE_NOTE {
-                *note = "a Redis cache keeps its entries; other caches may start cold".to_owned();
-            }
-        }
-        response
-    };
     if let Some(outcome) = outcome {
-        return respond(outcome, &name).map(reword);
+        return respond(outcome, &name);
     }
     let (strategy, config) = current.ok_or_else(|| unknown_ring(&name))?;
     let command = layout::conversion(strategy, &request)?;
@@ -100,8 +90,7 @@ pub(super) async fn convert(
     if !request.ignore_space {
         super::space::check(admin, call, request_id, &name, &command).await?;
     }
-    let response = admin.propose(call, request_id, name, command).await?;
-    Ok(reword(response))
+    admin.propose(call, request_id, name, command).await
 }
 
 pub(super) fn pin(request: &v1::PinRequest) -> Decoded {

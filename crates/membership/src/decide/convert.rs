@@ -80,7 +80,12 @@ pub(super) fn begin(
         CONVERSION_BUDGET_MS / 1000
     )];
     if ring.config.is_cache() {
-        notes.push(conversion::COLD_CACHE_NOTE.to_owned());
+        let note = if to.hash == now.hash {
+            "a Redis cache keeps its entries; other caches may start cold"
+        } else {
+            "the cache starts cold"
+        };
+        notes.push(note.to_owned());
     }
     if reassigns {
         let note = match ring.config.strategy {

@@ -70,10 +70,6 @@ impl RingState {
     }
 }
 
-/// The note for every conversion of a cache ring. It is stored with the command's outcome, so a server
-/// replaces it in the response to a doubling.
-pub const COLD_CACHE_NOTE: &str = "the cache starts cold";
-
 /// The two slots that a slot is split into.
 pub(crate) fn children(slot: Slot) -> [Slot; 2] {
     [Slot(2 * slot.0), Slot(2 * slot.0 + 1)]
