@@ -18,13 +18,16 @@ use super::{
 };
 use crate::{
     client::{is_down, member},
+    fence::addressee,
     server::RESERVED_PREFIX,
 };
 
 /// The parts of a cursor, from the lowest bit. Some clients keep it in a double, which has 53 bits.
 const POSITION_BITS: u32 = 28;
 const NODE_BITS: u32 = 10;
-const FINGERPRINT_BITS: u32 = 15;
+const STAMP_BITS: u32 = 15;
+/// How far a cursor's epoch may be from the gateway's. Beyond that, its scan starts again.
+const EPOCH_WINDOW: u64 = 1_024;
 const PAGE: [&[u8]; 2] = [b"COUNT", b"1000"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,8 +50,8 @@ impl Scope {
 /// The servers to visit.
 pub(super) struct Tour {
     nodes: Vec<Handle>,
-    /// Of the slots' assignment. It is never 0, and the same in every gateway.
-    fingerprint: u64,
+    /// Of the slots' assignment to servers.
+    digest: [u8; 20],
 }
 
 impl Tour {
@@ -62,25 +65,59 @@ impl Tour {
         cell.get_or_init(|| {
             let (mut nodes, mut digest) = (BTreeSet::new(), sha1_smol::Sha1::new());
             digest.update(&lookup.hash(b"annulus").to_be_bytes());
+            digest.update(&lookup.snapshot().generation.0.to_be_bytes());
             for slot in lookup.snapshot().layout.slots.slots() {
                 for node in scope.nodes(lookup, slot) {
                     nodes.insert(node);
                     digest.update(&node.0.to_be_bytes());
                 }
             }
-            let [a, b, c, ..] = digest.digest().bytes();
-            let fingerprint = u64::from_be_bytes([0, 0, 0, 0, 0, a, b, c]);
+            // A handle alone does not identify a server.
+            for node in &nodes {
+                digest.update(addressee(lookup.snapshot(), member(lookup, *node)).as_bytes());
+            }
             Self {
                 nodes: nodes.into_iter().collect(),
-                fingerprint: fingerprint % ((1 << FINGERPRINT_BITS) - 1) + 1,
+                digest: digest.digest().bytes(),
             }
         })
     }
 }
 
+/// An epoch as a cursor holds it. It is never 0, which starts a scan.
+fn stamp_of(epoch: u64) -> u64 {
+    epoch % ((1 << STAMP_BITS) - 1) + 1
+}
+
+/// The recent epochs at which this gateway has made the current tour. A cursor is too short for a digest that
+/// never collides, so it names an epoch.
+#[derive(Default)]
+pub(super) struct TourHistory {
+    digest: [u8; 20],
+    epochs: BTreeSet<u64>,
+}
+
+impl TourHistory {
+    fn record(&mut self, epoch: u64, digest: [u8; 20]) {
+        if std::mem::replace(&mut self.digest, digest) != digest {
+            self.epochs.clear();
+        }
+        if self.epochs.insert(epoch) {
+            self.epochs
+                .retain(|known| known.abs_diff(epoch) <= EPOCH_WINDOW);
+        }
+    }
+
+    /// Whether a cursor with `stamp` is known to belong to the current tour.
+    fn contains(&self, stamp: u64) -> bool {
+        self.epochs.iter().any(|epoch| stamp_of(*epoch) == stamp)
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cursor {
-    fingerprint: u64,
+    /// The epoch of the last page.
+    stamp: u64,
     node: u64,
     /// The server's own cursor.
     position: u64,
@@ -89,15 +126,20 @@ struct Cursor {
 impl Cursor {
     fn decode(number: u64) -> Self {
         Self {
-            fingerprint: number >> (POSITION_BITS + NODE_BITS),
+            stamp: number >> (POSITION_BITS + NODE_BITS),
             node: (number >> POSITION_BITS) % (1 << NODE_BITS),
             position: number % (1 << POSITION_BITS),
         }
     }
 
     fn encode(self) -> Option<u64> {
-        let number = (self.fingerprint << NODE_BITS | self.node) << POSITION_BITS | self.position;
+        let number = (self.stamp << NODE_BITS | self.node) << POSITION_BITS | self.position;
         (Self::decode(number) == self).then_some(number)
+    }
+
+    /// Whether the cursor comes from a gateway whose snapshot is newer than `epoch`.
+    fn is_ahead_of(self, epoch: u64) -> bool {
+        (1..=EPOCH_WINDOW).any(|lead| stamp_of(epoch.saturating_add(lead)) == self.stamp)
     }
 }
 
@@ -197,13 +239,13 @@ impl Ring {
         caller: Caller<'_>,
     ) -> Result<Page, Failure> {
         let choose = |view: &View| {
-            let Tour { nodes, fingerprint } = Tour::of(view, scope);
-            let is_valid = from.fingerprint == *fingerprint && from.node < nodes.len() as u64;
-            let start = Cursor {
-                fingerprint: *fingerprint,
-                ..Cursor::default()
-            };
-            let cursor = if is_valid { from } else { start };
+            let Tour { nodes, digest } = Tour::of(view, scope);
+            let epoch = view.lookup.epoch().0;
+            let mut history = self.tours[scope as usize].borrow_mut();
+            history.record(epoch, *digest);
+            let is_valid = history.contains(from.stamp) && from.node < nodes.len() as u64;
+            let mut cursor = if is_valid { from } else { Cursor::default() };
+            cursor.stamp = stamp_of(epoch);
             let (node, position) = (
                 *nodes.get(cursor.node as usize)?,
                 cursor.position.to_string(),
@@ -241,6 +283,21 @@ impl Ring {
         Ok(Page { is_first, ..page })
     }
 
+    /// Waits for the cursor's epoch. If the scan started again instead, it would never end for a client that
+    /// alternates between this gateway and a newer one.
+    async fn catch_up(&self, cursor: Cursor) -> Result<(), Failure> {
+        let (start, mut pauses) = (Instant::now(), Backoff::new(RETRY.0, RETRY.1));
+        while cursor.is_ahead_of(self.view()?.lookup.epoch().0) {
+            if start.elapsed() >= self.context.timeout {
+                let why = "the cursor requires a newer snapshot; check the gateway's connection to \
+                           the control plane";
+                return Err(Failure::Unavailable(why.into()));
+            }
+            tokio::time::sleep(pauses.next_delay()).await;
+        }
+        Ok(())
+    }
+
     /// `args` are the cursor and the options.
     pub(super) async fn scan(&self, args: &[Bytes], caller: Caller<'_>) -> Result<Bytes, Failure> {
         let cursor =
@@ -250,7 +307,9 @@ impl Ring {
             .chunks_exact(2)
             .rfind(|pair| pair[0].eq_ignore_ascii_case(b"count")))
         .and_then(|pair| resp::number(pair[1]));
-        let (mut next, mut keys) = (Some(Cursor::decode(cursor)), Vec::new());
+        let cursor = Cursor::decode(cursor);
+        self.catch_up(cursor).await?;
+        let (mut next, mut keys) = (Some(cursor), Vec::new());
         while let Some(from) = next {
             let page = self
                 .page(from, Scope::Owners, &options, caller)
@@ -340,9 +399,46 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_cursor_continues_under_none_of_the_following_assignments() {
+        let mut history = TourHistory::default();
+        history.record(1, [1; 20]);
+        for epoch in 2..1_u64 << STAMP_BITS {
+            let mut digest = [0; 20];
+            digest[..8].copy_from_slice(&epoch.to_be_bytes());
+            history.record(epoch, digest);
+            assert!(!history.contains(stamp_of(1)), "{epoch}");
+            assert!(!history.contains(0), "{epoch}");
+        }
+    }
+
+    #[test]
+    fn a_cursor_continues_only_from_a_recent_epoch_with_the_same_assignment() {
+        let mut history = TourHistory::default();
+        history.record(5, [1; 20]);
+        history.record(7, [1; 20]);
+        // Another gateway may have seen other owners at epoch 6.
+        let known = [5, 6, 7].map(|epoch| history.contains(stamp_of(epoch)));
+        assert_eq!(known, [true, false, true]);
+        history.record(7 + EPOCH_WINDOW, [1; 20]);
+        let known = [5, 7].map(|epoch| history.contains(stamp_of(epoch)));
+        assert_eq!(known, [false, true]);
+    }
+
+    #[test]
+    fn a_newer_cursor_is_recognized_where_the_stamp_wraps() {
+        let cursor = Cursor {
+            stamp: stamp_of(32_767),
+            ..Cursor::default()
+        };
+        let is_ahead = [32_766, 32_767, 32_768].map(|epoch| cursor.is_ahead_of(epoch));
+        assert_eq!(is_ahead, [true, false, false]);
+        assert!(!Cursor::default().is_ahead_of(32_766));
+    }
+
+    #[test]
     fn the_largest_cursor_survives_a_conversion_to_a_double() {
         let largest = Cursor {
-            fingerprint: (1 << FINGERPRINT_BITS) - 1,
+            stamp: (1 << STAMP_BITS) - 1,
             node: 1_023,
             position: (1 << POSITION_BITS) - 1,
         };

@@ -22,7 +22,7 @@ use super::{
     budget::Lease,
     failure::Failure,
     flight::{Clock, Flight, Op},
-    keyspace::Tour,
+    keyspace::{Tour, TourHistory},
     near::NearCache,
     resp::{self, Protocol},
 };
@@ -64,6 +64,8 @@ pub(super) struct Ring {
     pub context: Rc<Context>,
     pub client: Client,
     pub near_cache: Option<NearCache>,
+    /// One for the owners, and one for all holders.
+    pub tours: [RefCell<TourHistory>; 2],
     view: RefCell<Option<Rc<View>>>,
     /// By addressee and address.
     backends: RefCell<HashMap<(String, Endpoint), Rc<Backend>>>,
@@ -81,6 +83,7 @@ impl Ring {
             near_cache: near_cache.map(|ttl| NearCache::new(ttl, &context.metrics)),
             context,
             client,
+            tours: Default::default(),
             view: RefCell::default(),
             backends: RefCell::default(),
         }
