@@ -183,13 +183,17 @@ async fn follow(client: &Client, files: &Files, health: &Health) -> Result {
     let mut reported = None;
     loop {
         epochs.mark_unchanged();
-        let routes = Routes::build(client, previous.as_ref()).await?;
-        let mut problems = routes.problems.clone();
-        routes.check_seed(previous.as_ref()).inspect_err(|_| {
-            if let Err(error) = files.write(&routes.table) {
-                warn!("{error}");
+        let routes = match Routes::build(client, previous.as_ref()).await {
+            // HAProxy cannot compute the ring's hash, so its old routes lead to the wrong nodes.
+            Err(failure) if failure.kind() == Kind::Refused => {
+                if let Err(error) = runtime.withdraw_routes().await {
+                    warn!(%error, "cannot withdraw HAProxy's routes");
+                }
+                return Err(failure);
             }
-        })?;
+            result => result?,
+        };
+        let mut problems = routes.problems.clone();
         // Write the files before updating the running HAProxy, so that a reload never restores older routes.
         problems.extend(files.write(&routes.table).err());
         problems.extend(runtime.apply(&routes.table).await.err());
@@ -206,6 +210,8 @@ async fn follow(client: &Client, files: &Files, health: &Health) -> Result {
                 warn!(%epoch, "{}", problems.join("; "));
             }
         }
+        // This comes after the update, which withdraws the routes of an HAProxy with the old seed.
+        routes.check_seed(previous.as_ref())?;
         (previous, reported) = (Some(routes), outcome);
         if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, epochs.changed()).await {
             return Err(Failure::failed(

@@ -156,6 +156,10 @@ backend {backend}
         replace(map, &table.map.concat())
     }
 
+    pub fn clear_map(&self) -> Result<(), String> {
+        replace(&self.map, "")
+    }
+
     /// The hash settings of the last backend file without a [`LABEL`]. HAProxy cannot report them.
     pub fn unlabeled_hashing(&self) -> Option<Hashing> {
         let text = read_backend(&self.unlabeled).ok()?;

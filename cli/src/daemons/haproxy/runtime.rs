@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::{
     files::{Files, SERVER_OPTIONS},
-    routes::{Hashing, Table},
+    routes::Table,
     socket::{self, rejected},
 };
 
@@ -90,11 +90,28 @@ impl<'a> Runtime<'a> {
     async fn update(&mut self, pid: &str, table: &Table) -> Result {
         let reply = self.send("show cli level").await?;
         let level = reply.rsplit(' ').next().unwrap_or_default();
-        // The routes are updated even if HAProxy hashes differently, so that requests reach live nodes.
-        let routes = self.update_routes(pid, table).await;
-        let hashing = match level {
-            "user" => Err("cannot read HAProxy's hash seed".to_owned()),
-            _ => self.check_hashing(table.hashing).await,
+        let running = match level {
+            "user" => None,
+            _ => self.running_hashing().await?,
+        };
+        let wanted = table.hashing.to_string();
+        // Only a reload changes how HAProxy hashes. Until then it gets no routes, because they would lead
+        // to the wrong nodes.
+        let map = match &running {
+            Some(running) if *running != wanted => Arc::default(),
+            _ => Arc::clone(&table.map),
+        };
+        let routes = self.update_routes(pid, table, &map).await;
+        let hashing = match running {
+            Some(running) if running == wanted => Ok(()),
+            Some(running) => Err(format!(
+                "HAProxy responds with 503: it hashes with {running}, but the ring with {wanted}; reload HAProxy"
+            )),
+            None if level == "user" => Err("cannot read HAProxy's hash seed".to_owned()),
+            None => Err(
+                "HAProxy runs a backend file that does not report its seed; reload HAProxy"
+                    .to_owned(),
+            ),
         };
         routes.and(hashing).map_err(|error| match level {
             "user" | "operator" => format!(
@@ -105,34 +122,35 @@ impl<'a> Runtime<'a> {
         })
     }
 
-    async fn check_hashing(&mut self, hashing: Hashing) -> Result {
+    /// The running HAProxy's hash settings as text, or `None` if they are unknown.
+    async fn running_hashing(&mut self) -> Result<Option<String>> {
         let files = self.files;
         let reply = self.send(&format!("get var {}", files.variable)).await?;
         let label = reply
             .split_once("value=<")
             .and_then(|(_, rest)| rest.split_once('>'));
-        let running = if let Some((label, _)) = label {
+        if let Some((label, _)) = label {
             files.remove_unlabeled();
-            label.to_owned()
-        } else {
-            let assumed = files.unlabeled_hashing().ok_or(
-                "HAProxy runs a backend file that does not report its seed; reload HAProxy",
-            )?;
-            if !std::mem::replace(&mut self.warned_unlabeled, true) {
-                warn!(%assumed, "HAProxy runs an older backend file that does not report its seed; reload HAProxy");
-            }
-            assumed.to_string()
-        };
-        if running == hashing.to_string() {
-            return Ok(());
+            return Ok(Some(label.to_owned()));
         }
-        Err(format!(
-            "HAProxy misroutes: it hashes with {running}, but the ring with {hashing}; reload HAProxy"
-        ))
+        let Some(assumed) = files.unlabeled_hashing() else {
+            return Ok(None);
+        };
+        if !std::mem::replace(&mut self.warned_unlabeled, true) {
+            warn!(%assumed, "HAProxy runs an older backend file that does not report its seed; reload HAProxy");
+        }
+        Ok(Some(assumed.to_string()))
+    }
+
+    /// Empties the map, on disk and in the running HAProxy, so that every request gets 503.
+    pub async fn withdraw_routes(&self) -> Result {
+        let on_disk = self.files.clear_map();
+        self.run(&format!("clear map {}", self.files.map)).await?;
+        on_disk
     }
 
     /// Adds servers, swaps the map and then removes servers, so that every route has a server.
-    async fn update_routes(&mut self, pid: &str, table: &Table) -> Result {
+    async fn update_routes(&mut self, pid: &str, table: &Table, map: &Arc<Vec<String>>) -> Result {
         let backend = &self.files.backend;
         // This comes first so that an HAProxy with another directory's files is left alone.
         let summary = self.map_summary().await?;
@@ -143,7 +161,7 @@ impl<'a> Runtime<'a> {
             let reply = self.send(&command).await?;
             replies.insert(command, reply);
         }
-        self.update_map(pid, &summary, &table.map).await?;
+        self.update_map(pid, &summary, map).await?;
         if !replies.is_empty() {
             servers = self.servers().await?;
         }

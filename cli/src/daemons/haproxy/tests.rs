@@ -100,6 +100,10 @@ impl Proxy {
         self.ask("show servers state annulus-a-b").await
     }
 
+    async fn routes(&self) -> String {
+        self.ask(&format!("show map {}", self.files.map)).await
+    }
+
     async fn assert_first_slot(&self, owner: usize) {
         let found = self
             .ask(&format!("get map {} 0.0.0.1", self.files.map))
@@ -116,7 +120,7 @@ impl Proxy {
 
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn another_seed_or_hash_tag_setting_is_reported_until_haproxy_restarts() {
+async fn another_seed_or_hash_tag_setting_withdraws_the_routes_until_haproxy_restarts() {
     for labeled in [true, false] {
         let mut wanted = table(2, 2);
         let proxy = Proxy::new(&wanted, ADMIN);
@@ -129,13 +133,30 @@ async fn another_seed_or_hash_tag_setting_is_reported_until_haproxy_restarts() {
         for (seed, hash_tags) in [(7, false), (u64::MAX, true)] {
             wanted.hashing = Hashing { seed, hash_tags };
             let error = proxy.sync(&wanted).await.unwrap_err();
-            assert!(error.contains("misroutes"), "{error}");
+            assert!(error.contains("responds with 503"), "{error}");
+            assert_eq!(proxy.routes().await, "");
         }
         haproxy.kill().await.unwrap();
         let _haproxy = proxy.start().await;
+        proxy.assert_first_slot(0).await;
         proxy.sync(&wanted).await.unwrap();
         assert!(proxy.files.unlabeled_hashing().is_none());
     }
+}
+
+#[tokio::test]
+#[ignore = "needs haproxy"]
+async fn withdrawn_routes_stay_away_after_a_restart_until_the_next_sync() {
+    let wanted = table(2, 2);
+    let proxy = Proxy::new(&wanted, ADMIN);
+    let mut haproxy = proxy.start().await;
+    Runtime::new(&proxy.files).withdraw_routes().await.unwrap();
+    assert_eq!(proxy.routes().await, "");
+    haproxy.kill().await.unwrap();
+    let _haproxy = proxy.start().await;
+    assert_eq!(proxy.routes().await, "");
+    proxy.sync(&wanted).await.unwrap();
+    proxy.assert_first_slot(0).await;
 }
 
 #[tokio::test]
