@@ -20,7 +20,7 @@ pub fn check(cluster: &ClusterView) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
         let counts = cluster.rings.iter().map(|ring| {
             count(ring)
-                .filter(|slots| *slots > 0 || unconfirmed(ring) == 0)
+                .filter(|slots| *slots > 0 || unconfirmed(ring).next().is_none())
                 .map(u64::from)
         });
         counts
@@ -53,14 +53,18 @@ pub fn check(cluster: &ClusterView) -> Check {
     check
 }
 
-/// Counts the members that are out of contact with the leader but not yet marked down. The leader's
-/// counts of unavailable slots still treat them as live.
-fn unconfirmed(ring: &RingView) -> usize {
+/// The members that are disconnected or suspect but not yet marked down. The leader's counts of
+/// unavailable slots still treat them as live.
+fn unconfirmed(ring: &RingView) -> impl Iterator<Item = &NodeView> {
     ring.nodes
         .iter()
         .filter(|node| node.replica_ranges > 0 && !node.down && !is_away(node))
         .filter(|node| node.linked == Some(false) || node.word.as_deref() == Some("suspect"))
-        .count()
+}
+
+/// Whether a suspect member still sends heartbeats, so that the cause is the problem that it reports.
+fn is_store_down(ring: &RingView, node: &NodeView) -> bool {
+    node.linked == Some(true) && node.problem.is_some() && is_running(ring, node)
 }
 
 /// Whether a member has handed over its slots and is stopped for maintenance. Only a leader that reports
@@ -133,7 +137,16 @@ fn slots(check: &mut Check, ring: &RingView) {
     if ring.unavailable_ranges.is_none() {
         check.incomplete(name, "the leader is too old to count unavailable slots");
     }
-    if let count @ 1.. = unconfirmed(ring) {
+    let (failing, unresponsive): (Vec<&NodeView>, Vec<&NodeView>) =
+        unconfirmed(ring).partition(|node| is_store_down(ring, node));
+    if let count @ 1.. = failing.len() {
+        let message = format!(
+            "slots may be unavailable: {count} member(s) report that their store or service is down but are not yet marked down"
+        );
+        let remedy = "resolve the problems that they report, then retry";
+        check.warn("incomplete", name, message, remedy);
+    }
+    if let count @ 1.. = unresponsive.len() {
         let message = format!(
             "slots may be unavailable: {count} member(s) are out of contact with the leader but not yet marked down"
         );
@@ -261,6 +274,26 @@ mod tests {
         let mut check = Check::new(NAME, "");
         slots(&mut check, &ring);
         check
+    }
+
+    #[test]
+    fn a_live_agent_with_a_dead_server_is_not_called_out_of_contact() {
+        for (heard_ms, cause) in [
+            (0_u64, "store or service is down"),
+            (60_000, "out of contact"),
+        ] {
+            let node = NodeView {
+                replica_ranges: 1,
+                linked: Some(true),
+                word: Some("suspect".to_owned()),
+                heard_ms_ago: Some(heard_ms.into()),
+                problem: Some("connection refused".to_owned()),
+                ..NodeView::default()
+            };
+            let check = checked(vec![node], None);
+            assert_eq!(check.codes(), ["incomplete"]);
+            assert!(format!("{check:?}").contains(cause), "{check:?}");
+        }
     }
 
     #[test]
