@@ -130,8 +130,15 @@ unsafe fn name(path: *const c_char) -> PathBuf {
 unsafe extern "C" fn write(fd: c_int, buffer: *const c_void, length: size_t) -> ssize_t {
     let describe = |root: &Path| {
         let path = file_under(root, fd)?;
-        // SAFETY: this `lseek` only reads the file offset.
-        let offset = unsafe { libc::syscall(libc::SYS_lseek, fd, 0, libc::SEEK_CUR) };
+        // SAFETY: this `fcntl` only reads the descriptor's flags.
+        let appends = unsafe { libc::fcntl(fd, libc::F_GETFL) } & libc::O_APPEND != 0;
+        let whence = if appends {
+            libc::SEEK_END
+        } else {
+            libc::SEEK_CUR
+        };
+        // SAFETY: this `lseek` only goes to where the write begins.
+        let offset = unsafe { libc::syscall(libc::SYS_lseek, fd, 0, whence) };
         let offset = u64::try_from(offset).ok()?;
         // SAFETY: the caller guarantees `length` readable bytes at `buffer`.
         Some(Op::Write {

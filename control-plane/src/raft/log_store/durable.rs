@@ -1,67 +1,63 @@
 //! Makes sled's log writes durable on Linux. See `docs/decisions/0001-sled-made-durable.md`.
 //!
 //! sled 0.34 ends each log write with `sync_file_range`, which flushes neither the disk's cache nor the
-//! file's metadata, so a power failure loses acknowledged writes. If that call returns `ENOSYS`, sled falls
-//! back to `fsync`. This crate, the only one that may use sled, therefore defines the C symbol itself and
-//! returns `ENOSYS`.
+//! file's metadata, so a power failure loses acknowledged writes. This crate, the only one that may use
+//! sled, therefore defines the C symbol itself, as a call of `fdatasync`.
 //!
 //! The override is silently lost if the linker picks another definition or omits this file. [`verify`]
 //! detects both cases, and the store then refuses to open.
 
 #![allow(unsafe_code)]
 
-use std::os::fd::AsRawFd;
+use std::{os::fd::AsRawFd, path::Path};
 
 use crate::raft::StartError;
 
-/// Overrides the libc function that sled calls after each log write on Linux. Always fails with `ENOSYS`.
-///
-/// # Safety
-/// The caller has no obligations, because no argument is used.
+/// Overrides the libc function that sled calls after each log write on Linux. Syncs the file's data, and the
+/// metadata that is needed to read it.
 #[cfg(target_os = "linux")]
 // SAFETY: the name deliberately overrides libc's. The signature matches sync_file_range(2) on every Linux
-// target of libc (off64_t is 64 bits wide). Callers see the documented behavior of a kernel without this
-// call: errno is set to ENOSYS and the result is -1.
+// target of libc (off64_t is 64 bits wide). Callers get more than the original promises, and the same
+// convention for errors.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(
-    _fd: libc::c_int,
+    fd: libc::c_int,
     _offset: libc::off64_t,
     _bytes: libc::off64_t,
     _flags: libc::c_uint,
 ) -> libc::c_int {
-    // SAFETY: __errno_location gives a valid pointer to this thread's errno.
-    unsafe { *libc::__errno_location() = libc::ENOSYS };
-    -1
+    // SAFETY: the call takes only an integer, and fails if that is not an open descriptor.
+    unsafe { libc::fdatasync(fd) }
 }
 
-/// Calls `sync_file_range` as sled would, on a scratch file. Fails unless the call returns `ENOSYS`.
+/// Calls `sync_file_range` on a scratch file with a negative offset, which only the override accepts.
 #[cfg(target_os = "linux")]
-pub(super) fn verify(scratch: &std::fs::File) -> Result<(), StartError> {
-    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
-        | libc::SYNC_FILE_RANGE_WRITE
-        | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: the call takes only integers, and the descriptor is open while `scratch` is borrowed. It
+pub(super) fn verify(path: &Path) -> Result<(), StartError> {
+    let scratch = std::fs::File::open(path).map_err(|error| StartError::io(path, error))?;
+    // SAFETY: the call takes only integers, and the descriptor is open while `scratch` lives. It
     // goes through libc's declaration on purpose, to test which definition the linker chose for sled.
-    let answer = unsafe { libc::sync_file_range(scratch.as_raw_fd(), 0, 0, flags) };
-    let error = std::io::Error::last_os_error();
-    if answer == -1 && error.raw_os_error() == Some(libc::ENOSYS) {
+    if unsafe { libc::sync_file_range(scratch.as_raw_fd(), -1, 0, 0) } == 0 {
         return Ok(());
     }
+    let error = std::io::Error::last_os_error();
+    if !matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS)) {
+        return Err(StartError::io(path, error));
+    }
     Err(StartError::NotDurable {
-        reason: format!("sync_file_range returned {answer} ({error}), expected -1 with ENOSYS"),
+        reason: format!("sync_file_range failed ({error}), expected it to act as fdatasync"),
     })
 }
 
 /// On other systems sled syncs correctly, so there is nothing to check.
 #[cfg(not(target_os = "linux"))]
-pub(super) fn verify(_scratch: &std::fs::File) -> Result<(), StartError> {
+pub(super) fn verify(_path: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn sync_file_range_returns_enosys_so_sled_uses_fsync() {
-        super::verify(&tempfile::tempfile().unwrap()).unwrap();
+    fn the_linker_chooses_the_override_of_sync_file_range() {
+        super::verify(tempfile::NamedTempFile::new().unwrap().path()).unwrap();
     }
 }

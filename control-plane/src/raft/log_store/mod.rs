@@ -14,6 +14,7 @@ mod identity;
 mod in_place;
 mod mark;
 mod memory;
+mod padding;
 mod record;
 mod sled_store;
 mod store;

@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use super::durable;
 use super::identity::{DirectoryLock, Identity};
 use super::mark::{self, Mark};
+use super::padding::Padding;
 use super::record::{self, Assembler};
 use super::store::{Change, Loaded, Store, StoreError};
 use super::writer::panic_text;
@@ -51,6 +52,7 @@ pub(in crate::raft) struct SledStore {
     meta: sled::Tree,
     identity: Identity,
     mark: Mark,
+    padding: Padding,
     /// Whether a change since the last sync must not be acknowledged before the mark is durable.
     needs_durable_mark: bool,
     sequence: u64,
@@ -92,9 +94,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         sync_directory(parent).map_err(|error| StartError::io(parent, error))?;
     }
     let lock = DirectoryLock::take(dir)?;
-    let scratch = dir.join("lock");
-    let scratch = File::open(&scratch).map_err(|error| StartError::io(&scratch, error))?;
-    durable::verify(&scratch)?;
+    durable::verify(&dir.join("lock"))?;
 
     let identity_path = dir.join("identity");
     let identity = Identity::read(&identity_path)?;
@@ -151,6 +151,8 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
     }
     let mark =
         Mark::start(found, mark::SYNC_DELAY).map_err(|error| StartError::io(&mark_path, error))?;
+    let padding =
+        Padding::open(&store.join("db")).map_err(|error| StartError::io(&store, error))?;
     let purged = loaded.purged.map(|id| id.index);
     let dir = dir.to_owned();
     let store = SledStore {
@@ -159,6 +161,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         meta,
         identity: identity.unwrap_or(inside),
         mark,
+        padding,
         needs_durable_mark: false,
         sequence,
         dir,
@@ -405,18 +408,29 @@ impl SledStore {
 
     /// Removes the entries at index `from` and later, last entry first.
     fn truncate(&mut self, from: u64) -> Result<(), StoreError> {
-        let removed = self.parts.split_off(&from);
-        let keys: Vec<record::Key> = removed
-            .iter()
-            .rev()
-            .flat_map(|(index, parts)| (0..*parts).rev().map(|part| record::key(*index, part)))
-            .collect();
-        for piece in keys.chunks(BATCH) {
-            let removed = piece.iter().map(|key| (key.to_vec(), None));
-            self.apply(&self.log, removed.collect())?;
+        for removals in truncation_batches(self.parts.split_off(&from)) {
+            self.apply(&self.log, removals)?;
         }
         Ok(())
     }
+}
+
+fn removals_of(index: u64, parts: u16) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
+    (0..parts).map(move |part| (record::key(index, part).to_vec(), None))
+}
+
+/// Groups the removals of `entries`, last entry first. A group ends only between entries, because an entry
+/// that lacks some parts after a crash counts as damage.
+fn truncation_batches(entries: Parts) -> Vec<Writes> {
+    let (mut batches, mut removals) = (Vec::new(), Writes::new());
+    for (index, parts) in entries.into_iter().rev() {
+        removals.extend(removals_of(index, parts));
+        if removals.len() >= BATCH {
+            batches.push(std::mem::take(&mut removals));
+        }
+    }
+    batches.push(removals);
+    batches
 }
 
 /// Whether the loss of `change` must be detected even if the power fails right after its acknowledgment. A
@@ -493,6 +507,10 @@ impl Store for SledStore {
         if std::mem::take(&mut self.needs_durable_mark) {
             marked = marked.and_then(|()| self.mark.sync());
         }
+        // Padding only saves time. If the disk is full, the log may still fit.
+        if let Err(error) = self.padding.extend() {
+            tracing::debug!(%error, "cannot pad the log file");
+        }
         marked.map_err(|error| StoreError {
             path: self.dir.join("mark"),
             reason: error.to_string(),
@@ -510,9 +528,39 @@ impl Store for SledStore {
                 break;
             };
             let (index, parts) = first.remove_entry();
-            removals.extend((0..parts).map(|part| (record::key(index, part).to_vec(), None)));
+            removals.extend(removals_of(index, parts));
         }
         self.apply(&self.log, removals)?;
         Ok(self.parts.range(..=purged).next().is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{Payload, log_id};
+
+    #[test]
+    fn a_long_truncation_is_cut_only_between_entries() {
+        let batches = truncation_batches((0..500).map(|index| (index, 3)).collect());
+        assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [1_002, 498]);
+        assert_eq!(batches[0][0].0, record::key(499, 0));
+    }
+
+    #[test]
+    fn a_small_append_does_not_grow_the_log_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut store, _) = open(dir.path(), 1).unwrap();
+        let lengths = (0..3).map(|index| {
+            let put = Change::Put {
+                log_id: log_id(1, index),
+                payload: codec::encode_payload(&Payload::Blank).unwrap(),
+            };
+            store.write(&[put]).unwrap();
+            store.sync().unwrap();
+            fs::metadata(dir.path().join("store/db")).unwrap().len()
+        });
+        let lengths = Vec::from_iter(lengths);
+        assert_eq!(lengths, [lengths[0]; 3]);
     }
 }

@@ -207,3 +207,15 @@ async fn a_lazy_change_is_written_although_no_other_follows() {
     }
     writer.close().await;
 }
+
+#[tokio::test]
+async fn closing_the_log_writes_the_newest_lazy_change() {
+    let disk = MemoryStorage::default();
+    let writer = Writer::spawn(disk.clone(), FatalSignal::new(), Default::default()).unwrap();
+    for index in 1..=3 {
+        let changes = vec![Change::Committed(Some(log_id(1, index)))];
+        writer.lazy(changes).await.unwrap();
+    }
+    writer.close().await;
+    assert_eq!(disk.load().unwrap().committed, Some(log_id(1, 3)));
+}

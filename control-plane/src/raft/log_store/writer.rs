@@ -14,6 +14,7 @@ use super::in_place::InPlace;
 use super::store::{Change, Store, StoreError};
 use super::watchdog::Watchdog;
 use crate::raft::Metrics;
+use crate::raft::divergence::Attestation;
 use crate::raft::fatal::FatalSignal;
 use crate::raft::types::TypeConfig;
 
@@ -26,8 +27,7 @@ const MAX_GROUP_BYTES: usize = 16 << 20;
 /// How many keys of purged entries are deleted between two group commits. Deleting 10,000 at once stalled
 /// appends for up to 0.4 s.
 const DELETE_BATCH_KEYS: usize = 1_000;
-/// How often an idle writer checks for lazy operations. Each commit queues two of them, so they do not wake
-/// the thread, and usually join the next group instead.
+/// How often lazy operations are written. Each commit queues two of them, so they do not wake the thread.
 const LAZY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A message to the writer thread.
@@ -134,7 +134,7 @@ impl Writer {
         self.send(changes, Done::Flushed(callback)).await
     }
 
-    /// Queues the changes without requesting a sync. An idle writer applies them within [`LAZY_INTERVAL`].
+    /// Queues the changes without requesting a sync. The writer applies them within a few [`LAZY_INTERVAL`]s.
     pub(super) async fn lazy(&self, changes: Vec<Change>) -> io::Result<()> {
         self.send(changes, Done::Lazy).await
     }
@@ -166,10 +166,11 @@ fn run(
 ) {
     // Start by deleting purged entries, in case the last shutdown interrupted that work.
     let mut deleting = true;
+    let mut deferred = Deferred::default();
     loop {
         let first = match queue.try_recv() {
             Ok(op) => Some(op),
-            Err(mpsc::error::TryRecvError::Empty) if deleting => None,
+            Err(mpsc::error::TryRecvError::Empty) if deleting || deferred.is_due() => None,
             Err(mpsc::error::TryRecvError::Empty) => {
                 thread::park_timeout(LAZY_INTERVAL);
                 continue;
@@ -177,7 +178,8 @@ fn run(
             Err(mpsc::error::TryRecvError::Disconnected) => return,
         };
         let group = first.map_or_else(Group::default, |first| gather(first, &mut queue));
-        let result = watchdog.watch(|| commit(&mut store, group.changes, group.done, metrics));
+        let changes = deferred.filter(group.changes, group.stop.is_some());
+        let result = watchdog.watch(|| commit(&mut store, changes, group.done, metrics));
         if let Err(error) = result {
             fatal_signal.raise(format!("the log could not be written: {error}"));
             return;
@@ -198,6 +200,51 @@ fn run(
                 }
             }
         }
+    }
+}
+
+/// The newest committed index and attestation that are not written yet. Writing them with every group would
+/// double the store's work for a single append.
+#[derive(Default)]
+struct Deferred {
+    committed: Option<Change>,
+    attestation: Option<Change>,
+    since: Option<Instant>,
+}
+
+impl Deferred {
+    fn is_due(&self) -> bool {
+        self.since.is_some_and(|at| at.elapsed() >= LAZY_INTERVAL)
+    }
+
+    /// Returns the changes to write now. Only appends overtake a deferred change.
+    fn filter(&mut self, changes: Vec<Change>, is_last: bool) -> Vec<Change> {
+        let mut now = Vec::with_capacity(changes.len());
+        for change in changes {
+            let slot = match change {
+                Change::Committed(_) => &mut self.committed,
+                Change::Attest(Attestation::Published(_)) => &mut self.attestation,
+                Change::Put { .. } | Change::Level(_) => {
+                    now.push(change);
+                    continue;
+                }
+                _ => {
+                    now.extend(self.take().chain([change]));
+                    continue;
+                }
+            };
+            *slot = Some(change);
+            self.since.get_or_insert_with(Instant::now);
+        }
+        if is_last || self.is_due() {
+            now.extend(self.take());
+        }
+        now
+    }
+
+    fn take(&mut self) -> impl Iterator<Item = Change> + use<> {
+        let taken = std::mem::take(self);
+        taken.committed.into_iter().chain(taken.attestation)
     }
 }
 

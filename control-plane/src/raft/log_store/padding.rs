@@ -1,0 +1,27 @@
+//! Fills the unused end of sled's last segment with zeros, so that later writes do not grow the file.
+//!
+//! A sync that grows a file must also write its metadata, which takes more than twice as long. sled clears
+//! unused space with zeros too, and treats them as the end of its log.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+/// The size of sled's segments, which is its default.
+const SEGMENT_BYTES: u64 = 512 << 10;
+
+/// sled's log file, opened for appending. An append cannot overwrite what sled writes at the same time.
+pub(super) struct Padding(File);
+
+impl Padding {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        OpenOptions::new().append(true).open(path).map(Self)
+    }
+
+    /// Extends the file to the end of its last segment. The next sync of the log includes the zeros.
+    pub(super) fn extend(&mut self) -> io::Result<()> {
+        let length = self.0.metadata()?.len();
+        let missing = length.next_multiple_of(SEGMENT_BYTES) - length;
+        self.0.write_all(&vec![0; missing as usize])
+    }
+}
