@@ -27,7 +27,7 @@ pub(crate) async fn run(node: Node) {
             record(&node, verdict).await;
         }
         let is_wrong = node.shared().wrong_at().is_some();
-        node.raft().runtime_config().elect(!is_wrong);
+        node.update_candidacy();
         if is_wrong && standing.is_leader() {
             let healthy = reports.iter().find(|(id, report)| {
                 **id != standing.server_id && standing.is_voter(**id) && report.divergence.is_none()

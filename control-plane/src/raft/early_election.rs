@@ -43,7 +43,10 @@ pub(super) async fn check(node: &Node) -> Duration {
         .filter(|(id, server)| server.voter && **id != leader.id)
         .count();
     sleep(timing.campaign_delay(rank)).await;
-    let may_lead = || node.contact().suspects(vote) && node.shared().divergence().is_none();
+    let may_lead = || {
+        let is_healthy = node.cannot_lead().is_none() && node.shared().divergence().is_none();
+        is_healthy && node.contact().suspects(vote)
+    };
     if may_lead() && majority_agrees(node, &standing, leader, vote).await && may_lead() {
         // openraft ignores this if `vote` is outdated. It fails only when Raft has stopped, which the
         // node reports.

@@ -12,7 +12,7 @@
 //!
 //! openraft and sled are used only inside this module, which exposes the types of `annulus_membership`
 //! and the few below. Start reading at `propose` (how a request becomes an entry), `machine` (how an
-//! entry is applied) and `log_store` (how the log is stored).
+//! entry is applied), `log_store` (how the log is stored) and `thread` (what runs where).
 
 pub(crate) mod bootstrap;
 mod coalesce;
@@ -30,6 +30,7 @@ pub(crate) mod inspect;
 mod log_snapshot;
 mod log_store;
 mod machine;
+mod machine_proxy;
 mod metrics;
 mod network;
 mod node;
@@ -40,10 +41,12 @@ mod runtime;
 mod service;
 mod shared;
 mod snapshot_stream;
+mod stall;
 mod standing;
 mod standing_feed;
 mod state_hash;
 mod stored;
+mod thread;
 mod timing;
 mod types;
 mod wire;

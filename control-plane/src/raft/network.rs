@@ -30,6 +30,7 @@ use super::coalesce::coalesce;
 use super::dial::{Dial, DialError};
 use super::log_store::ClusterIdentity;
 use super::outages::Outages;
+use super::runtime::{LARGE_MESSAGE_BYTES, offload_if};
 use super::types::{Snapshot, TypeConfig, Vote};
 use super::{Shared, Timing, Voter, lock, stored, wire};
 
@@ -363,11 +364,18 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let deadline = snapshot_time(total);
         let meta = serde_json::to_vec(&stored::SnapshotMeta::from(&snapshot.meta))
             .map_err(|error| NetworkError::<TypeConfig>::new(&error))?;
+        let hashed = bytes.clone();
+        let sha256 = offload_if(bytes.len() > LARGE_MESSAGE_BYTES, move || {
+            super::service::sha256(&hashed)
+        });
+        let sha256 = sha256
+            .await
+            .map_err(|error| NetworkError::<TypeConfig>::new(&error))?;
         let head = v1::SnapshotMeta {
             vote: Some(wire::vote_out(vote)),
             meta: meta.into(),
             total_bytes: total,
-            sha256: super::service::sha256(&bytes),
+            sha256,
         };
         let stream = futures::stream::iter(chunks(head, bytes));
         let request = self.peers.addressed(self.target, deadline, stream);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::raft_server::Raft as Service;
+use annulus_publish::ConnectionRuntime;
 use annulus_ring::{ClusterId, FeatureLevel};
 use bytes::Bytes;
 use prost::Message;
@@ -85,6 +86,17 @@ impl RaftService {
         }
     }
 
+    /// As [`Self::validated`], and moves the caller's connection to the Raft thread. Servers use separate
+    /// connections for the calls that belong there (`network::Lane`).
+    fn validated_urgent<T>(&self, mut request: Request<T>) -> Result<T, Status> {
+        let connection = request.extensions_mut().remove::<ConnectionRuntime>();
+        let message = self.validated(request)?;
+        if let Some(connection) = connection {
+            connection.move_to(&self.node.runtimes().raft);
+        }
+        Ok(message)
+    }
+
     /// Checks that both servers support each other's committed feature level.
     fn check_levels(&self, level: FeatureLevel, max_level: FeatureLevel) -> Result<(), Status> {
         level
@@ -138,7 +150,7 @@ impl Service for RaftService {
         &self,
         request: Request<v1::AppendRequest>,
     ) -> Result<Response<v1::AppendResponse>, Status> {
-        let request = self.validated(request)?;
+        let request = self.validated_urgent(request)?;
         let is_large = request.encoded_len() > LARGE_MESSAGE_BYTES;
         let node = self.node.clone();
         let append = async move {
@@ -171,7 +183,7 @@ impl Service for RaftService {
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
-        let request = wire::vote_request_in(self.validated(request)?, self.node.vote())?;
+        let request = wire::vote_request_in(self.validated_urgent(request)?, self.node.vote())?;
         let response = self.node.raft().vote(request).await.map_err(stopped)?;
         Ok(Response::new(wire::vote_response_out(response)))
     }
@@ -180,7 +192,7 @@ impl Service for RaftService {
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
-        let request = wire::vote_request_in(self.validated(request)?, self.node.vote())?;
+        let request = wire::vote_request_in(self.validated_urgent(request)?, self.node.vote())?;
         let response = match early_election::grant(&self.node, &request) {
             Some(granted) => granted,
             None => self.node.raft().pre_vote(request).await.map_err(stopped)?,
@@ -222,11 +234,10 @@ impl Service for RaftService {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let request = wire::transfer_in(self.validated(request)?)?;
-        if *request.to_node_id() == self.node.server_id() && self.node.shared().wrong_at().is_some()
+        if *request.to_node_id() == self.node.server_id()
+            && let Some(reason) = self.node.cannot_lead()
         {
-            return Err(Status::failed_precondition(
-                "this server has diverged and cannot lead",
-            ));
+            return Err(Status::failed_precondition(reason));
         }
         let answer = self
             .node

@@ -280,8 +280,8 @@ pub async fn initialize_voters(node: &Node, servers: &BTreeMap<u64, String>) -> 
     initialized.map_err(|error| error.to_string())
 }
 
-/// On the leader, adds a learner and waits until it has caught up. It remains a learner until a call of
-/// [`change_voters`] lists it.
+/// On the leader, adds a learner and waits until it lags by no more than the kept log. It remains a learner
+/// until a call of [`change_voters`] lists it.
 ///
 /// # Errors
 /// The change is not known to be committed.

@@ -68,6 +68,11 @@ impl Timing {
         self.elections(10)
     }
 
+    /// A leader whose other threads run no task for this long steps down.
+    pub(super) fn stall_limit(self) -> Duration {
+        self.elections(20)
+    }
+
     /// openraft's defaults with these timers.
     pub(super) fn openraft(self) -> openraft::Config {
         let election = u64::from(self.election_timeout_ms);

@@ -81,7 +81,7 @@ pub(super) type Payload = openraft::alias::PayloadOf<TypeConfig>;
 pub(super) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, bytes::Bytes>;
-pub(super) type Raft = openraft::Raft<TypeConfig, super::machine::Machine>;
+pub(super) type Raft = openraft::Raft<TypeConfig, super::machine_proxy::MachineProxy>;
 
 pub(super) fn log_id(term: u64, index: u64) -> LogId {
     openraft::LogId {

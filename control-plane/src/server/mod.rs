@@ -11,7 +11,7 @@ use annulus_proto::{
     MAX_MESSAGE_BYTES,
     v1::{self, admin_server::AdminServer, link_server::LinkServer},
 };
-use annulus_publish::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher};
+use annulus_publish::Publisher;
 use annulus_ring::Endpoint;
 use annulus_security::{Gate, Role, Tls};
 use futures::{FutureExt, Stream, future::BoxFuture};
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{
     Request,
     service::{Routes, interceptor::InterceptedService},
-    transport::server::{Connected, Router},
+    transport::server::Connected,
 };
 
 use self::metrics::Metrics;
@@ -40,8 +40,6 @@ use crate::{
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
 };
 
-/// A stopping leader transfers leadership only to a server that responded within this time.
-const MAX_SUCCESSOR_SILENCE: Duration = Duration::from_secs(5);
 /// How long a stopping leader waits for its successor to be elected.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long open calls may take to end once the server stops.
@@ -49,15 +47,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a task dies, how long to wait for a Raft failure to report as the root cause.
 const ROOT_CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves the given services on some source of connections, until the token is cancelled.
-type Transport = Box<
-    dyn FnOnce(
-            Router,
-            Gate,
-            CancellationToken,
-        ) -> BoxFuture<'static, Result<(), tonic::transport::Error>>
-        + Send,
->;
+/// Serves routes on some source of connections, with a limit on the calls of each, until the token is cancelled.
+type Transport =
+    Box<dyn FnOnce(Routes, u32, Gate, CancellationToken) -> BoxFuture<'static, ()> + Send>;
 
 /// Announces how the server ended.
 type Ending = watch::Sender<Option<Ended>>;
@@ -152,8 +144,8 @@ impl Server {
             dial: gate.tls().cloned().map_or_else(Dial::tcp, Dial::tls),
             ..Wiring::default()
         };
-        let transport: Transport = Box::new(|router, gate, stop| {
-            annulus_publish::serve_gated(router, incoming, &gate, stop)
+        let transport: Transport = Box::new(|routes, max_streams, gate, stop| {
+            annulus_publish::serve_gated(routes, max_streams, incoming, &gate, stop)
         });
         Self::start_on(config, wiring, gate, transport, local_addr).await
     }
@@ -176,10 +168,8 @@ impl Server {
         if config.tls_files()?.is_some() {
             return Err(StartError::TlsNeedsTcp);
         }
-        let transport: Transport = Box::new(|router, _, stop| {
-            router
-                .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
-                .boxed()
+        let transport: Transport = Box::new(|routes, max_streams, _, stop| {
+            annulus_publish::serve(routes, max_streams, incoming, stop).boxed()
         });
         Self::start_on(config, wiring, Gate::default(), transport, local_addr).await
     }
@@ -258,7 +248,7 @@ impl Server {
             None => None,
         };
         let readiness = health::run(context.clone(), health.clone());
-        let listener = serve(context.clone(), health.clone(), transport, ending.clone());
+        let listener = serve(context.clone(), health.clone(), transport);
         let comparing = raft::compare::run(context.node.clone()).boxed();
         let comparing = context.stop.clone().run_until_cancelled_owned(comparing);
         let membership = membership::run(context.clone()).boxed();
@@ -350,24 +340,16 @@ impl Server {
     /// Transfers the leadership, so that the other servers need not wait for an election timeout.
     async fn stop_leading(&self) {
         let node = &self.context.node;
-        let standing = node.standing();
-        let answered = node.answered();
-        let others = standing.servers.iter().filter(|(id, server)| {
-            let is_live = answered
-                .get(id)
-                .is_some_and(|ago| *ago < MAX_SUCCESSOR_SILENCE);
-            server.voter && is_live && **id != standing.server_id
-        });
-        let Some((next, _)) = others.max_by_key(|(_, server)| server.matched) else {
+        let Some(next) = node.successor() else {
             return;
         };
-        if !standing.is_leader() || node.transfer_leader(*next).await.is_err() {
+        if node.transfer_leader(next).await.is_err() {
             return;
         }
         let mut standings = node.standings();
         let over = standings.wait_for(|standing| {
             let leader = standing.leader.as_ref();
-            leader.is_some_and(|leader| leader.id != standing.server_id)
+            leader.is_some_and(|leader| leader.id != node.server_id())
         });
         match tokio::time::timeout(TRANSFER_TIMEOUT, over).await {
             Ok(_) => tracing::info!(to = next, "transferred leadership"),
@@ -400,7 +382,7 @@ fn load_gate(config: &Config, advertised: &Endpoint) -> Result<Gate, StartError>
 }
 
 /// Serves every gRPC service until the server stops.
-async fn serve(context: Arc<Context>, health: Health, transport: Transport, ending: Ending) {
+async fn serve(context: Arc<Context>, health: Health, transport: Transport) {
     macro_rules! bounded {
         ($service:expr) => {
             $service
@@ -431,14 +413,9 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport, endi
         v1::link_server::SERVICE_NAME,
     ];
     let routes = annulus_proto::grpc::standard(routes, &services, &[]);
-    let router = tonic::transport::Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .max_concurrent_streams(context.config.limits.streams_per_connection.get())
-        .add_routes(context.gate.routes(routes));
-    if let Err(error) = transport(router, context.gate.clone(), context.stop.clone()).await {
-        fail(&context, &ending, format!("the listener failed: {error}"));
-    }
+    let (routes, gate) = (context.gate.routes(routes), context.gate.clone());
+    let max_streams = context.config.limits.streams_per_connection.get();
+    transport(routes, max_streams, gate, context.stop.clone()).await;
 }
 
 /// Ends the server when Raft or a core task has ended.

@@ -7,6 +7,7 @@
 
 mod api;
 mod audit;
+mod busy;
 mod changes;
 mod cluster;
 mod cluster_id;

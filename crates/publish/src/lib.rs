@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, metadata::MetadataMap};
 
+mod connection;
 mod deltas;
 mod frames;
 mod hub;
@@ -32,8 +33,9 @@ mod shared_body;
 mod stream;
 mod watchers;
 
+pub use connection::ConnectionRuntime;
 pub use hub::{Hub, Published};
-pub use listener::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, incoming, serve_gated};
+pub use listener::{incoming, serve, serve_gated};
 pub use lookup::Lookup;
 pub use metrics::Metrics;
 pub use shared_body::Shared;

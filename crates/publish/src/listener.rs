@@ -1,19 +1,22 @@
 //! Listener setup for long-lived watch connections, including the detection of dead peers.
 
-use std::{io, time::Duration};
+use std::{io, pin::pin, time::Duration};
 
 use annulus_security::Gate;
-use futures::future::BoxFuture;
+use futures::{Stream, StreamExt as _, future::BoxFuture};
 use socket2::SockRef;
-use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
-use tonic::transport::server::{Router, TcpIncoming};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpListener,
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::{
+    service::Routes,
+    transport::server::{Connected, TcpIncoming},
+};
 
-/// The HTTP/2 ping interval on an idle connection. Progress events and `TCP_USER_TIMEOUT` detect dead
-/// watchers sooner. More frequent pings would dominate the load of a server with 10,000 idle readers.
-pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// How long to wait for the response to a ping.
-pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::connection;
+
 /// The kernel closes a connection when sent data stays unacknowledged for this long.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -28,22 +31,54 @@ pub fn incoming(listener: TcpListener) -> io::Result<TcpIncoming> {
     Ok(TcpIncoming::from(listener).with_nodelay(Some(true)))
 }
 
-/// Serves `router`, whose routes must come from [`Gate::routes`], until `stop`. Not generic, so that
+/// Runs [`serve`] behind `gate`. `routes` must come from [`Gate::routes`]. Not generic, so that
 /// servers and relays share one fully optimized copy of the HTTP/2 stack.
 #[inline(never)]
 pub fn serve_gated(
-    router: Router,
+    routes: Routes,
+    max_streams: u32,
     incoming: TcpIncoming,
     gate: &Gate,
     stop: CancellationToken,
-) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+) -> BoxFuture<'static, ()> {
     let incoming = gate.incoming(annulus_daemon::limited(incoming));
-    Box::pin(router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
+    Box::pin(serve(routes, max_streams, incoming, stop))
+}
+
+/// Serves `routes` with up to `max_streams` calls per connection. After `stop`, closes the listener and waits for
+/// the open calls.
+pub async fn serve<IO>(
+    routes: Routes,
+    max_streams: u32,
+    incoming: impl Stream<Item = io::Result<IO>>,
+    stop: CancellationToken,
+) where
+    IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+{
+    let (routes, open) = (routes.prepare(), TaskTracker::new());
+    // A token of its own for each connection, because every poll locks it.
+    let closing = CancellationToken::new();
+    let accept = async {
+        let mut incoming = pin!(incoming);
+        while let Some(accepted) = incoming.next().await {
+            match accepted {
+                Ok(io) => {
+                    let closing = closing.child_token();
+                    connection::spawn(io, routes.clone(), max_streams, closing, open.token());
+                }
+                Err(error) => tracing::debug!(%error, "cannot accept a connection"),
+            }
+        }
+    };
+    let close_on_drop = closing.clone().drop_guard();
+    stop.run_until_cancelled(accept).await;
+    drop(close_on_drop);
+    open.close();
+    open.wait().await;
 }
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
-    use futures::StreamExt;
     use tokio::net::TcpStream;
 
     use super::*;

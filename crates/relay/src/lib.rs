@@ -28,9 +28,7 @@ use annulus_proto::{
     convert::{self, grpc_timeout},
     v1,
 };
-use annulus_publish::{
-    KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher, Refusal, Settings, Source,
-};
+use annulus_publish::{Publisher, Refusal, Settings, Source};
 use annulus_ring::{Checksum, Endpoint, Epoch, Generation, RingName};
 use annulus_security::{Gate, Limits, Role, Tls};
 use prometheus_client::{encoding::text, registry::Registry};
@@ -219,18 +217,15 @@ impl Relay {
             v1::lookup_server::SERVICE_NAME,
         ];
         let routes = annulus_proto::grpc::standard(routes, &services, &[]);
-        let router = tonic::transport::Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .max_concurrent_streams(STREAMS_PER_CONNECTION)
-            .add_routes(inner.gate.routes(routes));
-        let stop = inner.publisher.stop.clone();
-        let served = annulus_publish::serve_gated(router, incoming, &inner.gate, stop);
-        let serving = inner.health.spawn("gRPC listener", async move {
-            if let Err(error) = served.await {
-                tracing::error!(%error, "relay listener failed");
-            }
-        });
+        let (routes, stop) = (inner.gate.routes(routes), inner.publisher.stop.clone());
+        let served = annulus_publish::serve_gated(
+            routes,
+            STREAMS_PER_CONNECTION,
+            incoming,
+            &inner.gate,
+            stop,
+        );
+        let serving = inner.health.spawn("gRPC listener", served);
         tracing::info!(listen = %local_addr, "relay started");
         Ok(Self {
             local_addr,

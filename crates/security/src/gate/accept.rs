@@ -25,6 +25,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use super::{
     Incoming, Shared,
     connections::{Authentication, Session, check_periodically},
+    socket::Socket,
     verifier::Verifier,
 };
 use crate::{
@@ -96,7 +97,7 @@ pub(super) fn unchecked(socket: TcpStream) -> Connection {
         session: None,
     };
     Checked {
-        io: Box::pin(socket),
+        io: Box::pin(Socket::new(socket)),
         check: Accepted { info, gate: None },
     }
 }
@@ -156,6 +157,7 @@ async fn handshake(
     if socket.peek(&mut first).await.ok()? == 0 {
         return None;
     }
+    let socket = Socket::new(socket);
     // Plaintext reaches HTTP/2 in every mode, so that a refusal can say why.
     if first != [HANDSHAKE_RECORD] {
         return Some((Box::pin(socket), Authentication::Plaintext));

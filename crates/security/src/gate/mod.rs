@@ -6,6 +6,7 @@ mod connections;
 mod quota;
 mod report;
 mod request;
+mod socket;
 mod verifier;
 
 use std::{fmt, io, sync::Arc};

@@ -1,10 +1,13 @@
 //! The handle through which the rest of the server uses Raft.
 
+mod config;
+mod monitor;
+mod start;
+
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use annulus_membership::{Outcome, Request};
@@ -17,104 +20,23 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use self::config::{NodeConfig, Storage, WallClock};
 use super::contact::Contact;
 use super::fatal::FatalSignal;
-use super::log_snapshot::{self, LogSnapshots};
-use super::log_store::{Loaded, LogStore, Writer, open_directory};
-use super::machine::Machine;
-use super::metrics::{Elections, Metrics};
-use super::network::{Network, Peers};
+use super::log_store::LogStore;
+use super::metrics::Metrics;
+use super::network::Peers;
 use super::service::RaftService;
 use super::standing::{Role, Voter};
-use super::standing_feed::{PROGRESS_INTERVAL, StandingFeed};
+use super::thread::Runtimes;
 use super::types::{Raft, TypeConfig, Vote};
 use super::{
-    Applied, Dial, InitError, Leader, ProposeError, ReadError, Shared, Standing, StartError,
-    Timing, early_election, lock, propose, wire,
+    Applied, InitError, Leader, ProposeError, ReadError, Shared, Standing, StartError, Timing,
+    lock, propose, wire,
 };
 
-/// How often [`Standing`] is refreshed if Raft's metrics do not change.
-const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A source of Unix time in milliseconds, for timestamps that operators see.
-#[derive(Clone)]
-pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
-
-impl WallClock {
-    /// The system clock.
-    #[must_use]
-    pub fn system() -> Self {
-        Self::new(|| {
-            std::time::SystemTime::now()
-                .duration_since(std::time::UNIX_EPOCH)
-                .map_or(0, |since| {
-                    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-                })
-        })
-    }
-
-    /// A custom clock, for simulations.
-    pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
-        Self(Arc::new(now_ms))
-    }
-
-    /// The current Unix time in milliseconds.
-    #[must_use]
-    pub fn now_ms(&self) -> u64 {
-        (self.0)()
-    }
-}
-
-impl fmt::Debug for WallClock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WallClock")
-    }
-}
-
-/// Where the Raft log is stored.
-#[derive(Clone, Debug)]
-pub enum Storage {
-    /// In this directory, which is created if it is missing. Its parent must exist.
-    Directory(PathBuf),
-    /// In memory, for simulations. The data lives as long as any clone of the handle.
-    Memory(super::MemoryStorage),
-}
-
-/// The settings with which a server starts Raft.
-#[derive(Clone, Debug)]
-pub struct NodeConfig {
-    /// The server's ID, 1 or more. It must never be reused with another data directory.
-    pub server_id: u64,
-    /// Where the Raft log is stored.
-    pub storage: Storage,
-    /// Creates channels to the other servers.
-    pub dial: Dial,
-    /// The clock that timestamps log entries.
-    pub wall_clock: WallClock,
-    /// Entries between two log snapshots; default 5,000. A lower value starts faster but writes more.
-    pub snapshot_every: u64,
-    /// Entries kept from before the newest log snapshot; default 10,000, which is also the minimum in
-    /// production. A follower that lags further receives the log snapshot.
-    pub keep_log: u64,
-    /// Heartbeat interval and election timeout.
-    pub timing: Timing,
-}
-
-impl NodeConfig {
-    /// Default settings for the given server ID and storage.
-    #[must_use]
-    pub fn new(server_id: u64, storage: Storage) -> Self {
-        Self {
-            server_id,
-            storage,
-            dial: Dial::tcp(),
-            wall_clock: WallClock::system(),
-            snapshot_every: 5_000,
-            keep_log: 10_000,
-            timing: Timing::DEFAULT,
-        }
-    }
-}
+/// A leader transfers its leadership only to a server that responded within this time.
+const MAX_SUCCESSOR_SILENCE: Duration = Duration::from_secs(5);
 
 /// One server's Raft instance. Clones are cheap and share their state.
 #[derive(Clone)]
@@ -137,7 +59,16 @@ struct Inner {
     standing: watch::Sender<Standing>,
     fatal_signal: FatalSignal,
     stopping: AtomicBool,
+    /// Whether the server's runtime has stopped running tasks (`stall`).
+    stalled: AtomicBool,
     metrics: Metrics,
+    runtimes: Runtimes,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.runtimes.stop();
+    }
 }
 
 /// The methods return boxed futures. Otherwise every crate that awaits one would compile all of Raft
@@ -149,64 +80,6 @@ impl Node {
     /// See [`StartError`].
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Self::begin(config).boxed()
-    }
-
-    async fn begin(config: NodeConfig) -> Result<Self, StartError> {
-        let (server_id, timing) = (config.server_id, config.timing);
-        let fatal_signal = FatalSignal::new();
-        let metrics = Metrics::default();
-        let (loaded, writer, snapshots) = open(
-            server_id,
-            config.storage,
-            fatal_signal.clone(),
-            metrics.clone(),
-        )
-        .await?;
-        let attestation = loaded.attestation.clone();
-        let log = LogStore::new(loaded, writer);
-        let shared = Arc::new(Shared::new());
-        let machine = Machine::new(shared.clone(), snapshots, log.clone(), attestation);
-        let peers = Peers::new(config.dial, log.cluster().clone(), shared.clone(), timing);
-        let network = Network {
-            server_id,
-            peers: peers.clone(),
-        };
-        let settings = raft_config(config.snapshot_every, config.keep_log, timing)?;
-        let raft = Raft::new(server_id, settings, network, log.clone(), machine).await;
-        let raft = match raft {
-            Ok(raft) => raft,
-            Err(error) => {
-                log.close().await;
-                return Err(StartError::Raft {
-                    reason: error.to_string(),
-                });
-            }
-        };
-        let node = Self {
-            inner: Arc::new(Inner {
-                server_id,
-                raft,
-                log,
-                shared,
-                peers,
-                wall_clock: config.wall_clock,
-                contact: Mutex::default(),
-                lost: Mutex::new(None),
-                reconfiguring: tokio::sync::Mutex::new(()),
-                standing: watch::Sender::new(Standing::default()),
-                fatal_signal,
-                stopping: AtomicBool::new(false),
-                metrics,
-            }),
-        };
-        if let Err(reason) = node.inner.await_membership().await {
-            node.shutdown().await;
-            return Err(StartError::Raft { reason });
-        }
-        node.inner.standing.send_replace(node.standing());
-        tokio::spawn(observe(Arc::downgrade(&node.inner)));
-        tokio::spawn(monitor_leader(Arc::downgrade(&node.inner)));
-        Ok(node)
     }
 
     /// This server's ID.
@@ -426,6 +299,41 @@ impl Node {
             .collect()
     }
 
+    /// On the leader, the responsive voter with the longest log, other than this server.
+    pub(crate) fn successor(&self) -> Option<u64> {
+        let (standing, answered) = (self.standing(), self.answered());
+        let others = standing.servers.iter().filter(|(id, server)| {
+            let is_live = answered
+                .get(id)
+                .is_some_and(|ago| *ago < MAX_SUCCESSOR_SILENCE);
+            server.voter && is_live
+        });
+        let (successor, _) = others.max_by_key(|(_, server)| server.matched)?;
+        standing.is_leader().then_some(*successor)
+    }
+
+    /// Why this server must not become the leader, if it must not.
+    pub(super) fn cannot_lead(&self) -> Option<&'static str> {
+        if self.shared().wrong_at().is_some() {
+            Some("this server has diverged and cannot lead")
+        } else if self.inner.stalled.load(Ordering::Relaxed) {
+            Some("this server is stalled and cannot lead")
+        } else {
+            None
+        }
+    }
+
+    /// Lets openraft start elections only if this server can lead.
+    pub(super) fn update_candidacy(&self) {
+        let can_lead = self.cannot_lead().is_none();
+        self.raft().runtime_config().elect(can_lead);
+    }
+
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        self.inner.stalled.store(is_stalled, Ordering::Relaxed);
+        self.update_candidacy();
+    }
+
     /// The gRPC service that the other servers call, with its message size limits set.
     #[must_use]
     pub fn service(&self) -> v1::raft_server::RaftServer<RaftService> {
@@ -462,6 +370,8 @@ impl Node {
                 tracing::warn!(%error, "Raft did not shut down cleanly");
             }
             self.inner.log.close().await;
+            self.inner.runtimes.stop();
+            self.inner.runtimes.stopped().await;
         };
         shutdown.boxed()
     }
@@ -479,6 +389,10 @@ impl Node {
     /// This server's vote, which names the leader once it is committed.
     pub(super) fn vote(&self) -> Vote {
         self.inner.raft.metrics().borrow_watched().vote
+    }
+
+    pub(super) fn runtimes(&self) -> &Runtimes {
+        &self.inner.runtimes
     }
 
     pub(super) fn peers(&self) -> &Peers {
@@ -515,29 +429,6 @@ impl fmt::Debug for Node {
 }
 
 impl Inner {
-    /// Waits until Raft's metrics show the stored membership. Until then, a member of a cluster would
-    /// appear uninitialized.
-    async fn await_membership(&self) -> Result<(), String> {
-        // Not `is_initialized`: a joining server can hold a vote before it has any membership.
-        let initialised = self
-            .raft
-            .with_raft_state(|state| state.membership_state.effective().nodes().next().is_some())
-            .await
-            .map_err(|error| error.to_string())?;
-        let mut metrics = self.raft.metrics();
-        let has_members = |metrics: &RaftMetrics<TypeConfig>| {
-            let membership = metrics.membership_config.membership();
-            membership.nodes().next().is_some()
-        };
-        while initialised && !has_members(&metrics.borrow_watched()) {
-            metrics
-                .changed()
-                .await
-                .map_err(|_| "Raft stopped during startup".to_owned())?;
-        }
-        Ok(())
-    }
-
     fn last_heard(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
         if metrics.state == ServerState::Leader {
             // A sole voter is a majority by itself, and never receives an acknowledgment.
@@ -597,162 +488,6 @@ impl Inner {
             applied_index: metrics.last_applied.map(|id| id.index),
             snapshot_index: metrics.snapshot.map(|id| id.index),
             purged_index: metrics.purged.map(|id| id.index),
-        }
-    }
-}
-
-type Opened = (Loaded, Writer, LogSnapshots);
-
-async fn open(
-    server_id: u64,
-    storage: Storage,
-    fatal_signal: FatalSignal,
-    metrics: Metrics,
-) -> Result<Opened, StartError> {
-    match storage {
-        Storage::Memory(memory) => {
-            let loaded = memory.load();
-            let loaded = loaded.map_err(|error| StartError::damaged(&error.path, &error.reason))?;
-            let snapshots = LogSnapshots::Memory(memory.clone());
-            Ok((loaded, Writer::inline(memory), snapshots))
-        }
-        Storage::Directory(dir) => {
-            let opening = tokio::task::spawn_blocking(move || {
-                open_here(server_id, &dir, fatal_signal, metrics)
-            });
-            opening.await.unwrap_or_else(|panic| {
-                Err(StartError::Raft {
-                    reason: panic.to_string(),
-                })
-            })
-        }
-    }
-}
-
-fn open_here(
-    server_id: u64,
-    dir: &Path,
-    fatal_signal: FatalSignal,
-    metrics: Metrics,
-) -> Result<Opened, StartError> {
-    let (store, loaded) = open_directory(dir, server_id)?;
-    let snapshots = LogSnapshots::directory(dir.join("snapshots"))?;
-    let newest = snapshots.newest()?;
-    let newest = newest.map(|bytes| log_snapshot::decode(&bytes)).transpose();
-    let newest = newest.map_err(|error| {
-        error
-            .within("the newest log snapshot")
-            .at(&snapshots.path())
-    })?;
-    // A log snapshot must cover all purged entries, or they are lost.
-    let covered = newest.as_ref().and_then(|newest| newest.meta.last_log_id);
-    if loaded.purged > covered {
-        let reason = format!(
-            "the log starts after entry {}, but the newest log snapshot ends at {}",
-            loaded.purged.map_or(0, |id| id.index),
-            covered.map_or_else(|| "nothing".to_owned(), |id| id.index.to_string()),
-        );
-        return Err(StartError::damaged(&snapshots.path(), reason));
-    }
-    let inside = newest.and_then(|newest| newest.state.cluster_id);
-    if let (Some(beside), Some(inside)) = (loaded.cluster_id, inside)
-        && beside != inside
-    {
-        let reason = format!(
-            "the log snapshot belongs to cluster {inside:?}, but the log belongs to {beside:?}"
-        );
-        return Err(StartError::damaged(&snapshots.path(), reason));
-    }
-    let writer =
-        Writer::spawn(store, fatal_signal, metrics).map_err(|error| StartError::io(dir, error))?;
-    Ok((loaded, writer, snapshots))
-}
-
-fn raft_config(
-    snapshot_every: u64,
-    keep_log: u64,
-    timing: Timing,
-) -> Result<Arc<openraft::Config>, StartError> {
-    let config = openraft::Config {
-        cluster_name: "annulus".to_owned(),
-        enable_pre_vote: Some(true),
-        // A restarted leader must be elected again, because its committed index may not have been synced.
-        enable_leader_restore: Some(false),
-        max_payload_entries: 512,
-        install_snapshot_timeout: 600_000,
-        snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(snapshot_every),
-        max_in_snapshot_log_to_keep: keep_log,
-        replication_lag_threshold: keep_log.max(snapshot_every) + 1,
-        ..timing.openraft()
-    };
-    let config = config.validate();
-    config.map(Arc::new).map_err(|error| StartError::Raft {
-        reason: error.to_string(),
-    })
-}
-
-/// Runs [`early_election::check`] until the node stops.
-async fn monitor_leader(node: Weak<Inner>) {
-    loop {
-        let wait = match node.upgrade().map(|inner| Node { inner }) {
-            Some(node) if node.fatal_reason().is_none() => early_election::check(&node).await,
-            _ => return,
-        };
-        tokio::time::sleep(wait).await;
-    }
-}
-
-/// Runs until the node stops. Publishes changes of [`Standing`], raises the fatal signal if Raft stops
-/// unexpectedly, and stores the cluster ID once it is known.
-async fn observe(node: Weak<Inner>) {
-    let Some(mut metrics) = node.upgrade().map(|inner| inner.raft.metrics()) else {
-        return;
-    };
-    let mut elections = Elections::default();
-    let mut feed = StandingFeed::default();
-    loop {
-        {
-            let Some(inner) = node.upgrade() else { return };
-            let standing = inner.current_standing();
-            elections.observe(&standing, &inner.metrics);
-            inner.peers.set_addresses(&standing.servers);
-            feed.publish(&inner.standing, standing);
-            let running = metrics.borrow_watched().running_state.clone();
-            if let Err(fatal) = running {
-                if !inner.stopping.load(Ordering::Relaxed) {
-                    inner.fatal_signal.raise(format!("Raft stopped: {fatal}"));
-                }
-                return;
-            }
-            if inner.log.cluster().get().is_none() {
-                let cluster = inner.shared.read(|state, _| state.cluster_id);
-                if let Some(cluster) = cluster
-                    && let Err(error) = inner.log.set_cluster(cluster, None).await
-                {
-                    tracing::warn!(%error, "cannot record the cluster ID in the log store");
-                }
-            }
-        }
-        let refresh = if feed.is_pending() {
-            PROGRESS_INTERVAL
-        } else {
-            STATUS_REFRESH_INTERVAL
-        };
-        tokio::select! {
-            biased;
-            changed = metrics.changed() => {
-                if changed.is_err() {
-                    // The metrics channel closed without a final report, so openraft's core task
-                    // panicked.
-                    if let Some(inner) = node.upgrade()
-                        && !inner.stopping.load(Ordering::Relaxed)
-                    {
-                        inner.fatal_signal.raise("Raft stopped: its core task panicked".to_owned());
-                    }
-                    return;
-                }
-            }
-            () = tokio::time::sleep(refresh) => {}
         }
     }
 }

@@ -1,0 +1,136 @@
+//! Raft keeps its leader while the servers' other work occupies all of their async threads.
+
+use std::{collections::BTreeMap, num::NonZeroU64, sync::mpsc, time::Duration};
+
+use annulus_control_plane::{Config, Server, raft::testing};
+use annulus_test_doubles::servers::{DEADLINE, until};
+use tokio::runtime::{Builder, Runtime};
+
+/// Three servers, each on a runtime of its own with one worker.
+struct Servers {
+    servers: Vec<(Server, Runtime)>,
+    _dirs: tempfile::TempDir,
+}
+
+fn runtime() -> Runtime {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1).enable_all().build().unwrap()
+}
+
+impl Servers {
+    fn start() -> Self {
+        let dirs = tempfile::tempdir().unwrap();
+        let start = |id: u64| {
+            let (listen, dir) = (
+                "127.0.0.1:0".parse().unwrap(),
+                dirs.path().join(id.to_string()),
+            );
+            let config = Config::new(NonZeroU64::new(id).unwrap(), listen, dir);
+            let runtime = runtime();
+            (runtime.block_on(Server::start(config)).unwrap(), runtime)
+        };
+        let servers = Vec::from_iter((1..=3).map(start));
+        let endpoints = servers
+            .iter()
+            .map(|(server, _)| server.local_addr().to_string());
+        let (first, runtime) = &servers[0];
+        let init = first
+            .node()
+            .init(BTreeMap::from_iter((1..).zip(endpoints)), DEADLINE);
+        runtime.block_on(init).unwrap();
+        Self {
+            servers,
+            _dirs: dirs,
+        }
+    }
+
+    /// The place and term of a leader that both followers answer, other than the one at `excluded`.
+    fn leader(&self, excluded: Option<usize>) -> (usize, u64) {
+        runtime().block_on(until("a leader", || async {
+            let mut nodes = self
+                .servers
+                .iter()
+                .map(|(server, _)| server.node())
+                .enumerate();
+            let (at, leader) =
+                nodes.find(|(at, node)| Some(*at) != excluded && node.standing().is_leader())?;
+            let is_settled = excluded.is_some() || leader.answered().len() == 2;
+            is_settled.then(|| (at, leader.standing().term))
+        }))
+    }
+
+    /// Occupies the only worker of a server until the returned sender is dropped.
+    fn occupy(&self, at: usize) -> mpsc::Sender<()> {
+        let (release, released) = mpsc::channel();
+        self.servers[at].1.spawn(async move { released.recv() });
+        release
+    }
+
+    fn commit(&self, at: usize, id: u128) {
+        let (server, runtime) = &self.servers[at];
+        let tick = testing::propose_tick(server.node(), id, DEADLINE);
+        runtime.block_on(tick).unwrap();
+    }
+
+    fn stop(self) {
+        for (server, runtime) in self.servers {
+            runtime.block_on(server.shutdown());
+        }
+    }
+}
+
+/// Twice the longest time for which followers wait for a heartbeat.
+const BUSY: Duration = Duration::from_millis(2_400);
+
+#[test]
+fn a_busy_leader_and_busy_followers_cause_no_election() {
+    let servers = Servers::start();
+    let (leader, term) = servers.leader(None);
+    for (id, busy) in [
+        (1, &[leader][..]),
+        (2, &[(leader + 1) % 3, (leader + 2) % 3]),
+    ] {
+        servers.commit(leader, id);
+        let occupied = Vec::from_iter(busy.iter().map(|at| servers.occupy(*at)));
+        std::thread::sleep(BUSY);
+        assert_eq!(
+            servers.leader(None),
+            (leader, term),
+            "while {busy:?} were busy"
+        );
+        drop(occupied);
+    }
+    servers.commit(leader, 3);
+    assert_eq!(servers.leader(None), (leader, term));
+    servers.stop();
+}
+
+#[test]
+fn a_leader_that_stays_stalled_hands_over_its_leadership() {
+    let servers = Servers::start();
+    let (stalled, _) = servers.leader(None);
+    let occupied = servers.occupy(stalled);
+    let (successor, _) = servers.leader(Some(stalled));
+    servers.commit(successor, 1);
+    drop(occupied);
+    servers.commit(stalled, 2);
+    servers.stop();
+}
+
+#[test]
+fn two_stalled_servers_leave_the_leadership_to_the_third() {
+    let servers = Servers::start();
+    let (leader, _) = servers.leader(None);
+    // A leader prefers the follower with the highest ID.
+    let mut followers = (0..3).filter(|at| *at != leader);
+    let (healthy, preferred) = (followers.next().unwrap(), followers.next().unwrap());
+    let occupied = [servers.occupy(preferred), servers.occupy(leader)];
+    runtime().block_on(until("the healthy server to lead", || async {
+        let standing = servers.servers[healthy].0.node().standing();
+        standing.is_leader().then_some(())
+    }));
+    servers.commit(healthy, 1);
+    drop(occupied);
+    servers.commit(preferred, 2);
+    servers.stop();
+}
