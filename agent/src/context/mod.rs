@@ -148,10 +148,10 @@ impl Shared {
         };
         Self {
             throttles: Throttles::new(config.copy_limits),
+            restart: Restart::new(known.held, identity.is_new()),
             identity,
             marks,
             faults: Faults::default(),
-            restart: Restart::new(known.held),
             outage: Outage::default(),
             view_log: ViewLog::new(&config.dir),
             store: StoreHandle::new(store),

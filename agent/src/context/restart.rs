@@ -11,6 +11,9 @@ pub(crate) struct Restart(Mutex<State>);
 pub(crate) struct State {
     /// The node has had replicas before, and the leader has not yet found it caught up.
     pub is_returning: bool,
+    /// No other process can have used this directory as a member: this one created it, found that it was not
+    /// a member, and has kept its first control stream. A process with a copy would have ended that stream.
+    pub is_sole_user: bool,
     /// The replicas that have not fetched their owner's tail since the start; 1 until they are counted.
     pub catching_up: u32,
     /// Set once the process is about to stop: how long it expects to be away, in ms.
@@ -18,9 +21,10 @@ pub(crate) struct State {
 }
 
 impl Restart {
-    pub(crate) fn new(had_data: bool) -> Self {
+    pub(crate) fn new(had_data: bool, is_new: bool) -> Self {
         Self(Mutex::new(State {
             is_returning: had_data,
+            is_sole_user: is_new,
             catching_up: u32::from(had_data),
             away_ms: None,
         }))

@@ -240,6 +240,7 @@ impl ControlStream {
             self.disconnected();
             self.inbox.note_attempt();
             if welcomed {
+                self.shared.restart.get().is_sole_user = false;
                 connected_at = Instant::now();
                 self.servers.rewind(&endpoint);
                 retry.reset();

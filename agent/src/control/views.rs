@@ -124,6 +124,10 @@ impl Views {
             }
             other => other?,
         };
+        let own = next.view.lookup.snapshot().member(&shared.config.node_id);
+        if self.received.is_none() && own.is_some() {
+            shared.restart.get().is_sole_user = false;
+        }
         let earlier = (self.stored).take_if(|stored| stored.view.order() <= next.view.order());
         if let Some(earlier) = earlier.as_ref().or(self.received.as_deref()) {
             next.descend_from(earlier);

@@ -300,11 +300,15 @@ fn epochs(
     if listed.len() != message.changed.len() || before.len() != slots {
         return None;
     }
-    let mut all = before.to_vec();
+    // Copied at most once, and only if it changes: every node does this for every epoch.
+    let mut all = before.clone();
     for (slot, epoch) in message.changed.iter().zip(listed) {
-        *all.get_mut(Slot(*slot).index())? = Epoch(*epoch);
+        let (at, epoch) = (Slot(*slot).index(), Epoch(*epoch));
+        if *all.get(at)? != epoch {
+            Arc::make_mut(&mut all)[at] = epoch;
+        }
     }
-    Some(all.into())
+    Some(all)
 }
 
 impl TryFrom<v1::Directive> for Directive {

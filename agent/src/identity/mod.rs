@@ -116,6 +116,7 @@ pub struct IdentityFile {
     writer: Mutex<Writer>,
     /// The last durable identity. It has its own mutex, so that a hanging sync blocks no reader.
     current: Mutex<Identity>,
+    is_new: bool,
 }
 
 #[derive(Debug)]
@@ -141,7 +142,7 @@ impl IdentityFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io_error("remove", &temporary)(error)),
         }
-        let (identity, disk) = match Disk::open(&path) {
+        let (identity, disk, is_new) = match Disk::open(&path) {
             Ok(Some(found)) => {
                 if found.one_copy_damaged {
                     warn!(path = %path.display(), "one of the two identity records is damaged, using the other");
@@ -154,7 +155,7 @@ impl IdentityFile {
                         expected: format!("node {node_id} of ring {ring}"),
                     });
                 }
-                (identity, found.disk)
+                (identity, found.disk, false)
             }
             Ok(None) => {
                 let why = "it contains no intact record".to_owned();
@@ -167,7 +168,7 @@ impl IdentityFile {
                 if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
                     annulus_util::sync_directory(parent).map_err(io_error("sync", parent))?;
                 }
-                (identity, disk)
+                (identity, disk, true)
             }
             Err(error) => return Err(io_error("read", &path)(error)),
         };
@@ -178,7 +179,13 @@ impl IdentityFile {
                 directory_lock,
             }),
             current: Mutex::new(identity),
+            is_new,
         })
+    }
+
+    /// Whether this process created the file.
+    pub(crate) fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// Unlocks the directory, after any write in progress has ended.

@@ -15,6 +15,7 @@ mod cache;
 mod detour;
 mod failover;
 mod failover_steps;
+mod first_start;
 mod handover;
 mod hooks;
 mod large_slots;

@@ -10,20 +10,20 @@ use annulus_ring::{NodeId, Position, Slot};
 use super::verdict::Evidence;
 use crate::{
     context::Shared,
-    guard::{NodeView, trust::shared_slots},
+    guard::NodeView,
     peer::detour::Peer,
     store::{Copy, RangeStore, StoreError},
 };
 
-/// Sends `mark` to `peer`. Without a mark, asks for newer records of the slots that this node owns.
+/// Sends `mark` to `peer`, and asks for newer records of `slots`, which this node owns in `view`.
 pub(super) async fn call(
     shared: &Arc<Shared>,
+    view: Arc<NodeView>,
     mut client: Peer,
     peer: &NodeId,
     mark: Option<u64>,
+    slots: Vec<Slot>,
 ) -> Result<Option<Evidence>, String> {
-    let view = shared.guard.view();
-    let slots = mark.map_or_else(|| replicated_by(&view, peer), |_| Vec::new());
     let mut owned = Vec::new();
     if !slots.is_empty() {
         let view = view.clone();
@@ -63,13 +63,13 @@ pub(super) async fn call(
     }))
 }
 
-/// The slots that this node owns and `peer` replicates.
-fn replicated_by(view: &NodeView, peer: &NodeId) -> Vec<Slot> {
+/// Those of `slots` that this node owns and `peer` replicates.
+pub(super) fn replicated_by(view: &NodeView, slots: &[Slot], peer: &NodeId) -> Vec<Slot> {
     let member = (view.lookup.as_ref()).and_then(|lookup| lookup.snapshot().member(peer));
     let replicates = |slot: Slot| {
         member.is_some_and(|member| view.sets(slot).read_set().contains(&member.handle))
     };
-    Vec::from_iter(shared_slots(view).filter(|slot| view.owns(*slot) && replicates(*slot)))
+    Vec::from_iter((slots.iter().copied()).filter(|slot| view.owns(*slot) && replicates(*slot)))
 }
 
 /// This node's watermark in each of `slots`.

@@ -2,7 +2,8 @@
 //!
 //! Every second, the node advances its directory's [mark](crate::identity::marks) and sends it to peers
 //! in rotation. After a start it first asks every peer for its last known mark, and for records that this
-//! node lacks as owner. The same writes and calls reveal a stalled disk and unreachable peers.
+//! node lacks as owner, unless the directory is too new to be a copy. The same writes and calls reveal a
+//! stalled disk and unreachable peers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -108,19 +109,25 @@ struct Round<'a> {
     rotation: Rotation,
     /// In a large ring, the connections to the peers that were called last.
     clients: BTreeMap<NodeId, (Endpoint, Peer)>,
+    /// The [`shared_slots`] of the view with this `seq`. Listing them reads the whole table.
+    slots: Option<(u64, Arc<[Slot]>)>,
 }
 
 impl<'a> Round<'a> {
     fn new(shared: &'a Arc<Shared>, number: u64, view: &NodeView) -> Self {
+        // Otherwise a bootstrap would connect every node to every other.
+        let is_current = std::mem::take(&mut shared.restart.get().is_sole_user);
+        let asked = peers(view).filter(|_| !is_current);
         Self {
             shared,
             number,
             began: Instant::now(),
-            unresponsive: peers(view).map(|peer| peer.node_id.clone()).collect(),
+            unresponsive: asked.map(|peer| peer.node_id.clone()).collect(),
             calling: BTreeSet::new(),
             // Nodes begin at different peers, so that each peer gets about the same number of calls.
             rotation: Rotation::starting_at(view.own.map_or(0, |own| usize::from(own.0))),
             clients: BTreeMap::new(),
+            slots: None,
         }
     }
 
@@ -137,8 +144,14 @@ impl<'a> Round<'a> {
                         (!self.unresponsive.contains(&peer)).then(|| self.mark_to_send(marks));
                     let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
                     let client = self.client(&view, &peer);
+                    let slots = mark.map_or_else(
+                        || ask::replicated_by(&view, &self.shared_slots(&view), &peer),
+                        |_| Vec::new(),
+                    );
+                    let view = view.clone();
                     calls.push(async move {
-                        let call = async { ask::call(shared, client?, &peer, mark).await };
+                        let call =
+                            async { ask::call(shared, view, client?, &peer, mark, slots).await };
                         let answer = timeout(limit, call).await;
                         let answer = answer.unwrap_or_else(|late| Err(late.to_string()));
                         (peer, answer)
@@ -194,6 +207,12 @@ impl<'a> Round<'a> {
         }
     }
 
+    fn shared_slots(&mut self, view: &NodeView) -> Arc<[Slot]> {
+        self.slots.take_if(|(seq, _)| *seq != view.seq);
+        let list = || (view.seq, shared_slots(view).collect());
+        self.slots.get_or_insert_with(list).1.clone()
+    }
+
     fn record_change(&mut self, view: &NodeView, peer: &NodeId, is_failing: bool) {
         if let Some(member) = peers(view).find(|member| member.node_id == *peer) {
             self.rotation.record_change(PeerState {
@@ -241,7 +260,7 @@ impl<'a> Round<'a> {
 
     /// Records a replica as current once enough of its peers have responded. Returns whether any
     /// replica is still unconfirmed.
-    fn prove(&self, view: &NodeView) -> bool {
+    fn prove(&mut self, view: &NodeView) -> bool {
         let trust = self.shared.guard.trust();
         if !trust.unasked && trust.unproven.slots.is_empty() {
             return false;
@@ -258,6 +277,7 @@ impl<'a> Round<'a> {
         if view.own.is_none() || peers(view).any(is_awaited) {
             return true;
         }
+        let slots = self.shared_slots(view);
         let unresponsive = peers(view).filter(|peer| self.unresponsive.contains(&peer.node_id));
         let unresponsive = BTreeSet::from_iter(unresponsive.map(|peer| peer.handle));
         let directive = self.shared.directive.borrow().clone();
@@ -276,7 +296,7 @@ impl<'a> Round<'a> {
             let to_fence = replicas.len().saturating_sub(w);
             answers < to_write && (view.owns(*slot) || answers < to_fence)
         };
-        let unproven = shared_slots(view).filter(|slot| trust.is_unproven(view, *slot));
+        let unproven = (slots.iter().copied()).filter(|slot| trust.is_unproven(view, *slot));
         let unproven = SlotSet::of(view, unproven.filter(lacks_answers));
         let left = !unproven.slots.is_empty();
         if trust.unasked || trust.unproven != unproven {

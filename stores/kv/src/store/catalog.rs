@@ -395,7 +395,9 @@ impl Catalog {
                 complete: area.complete,
             })
         };
-        self.areas.values().filter_map(holding).collect()
+        let mut holdings = Vec::with_capacity(self.areas.len());
+        holdings.extend(self.areas.values().filter_map(holding));
+        holdings
     }
 }
 
