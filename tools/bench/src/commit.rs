@@ -104,7 +104,7 @@ pub fn measure(report: &mut Report, quick: bool) {
         }
     }
     if !etcd::is_installed() {
-        eprintln!("etcd is not installed (Debian: etcd-server), so the goals were not checked");
+        eprintln!("etcd is not on the PATH, so the goals were not checked");
     }
 }
 

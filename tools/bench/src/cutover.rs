@@ -177,7 +177,7 @@ async fn wide_repartition(nodes: usize) -> (f64, f64) {
     (took, (raft_term(&cluster).await - before) as f64)
 }
 
-async fn raft_term(cluster: &Cluster) -> u64 {
+pub async fn raft_term(cluster: &Cluster) -> u64 {
     let _leader = cluster.leader().await;
     let status = cluster.annulus(&["cluster", "status", "-o", "json"]).await;
     json_u64(&status.done().json()["term"])

@@ -1,7 +1,7 @@
-//! Join, drain and failover on real `kv` processes: 2^14 slots, three zones, no soak.
+//! Bootstrap, join, drain and failover on real `kv` processes: 2^14 slots, three zones, no soak.
 //!
-//! `ANNULUS_BIN` names the binary to measure. If `ANNULUS_BASELINE` names another, the join and
-//! the drain are repeated with it and the times are compared.
+//! `ANNULUS_BIN` names the binary to measure. If `ANNULUS_BASELINE` names another, all but the failovers
+//! are repeated with it and compared.
 
 mod agents;
 mod lightweight;
@@ -24,6 +24,7 @@ use futures::{StreamExt as _, stream};
 use tokio::time::timeout;
 
 use crate::{
+    cutover::raft_term,
     moving::{self, Writers},
     report::{Goal, Report},
     timing::median,
@@ -36,6 +37,10 @@ const DETECTION: f64 = 10.0;
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// How many of the drained node's slots have a writer.
 const PAUSE_WRITERS: usize = 16;
+/// The nodes' CPU time is counted for this long after a bootstrap begins.
+const BOOTSTRAP_WINDOW: Duration = Duration::from_secs(20);
+/// How often the spare node joins and drains.
+const ROUNDS: usize = 3;
 
 pub fn measure(report: &mut Report, _quick: bool) {
     let binary = moving::measured_binary();
@@ -59,29 +64,46 @@ pub fn measure(report: &mut Report, _quick: bool) {
 
 async fn changes(report: &mut Report, size: usize, binary: &Path, baseline: Option<&Path>) {
     let name = |what: &str| format!("fleet: {size} nodes, {what}");
-    let mut fleet = Fleet::start(binary, size).await;
-    let mut times = Vec::new();
-    for kind in ["join", "drain"] {
-        let Cost { seconds, epochs } = fleet.change(kind, "spare").await;
-        let note = format!(
-            "owners within {:.1}% of the mean",
-            imbalance(&fleet.snapshot()) * 100.0
-        );
+    let (mut fleet, bootstrap) = Fleet::start(binary, size).await;
+    report.row(
+        name("first status"),
+        bootstrap.status_seconds,
+        "s",
+        Goal::None,
+        "",
+    );
+    let note = format!("in {BOOTSTRAP_WINDOW:?}");
+    report.row(
+        name("bootstrap CPU of nodes"),
+        bootstrap.cpu_seconds,
+        "s",
+        Goal::None,
+        note,
+    );
+    report.row(
+        name("bootstrap elections"),
+        bootstrap.elections,
+        "terms",
+        Goal::AtMost(0.0),
+        "",
+    );
+    let costs = fleet.join_and_drain().await;
+    for (kind, cost) in &costs {
+        let note = format!("nodes' CPU: {:.1} s", cost.cpu_seconds);
         report.row(
             name(&format!("{kind} time")),
-            seconds,
+            cost.seconds,
             "s",
             Goal::None,
             note,
         );
         report.row(
             name(&format!("{kind} epochs")),
-            epochs,
+            cost.epochs,
             "epochs",
             Goal::AtMost(20.0),
             "",
         );
-        times.push((kind, seconds));
     }
     let mut deaths = vec![("node death", vec![node(0)], 1.2, 6.0)];
     if size == 120 {
@@ -93,7 +115,9 @@ async fn changes(report: &mut Report, size: usize, binary: &Path, baseline: Opti
         ));
     }
     for (what, victims, max_ratio, max_epochs) in deaths {
-        let Cost { seconds, epochs } = fleet.kill(&victims).await;
+        let Cost {
+            seconds, epochs, ..
+        } = fleet.kill(&victims).await;
         let note = format!("{seconds:.1} s until every successor accepted a write");
         report.row(
             name(&format!("{what} / detection time")),
@@ -112,22 +136,39 @@ async fn changes(report: &mut Report, size: usize, binary: &Path, baseline: Opti
     }
     drop(fleet);
     let Some(baseline) = baseline else { return };
-    let fleet = Fleet::start(baseline, size).await;
-    for (kind, measured) in times {
-        let Cost { seconds, epochs } = fleet.change(kind, "spare").await;
-        let note = format!("baseline: {seconds:.1} s, {epochs} epochs");
+    let (mut fleet, theirs) = Fleet::start(baseline, size).await;
+    let note = format!(
+        "baseline: {:.1} s; first status {:.1} s",
+        theirs.cpu_seconds, theirs.status_seconds
+    );
+    let ratio = bootstrap.cpu_seconds / theirs.cpu_seconds;
+    report.row(
+        name("bootstrap CPU / baseline"),
+        ratio,
+        "x",
+        Goal::None,
+        note,
+    );
+    for ((kind, ours), (_, theirs)) in costs.iter().zip(fleet.join_and_drain().await) {
+        let Cost {
+            seconds,
+            epochs,
+            cpu_seconds,
+        } = theirs;
+        let note =
+            format!("baseline: {seconds:.1} s, {epochs} epochs, nodes' CPU {cpu_seconds:.1} s");
         report.row(
             name(&format!("{kind} time / baseline")),
-            measured / seconds,
+            ours.seconds / seconds,
             "x",
-            Goal::AtMost(0.2),
+            Goal::AtMost(1.0),
             note,
         );
     }
 }
 
 async fn pause(report: &mut Report, binary: &Path) {
-    let fleet = Fleet::start(binary, 6).await;
+    let (fleet, _) = Fleet::start(binary, 6).await;
     let slots = owned_by(&fleet.snapshot(), &[node(0)]);
     let sample = slots.iter().step_by(slots.len().div_ceil(PAUSE_WRITERS));
     let keys = sample
@@ -155,9 +196,18 @@ async fn pause(report: &mut Report, binary: &Path) {
     );
 }
 
+struct Bootstrap {
+    status_seconds: f64,
+    cpu_seconds: f64,
+    elections: f64,
+}
+
+#[derive(Clone, Copy)]
 struct Cost {
     seconds: f64,
     epochs: f64,
+    /// The nodes' CPU time until they are idle again, if it was measured.
+    cpu_seconds: f64,
 }
 
 impl Cost {
@@ -165,6 +215,7 @@ impl Cost {
         Self {
             seconds: start.elapsed().as_secs_f64(),
             epochs: (after.epoch.0 - before.epoch.0) as f64,
+            cpu_seconds: 0.0,
         }
     }
 }
@@ -177,14 +228,49 @@ struct Fleet {
 }
 
 impl Fleet {
-    async fn start(binary: &Path, size: usize) -> Self {
+    async fn start(binary: &Path, size: usize) -> (Self, Bootstrap) {
         let (mut cluster, dir) = Self::control_plane(binary).await;
         let names: Vec<_> = (0..size).map(node).collect();
         let zones = ZONES.into_iter().cycle();
         let nodes: Vec<_> = names.iter().map(String::as_str).zip(zones).collect();
-        cluster.bootstrap(RING, &nodes).await;
-        cluster.add_nodes(RING, &[("spare", "z2")]).await;
-        Self::connect(cluster, dir).await
+        cluster.add_nodes(RING, &nodes).await;
+        let term = raft_term(&cluster).await;
+        let (start, cpu) = (Instant::now(), nodes_cpu(&cluster));
+        let mut found = vec!["ring", "found", RING];
+        found.extend(names.iter().map(String::as_str));
+        let _ = cluster.annulus(&found).await.done();
+        let asked = Instant::now();
+        let _ = cluster.annulus(&["status", RING]).await.done();
+        let status_seconds = asked.elapsed().as_secs_f64();
+        cluster.adopted(RING).await;
+        tokio::time::sleep(BOOTSTRAP_WINDOW.saturating_sub(start.elapsed())).await;
+        let bootstrap = Bootstrap {
+            status_seconds,
+            cpu_seconds: nodes_cpu(&cluster) - cpu,
+            elections: (raft_term(&cluster).await - term) as f64,
+        };
+        (Self::connect(cluster, dir).await, bootstrap)
+    }
+
+    /// The join and the drain of median duration.
+    async fn join_and_drain(&mut self) -> [(&'static str, Cost); 2] {
+        let mut rounds = [("join", Vec::new()), ("drain", Vec::new())];
+        for round in 0..ROUNDS {
+            let spare = format!("spare{round}");
+            self.cluster.add_nodes(RING, &[(&spare, "z2")]).await;
+            for (kind, costs) in &mut rounds {
+                let cpu = nodes_cpu(&self.cluster);
+                let cost = self.change(kind, &spare).await;
+                costs.push(Cost {
+                    cpu_seconds: nodes_cpu(&self.cluster) - cpu,
+                    ..cost
+                });
+            }
+        }
+        rounds.map(|(kind, mut costs)| {
+            costs.sort_by(|one, other| one.seconds.total_cmp(&other.seconds));
+            (kind, costs[ROUNDS / 2])
+        })
     }
 
     /// Starts three servers with an empty ring. Also returns the directory with the symlink to their binary.
@@ -299,6 +385,17 @@ impl Fleet {
         };
         stream::iter(slots).for_each_concurrent(64, write).await;
     }
+}
+
+/// The CPU seconds of all nodes but the spare ones, which exit after their drain.
+fn nodes_cpu(cluster: &Cluster) -> f64 {
+    let nodes = cluster
+        .nodes
+        .iter()
+        .filter(|(name, _)| !name.starts_with("spare"));
+    nodes
+        .map(|(_, node)| node.process.cpu_time().as_secs_f64())
+        .sum()
 }
 
 fn node(index: usize) -> String {

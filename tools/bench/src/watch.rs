@@ -93,7 +93,7 @@ fn measure_all(report: &mut Report, quick: bool, secure: bool) {
         }
     });
     if !etcd::is_installed() {
-        eprintln!("etcd is not installed (Debian: etcd-server): nothing was compared with it");
+        eprintln!("etcd is not on the PATH: nothing was compared with it");
     }
 }
 
