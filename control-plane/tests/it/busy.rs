@@ -117,20 +117,27 @@ fn a_leader_that_stays_stalled_hands_over_its_leadership() {
     servers.stop();
 }
 
+/// Well beyond the time after which a server counts as stalled.
+const STALLED: Duration = Duration::from_secs(9);
+
 #[test]
-fn two_stalled_servers_leave_the_leadership_to_the_third() {
+fn a_stalled_follower_does_not_take_the_leadership() {
     let servers = Servers::start();
-    let (leader, _) = servers.leader(None);
-    // A leader prefers the follower with the highest ID.
-    let mut followers = (0..3).filter(|at| *at != leader);
-    let (healthy, preferred) = (followers.next().unwrap(), followers.next().unwrap());
-    let occupied = [servers.occupy(preferred), servers.occupy(leader)];
-    runtime().block_on(until("the healthy server to lead", || async {
-        let standing = servers.servers[healthy].0.node().standing();
-        standing.is_leader().then_some(())
+    let (leader, term) = servers.leader(None);
+    servers.commit(leader, 1);
+    let stalled = (leader + 1) % 3;
+    let occupied = servers.occupy(stalled);
+    std::thread::sleep(STALLED);
+    let node = |at: usize| servers.servers[at].0.node();
+    let transfer = node(leader).transfer_leader(node(stalled).server_id());
+    runtime().block_on(transfer).unwrap();
+    let next = runtime().block_on(until("the next leader", || async {
+        let mut standings = (0..3).map(|at| node(at).standing());
+        standings.position(|standing| standing.is_leader() && standing.term > term)
     }));
-    servers.commit(healthy, 1);
+    assert_ne!(next, stalled);
+    servers.commit(next, 2);
     drop(occupied);
-    servers.commit(preferred, 2);
+    servers.commit(stalled, 3);
     servers.stop();
 }
