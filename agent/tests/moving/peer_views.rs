@@ -63,9 +63,9 @@ async fn a_node_takes_a_view_across_skipped_epochs_but_not_from_another_history(
         (script.epoch, script.previous, script.transition) = (forked, fork.previous, None);
     });
     // Before the fork, both histories would continue g's view, and it could take either.
-    ring.leader.thaw(&["g"]);
-    ring.leader.adopted(&["g"], forked).await;
-    ring.leader.freeze(&["g"]);
+    ring.leader.thaw(&["a", "b", "g"]);
+    ring.leader.adopted(&["a", "b", "g"], forked).await;
+    ring.leader.freeze(&["a", "b", "g"]);
     ring.leader.publish(|_| {});
     let newest = ring.leader.publish(|_| {});
     ring.leader.thaw(&["a", "b"]);
