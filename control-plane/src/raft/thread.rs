@@ -51,13 +51,15 @@ impl Runtimes {
             }
             Err(error) => drop(started.send(Err(error))),
         };
-        thread::Builder::new()
-            .name("annulus-raft".into())
-            .spawn(run)?;
-        let (stopping, stop_on_drop) = (stop.clone().cancelled_owned(), stop.clone().drop_guard());
+        let thread = thread::Builder::new().name("annulus-raft".into());
+        let guard = StopOnDrop {
+            stop: stop.clone(),
+            thread: Some(thread.spawn(run)?),
+        };
+        let ended = stopped.clone().cancelled_owned();
         tokio::spawn(async move {
-            stopping.await;
-            drop(stop_on_drop);
+            ended.await;
+            drop(guard);
         });
         Ok(Self {
             raft: raft.await.map_err(io::Error::other)??,
@@ -75,6 +77,21 @@ impl Runtimes {
     /// Waits until [`Self::stop`] has taken effect.
     pub(super) async fn stopped(&self) {
         self.stopped.cancelled().await;
+    }
+}
+
+/// Ends the Raft thread and waits for it. A moved connection keeps a timer of the server's runtime, and polling
+/// that panics after the runtime has shut down. The runtime first drops its tasks, and with them this guard.
+struct StopOnDrop {
+    stop: CancellationToken,
+    thread: Option<thread::JoinHandle<()>>,
+}
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.stop.cancel();
+        // The thread has already reported any panic.
+        drop(self.thread.take().map(thread::JoinHandle::join));
     }
 }
 
