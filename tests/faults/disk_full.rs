@@ -46,12 +46,15 @@ const REASON: &str = "No space left on device";
 /// must catch up once space is freed.
 async fn fill_server_disk(fixture: &mut LoadedCluster, at: usize) {
     let disk = fixture.cluster.network().disk(&server_name(at));
+    // A leader's log also quotes the error of a follower that was full before.
+    let errors = |log: String| log.matches(REASON).count();
+    let quoted = errors(fixture.cluster.servers[at].log());
     fill(&disk);
     // The log store reuses its free segments first, so it takes many entries to need more space.
     until(CHANGE_TIMEOUT, "the full disk to be met", || async {
         entries::write(&fixture.cluster.endpoints[(at + 1) % 3], RING, 200).await;
         let server = &fixture.cluster.servers[at];
-        if server.log().contains(REASON) {
+        if errors(server.log()) > quoted {
             Ok(())
         } else {
             Err(server.tail())
