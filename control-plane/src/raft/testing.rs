@@ -17,6 +17,12 @@ use super::log_store::{LogStore, MemoryStorage, Writer, open_directory};
 use super::types::{LogEntry, Payload, RaftEntry, TypeConfig, Vote, log_id};
 use super::{Node, StartError, log_store::Loaded};
 
+/// Whether the server would accept the leadership.
+#[must_use]
+pub fn can_lead(node: &Node) -> bool {
+    node.cannot_lead().is_none()
+}
+
 /// A log store that runs without Raft.
 #[derive(Debug)]
 pub struct Log {

@@ -117,9 +117,6 @@ fn a_leader_that_stays_stalled_hands_over_its_leadership() {
     servers.stop();
 }
 
-/// Well beyond the time after which a server counts as stalled.
-const STALLED: Duration = Duration::from_secs(9);
-
 #[test]
 fn a_stalled_follower_does_not_take_the_leadership() {
     let servers = Servers::start();
@@ -127,8 +124,10 @@ fn a_stalled_follower_does_not_take_the_leadership() {
     servers.commit(leader, 1);
     let stalled = (leader + 1) % 3;
     let occupied = servers.occupy(stalled);
-    std::thread::sleep(STALLED);
     let node = |at: usize| servers.servers[at].0.node();
+    runtime().block_on(until("the stall to be noticed", || async {
+        (!testing::can_lead(node(stalled))).then_some(())
+    }));
     let transfer = node(leader).transfer_leader(node(stalled).server_id());
     runtime().block_on(transfer).unwrap();
     let next = runtime().block_on(until("the next leader", || async {
