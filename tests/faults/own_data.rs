@@ -89,21 +89,25 @@ async fn a_node_that_is_full_of_small_records_takes_a_delete_of_every_one() {
             }),
         );
         let written = kv.batch(&items, WriteOptions::default()).await;
-        written.iter().all(Result::is_ok)
+        written.into_iter().try_for_each(|result| result.map(drop))
     };
     let (value, mut batches) = (Some(Bytes::from(vec![0; 100])), 0);
-    while write(batches, value.clone()).await {
+    while write(batches, value.clone()).await.is_ok() {
         batches += 1;
     }
     assert!(node.process.log().contains(FULL), "{}", node.process.tail());
     for batch in 0..batches {
-        assert!(write(batch, None).await, "batch {batch} of {batches}");
+        if let Err(error) = write(batch, None).await {
+            panic!(
+                "batch {batch} of {batches}: {error}\n{}",
+                node.process.tail()
+            );
+        }
     }
     until(CHANGE_TIMEOUT, "puts to be taken again", || async {
         write(0, value.clone())
             .await
-            .then_some(())
-            .ok_or_else(|| node.process.tail())
+            .map_err(|error| format!("{error}\n{}", node.process.tail()))
     })
     .await;
 }
