@@ -120,7 +120,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
         "NotACache" => "create the ring with --kind cache, or omit the setting",
         "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",
         "TooFewZones" => "start nodes in more zones, or pass --accept to bootstrap anyway",
-        "CarriesAll" | "ZoneLost" | "TooManyAway" | "RestoresDeadNode" => {
+        "CarriesAll" | "ZoneLost" | "TooManyAway" | "RestoresDeadNode" | "RestoresEmptiedNode" => {
             "to proceed anyway, retry with --accept"
         }
         "ForeignKeys" => "empty the store or use another; to delete the keys, retry with --accept",

@@ -451,6 +451,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::NotFounded { .. }
         | Rejection::NotLinked { .. }
         | Rejection::RestoresDeadNode { .. }
+        | Rejection::RestoresEmptiedNode { .. }
         | Rejection::NoFounders
         | Rejection::FounderChanged { .. }
         | Rejection::TooFewNodes { .. }

@@ -96,14 +96,15 @@ pub fn check_rebuild_sources(
     }
 }
 
-/// Checks that aborting `change` gives no replicas back to a node that is down or unresponsive.
+/// Checks that aborting `change` gives no replicas back to a node that is down or unresponsive, and no slots
+/// of a cache with one replica to a node that has lost their entries.
 ///
 /// After the switch, every outgoing replica counts. Before it, only a node that was alive when it
 /// began to leave counts, so an abort remains the way out of a join that has lost its source.
 /// The leader checks this before it proposes the abort, so it applies at every feature level.
 ///
 /// # Errors
-/// [`Rejection::RestoresDeadNode`].
+/// [`Rejection::RestoresDeadNode`] or [`Rejection::RestoresEmptiedNode`].
 pub fn check_abort(
     ring: &RingState,
     change: ChangeId,
@@ -138,7 +139,12 @@ pub fn check_abort(
                 });
             }
         }
-        if !dead || !(transition.step == Step::Switched || leaves && !ring.is_force_removed(node)) {
+        let is_switched = transition.step == Step::Switched;
+        let loss = current(ring, reports, node).and_then(|report| report.warm_up_loss);
+        let is_emptied = is_switched
+            && ring.replication().rf == 1
+            && loss.is_some_and(|loss| loss.session == transition.session() && loss.purged);
+        if !(is_emptied || dead && (is_switched || leaves && !ring.is_force_removed(node))) {
             continue;
         }
         let ranges = transition
@@ -149,10 +155,18 @@ pub fn check_abort(
             })
             .count();
         if ranges > 0 {
-            return Err(Rejection::RestoresDeadNode {
-                node: node.clone(),
-                change,
-                ranges,
+            let node = node.clone();
+            return Err(match is_emptied {
+                true => Rejection::RestoresEmptiedNode {
+                    node,
+                    change,
+                    ranges,
+                },
+                false => Rejection::RestoresDeadNode {
+                    node,
+                    change,
+                    ranges,
+                },
             });
         }
     }

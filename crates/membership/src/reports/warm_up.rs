@@ -14,7 +14,8 @@ const MAX_REPEATS: usize = 3;
 pub struct WarmUpLoss {
     /// The session.
     pub session: SessionId,
-    /// Whether the node has lost the entries of its incoming slots, and accepts no more of them.
+    /// Whether the node has lost the entries of its incoming slots, and accepts no more of them. After the
+    /// switch, also whether it has lost those of its outgoing slots.
     pub purged: bool,
     /// Entries that the node could not send or store.
     pub skipped_entries: u64,

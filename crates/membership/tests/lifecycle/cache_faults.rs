@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Change, ChangeId, ChangePhase, ColdMove, ForcedRemoval, Rejection, RingCommand, WarmUp,
-    reports::WarmUpLoss,
+    check_abort, reports::WarmUpLoss,
 };
 use annulus_ring::{FeatureLevel, Step, TransitionId};
 
@@ -145,6 +145,24 @@ fn a_purged_warm_up_starts_again_once_the_node_is_up_and_ends_warm() {
     );
     assert_eq!(outcome(&mut world, join), None);
     assert_eq!(transition(&world), first.next());
+}
+
+#[test]
+fn a_rollback_to_an_emptied_node_needs_confirmation() {
+    let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 3_600_000);
+    let join = world.join("x").unwrap();
+    world.run_until("the soak", |world| world.step() == Some(Step::Switched));
+    let check = |world: &World| check_abort(world.ring_state(), join, &world.reports, world.now_ms);
+    // The incoming node gets no slot back, and skipped entries are still on their source.
+    lose(&mut world, "x", true, 0);
+    lose(&mut world, "a", false, 3);
+    assert_eq!(check(&world), Ok(()));
+    lose(&mut world, "b", true, 0);
+    let refused = check(&world);
+    assert!(
+        matches!(&refused, Err(Rejection::RestoresEmptiedNode { node, .. }) if *node == id("b")),
+        "{refused:?}"
+    );
 }
 
 #[test]

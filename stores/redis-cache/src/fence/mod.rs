@@ -137,6 +137,15 @@ impl Fence {
         self.view.as_ref().filter(|_| is_spoiled)
     }
 
+    /// The view, if a rollback from it would return slots to this server without their entries.
+    pub(crate) fn spoiled_rollback(&self) -> Option<&NodeView> {
+        let state = self.written.as_ref().filter(|state| state.is_emptied)?;
+        self.view.as_ref().filter(|view| {
+            view.step() == Some(Step::Switched)
+                && view.session().is_some_and(|it| it.0 == state.session)
+        })
+    }
+
     /// Deletes the fence of the node `holder` and all entries, unless the server is not that node's. Returns the
     /// number of entries.
     pub(crate) fn clear(&mut self, server: &Server, holder: &str) -> Result<usize, FenceError> {

@@ -46,6 +46,8 @@ pub(crate) struct State {
     pub session: u64,
     /// Every listed slot has been served without a purge since this epoch.
     pub opened: u64,
+    /// Whether slots that move from here to a single other server have lost their entries in this session.
+    pub is_emptied: bool,
     bits: u8,
     down: bool,
     converting: bool,
@@ -90,6 +92,7 @@ impl State {
             epoch: snapshot.epoch.0,
             session: view.session().map_or(0, |session| session.0),
             opened: snapshot.epoch.0,
+            is_emptied: false,
             bits: layout.slots.bits(),
             down: member.is_some_and(|member| member.availability == Availability::Down),
             converting: view.converting,
@@ -136,6 +139,7 @@ impl State {
     ) -> Plan {
         let mut plan = Plan::default();
         let Some(own) = view.own else { return plan };
+        self.is_emptied = earlier.is_some_and(|it| it.is_emptied && it.session == self.session);
         for slot in (0..1 << self.bits).map(Slot) {
             let sets = view.sets(slot);
             if !sets.old.contains(&own) && !sets.new.contains(&own) {
@@ -159,6 +163,8 @@ impl State {
             };
             let is_copying = |step| Step::Prepared < step && step < Step::Switched;
             plan.spoils_copy |= incoming && intact.is_none() && sets.step.is_some_and(is_copying);
+            let is_leaving = !incoming && moves_alone(&sets) && sets.step > Some(Step::Prepared);
+            self.is_emptied |= is_leaving && intact.is_none();
             if intact.is_some() || (first && owns) {
                 open.floor = open.floor.max(intact.map_or(0, |(_, open)| open.floor));
                 self.slots.insert(slot, open);
@@ -207,6 +213,7 @@ impl State {
             ("epoch", self.epoch.to_string()),
             ("session", self.session.to_string()),
             ("opened", self.opened.to_string()),
+            ("emptied", u8::from(self.is_emptied).to_string()),
             ("bits", self.bits.to_string()),
             ("down", down.to_string()),
             ("converting", converting.to_string()),
@@ -236,6 +243,7 @@ impl State {
             epoch: number("epoch")?,
             session: number("session")?,
             opened: number("opened").or(number("epoch"))?,
+            is_emptied: number("emptied") == Some(1),
             bits: number("bits")?.try_into().ok()?,
             down: number("down")? == 1,
             converting: number("converting")? == 1,

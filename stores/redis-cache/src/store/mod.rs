@@ -170,6 +170,9 @@ impl RedisStore {
             self.catalog().report_purged(view);
             self.problems().has_spoiled_copy = true;
         }
+        if let Some(view) = fence.spoiled_rollback() {
+            self.catalog().report_purged(view);
+        }
         if preflight && result.is_ok() {
             result = self.preflight().map_err(FenceError::from);
         }

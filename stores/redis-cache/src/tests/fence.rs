@@ -257,3 +257,26 @@ fn a_removed_node_with_a_new_directory_deletes_its_old_entries() {
         .unwrap();
     assert_eq!(store.usage().unwrap().keys, Some(0));
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_source_remembers_until_the_transition_ends_that_it_was_emptied() {
+    let (mut a, mut ring) = (Node::start(A), Ring::new(&[A]));
+    let mut adopt = |a: &Node, next: &dyn Fn(&Ring) -> Ring| {
+        ring = next(&ring);
+        a.adopt(&ring);
+        a.redis.query::<bool>("HGET annulus:fence emptied")
+    };
+    assert!(!adopt(&a, &|ring| ring.assign(&[A])));
+    assert!(!adopt(&a, &|ring| ring.prepare(B)));
+    assert!(!adopt(&a, &|ring| ring.step(Step::Copying)));
+    // An owner gets its slots' writes even while it is down.
+    assert!(!adopt(&a, &|ring| ring.with_availability(A, Down)));
+    assert!(!adopt(&a, &|ring| ring.with_availability(A, Up)));
+    assert!(!adopt(&a, &|ring| ring.step(Step::Switched)));
+    assert!(adopt(&a, &|ring| ring.with_availability(A, Down)));
+    assert!(adopt(&a, &|ring| ring.with_availability(A, Up)));
+    a.restart_agent();
+    assert!(adopt(&a, &|ring| ring.next(false, |_| ())));
+    assert!(!adopt(&a, &|ring| ring.assign(&[B])));
+}

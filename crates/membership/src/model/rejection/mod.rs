@@ -1047,6 +1047,19 @@ pub enum Rejection {
         /// The number of slots that would return to the node.
         ranges: usize,
     },
+    /// Aborting the change would give slots back to a cache node that has lost their entries.
+    #[error(
+        "node {node} has been emptied, and aborting change {change} would give {ranges} slot(s) back to \
+         it without their entries; to keep them, let the change finish and then make the opposite one"
+    )]
+    RestoresEmptiedNode {
+        /// The emptied node.
+        node: NodeId,
+        /// The change to abort.
+        change: ChangeId,
+        /// The number of slots that would return to the node.
+        ranges: usize,
+    },
     /// The caller tried to revoke its own identity, or is itself revoked.
     #[error("revoking {identity} could lock out every admin; use another admin's certificate")]
     LocksOut {
