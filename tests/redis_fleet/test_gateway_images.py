@@ -2,11 +2,13 @@
 
 import random
 from contextlib import ExitStack
+from functools import partial
 
 from fleet import RING, wait_until
 from gateway_case import Gateway, GatewayCase, frozen
 from gateway_move import BALLAST, Move, bootstrap, shared_step
 from gateway_wire import Connection, Error
+from workload import repeating
 
 
 class ImageTest(GatewayCase):
@@ -19,18 +21,64 @@ class ImageTest(GatewayCase):
         self.client = self.connect(self.proxy)
         self.client.pipeline([("SET", *entry) for entry in BALLAST.items()])
 
-    def test_key_above_1_mib_that_is_written_during_a_move_is_dropped(self) -> None:
+    def test_large_keys_that_are_written_during_a_move_stay_exact(self) -> None:
         move = Move(self.fleet, "join")
-        large, small, *_ = move.pause_after_first_keys()
-        sizes = {large: 1_100_000, small: 900_000}
-        for key, size in sizes.items():
-            self.assertEqual(self.client.call("SET", key, random.randbytes(size)), "OK")
-            self.assertEqual(self.client.call("STRLEN", key), size)
+        text, queue, *_ = move.pause_after_first_keys()
+        queue = f"{{{queue}}}queue"
+        self.assertEqual(self.client.call("SET", text, random.randbytes(3 << 20)), "OK")
+        jobs = [random.randbytes(1_000).hex() for _ in range(2_000)]
+        self.assertEqual(self.client.call("RPUSH", queue, *jobs), len(jobs))
+        pushed = list(jobs)
+
+        def write(client: Connection) -> None:
+            job = random.randbytes(8).hex()
+            replies = client.pipeline([("RPUSH", queue, job), ("APPEND", text, "x")])
+            self.assertEqual([one for one in replies if isinstance(one, Error)], [])
+            pushed.append(job)
+
+        def wait_for_writes() -> None:
+            wanted = len(pushed) + 20
+            wait_until("more writes", lambda: len(pushed) >= wanted)
+
+        gateways = [self.proxy, self.gateway()] * 4
+        with repeating([partial(write, self.connect(one)) for one in gateways]):
+            wait_for_writes()
+            move.resume()
+            move.wait_for_soak()
+            wait_for_writes()
+            move.finish()
+        self.assertCountEqual(self.client.call("LRANGE", queue, 0, -1), pushed)
+        length = (3 << 20) + len(pushed) - len(jobs)
+        self.assertEqual(self.client.call("STRLEN", text), length)
+        self.assertEqual(self.proxy.metric("dropped_keys_total"), 0)
+        self.assertEqual(self.client.call("DEL", text, queue), 2)
+
+    def test_key_that_is_too_large_to_move_is_dropped_and_counted(self) -> None:
+        move = Move(self.fleet, "join")
+        key, *_ = move.pause_after_first_keys()
+        size = 300 << 20
+        self.assertEqual(self.client.call("SETRANGE", key, size - 1, "x"), size)
+        self.assertEqual(self.proxy.metric("dropped_keys_total"), 1)
         move.resume()
         move.finish()
-        self.assertEqual(self.client.call("EXISTS", large), 0)
-        self.assertEqual(self.client.call("STRLEN", small), sizes[small])
-        self.assertEqual(self.proxy.metric("dropped_keys_total"), 1)
+        self.assertEqual(self.client.call("EXISTS", key), 0)
+
+    def test_rollback_to_an_emptied_server_is_refused(self) -> None:
+        self.fleet.run(f"ring auto-remove {RING} --off")
+        move = Move(self.fleet, "drain")
+        move.wait_for_soak()
+
+        def is_down() -> bool:
+            members = self.fleet.client.table().snapshot.members
+            return any(one.node_id == move.node and not one.up for one in members)
+
+        with frozen(self.fleet.agents[move.node]):
+            wait_until("the source to be marked down", is_down)
+        wait_until("the source to be marked up", lambda: not is_down())
+        with self.assertRaisesRegex(RuntimeError, f"{move.node} has been emptied"):
+            move.abort()
+        move.finish()
+        self.assertTrue(self.client.call("MGET", *BALLAST) == list(BALLAST.values()))
 
     def test_write_that_stalls_across_the_switch_is_applied_once(self) -> None:
         move = Move(self.fleet, "join")

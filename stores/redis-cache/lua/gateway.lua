@@ -15,7 +15,8 @@ end
 -- The other operations start with the slot, the gateway's epoch, and the transition, or 0 unless the
 -- slot is moving from one server to another. An image is a rule, a version, a TTL and a dump.
 local EXACT, LOOSE, REFUSED = 'E', 'L', 'R'
-local ABSENT, DROPPED = -2, -3
+-- In place of a TTL. A LARGE image has the key's size in place of its dump.
+local ABSENT, DROPPED, LARGE = -2, -3, -4
 local slot, epoch = ARGV[2], tonumber(ARGV[3])
 local marks = call('HEXISTS', copy, slot) == 1
 local tracks = marks and ARGV[4] ~= '0' and ARGV[4] == head[3]
@@ -58,13 +59,55 @@ local function raise(version)
     string.format('%.0f %.0f', math.max(last_epoch, epoch), math.max(last_version, version)))
 end
 
+local function microseconds()
+  local now = call('TIME')
+  return now[1] * 1000000 + now[2]
+end
+
+-- Large images block a server, so it handles 64 MiB of them per second, however many gateways ask.
+local function take_turn(bytes)
+  local PER_MIB, LONGEST = 15625, 4000000
+  local now, next_turn = microseconds(), tonumber(call('HGET', copy, 'turn') or 0)
+  -- A turn that is further away comes from a clock that was set back.
+  if now < next_turn and next_turn <= now + LONGEST then return false end
+  -- After a deletion, Redis lets a script write even if memory is full.
+  call('HDEL', fence, '')
+  local pause = math.min(math.floor(bytes / 1048576) * PER_MIB, LONGEST)
+  call('HSET', copy, 'turn', string.format('%.0f', now + pause))
+  return true
+end
+
+-- 0 if the key is absent, or the server does not tell.
+local function memory_of(key)
+  local memory = try('MEMORY', 'USAGE', key)
+  return type(memory) == 'number' and memory or 0
+end
+
+-- `fetch` reads the current image of one key, whose earlier image was LARGE. Argument: the largest dump in bytes.
+-- Result: the image, which is LARGE again unless it is this call's turn.
+if op == 'fetch' then
+  local key, limit = KEYS[3], tonumber(ARGV[5])
+  local version, memory = version_of(key), memory_of(key)
+  if version and version > 0 then
+    if memory <= 4 * limit then
+      version = string.format('%.0f', version)
+      if not take_turn(memory) then return {{EXACT, version, LARGE, tostring(memory)}} end
+      local dump = call('DUMP', key) or ''
+      if #dump <= limit then return {{EXACT, version, call('PTTL', key), dump}} end
+    end
+    -- The key cannot move, so later writes need not try.
+    call('HDEL', fence, '')
+    mark(key)
+  end
+  return {{LOOSE, '0', DROPPED, ''}}
+end
+
 -- `peek` reads the former owner's images. `stamp` follows commands on the owner, and gives them a version.
 -- Argument: the largest dump in bytes, or 0 for none. Result: an image of each entry, up to the one at which
 -- the dumps reach that size together.
 if op == 'peek' or op == 'stamp' then
   local limit, bytes, images = tonumber(ARGV[5]), 0, {}
-  local now = call('TIME')
-  local next_version = math.max(last_version + 1, now[1] * 1000000 + now[2])
+  local next_version = math.max(last_version + 1, microseconds())
   -- A writer that is ahead of this fence may only invalidate, as in fence.lua.
   local is_ahead = epoch > tonumber(head[2])
   for i = 1, count do
@@ -77,12 +120,20 @@ if op == 'peek' or op == 'stamp' then
       version, is_wanted = next_version, rule ~= REFUSED and not is_ahead
     end
     if bytes <= limit then
-      -- Serializing a huge entry would block the server.
-      local memory = is_wanted and limit > 0 and try('MEMORY', 'USAGE', key)
-      if is_wanted and limit > 0 and (type(memory) ~= 'number' or memory <= 16 * limit) then
-        dump = call('DUMP', key) or ''
-        bytes = bytes + #dump
-        if #dump <= limit then ttl = call('PTTL', key) else dump = '' end
+      if is_wanted and limit > 0 then
+        -- Serializing a huge entry would block the server. A dump is compressed, so it may still fit.
+        local size = memory_of(key)
+        if size <= (rule == EXACT and limit or 16 * limit) then
+          dump = call('DUMP', key) or ''
+          size, bytes = #dump, bytes + #dump
+        end
+        if size <= limit then
+          ttl = call('PTTL', key)
+        elseif rule == EXACT then
+          ttl, dump = LARGE, tostring(size)
+        else
+          dump = ''
+        end
       end
       images[i] = {rule, string.format('%.0f', version or 0), ttl, dump}
     end
@@ -91,7 +142,16 @@ if op == 'peek' or op == 'stamp' then
   return images
 end
 
+-- `offer` asks whether a LARGE image is needed here. Result: Needed, Wait for a turn, or Superseded.
+if op == 'offer' then
+  local held = version_of(KEYS[3])
+  if not held or held >= tonumber(ARGV[6]) then return 'S' end
+  return take_turn(tonumber(ARGV[8])) and 'N' or 'W'
+end
+
 -- `store` applies the owner's images. `merge` applies the former owner's, before commands on the new one.
+-- `deliver` applies a fetched image, if the key has a version of its own. It precedes one of the other two,
+-- which drop the key unless their LARGE image is superseded by then.
 -- Arguments: an image of each entry. Result: a letter for each: Stored or superseded, Dropped or Refused.
 local floor = tonumber(string.match(call('HGET', fence, slot), '%d+'))
 local outcomes, highest = {}, nil
@@ -101,8 +161,8 @@ for i = 1, count do
   local held = rule == EXACT and version_of(key) or nil
   local applies = held and version > held
   outcomes[i] = 'S'
-  if op == 'merge' then
-    if not held then mark(key) end
+  if op ~= 'store' then
+    if op == 'merge' and not held then mark(key) end
   elseif not held and epoch < math.max(floor, last_epoch) then
     outcomes[i] = REFUSED
   elseif not held then

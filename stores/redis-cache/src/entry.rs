@@ -3,9 +3,9 @@
 //! The output of `DUMP` is a type, a value, a format version and a CRC of all these.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use crc::{CRC_64_REDIS, Crc};
+use crc::{CRC_64_REDIS, Crc, Table};
 
-static CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 /// The version and CRC that end a dump.
 const FOOTER_BYTES: usize = 10;
 const STRING_TYPE: u8 = 0;

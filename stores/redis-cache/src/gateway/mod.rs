@@ -40,7 +40,7 @@ use annulus_security::tokio_rustls::TlsConnector;
 use sha2::{Digest as _, Sha256};
 use tokio::{
     net::{TcpListener, TcpSocket},
-    sync::oneshot,
+    sync::{Semaphore, oneshot},
     task::LocalSet,
     time::{Instant, sleep},
 };
@@ -68,6 +68,8 @@ pub(crate) struct Context {
     connector: Option<RefCell<Reloading<TlsConnector>>>,
     timeout: Duration,
     pub budget: Rc<Budget>,
+    /// The memory for the images of large keys, in MiB.
+    large_images: std::sync::Arc<Semaphore>,
     metrics: Metrics,
     table: RefCell<Table>,
     /// Whether any server has had a valid fence, which shows that the settings are right.
@@ -92,6 +94,7 @@ impl Context {
             connector: connector.map(RefCell::new),
             timeout: config.timeout,
             budget: budget.into(),
+            large_images: Semaphore::new(flight::CARRIED_MIB).into(),
             metrics,
             table: RefCell::default(),
             has_seen_fence: Cell::new(false),

@@ -251,9 +251,11 @@ impl Ring {
                     flight.waits = true;
                     continue;
                 }
-                flight.next(&view.lookup, ops, clock, &mut |unit| {
-                    units.push(Unit { id, ..unit })
-                });
+                if flight.reserve(&self.context.large_images, ops, clock) {
+                    flight.next(&view.lookup, ops, clock, &mut |unit| {
+                        units.push(Unit { id, ..unit })
+                    });
+                }
             }
             let feed = |unit: Unit| flights[unit.id].feed(unit, ops, clock);
             self.exchange(&view, units.drain(..), (caller.protocol, &mut paid), feed)
@@ -261,7 +263,9 @@ impl Ring {
             if flights.iter().any(|flight| flight.is_stale) {
                 self.client.refresh(view.lookup.epoch());
             }
+            let mut has_carried = false;
             flights.retain_mut(|flight| {
+                has_carried |= std::mem::take(&mut flight.has_carried);
                 if flight.dropped > 0 {
                     warn!(ring = %self.client.ring(), "another server deleted a written key instead of storing it; see dropped_keys_total");
                     (self.context.metrics.dropped_keys).inc_by(std::mem::take(&mut flight.dropped));
@@ -274,7 +278,7 @@ impl Ring {
                     sleep(pauses.next_delay()).await;
                 }
                 // The flights that had to wait for their turn get the whole timeout.
-                if shared > MAX_SHARED_WRITES && flights.len() < count {
+                if has_carried || (shared > MAX_SHARED_WRITES && flights.len() < count) {
                     start = Instant::now();
                 }
                 elapsed = start.elapsed();

@@ -12,11 +12,14 @@ use super::{
 use crate::{
     entry::Entry,
     fence::{COPY_KEY, FENCE_KEY},
+    request::MAX_ENTRY_BYTES,
 };
 
 const SCRIPT: &str = include_str!("../../lua/gateway.lua");
-/// The largest dump of an image. One call returns at most twice as much.
-const MAX_IMAGE_BYTES: usize = 1 << 20;
+/// The largest dump that is made together with a write. One call returns at most twice as much.
+pub(super) const MAX_IMAGE_BYTES: usize = 1 << 20;
+/// The TTL of an image that has its key's size in place of a dump.
+const LARGE: i64 = -4;
 
 static DIGEST: LazyLock<String> =
     LazyLock::new(|| sha1_smol::Sha1::from(SCRIPT).digest().to_string());
@@ -64,6 +67,11 @@ impl Image {
         self.rule == "E"
     }
 
+    /// The key's size, if its dump must be fetched separately.
+    pub(super) fn large_bytes(&self) -> Option<usize> {
+        (self.ttl == LARGE).then(|| resp::number(&self.dump))?
+    }
+
     /// Whether the owner had already seen a write of a newer epoch.
     pub(super) fn is_refused(&self) -> bool {
         self.rule == "R"
@@ -77,15 +85,16 @@ pub(super) struct Steps<'a> {
     /// Whether the slot is moving between two servers that are both up.
     pub is_exact: bool,
     pub keys: &'a [Bytes],
+    pub max_image_bytes: usize,
 }
 
 impl Steps<'_> {
     pub(super) fn peek(&self) -> Command {
-        self.dump("peek", MAX_IMAGE_BYTES)
+        self.dump("peek", self.max_image_bytes)
     }
 
     pub(super) fn stamp(&self, has_peers: bool) -> Command {
-        self.dump("stamp", if has_peers { MAX_IMAGE_BYTES } else { 0 })
+        self.dump("stamp", if has_peers { self.max_image_bytes } else { 0 })
     }
 
     pub(super) fn merge(&self, images: &[Image]) -> Command {
@@ -94,6 +103,18 @@ impl Steps<'_> {
 
     pub(super) fn store(&self, images: &[Image]) -> Command {
         self.restore("store", images)
+    }
+
+    pub(super) fn offer(&self, image: &Image) -> Command {
+        self.restore("offer", std::slice::from_ref(image))
+    }
+
+    pub(super) fn fetch(&self) -> Command {
+        self.dump("fetch", MAX_ENTRY_BYTES)
+    }
+
+    pub(super) fn deliver(&self, image: &Image) -> Command {
+        self.restore("deliver", std::slice::from_ref(image))
     }
 
     fn dump(&self, operation: &str, limit: usize) -> Command {

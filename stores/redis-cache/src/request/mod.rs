@@ -15,7 +15,7 @@ use crate::{
 mod read;
 mod transfer;
 
-pub(crate) use transfer::{Dumped, Restored};
+pub(crate) use transfer::{Dumped, MAX_ENTRY_BYTES, Restored};
 
 static SCRIPT: LazyLock<Script> = LazyLock::new(|| {
     Script::new(concat!(

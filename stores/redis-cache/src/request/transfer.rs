@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The largest key and dump that fit in one message between agents.
-const MAX_ENTRY_BYTES: usize = annulus_proto::MAX_MESSAGE_BYTES - (1 << 20);
+pub(crate) const MAX_ENTRY_BYTES: usize = annulus_proto::MAX_MESSAGE_BYTES - (1 << 20);
 /// A dump call ends its reply early after this many bytes.
 const DUMP_BYTES: usize = 256 << 10;
 

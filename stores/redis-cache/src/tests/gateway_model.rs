@@ -218,7 +218,12 @@ impl World {
             (false, false) => (vec!["GET", &key], Kind::Read),
         };
         let command = Command::new(resp::strings(&words), kind);
-        self.call(held, command, &[key.into()])
+        let mut call = self.call(held, command, &[key.into()]);
+        // Every key is then large, without the cost of its size.
+        if self.rf == 1 && self.random.usize(..3) == 0 {
+            call.flight.max_image_bytes = 1;
+        }
+        call
     }
 
     fn call(&self, held: usize, command: Command, keys: &[Bytes]) -> Call {
@@ -250,6 +255,8 @@ impl World {
         );
         match unit.access {
             Access::Peek => self.note("peek"),
+            Access::Fetch if is_late => self.note("late fetch"),
+            Access::Fetch => self.note("fetch"),
             Access::Store if is_late => self.note("late image"),
             _ if unit.kept_since.is_some() => self.note("resumed write"),
             _ => {}
@@ -277,7 +284,8 @@ impl World {
         if call.flight.is_done {
             return self.finish(call);
         }
-        let has_images = call.units.iter().any(|unit| unit.access == Access::Store);
+        let has_images =
+            (call.units.iter()).any(|unit| matches!(unit.access, Access::Store | Access::Fetch));
         match self.random.usize(..200) {
             0 => return self.orphans.extend(call.units),
             1 => gateway.stalled_until = self.tick + self.random.usize(..1_500),
@@ -365,6 +373,8 @@ fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
         ("write", 1_000),
         ("peek", 100),
         ("late image", 100),
+        ("fetch", 10),
+        ("late fetch", 100),
         ("resumed write", 10),
     ];
     sweep(1, 40_000, &expected);

@@ -151,8 +151,8 @@ impl Fence {
                 self.whole_at.set(Some(epoch));
                 false
             }
-            Access::Store if open(unit.slot).is_some() => false,
-            Access::Read | Access::Store => check(unit.slot).map(|_| false)?,
+            Access::Store | Access::Fetch if open(unit.slot).is_some() => false,
+            Access::Read | Access::Store | Access::Fetch => check(unit.slot).map(|_| false)?,
             // A late image from another gateway could replace a write that has no version.
             Access::Write => check(unit.slot)?.shared,
             // The former owner admits writes until its fence has the new term.

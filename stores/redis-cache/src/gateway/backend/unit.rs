@@ -62,6 +62,8 @@ pub(crate) enum Access {
     },
     /// Images, whose epoch the script checks.
     Store,
+    /// A read of an image, whose transition the script checks.
+    Fetch,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,7 +122,10 @@ impl Unit {
     }
 
     pub(super) fn writes(&self) -> bool {
-        !matches!(self.access, Access::Read | Access::Scan | Access::Peek)
+        !matches!(
+            self.access,
+            Access::Read | Access::Scan | Access::Peek | Access::Fetch
+        )
     }
 
     /// The commands to send.

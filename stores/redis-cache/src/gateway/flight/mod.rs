@@ -1,6 +1,7 @@
 //! Takes a client's commands on one slot to their replies. It does no I/O: [`Flight::next`] returns units
 //! to send, and [`Flight::feed`] takes them back. See `docs/internals/gateway.md`.
 
+mod carry;
 mod write;
 
 use std::{sync::Arc, time::Duration};
@@ -9,11 +10,13 @@ use annulus_ring::{Epoch, Generation, Handle, Lookup, Slot};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+pub(super) use self::carry::CARRIED_MIB;
 use self::write::Shared;
 use super::{
     backend::{Access, Command, Outcome, Unit},
     commands::Keys,
     failure::Failure,
+    steps::MAX_IMAGE_BYTES,
 };
 use crate::client::{is_down, member};
 
@@ -59,6 +62,10 @@ pub(crate) struct Flight {
     pub is_done: bool,
     /// The keys that another server deleted instead of storing.
     pub dropped: u64,
+    /// Whether a large key has reached another server since this was cleared.
+    pub has_carried: bool,
+    /// Keys above this size count as large.
+    pub max_image_bytes: usize,
 }
 
 impl Flight {
@@ -95,6 +102,8 @@ impl Flight {
             is_stale: false,
             is_done: false,
             dropped: 0,
+            has_carried: false,
+            max_image_bytes: MAX_IMAGE_BYTES,
         }));
     }
 
@@ -176,7 +185,7 @@ impl Flight {
             format!("the server of node {node}: {reason}")
         };
         let (reason, may_wait) = match &unit.outcome {
-            Outcome::Done if self.shared.is_some() => return self.finish_step(unit, ops),
+            Outcome::Done if self.shared.is_some() => return self.finish_step(unit, ops, clock),
             Outcome::Done => {
                 self.keep_replies(unit.commands.into_iter(), ops);
                 self.is_done = true;

@@ -6,8 +6,12 @@ use std::sync::Arc;
 use annulus_ring::{Handle, Lookup, Step};
 use bytes::Bytes;
 use smallvec::SmallVec;
+use tokio::sync::Semaphore;
 
-use super::{Clock, Flight, Op};
+use super::{
+    Clock, Flight, Op,
+    carry::{Carry, Progress},
+};
 use crate::{
     client::{is_down, member},
     fence::{addressee, moves_alone},
@@ -17,6 +21,9 @@ use crate::{
         steps::{Image, Steps},
     },
 };
+
+const BUSY: &str =
+    "its slot is moving, and too many large keys are being copied; write them less often";
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -38,6 +45,8 @@ struct Attempt {
     /// How many keys the owner has merged ahead of the commands, because one call held no more.
     merged: usize,
     stage: Stage,
+    /// The large keys among the stage's images, which must arrive before that stage goes on.
+    carry: Option<Carry>,
 }
 
 #[derive(Debug)]
@@ -75,7 +84,13 @@ impl Attempt {
             peers,
             merged: 0,
             stage: Stage::Start,
+            carry: None,
         }
+    }
+
+    /// Leaves a stage whose images are of no further use.
+    fn abandon(&mut self, stage: Stage) {
+        (self.stage, self.carry) = (stage, None);
     }
 
     fn owner_name(&self) -> String {
@@ -95,10 +110,10 @@ impl Shared {
     /// Takes note of a step that did not run.
     pub(super) fn note_refusal(&mut self, is_stale: bool) {
         match &mut self.attempt.stage {
-            Stage::Stamped(..) if is_stale => self.attempt.stage = Stage::Outdated,
+            Stage::Stamped(..) if is_stale => self.attempt.abandon(Stage::Outdated),
             Stage::Stamped(_, is_refused) => *is_refused = true,
             Stage::Outdated => {}
-            stage => *stage = Stage::Start,
+            _ => self.attempt.abandon(Stage::Start),
         }
     }
 
@@ -114,6 +129,7 @@ impl Shared {
             slot: flight.slot,
             is_exact: self.attempt.is_exact,
             keys: &self.keys,
+            max_image_bytes: flight.max_image_bytes,
         }
     }
 
@@ -224,6 +240,15 @@ impl Flight {
             return;
         };
         let is_newer = lookup.epoch() != shared.attempt.lookup.epoch();
+        if matches!(shared.attempt.stage, Stage::Stamped(_, true)) && shared.has_lost_peer(lookup) {
+            shared.attempt.abandon(Stage::Start);
+        }
+        if let Some(carry) = &shared.attempt.carry {
+            let (node, access, step) = carry.step(&shared.steps(self));
+            let unit = shared.unit(self, node, access, step);
+            self.shared = Some(shared);
+            return send(Unit { keys: 0, ..unit });
+        }
         match &shared.attempt.stage {
             Stage::Peeked(images) if shared.has_more(images) => {
                 let (access, merge) = (
@@ -234,9 +259,7 @@ impl Flight {
             }
             Stage::Merged => send(shared.first_unit(self, ops)),
             Stage::Peeked(images) => send(shared.owner_unit(self, ops, Some(images))),
-            Stage::Stamped(images, is_refused)
-                if !(*is_refused && shared.has_lost_peer(lookup)) =>
-            {
+            Stage::Stamped(images, _) => {
                 let store = shared.steps(self).store(images);
                 for peer in &shared.attempt.peers {
                     send(shared.unit(self, *peer, Access::Store, store.clone()));
@@ -272,20 +295,74 @@ impl Flight {
         (!run.is_exact || run.owner == attempt.owner_name()).then_some(attempt)
     }
 
+    /// Takes what the next step needs of `memory`. Returns whether [`Self::next`] may be called.
+    pub(crate) fn reserve(
+        &mut self,
+        memory: &Arc<Semaphore>,
+        ops: &mut [Op],
+        clock: Clock,
+    ) -> bool {
+        let carry = self
+            .shared
+            .as_mut()
+            .and_then(|it| it.attempt.carry.as_mut());
+        if carry.is_none_or(|carry| carry.reserve(memory)) {
+            return true;
+        }
+        self.waits = true;
+        if clock.elapsed >= clock.timeout {
+            self.end(ops, BUSY.to_owned());
+        }
+        false
+    }
+
+    /// Ends a write that cannot go on.
+    fn end(&mut self, ops: &mut [Op], reason: String) {
+        match self.shared.as_ref().is_some_and(|shared| shared.has_run()) {
+            true => self.give_up(ops, reason),
+            false => self.fail(ops, reason, false),
+        }
+    }
+
     /// Takes a unit that the server has answered.
-    pub(super) fn finish_step(&mut self, unit: Unit, ops: &mut [Op]) {
+    pub(super) fn finish_step(&mut self, unit: Unit, ops: &mut [Op], clock: Clock) {
         let Some(mut shared) = self.shared.take() else {
             return;
         };
         let node = member(&unit.lookup, unit.node).node_id.clone();
-        if let Err(reason) = self.advance(&mut shared, unit, ops) {
-            let reason = format!("the server of node {node}: {reason}");
-            match shared.has_run() {
-                true => self.give_up(ops, reason),
-                false => self.fail(ops, reason, false),
+        let result = match shared.attempt.carry.take() {
+            Some(carry) => self.advance_carry(&mut shared.attempt, carry, &unit, clock),
+            None => self.advance(&mut shared, unit, ops),
+        };
+        self.shared = Some(shared);
+        if let Err(reason) = result {
+            self.end(ops, format!("the server of node {node}: {reason}"));
+        }
+    }
+
+    fn advance_carry(
+        &mut self,
+        attempt: &mut Attempt,
+        mut carry: Carry,
+        unit: &Unit,
+        clock: Clock,
+    ) -> Result<(), String> {
+        let progress = carry.advance(&last_reply(&unit.commands)?);
+        match progress.ok_or("unexpected reply")? {
+            Progress::Next => {}
+            Progress::Wait if clock.elapsed < clock.timeout => self.waits = true,
+            Progress::Wait => return Err(BUSY.to_owned()),
+            Progress::Arrived { is_dropped } => {
+                self.dropped += u64::from(is_dropped);
+                self.has_carried = true;
+            }
+            Progress::Restart => {
+                attempt.abandon(Stage::Start);
+                return Ok(());
             }
         }
-        self.shared = Some(shared);
+        attempt.carry = Some(carry).filter(|carry| !carry.is_done());
+        Ok(())
     }
 
     fn advance(&mut self, shared: &mut Shared, unit: Unit, ops: &mut [Op]) -> Result<(), String> {
@@ -305,7 +382,10 @@ impl Flight {
         let images =
             |reply: Bytes, count| Image::parse_all(&reply, count).ok_or("unexpected images");
         if unit.access == Access::Peek {
-            attempt.stage = Stage::Peeked(images(last_reply(&steps)?, count - attempt.merged)?);
+            let images = images(last_reply(&steps)?, count - attempt.merged)?;
+            let keys = &shared.keys[attempt.merged..];
+            attempt.carry = Carry::of(keys, &images, unit.node, attempt.owner);
+            attempt.stage = Stage::Peeked(images);
             return Ok(());
         }
         if unit.access == Access::Store {
@@ -346,6 +426,8 @@ impl Flight {
             attempt.stage = Stage::Outdated;
         } else {
             self.is_done = attempt.peers.is_empty();
+            attempt.carry = (attempt.peers.first())
+                .and_then(|peer| Carry::of(&shared.keys, &images, attempt.owner, *peer));
             attempt.stage = Stage::Stamped(images, false);
         }
         Ok(())

@@ -76,6 +76,112 @@ fn images_that_exceed_one_call_together_all_arrive() {
     });
 }
 
+/// The number of times that `node`'s server has run `command`, also within scripts.
+fn calls(node: &Node, command: &str) -> usize {
+    let statistics: String = node.redis.query("INFO commandstats");
+    let after = statistics.split_once(&format!("cmdstat_{command}:calls="));
+    after.map_or(0, |(_, rest)| {
+        rest.split(',').next().unwrap().parse().unwrap()
+    })
+}
+
+impl World {
+    /// Takes the ring to its joint step, and stores 2 MiB under the key `k` on both servers.
+    async fn with_large_key(&mut self) -> usize {
+        self.move_to(Some(Step::Joint));
+        let value = Bytes::from_iter((0..2 << 20).map(|_| self.random.u8(..)));
+        let set = ["SET".into(), "k".into(), value.clone()];
+        let call = self.write(&set, &["k".into()]).await;
+        self.finish_write(call).await.unwrap();
+        assert_eq!(self.lengths(), [value.len(); 2]);
+        value.len()
+    }
+
+    async fn append(&mut self) -> Call {
+        self.write(&["APPEND", "k", "!"], &["k".into()]).await
+    }
+
+    fn lengths(&self) -> [usize; 2] {
+        (self.nodes.each_ref()).map(|node| node.redis.query("STRLEN k"))
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn concurrent_writes_of_a_large_key_share_one_image() {
+    script(1, async |mut world| {
+        let size = world.with_large_key().await;
+        let dumps = calls(&world.nodes[0], "dump");
+        let mut writes = Vec::new();
+        for _ in 0..20 {
+            writes.push(world.append().await);
+        }
+        for call in writes {
+            world.finish_write(call).await.unwrap();
+        }
+        assert_eq!(world.lengths(), [size + 20; 2]);
+        assert_eq!(calls(&world.nodes[0], "dump"), dumps + 1);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_new_owner_fetches_a_large_key_before_it_writes_it() {
+    script(1, async |mut world| {
+        let size = world.with_large_key().await;
+        let stalled = world.append().await;
+        world.move_to(Some(Step::Switched));
+        let call = world.append().await;
+        world.finish_write(call).await.unwrap();
+        world.finish_write(stalled).await.unwrap();
+        assert_eq!(world.lengths(), [size + 2; 2]);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_new_owner_keeps_a_large_key_that_the_former_one_loses_before_the_fetch() {
+    script(1, async |mut world| {
+        let size = world.with_large_key().await;
+        drop(world.append().await);
+        world.move_to(Some(Step::Switched));
+        let mut call = world.append().await;
+        world.drive(&mut call, Some(Access::Fetch)).await;
+        assert_eq!(world.nodes[0].redis.query::<u8>("DEL k annulus:copy"), 2);
+        world.finish_write(call).await.unwrap();
+        assert_eq!(world.lengths()[1], size + 1);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_write_that_gets_no_turn_for_its_large_key_is_not_acknowledged() {
+    script(1, async |mut world| {
+        let size = world.with_large_key().await;
+        let mut call = world.append().await;
+        let (seconds, _): (u64, u64) = world.nodes[1].redis.query("TIME");
+        let set_turn = |world: &World, seconds: u64| {
+            let command = format!("HSET annulus:copy turn {seconds}000000");
+            world.nodes[1].redis.query::<u8>(&command)
+        };
+        set_turn(&world, seconds + 4);
+        let unit = world.deliver(call.units.remove(0)).await;
+        let late = Clock {
+            timeout: Duration::ZERO,
+            ..PATIENT
+        };
+        call.flight.feed(unit, &mut call.ops, late);
+        let reply = world.finish_write(call).await;
+        assert!(matches!(reply, Err(Failure::Unknown(_))), "{reply:?}");
+        assert_eq!(world.lengths(), [size + 1, size]);
+        // The server's clock is set back by an hour.
+        set_turn(&world, seconds + 3_600);
+        let call = world.append().await;
+        world.finish_write(call).await.unwrap();
+        assert_eq!(world.lengths(), [size + 2; 2]);
+    });
+}
+
 #[test]
 #[ignore = "needs redis-server"]
 fn an_image_that_was_refused_before_the_switch_is_sent_again() {

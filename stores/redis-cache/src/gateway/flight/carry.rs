@@ -1,0 +1,127 @@
+//! Brings a large key's image to the other server of a moving slot.
+//!
+//! Such an image is too costly to make for every write. The receiver is asked first, because any later image
+//! of the key also holds this write. Both servers limit how often they take part.
+
+use std::sync::Arc;
+
+use annulus_ring::Handle;
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::gateway::{
+    backend::{Access, Command},
+    resp,
+    steps::{Image, Steps},
+};
+
+/// The MiB of large keys that a gateway holds at a time. One key counts for at most half of that.
+pub(crate) const CARRIED_MIB: usize = 128;
+
+/// The large keys of one set of images.
+#[derive(Debug)]
+pub(super) struct Carry {
+    from: Handle,
+    to: Handle,
+    /// Never empty. The last key is the current one.
+    left: Vec<(Bytes, Image)>,
+    phase: Phase,
+    /// Held from the fetch until the delivery.
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Offer,
+    Fetch,
+    Deliver(Image),
+}
+
+/// What a server's reply has achieved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    Next,
+    /// The server is busy with other large keys.
+    Wait,
+    /// The receiver has the key's version, or has dropped the key.
+    Arrived {
+        is_dropped: bool,
+    },
+    /// The key no longer has a version of its own, so its image is outdated.
+    Restart,
+}
+
+impl Carry {
+    /// `None` unless one of the keys is large.
+    pub(super) fn of(keys: &[Bytes], images: &[Image], from: Handle, to: Handle) -> Option<Self> {
+        let large = keys
+            .iter()
+            .zip(images)
+            .filter(|(_, it)| it.large_bytes().is_some());
+        let left = Vec::from_iter(large.map(|(key, image)| (key.clone(), image.clone())));
+        (!left.is_empty()).then_some(Self {
+            from,
+            to,
+            left,
+            phase: Phase::Offer,
+            memory: None,
+        })
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.left.is_empty()
+    }
+
+    fn current(&self) -> &(Bytes, Image) {
+        self.left.last().expect("a finished carry is dropped")
+    }
+
+    /// Takes the next step's share of `memory`. Returns whether the step may run.
+    pub(super) fn reserve(&mut self, memory: &Arc<Semaphore>) -> bool {
+        if !matches!(self.phase, Phase::Fetch) || self.memory.is_some() {
+            return true;
+        }
+        let mib = self.current().1.large_bytes().unwrap_or(0) >> 20;
+        let share = u32::try_from(mib.min(CARRIED_MIB / 2)).unwrap_or(0);
+        self.memory = memory.clone().try_acquire_many_owned(share).ok();
+        self.memory.is_some()
+    }
+
+    /// The next step, and its server. Each step can be repeated.
+    pub(super) fn step(&self, steps: &Steps<'_>) -> (Handle, Access, Command) {
+        let (key, offered) = self.current();
+        let keys = std::slice::from_ref(key);
+        let steps = Steps { keys, ..*steps };
+        match &self.phase {
+            Phase::Offer => (self.to, Access::Store, steps.offer(offered)),
+            Phase::Fetch => (self.from, Access::Fetch, steps.fetch()),
+            Phase::Deliver(image) => (self.to, Access::Store, steps.deliver(image)),
+        }
+    }
+
+    /// Takes the reply to [`Self::step`]. `None` if that is malformed.
+    pub(super) fn advance(&mut self, reply: &Bytes) -> Option<Progress> {
+        if matches!(self.phase, Phase::Fetch) {
+            let image = Image::parse_all(reply, 1)?.pop()?;
+            return Some(match image.large_bytes() {
+                Some(_) => Progress::Wait,
+                None if image.is_exact() => {
+                    self.phase = Phase::Deliver(image);
+                    Progress::Next
+                }
+                None => Progress::Restart,
+            });
+        }
+        let is_dropped = match resp::decode::<String>(reply)?.as_str() {
+            "W" => return Some(Progress::Wait),
+            "N" => {
+                self.phase = Phase::Fetch;
+                return Some(Progress::Next);
+            }
+            letter => letter == "D",
+        };
+        self.left.pop();
+        (self.phase, self.memory) = (Phase::Offer, None);
+        Some(Progress::Arrived { is_dropped })
+    }
+}
