@@ -151,7 +151,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// Called after [`Upkeep::wants_reopening`], before the store closes the engine and opens it again.
-    /// Writes wait meanwhile, and no row may change.
+    /// Writes wait meanwhile, and no row may change. No commit follows on this engine.
     ///
     /// # Errors
     /// The store reopens the engine in any case.

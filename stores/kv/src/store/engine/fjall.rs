@@ -365,7 +365,15 @@ impl Engine for Fjall {
         self.database
             .persist(PersistMode::SyncData)
             .map_err(error)?;
-        self.compactor.accept_purge()
+        self.compactor.accept_purge()?;
+        // Requests would otherwise wait while the opening checks up to 100 MB of batches that it then discards.
+        if self.rows.sealed_memtable_count() == 0 && self.rows.tree.active_memtable().is_empty() {
+            for path in self.gauge.journals() {
+                // The opening empties a journal that is left.
+                drop(File::options().write(true).truncate(true).open(path));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -84,12 +84,15 @@ impl Gauge {
         Filters(self.clone())
     }
 
-    /// The disk space that the journals take.
-    pub fn journal_bytes(&self) -> u64 {
+    pub fn journals(&self) -> impl Iterator<Item = PathBuf> {
         let files = self.dir.read_dir().into_iter().flatten().flatten();
         let paths = files.map(|file| file.path());
-        let journals = paths.filter(|path| path.extension().is_some_and(|kind| kind == "jnl"));
-        journals.map(|path| used_bytes(&path)).sum()
+        paths.filter(|path| path.extension().is_some_and(|kind| kind == "jnl"))
+    }
+
+    /// The disk space that the journals take.
+    pub fn journal_bytes(&self) -> u64 {
+        self.journals().map(|path| used_bytes(&path)).sum()
     }
 
     pub fn room(&self) -> Room {

@@ -51,6 +51,20 @@ fn snapshots_show_whole_commits_and_outlast_flushes_and_compactions() {
 }
 
 #[test]
+fn a_planned_reopening_has_no_journal_to_read_and_keeps_every_row() {
+    let dir = tempfile::tempdir().unwrap();
+    for round in 0..3 {
+        let engine = open(dir.path(), 4 << 20).unwrap();
+        write_round(&*engine, round);
+        engine.prepare_reopening().unwrap();
+        drop(engine);
+        assert_eq!(Gauge::new(dir.path()).journal_bytes(), 0);
+        let engine = open(dir.path(), 4 << 20).unwrap();
+        assert_eq!(rounds(&*engine.snapshot().unwrap()), [round; KEYS as usize]);
+    }
+}
+
+#[test]
 fn an_io_error_is_damage_when_reading_but_not_when_writing() {
     let failure = |errno: Errno| io::Error::from(errno);
     assert!(matches!(
