@@ -47,6 +47,8 @@ pub(crate) struct Problems {
     pub up_since: Option<Instant>,
     /// Whether the incoming slots of the running transition were purged.
     pub has_spoiled_copy: bool,
+    /// Whether the outgoing slots of the soaking transition were purged.
+    pub has_spoiled_rollback: bool,
     /// Why new clients cannot connect.
     unreachable: Option<String>,
     last: Option<Inspection>,
@@ -170,6 +172,10 @@ impl Problems {
                 "its incoming slots were purged, and start cold unless the change copies them again"
                     .to_owned(),
             );
+        }
+        if self.has_spoiled_rollback {
+            let warning = "its outgoing slots were purged, so a rollback would lose their entries";
+            warnings.push(warning.to_owned());
         }
         warnings.extend(self.last.as_ref().and_then(policy_warning));
         if self

@@ -173,7 +173,11 @@ fn slots(check: &mut Check, ring: &RingView) {
             ring.unavailable_ranges.unwrap_or(0),
             Critical,
             "slots_unavailable",
-            "take no writes",
+            // A Redis server goes on serving when its agent stops.
+            match ring.mode() {
+                "cache" => "may take no writes",
+                _ => "take no writes",
+            },
             outage_remedy,
         ),
         (

@@ -170,6 +170,7 @@ impl RedisStore {
             self.catalog().report_purged(view);
             self.problems().has_spoiled_copy = true;
         }
+        self.problems().has_spoiled_rollback = fence.spoiled_rollback().is_some();
         if let Some(view) = fence.spoiled_rollback() {
             self.catalog().report_purged(view);
         }

@@ -265,7 +265,7 @@ fn a_source_remembers_until_the_transition_ends_that_it_was_emptied() {
     let mut adopt = |a: &Node, next: &dyn Fn(&Ring) -> Ring| {
         ring = next(&ring);
         a.adopt(&ring);
-        a.redis.query::<bool>("HGET annulus:fence emptied")
+        matches!(a.store.health(), Health::Warning(text) if text.contains("a rollback would lose"))
     };
     assert!(!adopt(&a, &|ring| ring.assign(&[A])));
     assert!(!adopt(&a, &|ring| ring.prepare(B)));
