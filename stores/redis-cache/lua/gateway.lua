@@ -64,16 +64,22 @@ local function microseconds()
   return now[1] * 1000000 + now[2]
 end
 
--- Large images block a server, so it handles 64 MiB of them per second, however many gateways ask.
-local function take_turn(bytes)
-  local PER_MIB, LONGEST = 15625, 4000000
-  local now, next_turn = microseconds(), tonumber(call('HGET', copy, 'turn') or 0)
-  -- A turn that is further away comes from a clock that was set back.
-  if now < next_turn and next_turn <= now + LONGEST then return false end
+-- Large images block a server, so it takes turns with them, however many gateways ask. The delays are in
+-- microseconds per MiB. A receiver's turn lasts until the image has arrived, or its gateway seems to be gone.
+local AFTER_FETCH, AFTER_DELIVERY, UNTIL_DELIVERY, LONGEST = 32000, 16000, 250000, 4000000
+
+local function delay_turn(turn, bytes, per_mib)
+  local delay = math.min(math.floor(bytes / 1048576) * per_mib, LONGEST)
   -- After a deletion, Redis lets a script write even if memory is full.
   call('HDEL', fence, '')
-  local pause = math.min(math.floor(bytes / 1048576) * PER_MIB, LONGEST)
-  call('HSET', copy, 'turn', string.format('%.0f', now + pause))
+  call('HSET', copy, turn, string.format('%.0f', microseconds() + delay))
+end
+
+local function take_turn(turn, bytes, per_mib)
+  local wait = tonumber(call('HGET', copy, turn) or 0) - microseconds()
+  -- A longer wait comes from a clock that was set back.
+  if wait > 0 and wait <= LONGEST then return false end
+  delay_turn(turn, bytes, per_mib)
   return true
 end
 
@@ -91,7 +97,7 @@ if op == 'fetch' then
   if version and version > 0 then
     if memory <= 4 * limit then
       version = string.format('%.0f', version)
-      if not take_turn(memory) then return {{EXACT, version, LARGE, tostring(memory)}} end
+      if not take_turn('send', memory, AFTER_FETCH) then return {{EXACT, version, LARGE, tostring(memory)}} end
       local dump = call('DUMP', key) or ''
       if #dump <= limit then return {{EXACT, version, call('PTTL', key), dump}} end
     end
@@ -146,7 +152,7 @@ end
 if op == 'offer' then
   local held = version_of(KEYS[3])
   if not held or held >= tonumber(ARGV[6]) then return 'S' end
-  return take_turn(tonumber(ARGV[8])) and 'N' or 'W'
+  return take_turn('receive', tonumber(ARGV[8]), UNTIL_DELIVERY) and 'N' or 'W'
 end
 
 -- `store` applies the owner's images. `merge` applies the former owner's, before commands on the new one.
@@ -181,4 +187,5 @@ for i = 1, count do
   end
 end
 if highest then raise(highest) end
+if op == 'deliver' and tracks then delay_turn('receive', memory_of(KEYS[3]), AFTER_DELIVERY) end
 return table.concat(outcomes)

@@ -126,6 +126,24 @@ fn concurrent_writes_of_a_large_key_share_one_image() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn a_receiver_reserves_its_turn_until_the_large_image_arrives() {
+    script(1, async |mut world| {
+        world.with_large_key().await;
+        let next_turn =
+            |world: &World| -> u64 { world.nodes[1].redis.query("HGET annulus:copy receive") };
+        let mut call = world.append().await;
+        let (seconds, micros): (u64, u64) = world.nodes[1].redis.query("TIME");
+        world.drive(&mut call, Some(Access::Fetch)).await;
+        let reserved = next_turn(&world);
+        assert!(reserved >= seconds * 1_000_000 + micros + 500_000);
+        world.finish_write(call).await.unwrap();
+        let (seconds, micros): (u64, u64) = world.nodes[1].redis.query("TIME");
+        assert!(next_turn(&world) <= seconds * 1_000_000 + micros + 32_000);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn a_new_owner_fetches_a_large_key_before_it_writes_it() {
     script(1, async |mut world| {
         let size = world.with_large_key().await;
@@ -161,7 +179,7 @@ fn a_write_that_gets_no_turn_for_its_large_key_is_not_acknowledged() {
         let mut call = world.append().await;
         let (seconds, _): (u64, u64) = world.nodes[1].redis.query("TIME");
         let set_turn = |world: &World, seconds: u64| {
-            let command = format!("HSET annulus:copy turn {seconds}000000");
+            let command = format!("HSET annulus:copy receive {seconds}000000");
             world.nodes[1].redis.query::<u8>(&command)
         };
         set_turn(&world, seconds + 4);
