@@ -224,6 +224,19 @@ impl Shared {
         self.change_old(|old| old.slots.retain(|slot| !repaired.contains(slot)));
     }
 
+    /// The unchecked replicas in which the store has met damage. It lists them before those without a digest.
+    pub(crate) async fn unscanned_damage(&self) -> Vec<(Slot, Copy)> {
+        let listed = self.store.call(|store| {
+            let has_digest = |(slot, copy): &(Slot, Copy)| {
+                !matches!(store.running_digest(*slot, *copy, None), Ok(None))
+            };
+            Ok(Vec::from_iter(
+                store.unchecked().into_iter().take_while(has_digest),
+            ))
+        });
+        listed.await.unwrap_or_default()
+    }
+
     /// Has the scrub begin a pass. Returns false if it does not run on this store.
     pub(crate) fn request_scrub(&self) -> bool {
         self.damage.is_scrub_requested.store(true, Relaxed);

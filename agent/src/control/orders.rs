@@ -34,7 +34,7 @@ async fn perform(
             "has no digests to compare its replicas with",
         ),
         NodeTask::ClearDamage => (
-            shared.clear_damage(),
+            clear_damage(shared).await?,
             "no longer reports its repaired or lost records",
             "reports no repaired or lost records",
         ),
@@ -51,4 +51,15 @@ async fn perform(
     }
     let message = if changed { if_changed } else { otherwise }.to_owned();
     Ok(NodeTaskResponse { changed, message })
+}
+
+/// Refuses while the extent of the damage is unknown, because the report would return within seconds.
+async fn clear_damage(shared: &Shared) -> Result<bool, String> {
+    match shared.unscanned_damage().await.len() {
+        0 => Ok(shared.clear_damage()),
+        count => Err(format!(
+            "it has yet to read back {count} damaged replica(s), and may report further losses; \
+             run `annulus check`, then retry"
+        )),
+    }
 }

@@ -65,14 +65,6 @@ struct Scrub {
     tried: Mutex<BTreeMap<Replica, (Option<Instant>, Backoff)>>,
 }
 
-/// The unchecked replicas in which the store has met damage. They come before those without a digest.
-fn damaged(store: &dyn RangeStore) -> Vec<Replica> {
-    let has_digest =
-        |(slot, copy): &Replica| !matches!(store.running_digest(*slot, *copy, None), Ok(None));
-    let unchecked = store.unchecked().into_iter();
-    unchecked.take_while(has_digest).collect()
-}
-
 /// Begins a pass if one is due. `stagger` separates the first passes of nodes that start together.
 fn schedule(progress: &mut ScrubProgress, now: u64, stagger: u16, is_requested: bool) {
     if progress.since.is_none() {
@@ -121,8 +113,7 @@ impl Scrub {
 
     async fn watch_for_damage(&self) {
         while let Some(held) = self.tick().await {
-            let listed = self.shared.store.call(|store| Ok(damaged(store))).await;
-            for replica in listed.unwrap_or_default() {
+            for replica in self.shared.unscanned_damage().await {
                 self.check(&held, replica).await;
             }
         }

@@ -302,14 +302,16 @@ async fn a_loss_with_one_replica_is_critical_until_an_operator_clears_it() {
     .await;
     assert_eq!(cluster.annulus(&["check"]).await.code, 1);
     let clear = ["node", "clear-damage", RING, "n1", "-o", "json"];
-    // The node may still be finding damage in its other slots.
-    until(CHANGE_TIMEOUT, "nothing to be left to clear", || async {
-        let answer = cluster.annulus(&clear).await.done().json();
-        (answer["changed"] == false)
-            .then_some(())
-            .ok_or(answer.to_string())
+    until(CHANGE_TIMEOUT, "the damage to be read back", || async {
+        let answer = cluster.annulus(&clear).await;
+        match answer.code {
+            0 => Ok(()),
+            _ => Err(answer.refused(&["has yet to read back"]).stderr),
+        }
     })
     .await;
+    let again = cluster.annulus(&clear).await.done().json();
+    assert_eq!(again["changed"], false);
     check_until(&cluster, "the end of the finding", |report| {
         !report.contains("data_loss")
     })
