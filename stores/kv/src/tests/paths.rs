@@ -557,25 +557,27 @@ async fn a_batch_from_a_stale_client_follows_the_nodes_redirects() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_ahead_of_its_node_is_served_when_the_node_catches_up() {
+async fn an_owner_serves_a_client_that_is_ahead_and_the_next_owner_waits_for_its_epoch() {
     let mut cluster = Cluster::start(3, 3).await;
-    let client = cluster.client().await;
-    let key = cluster.key_of(&[0, 1, 2], 0);
-    let slot = cluster.slot(&key);
-    cluster.next_epoch(&[slot], false);
+    let (moved, stays) = (cluster.key_of(&[0, 1, 2], 0), cluster.key_of(&[2, 0, 1], 0));
+    let slot = cluster.slot(&moved);
+    cluster.hand_over(slot, &[1, 0, 2]);
     cluster.publish_to_clients();
-    client
-        .ring()
-        .wait_newer_than(Epoch(1), Duration::from_secs(10))
-        .await
-        .unwrap();
-    let writing = tokio::spawn({
-        let (client, key) = (client.clone(), key.clone());
-        async move { client.put(&key, "v").await }
-    });
-    // The write waits on n0 or is retried. Either way it succeeds.
-    (0..3).for_each(|node| cluster.adopt(node));
-    let written = writing.await.unwrap().unwrap();
+    let client = cluster.client().await;
+    assert_eq!(client.ring().held().unwrap().epoch, Epoch(2));
+    assert_eq!(client.put(&stays, "v").await.unwrap().epoch, Epoch(1));
+
+    // The write waits on n1 or is retried.
+    let mut writing = Box::pin(client.put(&moved, "v"));
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut writing).await;
+    assert!(early.is_err(), "{early:?}");
+    let reign = [(slot, cluster.snapshot.epoch)];
+    for node in [0, 2, 1] {
+        cluster.node(node).node.store.begin_reign(&reign).unwrap();
+        cluster.adopt(node);
+    }
+    let written = writing.await.unwrap();
+    assert_eq!(written.version, Position::new(Epoch(2), 1));
     assert_eq!(written.epoch, Epoch(2));
 }
 
