@@ -42,6 +42,8 @@ pub(crate) struct Findings {
 pub(crate) struct Damage {
     /// Also serializes the changes of the [`DamageRecord`]. Lock it before the marks.
     findings: Mutex<BTreeMap<(Slot, Copy), Findings>>,
+    /// The replica of each running scan.
+    scanning: Mutex<Vec<(Slot, Copy)>>,
     /// An operator has asked for a pass of the scrub.
     pub is_scrub_requested: AtomicBool,
     /// The scrub has found that the store keeps no running digests.
@@ -52,7 +54,32 @@ pub(crate) struct Damage {
     pub completed: Gauge,
 }
 
+/// Lists a scan as running until it is dropped.
+pub(super) struct Scanning<'a>(&'a Damage, (Slot, Copy));
+
+impl Drop for Scanning<'_> {
+    fn drop(&mut self) {
+        let mut scanning = lock(&self.0.scanning);
+        if let Some(at) = scanning.iter().position(|replica| *replica == self.1) {
+            scanning.swap_remove(at);
+        }
+    }
+}
+
 impl Damage {
+    pub(super) fn begin_scan(&self, slot: Slot, copy: Copy) -> Scanning<'_> {
+        lock(&self.scanning).push((slot, copy));
+        Scanning(self, (slot, copy))
+    }
+
+    /// The damaged replicas that are being scanned. Such a scan may have begun before another one
+    /// reset the digest, and then reports the same damage again.
+    fn rescanned(&self) -> Vec<(Slot, Copy)> {
+        let mut replicas = lock(&self.scanning).clone();
+        replicas.retain(|(slot, copy)| self.findings(*slot, *copy).is_some());
+        replicas
+    }
+
     pub(crate) fn findings(&self, slot: Slot, copy: Copy) -> Option<Findings> {
         lock(&self.findings).get(&(slot, copy)).copied()
     }
@@ -243,6 +270,13 @@ impl Shared {
         !self.guard.is_cache() && !self.damage.lacks_digests.load(Relaxed)
     }
 
+    /// The damaged replicas in which a scan may still find further losses.
+    pub(crate) async fn unfinished_damage(&self) -> BTreeSet<(Slot, Copy)> {
+        let mut unfinished = BTreeSet::from_iter(self.unscanned_damage().await);
+        unfinished.extend(self.damage.rescanned());
+        unfinished
+    }
+
     /// Forgets the damage that was repaired or cannot be. Returns whether there was any.
     pub(crate) fn clear_damage(&self) -> bool {
         self.review_damage();
@@ -257,5 +291,24 @@ impl Shared {
         record.cause = None;
         info!("an operator cleared the report of damaged records");
         had_any
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_replica_is_unfinished_until_its_last_scan_ends() {
+        let damage = Damage::default();
+        let [finder, late, _intact] =
+            [1, 1, 2].map(|slot| damage.begin_scan(Slot(slot), Copy::Live));
+        assert_eq!(damage.rescanned(), []);
+        let (count, last) = (1, Instant::now());
+        lock(&damage.findings).insert((Slot(1), Copy::Live), Findings { count, last });
+        drop(finder);
+        assert_eq!(damage.rescanned(), [(Slot(1), Copy::Live)]);
+        drop(late);
+        assert_eq!(damage.rescanned(), []);
     }
 }

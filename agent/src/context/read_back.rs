@@ -157,6 +157,7 @@ impl Shared {
         subject: Subject,
     ) -> Result<Scan, StoreError> {
         let Subject { slot, copy, .. } = subject;
+        let _scanning = self.damage.begin_scan(slot, copy);
         let (key, findings) = (
             self.read_back_key(subject),
             self.damage.findings(slot, copy),

@@ -55,7 +55,7 @@ async fn perform(
 
 /// Refuses while the extent of the damage is unknown, because the report would return within seconds.
 async fn clear_damage(shared: &Shared) -> Result<bool, String> {
-    match shared.unscanned_damage().await.len() {
+    match shared.unfinished_damage().await.len() {
         0 => Ok(shared.clear_damage()),
         count => Err(format!(
             "it has yet to read back {count} damaged replica(s), and may report further losses; \

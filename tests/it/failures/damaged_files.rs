@@ -302,16 +302,17 @@ async fn a_loss_with_one_replica_is_critical_until_an_operator_clears_it() {
     .await;
     assert_eq!(cluster.annulus(&["check"]).await.code, 1);
     let clear = ["node", "clear-damage", RING, "n1", "-o", "json"];
-    until(CHANGE_TIMEOUT, "the damage to be read back", || async {
-        let answer = cluster.annulus(&clear).await;
-        match answer.code {
-            0 => Ok(()),
-            _ => Err(answer.refused(&["has yet to read back"]).stderr),
-        }
-    })
-    .await;
-    let again = cluster.annulus(&clear).await.done().json();
-    assert_eq!(again["changed"], false);
+    for changes in [true, false] {
+        let cleared = until(CHANGE_TIMEOUT, "the damage to be read back", || async {
+            let answer = cluster.annulus(&clear).await;
+            match answer.code {
+                0 => Ok(answer.json()),
+                _ => Err(answer.refused(&["has yet to read back"]).stderr),
+            }
+        })
+        .await;
+        assert_eq!(cleared["changed"], changes);
+    }
     check_until(&cluster, "the end of the finding", |report| {
         !report.contains("data_loss")
     })
