@@ -143,19 +143,12 @@ async fn an_export_fails_rather_than_show_an_unacknowledged_put_or_delete() {
     .await;
     let hasty = cluster.client_with(Duration::from_millis(300)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
-    let slot = cluster.slot(&key);
     let options = Options {
         stall_timeout: Duration::from_secs(1),
         ..Options::default()
     };
     for value in [Some(Bytes::from("v")), None] {
-        let write = hasty.write(&key, value.clone(), WriteOptions::default());
-        assert!(write.await.unwrap_err().is_unknown());
-        until("the owner has stored the write", || {
-            let record = cluster.node(0).node.store.get(slot, &key).unwrap();
-            record.is_some_and(|record| record.value == value)
-        })
-        .await;
+        cluster.write_unacknowledged(&hasty, &key, value).await;
         let exported = backup::export(&hasty, Vec::new(), options, |_| {}).await;
         assert!(
             matches!(exported, Err(BackupError::Unreadable { .. })),

@@ -12,6 +12,7 @@ use annulus_ring::{
     Step, Transition, Weight, Zone,
 };
 use annulus_security::{Gate, Limits};
+use bytes::Bytes;
 use futures::Stream;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_stream::{StreamExt, wrappers::WatchStream};
@@ -19,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    KvClient, KvClientConfig,
+    KvClient, KvClientConfig, WriteOptions,
     server::{
         node::{Node, Settings},
         serve,
@@ -346,6 +347,20 @@ impl Cluster {
     pub async fn until_all_have(&self, key: &[u8], value: &[u8]) {
         let replicated = || (0..3).all(|handle| self.has(handle, key, value));
         until("all replicas have the value", replicated).await;
+    }
+
+    /// Repeats a write that gets no quorum until n0 has stored it. One that times out may never arrive.
+    pub async fn write_unacknowledged(&self, hasty: &KvClient, key: &[u8], value: Option<Bytes>) {
+        let stored = || self.node(0).node.store.get(self.slot(key), key).unwrap();
+        let writes = async {
+            while stored().is_none_or(|record| record.value != value) {
+                let write = hasty.write(key, value.clone(), WriteOptions::default());
+                let error = write.await.unwrap_err();
+                assert!(error.is_unknown(), "{error}");
+            }
+        };
+        let written = tokio::time::timeout(Duration::from_secs(20), writes).await;
+        written.expect("n0 never stored the write");
     }
 }
 

@@ -12,7 +12,8 @@ use super::cluster::{Cluster, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn sealed_replicas_stop_an_old_owner_from_acknowledging_without_a_safety_window() {
     let mut cluster = Cluster::start(3, 3).await;
-    let client = cluster.client_with(Duration::from_millis(1_500)).await;
+    let client = cluster.client().await;
+    let hasty = cluster.client_with(Duration::from_millis(1_500)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
     client.put(&key, "old").await.unwrap();
@@ -22,12 +23,11 @@ async fn sealed_replicas_stop_an_old_owner_from_acknowledging_without_a_safety_w
     for node in 1..3 {
         cluster.adopt_sealed(node, slot);
     }
-    let unknown = client.put(&key, "late").await.unwrap_err();
-    assert!(unknown.is_unknown(), "{unknown}");
-    assert!(cluster.has(0, &key, b"late"), "n0 admitted it");
+    let late = Some(Bytes::from("late"));
+    cluster.write_unacknowledged(&hasty, &key, late).await;
     assert!(!cluster.has(1, &key, b"late") && !cluster.has(2, &key, b"late"));
     // A linearizable read does not return the unacknowledged write either.
-    assert!(client.get(&key).await.is_err());
+    assert!(hasty.get(&key).await.is_err());
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
     for node in 0..3 {

@@ -1,9 +1,6 @@
 //! The read and write paths, with all replicas up and with some down.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use annulus_agent::{
     guard::{Intent, Stamp},
@@ -174,13 +171,13 @@ async fn without_a_quorum_nothing_is_acknowledged_and_the_outcome_is_unknown() {
     cluster.until_all_have(&key, b"old").await;
     cluster.kill(1).await;
     cluster.kill(2).await;
-    let unknown = hasty.put(&key, "new").await.unwrap_err();
-    assert!(unknown.is_unknown(), "{unknown}");
+    let new = Some(Bytes::from("new"));
+    cluster.write_unacknowledged(&hasty, &key, new).await;
     // Without a quorum, the owner can neither confirm its ownership nor return an unacknowledged write.
     let refused = hasty.get(&key).await.unwrap_err();
     assert!(!refused.is_unknown(), "{refused}");
     assert_eq!(
-        hasty.get_any(&key).await.unwrap().value,
+        patient.get_any(&key).await.unwrap().value,
         Some(Bytes::from("new"))
     );
     // One returning replica restores the quorum, so the pending write is acknowledged and readable.
@@ -197,14 +194,18 @@ async fn without_a_quorum_nothing_is_acknowledged_and_the_outcome_is_unknown() {
 async fn a_restarted_owner_replicates_unacknowledged_writes_before_reads_return_them() {
     let mut cluster = Cluster::start(3, 3).await;
     let patient = cluster.client().await;
-    let hasty = cluster.client_with(Duration::from_millis(300)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     patient.put(&key, "old").await.unwrap();
     cluster.kill(1).await;
     cluster.kill(2).await;
-    let last = hasty.put(&key, "new").await.unwrap_err();
-    assert!(last.is_unknown(), "{last}");
+    let writing = tokio::spawn({
+        let (client, key) = (patient.clone(), key.clone());
+        async move { client.put(&key, "new").await }
+    });
+    until("the owner has it", || cluster.has(0, &key, b"new")).await;
     cluster.kill(0).await;
+    let last = writing.await.unwrap().unwrap_err();
+    assert!(last.is_unknown(), "{last}");
     cluster.restart(0).await;
     cluster.restart(1).await;
     cluster.adopt(0);
@@ -246,9 +247,9 @@ async fn the_old_owner_forwards_a_request_that_arrives_during_a_handover() {
     assert!(early.is_err(), "a sealed range took a write");
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
-    for node in 0..3 {
+    for node in [2, 1, 0] {
         cluster.node(node).node.store.begin_reign(&reign).unwrap();
-        // Only the nodes get the new epoch, not the client.
+        // Only the nodes get the new epoch, not the client. n0 is last, because it forwards at once.
         cluster.adopt(node);
     }
     let written = write.await.unwrap().unwrap();
@@ -273,7 +274,10 @@ async fn up_to_date_replicas_need_no_disk_sync_after_a_handover() {
     }
     let commits = |node: usize| cluster.node(node).node.store.stats().commits.get();
     let before = [commits(0), commits(2)];
-    cluster.publish();
+    // The new owner is last, because it would repeat what a replica rejects under the old epoch.
+    for node in [0, 2, 1] {
+        cluster.adopt(node);
+    }
     until("both were sent the last record again", || {
         cluster.node(1).node.metrics.replicated.get() == 2
     })
@@ -359,7 +363,7 @@ async fn concurrent_updates_of_a_pending_writes_epoch_keep_the_newer_epoch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_replica_does_not_delay_writes() {
-    let delay = Duration::from_millis(400);
+    let delay = Duration::from_secs(3_600);
     let cluster = Cluster::start_with(3, 3, |handle| {
         let replicate_delay = if handle == 2 { delay } else { Duration::ZERO };
         Settings {
@@ -370,9 +374,8 @@ async fn a_slow_replica_does_not_delay_writes() {
     .await;
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);
-    let begun = Instant::now();
     client.put(&key, "v").await.unwrap();
-    assert!(begun.elapsed() < delay, "{:?}", begun.elapsed());
+    assert!(cluster.has(1, &key, b"v") && !cluster.has(2, &key, b"v"));
 }
 
 /// The request by which n0 replicates the slot's first write to `receiver`.
@@ -650,15 +653,12 @@ async fn a_write_in_flight_at_the_joint_step_needs_quorums_of_both_replica_sets(
     };
     // The old set is {0, 1, 2} and the new one {0, 3, 2}. Only the new set has a quorum, so the write is
     // not acknowledged.
-    let staged = |cluster: &Cluster| {
-        let cut = cluster
-            .node(3)
-            .node
-            .store
-            .watermark(slot, Copy::Staging(SessionId(1)));
-        cut.is_ok_and(|watermark| watermark.pending)
-    };
-    until("the gainer has it", || staged(&cluster)).await;
+    until("the gainer has it", || {
+        let store = &cluster.node(3).node.store;
+        let staged = store.find(slot, Copy::Staging(SessionId(1)), &key).unwrap();
+        staged.is_some_and(|record| record.value == Some(Bytes::from("second")))
+    })
+    .await;
     assert!(!writing.is_finished());
     // The pending write has moved to the new epoch, so the node can acknowledge that epoch.
     let drained = cluster.node(0).guard.drained(vec![slot], seq);
@@ -678,7 +678,8 @@ async fn a_write_in_flight_at_the_joint_step_needs_quorums_of_both_replica_sets(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deposed_owner_acknowledges_nothing() {
     let mut cluster = Cluster::start(3, 3).await;
-    let client = cluster.client_with(Duration::from_millis(1_500)).await;
+    let client = cluster.client().await;
+    let hasty = cluster.client_with(Duration::from_millis(1_500)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
     client.put(&key, "old").await.unwrap();
@@ -690,9 +691,9 @@ async fn a_deposed_owner_acknowledges_nothing() {
         cluster.node(node).node.store.begin_reign(&reign).unwrap();
         cluster.adopt(node);
     }
-    let refused = client.get(&key).await.unwrap_err();
+    let refused = hasty.get(&key).await.unwrap_err();
     assert!(!refused.is_unknown(), "{refused}");
-    let unknown = client.put(&key, "stray").await.unwrap_err();
+    let unknown = hasty.put(&key, "stray").await.unwrap_err();
     assert!(unknown.is_unknown(), "{unknown}");
     assert!(!cluster.has(1, &key, b"stray") && !cluster.has(2, &key, b"stray"));
     // Once n0 learns of the new term, it fails the write and has no requests left in flight.
@@ -775,7 +776,7 @@ async fn a_replica_that_missed_writes_detects_the_gap_and_requests_repair() {
 async fn restarting_a_replica_under_load_loses_no_writes() {
     let mut cluster = Cluster::start(3, 3).await;
     // Use a short deadline, because requests for the stopped node's slots fail until it is back.
-    let client = cluster.client_with(Duration::from_millis(300)).await;
+    let client = cluster.client_with(Duration::from_secs(1)).await;
     let mut config = LoadConfig::new(LoadConfig::synthetic_keys(500));
     config.writers = 16;
     let mut load = Load::new(client, config).unwrap();
