@@ -39,11 +39,12 @@ class KeyspaceTest(GatewayCase):
         self.assertEqual(found, set(BALLAST))
 
     def test_cursor_continues_on_another_gateway_unless_that_one_lags(self) -> None:
-        other = self.connect(self.gateway("--request-timeout 1s"))
+        other = self.connect(self.gateway())
         cursor, page = self.client.call("SCAN", 0, "COUNT", 20)
         self.assertEqual({*page, *other.scan(cursor=cursor)}, set(BALLAST))
+        impatient = self.connect(self.gateway("--request-timeout 1s"))
         # The epoch starts at bit 38.
-        reply = other.call("SCAN", int(cursor) + (100 << 38))
+        reply = impatient.call("SCAN", int(cursor) + (100 << 38))
         self.assert_error(reply, "UNAVAILABLE the cursor requires a newer snapshot")
 
     def test_flushdb_during_a_move_leaves_nothing_behind(self) -> None:

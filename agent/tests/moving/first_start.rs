@@ -1,6 +1,12 @@
 //! A new directory needs no peer's confirmation, unless another process may have run on a copy of it.
 
-use crate::{SLOT, leader::Leader, node::Node, peer_views::TWO_ROUNDS, ring::eventually};
+use crate::{
+    SLOT,
+    leader::Leader,
+    node::{Closed, Node},
+    peer_views::TWO_ROUNDS,
+    ring::eventually,
+};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Start {
@@ -9,8 +15,8 @@ enum Start {
     Reconnected,
 }
 
-/// Bootstraps a ring of a and b, of which b has stopped.
-async fn bootstrap_beside_a_stopped_peer(start: Start) -> Node {
+/// Bootstraps a ring of a and b, of which b has stopped. Its socket is kept, so that no other test gets it.
+async fn bootstrap_beside_a_stopped_peer(start: Start) -> (Node, Closed) {
     let (leader, control, _task) = Leader::start().await;
     if start == Start::MemberInFirstView {
         leader.freeze(&["a"]);
@@ -21,7 +27,7 @@ async fn bootstrap_beside_a_stopped_peer(start: Start) -> Node {
         let has_connected = |one: &crate::leader::Reported| !one.hellos.is_empty();
         leader.until(name, "hello", has_connected).await;
     }
-    drop(b.stop().await);
+    let b = b.close().await;
     if start != Start::MemberInFirstView {
         leader.adopted(&["a"], 1).await;
     }
@@ -40,25 +46,25 @@ async fn bootstrap_beside_a_stopped_peer(start: Start) -> Node {
     });
     leader.thaw(&["a"]);
     leader.adopted(&["a"], epoch).await;
-    a
+    (a, b)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_saw_itself_become_a_member_asks_no_peer() {
-    let a = bootstrap_beside_a_stopped_peer(Start::Uninterrupted).await;
+    let (a, _b) = bootstrap_beside_a_stopped_peer(Start::Uninterrupted).await;
     eventually("a trusts its replica", || a.guard.is_trusted(SLOT)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_directory_waits_for_its_peers_if_its_first_view_has_it_as_a_member() {
-    let a = bootstrap_beside_a_stopped_peer(Start::MemberInFirstView).await;
+    let (a, _b) = bootstrap_beside_a_stopped_peer(Start::MemberInFirstView).await;
     tokio::time::sleep(TWO_ROUNDS).await;
     assert!(!a.guard.is_trusted(SLOT));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_directory_waits_for_its_peers_if_it_lost_its_first_control_stream() {
-    let a = bootstrap_beside_a_stopped_peer(Start::Reconnected).await;
+    let (a, _b) = bootstrap_beside_a_stopped_peer(Start::Reconnected).await;
     tokio::time::sleep(TWO_ROUNDS).await;
     assert!(!a.guard.is_trusted(SLOT));
 }

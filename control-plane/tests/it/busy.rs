@@ -19,13 +19,18 @@ fn runtime() -> Runtime {
 
 impl Servers {
     fn start() -> Self {
+        Self::start_with(|_| {})
+    }
+
+    fn start_with(configure: impl Fn(&mut Config)) -> Self {
         let dirs = tempfile::tempdir().unwrap();
         let start = |id: u64| {
             let (listen, dir) = (
                 "127.0.0.1:0".parse().unwrap(),
                 dirs.path().join(id.to_string()),
             );
-            let config = Config::new(NonZeroU64::new(id).unwrap(), listen, dir);
+            let mut config = Config::new(NonZeroU64::new(id).unwrap(), listen, dir);
+            configure(&mut config);
             let runtime = runtime();
             (runtime.block_on(Server::start(config)).unwrap(), runtime)
         };
@@ -68,8 +73,9 @@ impl Servers {
 
     fn commit(&self, at: usize, id: u128) {
         let (server, runtime) = &self.servers[at];
-        let tick = testing::propose_tick(server.node(), id, DEADLINE);
-        runtime.block_on(tick).unwrap();
+        // A proposal gives up before a slow election ends, and its ID makes a repeat safe.
+        let tick = || testing::propose_tick(server.node(), id, DEADLINE);
+        runtime.block_on(until("a commit", || async { tick().await.ok() }));
     }
 
     fn stop(self) {
@@ -79,12 +85,16 @@ impl Servers {
     }
 }
 
+/// Longer than the default, which a pause of the whole test process can exceed.
+const ELECTION_TIMEOUT_MS: u32 = 1_000;
 /// Twice the longest time for which followers wait for a heartbeat.
-const BUSY: Duration = Duration::from_millis(2_400);
+const BUSY: Duration = Duration::from_millis(8 * ELECTION_TIMEOUT_MS as u64);
 
 #[test]
 fn a_busy_leader_and_busy_followers_cause_no_election() {
-    let servers = Servers::start();
+    let servers = Servers::start_with(|config| {
+        config.raft.election_timeout_ms = ELECTION_TIMEOUT_MS.try_into().unwrap();
+    });
     let (leader, term) = servers.leader(None);
     for (id, busy) in [
         (1, &[leader][..]),
@@ -120,14 +130,15 @@ fn a_leader_that_stays_stalled_hands_over_its_leadership() {
 #[test]
 fn a_stalled_follower_does_not_take_the_leadership() {
     let servers = Servers::start();
-    let (leader, term) = servers.leader(None);
-    servers.commit(leader, 1);
-    let stalled = (leader + 1) % 3;
+    let (first, _) = servers.leader(None);
+    servers.commit(first, 1);
+    let stalled = (first + 1) % 3;
     let occupied = servers.occupy(stalled);
     let node = |at: usize| servers.servers[at].0.node();
     runtime().block_on(until("the stall to be noticed", || async {
         (!testing::can_lead(node(stalled))).then_some(())
     }));
+    let (leader, term) = servers.leader(Some(stalled));
     let transfer = node(leader).transfer_leader(node(stalled).server_id());
     runtime().block_on(transfer).unwrap();
     let next = runtime().block_on(until("the next leader", || async {

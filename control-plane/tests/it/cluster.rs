@@ -191,7 +191,7 @@ async fn a_follower_that_needs_purged_entries_gets_the_log_snapshot() {
     cluster.all_equal().await;
     let node = cluster.node(lagging);
     assert_eq!(ring_time(&node), 1_000);
-    let installed = node.standing().snapshot_index.unwrap();
+    let installed = eventually("the log snapshot", || node.standing().snapshot_index).await;
     assert!(installed > 400, "{installed}");
     // The installed log snapshot survives a restart.
     cluster.stop(lagging).await;
