@@ -61,8 +61,8 @@ enum Task {
     Vectors,
     /// Check that the tests catch each bug in tests/mutants
     Mutants {
-        /// Run only the mutant with this name
-        name: Option<String>,
+        /// Run only the mutants with these names, or whose tests are in these packages
+        names: Vec<String>,
         /// Only check that the patches apply
         #[arg(long)]
         check: bool,
@@ -84,7 +84,7 @@ fn main() -> Result<()> {
         Task::Judge { files } => judge(&files),
         Task::Golden => golden(),
         Task::Vectors => vectors(),
-        Task::Mutants { name, check } => mutants::run(name.as_deref(), check),
+        Task::Mutants { names, check } => mutants::run(&names, check),
         Task::Nightly(night) => night::run(&night),
         Task::Dist(dist) => dist::run(&dist),
     }

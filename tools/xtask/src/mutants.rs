@@ -25,7 +25,8 @@ struct Test {
     name: String,
 }
 
-pub fn run(only: Option<&str>, check_only: bool) -> Result<()> {
+/// Runs the mutants that `only` names, directly or by their test's package, or all if it is empty.
+pub fn run(only: &[String], check_only: bool) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../..")
         .canonicalize()?;
@@ -39,8 +40,14 @@ pub fn run(only: Option<&str>, check_only: bool) -> Result<()> {
             mutants.insert(Mutant::read(patch)?);
         }
     }
-    mutants.retain(|mutant| only.is_none_or(|name| name == mutant.name));
-    ensure!(!mutants.is_empty(), "no such patch in tests/mutants");
+    for name in only {
+        ensure!(
+            mutants.iter().any(|mutant| mutant.is_named(name)),
+            "no patch in tests/mutants has the name or package {name}"
+        );
+    }
+    mutants.retain(|mutant| only.is_empty() || only.iter().any(|name| mutant.is_named(name)));
+    ensure!(!mutants.is_empty(), "tests/mutants has no patches");
     for mutant in &mutants {
         mutant.apply(&root).arg("--check").run()?;
         let test = &mutant.test.name;
@@ -71,7 +78,10 @@ pub fn run(only: Option<&str>, check_only: bool) -> Result<()> {
         .map(|mutant| &mutant.test)
         .collect::<BTreeSet<_>>()
     {
-        ensure!(test.passes(&copy)?, "{} fails without a mutant", test.name);
+        step(&test.name, || {
+            ensure!(test.passes(&copy)?, "{} fails without a mutant", test.name);
+            Ok(())
+        })?;
     }
     let mut missed = Vec::new();
     for mutant in &mutants {
@@ -99,18 +109,27 @@ fn git(dir: &Path) -> Cargo {
     Cargo::program(Path::new("git")).dir(dir)
 }
 
-/// Copies the tracked files, so that an interrupted run leaves no bug in the working tree.
+/// Copies the tracked files, so that an interrupted run leaves no bug in the working tree. Files that
+/// the last run left equal are not written, so that Cargo does not build them again.
 fn copy_workspace(root: &Path) -> Result<PathBuf> {
     let copy = root.join("target/mutants/source");
-    if copy.exists() {
-        fs::remove_dir_all(&copy)?;
+    fs::create_dir_all(&copy)?;
+    // Inside the outer repository, `git apply` would skip the paths of the copy.
+    git(&copy).args(["init", "--quiet"]).run()?;
+    let tracked = git(root).args(["ls-files", "-z"]).read()?;
+    let tracked = BTreeSet::from_iter(tracked.split_terminator('\0'));
+    let present = git(&copy).args(["ls-files", "-z", "--others"]).read()?;
+    for file in present.split_terminator('\0') {
+        if !tracked.contains(file) {
+            fs::remove_file(copy.join(file)).with_context(|| format!("remove {file}"))?;
+        }
     }
-    let files = git(root).arg("ls-files").output()?;
-    ensure!(files.success, "git ls-files: {}", files.stderr);
-    for file in files.stdout.lines().map(Path::new) {
-        fs::create_dir_all(copy.join(file.parent().unwrap_or(file)))?;
-        fs::copy(root.join(file), copy.join(file))
-            .with_context(|| format!("copy {}", file.display()))?;
+    for file in tracked {
+        let (from, to) = (root.join(file), copy.join(file));
+        if fs::read(&to).ok() != Some(fs::read(&from).with_context(|| format!("read {file}"))?) {
+            fs::create_dir_all(to.parent().unwrap_or(&copy))?;
+            fs::copy(from, to).with_context(|| format!("copy {file}"))?;
+        }
     }
     // Every mutant is compiled once and runs one test, so optimizing costs more than it saves.
     let manifest = fs::read_to_string(copy.join("Cargo.toml"))?;
@@ -118,8 +137,6 @@ fn copy_workspace(root: &Path) -> Result<PathBuf> {
         .split_once("[profile.dev.package]")
         .context("Cargo.toml has no [profile.dev.package]")?;
     fs::write(copy.join("Cargo.toml"), unoptimized)?;
-    // Inside the outer repository, `git apply` would skip the paths of the copy.
-    git(&copy).args(["init", "--quiet"]).run()?;
     Ok(copy)
 }
 
@@ -143,6 +160,10 @@ impl Mutant {
             name: field("Test:")?,
         };
         Ok(Self { test, name, patch })
+    }
+
+    fn is_named(&self, name: &str) -> bool {
+        name == self.name || name == self.test.package
     }
 
     fn apply(&self, dir: &Path) -> Cargo {

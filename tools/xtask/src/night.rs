@@ -230,7 +230,7 @@ impl Part {
                 ensure!(!files.is_empty(), "no test recorded a history");
                 crate::judge(&files)
             }
-            Self::Mutants => mutants::run(night.filter.as_deref(), false),
+            Self::Mutants => mutants::run(night.filter.as_slice(), false),
         }
     }
 }
