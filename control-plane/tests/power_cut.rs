@@ -474,7 +474,8 @@ async fn the_mark_is_written_after_the_store_and_synced_at_once_for_votes_and_tr
         let (before, after) = calls.split_at(written.unwrap());
         assert!(before.contains(&"sync store"), "{step:?}: {calls:?}");
         if !matches!(step, Step::Append { .. }) {
-            assert!(after.contains(&"sync mark"), "{step:?}: {calls:?}");
+            let last = after.iter().rfind(|call| call.ends_with("mark"));
+            assert_eq!(last, Some(&"sync mark"), "{step:?}: {calls:?}");
         }
     }
 }

@@ -120,10 +120,21 @@ async fn a_truncated_store_recovers_fully_or_refuses_to_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_with_a_flipped_byte_recovers_fully_or_refuses_to_open() {
+    flip_bytes(12).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn nightly_no_flipped_byte_makes_a_store_lose_entries_unnoticed() {
+    flip_bytes(1_000).await;
+}
+
+/// Flips one byte in each of `copies` copies of a store.
+async fn flip_bytes(copies: usize) {
     let store = Store::new().await;
     let length = fs::metadata(store.data().join("store/db")).unwrap().len();
     let mut random = fastrand::Rng::with_seed(27);
-    for _ in 0..12 {
+    for _ in 0..copies {
         let copy = store.copy();
         let data = copy.path().join("data");
         let file = OpenOptions::new()

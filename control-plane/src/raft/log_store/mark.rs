@@ -7,6 +7,13 @@
 //! The file makes no write more durable, so appends do not wait for its sync, which a background thread
 //! performs. The file has two slots, and only one of them ever has unsynced writes. A power failure can
 //! therefore corrupt only that one.
+//!
+//! ```text
+//!   slot   magic 8 | counter 8 | crc 4 | length 2 | summary, as JSON | crc 4
+//! ```
+//!
+//! Versions before 0.3.0 read and write only the first three fields. The second CRC-32 covers the counter and the
+//! [`Summary`], so a summary that they leave behind is ignored.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -16,6 +23,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use super::contents::Summary;
 use crate::raft::lock;
 
 const MAGIC: [u8; 8] = *b"annmark1";
@@ -32,6 +40,8 @@ pub(super) struct Stored {
     slot: u64,
     /// The highest intact counter.
     pub(super) counter: u64,
+    /// What the store held at `counter`, unless that is damaged or was never written.
+    pub(super) summary: Option<Summary>,
 }
 
 /// Writes the mark file. Dropping it syncs the file.
@@ -63,8 +73,8 @@ struct State {
 pub(super) fn create(path: &Path) -> io::Result<()> {
     let file = File::create(path)?;
     file.set_len(2 * SLOT)?;
-    write_slot(&file, 0, 0)?;
-    write_slot(&file, 1, 0)?;
+    write_slot(&file, 0, 0, &Summary::default())?;
+    write_slot(&file, 1, 0, &Summary::default())?;
     file.sync_all()
 }
 
@@ -79,6 +89,7 @@ pub(super) fn open(path: &Path) -> io::Result<Stored> {
         )
     })?;
     Ok(Stored {
+        summary: read_summary(&file, slot, counter),
         file,
         slot,
         counter,
@@ -117,10 +128,10 @@ impl Mark {
     }
 
     /// Writes a higher counter without waiting for a sync. Fails if an earlier sync has failed.
-    pub(super) fn write(&self, counter: u64) -> io::Result<()> {
+    pub(super) fn write(&self, counter: u64, summary: &Summary) -> io::Result<()> {
         let mut state = lock(&self.shared.state);
         state.check()?;
-        write_slot(&self.shared.file, state.slot, counter)?;
+        write_slot(&self.shared.file, state.slot, counter, summary)?;
         if !state.is_dirty() {
             self.shared.changed.notify_one();
         }
@@ -204,13 +215,34 @@ impl Shared {
     }
 }
 
-fn write_slot(file: &File, slot: u64, counter: u64) -> io::Result<()> {
+fn encode_counter(counter: u64) -> [u8; LENGTH] {
     let mut bytes = [0; LENGTH];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..16].copy_from_slice(&counter.to_be_bytes());
     let crc = crc32fast::hash(&bytes[..16]);
     bytes[16..].copy_from_slice(&crc.to_be_bytes());
+    bytes
+}
+
+fn summary_crc(counter: u64, json: &[u8]) -> [u8; 4] {
+    crc32fast::hash(&[&counter.to_be_bytes(), json].concat()).to_be_bytes()
+}
+
+fn write_slot(file: &File, slot: u64, counter: u64, summary: &Summary) -> io::Result<()> {
+    let json = serde_json::to_vec(summary)?;
+    let length = u16::try_from(json.len()).map_err(io::Error::other)?;
+    let (head, crc) = (encode_counter(counter), summary_crc(counter, &json));
+    let bytes = [&head[..], &length.to_be_bytes(), &json, &crc].concat();
     file.write_all_at(&bytes, slot * SLOT)
+}
+
+fn read_summary(file: &File, slot: u64, counter: u64) -> Option<Summary> {
+    let mut bytes = [0; SLOT as usize];
+    file.read_exact_at(&mut bytes, slot * SLOT).ok()?;
+    let (length, rest) = bytes[LENGTH..].split_first_chunk()?;
+    let (json, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
+    let is_intact = rest.starts_with(&summary_crc(counter, json));
+    serde_json::from_slice(json).ok().filter(|_| is_intact)
 }
 
 fn read_slot(file: &File, slot: u64) -> Option<u64> {
@@ -251,9 +283,9 @@ mod tests {
     fn write_counter_is_read_from_the_newest_intact_copy() {
         let (file, mark) = started(NEVER);
         assert_eq!(open(file.path()).unwrap().counter, 0);
-        mark.write(7).unwrap();
+        mark.write(7, &Summary::default()).unwrap();
         mark.sync().unwrap();
-        mark.write(8).unwrap();
+        mark.write(8, &Summary::default()).unwrap();
         assert_eq!(open(file.path()).unwrap().counter, 8);
         tear(&file, 1);
         assert_eq!(open(file.path()).unwrap().counter, 7);
@@ -262,24 +294,36 @@ mod tests {
     }
 
     #[test]
+    fn a_summary_is_ignored_once_an_older_release_has_replaced_its_counter() {
+        let (file, mark) = started(NEVER);
+        mark.write(1, &Summary::default()).unwrap();
+        assert_eq!(open(file.path()).unwrap().summary, Some(Summary::default()));
+        file.as_file().write_all_at(&encode_counter(2), 0).unwrap();
+        let stored = open(file.path()).unwrap();
+        assert_eq!((stored.counter, stored.summary), (2, None));
+    }
+
+    #[test]
     fn writes_go_to_one_slot_until_it_is_synced() {
         let (_file, mark) = started(NEVER);
-        mark.write(1).unwrap();
-        mark.write(2).unwrap();
+        mark.write(1, &Summary::default()).unwrap();
+        mark.write(2, &Summary::default()).unwrap();
         assert_eq!(slots(&mark), [2, 0]);
         mark.sync().unwrap();
         mark.sync().unwrap();
-        mark.write(3).unwrap();
-        mark.write(4).unwrap();
+        mark.write(3, &Summary::default()).unwrap();
+        mark.write(4, &Summary::default()).unwrap();
         assert_eq!(slots(&mark), [2, 4]);
     }
 
     #[test]
     fn a_write_during_a_sync_does_not_wait_and_keeps_its_slot_in_use() {
         let (_file, mark) = started(NEVER);
-        mark.write(1).unwrap();
-        mark.shared.sync(|_| mark.write(2)).unwrap();
-        mark.write(3).unwrap();
+        mark.write(1, &Summary::default()).unwrap();
+        mark.shared
+            .sync(|_| mark.write(2, &Summary::default()))
+            .unwrap();
+        mark.write(3, &Summary::default()).unwrap();
         assert_eq!(slots(&mark), [3, 0]);
     }
 
@@ -290,7 +334,7 @@ mod tests {
             create(file.path()).unwrap();
             tear(&file, torn);
             let mark = Mark::start(open(file.path()).unwrap(), NEVER).unwrap();
-            mark.write(1).unwrap();
+            mark.write(1, &Summary::default()).unwrap();
             assert_eq!(read_slot(file.as_file(), torn), Some(1));
             assert_eq!(read_slot(file.as_file(), 1 - torn), Some(0));
         }
@@ -301,7 +345,7 @@ mod tests {
         let (_file, mark) = started(Duration::from_millis(1));
         let deadline = Instant::now() + Duration::from_secs(60);
         for counter in 1..=3 {
-            mark.write(counter).unwrap();
+            mark.write(counter, &Summary::default()).unwrap();
             while lock(&mark.shared.state).synced != counter {
                 assert!(Instant::now() < deadline, "{counter} was not synced");
                 thread::sleep(Duration::from_millis(1));
@@ -312,7 +356,7 @@ mod tests {
     #[test]
     fn closing_syncs_the_last_write_without_the_delay() {
         let (_file, mark) = started(NEVER);
-        mark.write(1).unwrap();
+        mark.write(1, &Summary::default()).unwrap();
         let shared = Arc::clone(&mark.shared);
         drop(mark);
         assert_eq!(lock(&shared.state).synced, 1);
@@ -321,10 +365,10 @@ mod tests {
     #[test]
     fn a_failed_sync_fails_every_later_write_and_sync() {
         let (_file, mark) = started(NEVER);
-        mark.write(1).unwrap();
+        mark.write(1, &Summary::default()).unwrap();
         let failed = mark.shared.sync(|_| Err(io::Error::other("disk failure")));
         failed.unwrap_err();
-        mark.write(2).unwrap_err();
+        mark.write(2, &Summary::default()).unwrap_err();
         mark.sync().unwrap_err();
     }
 }

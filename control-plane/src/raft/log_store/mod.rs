@@ -9,6 +9,7 @@
 //! after the store has synced it. One thread owns the store and writes all queued operations together,
 //! which keeps their order and gives group commit. See `docs/decisions/0001-sled-made-durable.md`.
 
+mod contents;
 mod durable;
 mod identity;
 mod in_place;

@@ -3,7 +3,7 @@
 //! ```text
 //!   DIR/identity   the ID of the owning server; written last when the directory is created
 //!   DIR/lock       locked while the store is open
-//!   DIR/mark       a copy of the store's write counter (`mark`)
+//!   DIR/mark       a copy of the store's write counter, and a summary of its contents (`mark`)
 //!   DIR/store/     sled: tree `log` (`record`), tree `meta` (checksummed JSON by name)
 //!   DIR/snapshots/ log snapshots (`raft::log_snapshot`)
 //! ```
@@ -17,6 +17,7 @@ use annulus_util::sync_directory;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::contents::Contents;
 use super::durable;
 use super::identity::{DirectoryLock, Identity};
 use super::mark::{self, Mark};
@@ -52,6 +53,7 @@ pub(in crate::raft) struct SledStore {
     meta: sled::Tree,
     identity: Identity,
     mark: Mark,
+    contents: Contents,
     padding: Padding,
     /// Whether a change since the last sync must not be acknowledged before the mark is durable.
     needs_durable_mark: bool,
@@ -139,6 +141,10 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         )));
     }
     let (loaded, parts) = load(&log, &meta).map_err(unreadable)?;
+    let contents = Contents::of(&loaded);
+    if let Some(summary) = &found.summary {
+        contents.check(summary).map_err(damaged)?;
+    }
     if identity.is_none() {
         // The store is new, or the server crashed before it wrote the identity file. Either way the store
         // must be empty.
@@ -161,6 +167,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         meta,
         identity: identity.unwrap_or(inside),
         mark,
+        contents,
         padding,
         needs_durable_mark: false,
         sequence,
@@ -448,9 +455,9 @@ fn needs_durable_mark(change: &Change) -> bool {
 
 impl Store for SledStore {
     fn write(&mut self, changes: &[Change]) -> Result<(), StoreError> {
-        self.needs_durable_mark |= changes.iter().any(needs_durable_mark);
         let (mut log, mut meta) = (Writes::new(), Writes::new());
         for change in changes {
+            self.contents.apply(change);
             match change {
                 Change::Put { log_id, payload } => {
                     if payload.len() > record::MAX_PAYLOAD_BYTES {
@@ -462,8 +469,12 @@ impl Store for SledStore {
                         .insert(log_id.index, record::parts(payload.len()));
                 }
                 Change::TruncateFrom(from) => {
-                    // Write this group's earlier entries before truncating.
+                    // Write this group's earlier changes before truncating.
                     self.append(std::mem::take(&mut log))?;
+                    self.apply_in_order(&self.meta, std::mem::take(&mut meta))?;
+                    // The mark must give up the entries first, or a crash would make them look lost.
+                    self.needs_durable_mark = true;
+                    self.sync()?;
                     self.truncate(*from)?;
                 }
                 // A vote must be stored before the entries that follow it. So must a purge, because those
@@ -491,6 +502,7 @@ impl Store for SledStore {
                 Change::Level(level) => self.raise_format(*level)?,
             }
         }
+        self.needs_durable_mark |= changes.iter().any(needs_durable_mark);
         self.append(log)?;
         self.apply_in_order(&self.meta, meta)
     }
@@ -503,7 +515,7 @@ impl Store for SledStore {
         self.apply_in_order(&self.meta, meta)?;
         self.db.flush().map_err(|error| self.failed(error))?;
         // The kernel may write the mark to disk at any time, so the store must be durable first.
-        let mut marked = self.mark.write(self.sequence);
+        let mut marked = self.mark.write(self.sequence, &self.contents.summary());
         if std::mem::take(&mut self.needs_durable_mark) {
             marked = marked.and_then(|()| self.mark.sync());
         }
@@ -538,7 +550,7 @@ impl Store for SledStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{Payload, log_id};
+    use crate::raft::types::{Payload, Vote, log_id};
 
     #[test]
     fn a_long_truncation_is_cut_only_between_entries() {
@@ -547,17 +559,44 @@ mod tests {
         assert_eq!(batches[0][0].0, record::key(499, 0));
     }
 
+    fn append_durably(store: &mut SledStore, index: u64) {
+        let put = Change::Put {
+            log_id: log_id(1, index),
+            payload: codec::encode_payload(&Payload::Blank).unwrap(),
+        };
+        store.write(&[Change::Vote(Vote::new(1, 1)), put]).unwrap();
+        store.sync().unwrap();
+    }
+
+    /// Reopens a log of three entries after `change`, which reaches the disk without a new mark.
+    fn reopen_after(change: impl FnOnce(&mut SledStore)) -> Result<Loaded, StartError> {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut store, _) = open(dir.path(), 1).unwrap();
+        (0..3).for_each(|index| append_durably(&mut store, index));
+        change(&mut store);
+        store.db.flush().unwrap();
+        drop(store);
+        open(dir.path(), 1).map(|(_, loaded)| loaded)
+    }
+
+    #[test]
+    fn a_store_that_lost_entries_but_kept_its_counter_is_refused() {
+        let error = reopen_after(|store| store.truncate(1).unwrap()).unwrap_err();
+        assert!(error.to_string().contains("entries 1 to 2"), "{error}");
+    }
+
+    #[test]
+    fn a_crash_during_a_truncation_is_not_taken_for_a_loss() {
+        let loaded = reopen_after(|store| store.write(&[Change::TruncateFrom(1)]).unwrap());
+        assert_eq!(loaded.unwrap().entries.len(), 1);
+    }
+
     #[test]
     fn a_small_append_does_not_grow_the_log_file() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path(), 1).unwrap();
         let lengths = (0..3).map(|index| {
-            let put = Change::Put {
-                log_id: log_id(1, index),
-                payload: codec::encode_payload(&Payload::Blank).unwrap(),
-            };
-            store.write(&[put]).unwrap();
-            store.sync().unwrap();
+            append_durably(&mut store, index);
             fs::metadata(dir.path().join("store/db")).unwrap().len()
         });
         let lengths = Vec::from_iter(lengths);
