@@ -18,6 +18,8 @@ pub(super) struct Summary {
     entries: Range<u64>,
     /// A checksum of the entries' terms. In Raft, an index and a term identify an entry.
     terms: u32,
+    /// The last entry's term. Unlike `terms`, it can still be compared after a purge.
+    last_term: Option<u64>,
     /// The vote's term, and whether it is committed. This pair never decreases.
     vote: Option<(u64, bool)>,
     has_cluster: bool,
@@ -60,7 +62,7 @@ impl Contents {
             Change::Purged(upto) => {
                 let first = self.entries.start.max(upto.index + 1);
                 self.entries = first..self.entries.end.max(first);
-                let term = self.terms.range(..=first).next_back().map(|run| *run.1);
+                let term = self.last_term_below(first + 1);
                 self.terms = self.terms.split_off(&first);
                 if let Some(term) = term.filter(|_| !self.entries.is_empty()) {
                     self.terms.insert(first, term);
@@ -92,10 +94,15 @@ impl Contents {
         hasher.finalize()
     }
 
+    fn last_term_below(&self, end: u64) -> Option<u64> {
+        self.terms.range(..end).next_back().map(|run| *run.1)
+    }
+
     pub(super) fn summary(&self) -> Summary {
         Summary {
             entries: self.entries.clone(),
             terms: self.terms_below(self.entries.end),
+            last_term: self.last_term_below(self.entries.end),
             vote: self.vote.map(|vote| (vote.leader_id.term, vote.committed)),
             has_cluster: self.has_cluster,
             history: self.history,
@@ -110,9 +117,14 @@ impl Contents {
             let (first, last) = (found.entries.end, end - 1);
             return Err(format!("the store has lost log entries {first} to {last}"));
         }
+        let has_other_terms = if found.entries.start == start {
+            self.terms_below(end) != durable.terms
+        } else {
+            found.entries.start < end && self.last_term_below(end) != durable.last_term
+        };
         let lost = if found.entries.start < start {
             "a purge of the log"
-        } else if found.entries.start == start && self.terms_below(end) != durable.terms {
+        } else if has_other_terms {
             "log entries that replaced those of another term"
         } else if found.vote < durable.vote {
             "its latest vote"
@@ -175,6 +187,13 @@ mod tests {
             let error = after(before.iter().chain(later)).check(&durable);
             assert!(error.unwrap_err().contains(named), "{named}");
         }
+    }
+
+    #[test]
+    fn a_later_purge_does_not_hide_lost_replacements() {
+        let durable = after(&[put(1, 0), put(2, 1)]).summary();
+        let found = after(&[put(1, 0), put(1, 1), Change::Purged(log_id(1, 0))]);
+        assert!(found.check(&durable).unwrap_err().contains("another term"));
     }
 
     #[test]
