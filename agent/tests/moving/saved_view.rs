@@ -212,6 +212,20 @@ async fn a_node_that_could_not_save_a_fetched_view_does_not_resume_from_the_one_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_lost_a_fetched_view_does_not_resume_from_the_one_before() {
+    let mut ring = Ring::of_three().await;
+    ring.leader.freeze(&["a"]);
+    let old = fs::read(ring.node("a").dir.path().join("view")).unwrap();
+    let newest = ring.leader.publish(|_| {});
+    ring.leader.adopted(&["b", "c"], newest).await;
+    lose_the_leader(&ring).await;
+    eventually("a fetches the view", || epoch(ring.node("a")).0 == newest).await;
+    let lose = |dir: &Path| fs::write(dir.join("view"), old).unwrap();
+    restart_with(&mut ring, "a", lose).await;
+    stays_out(&ring, "the view is outdated").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_directory_is_not_served() {
     let mut ring = Ring::of_three().await;
     let marks = ring.node("a").dir.path().join("marks");

@@ -40,6 +40,7 @@ impl Adopter {
     async fn save(&mut self, view: &View) -> Result<(), StepError> {
         let shared = self.shared.clone();
         let Err(error) = simulated::blocking(move || shared.view_log.sync()).await? else {
+            self.record_fetched(view).await;
             return Ok(());
         };
         if let Some(oldest) = &mut self.shared.marks.get().resume.oldest_view {
@@ -52,6 +53,22 @@ impl Adopter {
         }
         warn!(%error, epoch = %view.epoch(), "cannot save the view; after a restart, this node needs a leader");
         Ok(())
+    }
+
+    /// Records the epoch of a peer's view, as an acknowledgment does for the leader's. Otherwise damage to the
+    /// view's record would let a later process resume from the view before it.
+    async fn record_fetched(&mut self, view: &View) {
+        let known = self.shared.identity.get();
+        if !view.is_provisional || view.order() <= (known.generation, known.adopted) {
+            return;
+        }
+        match &mut self.shared.marks.get().resume.oldest_view {
+            Some(oldest) if *oldest < view.order() => *oldest = view.order(),
+            _ => return,
+        }
+        if let Err(error) = self.shared.save_marks().await {
+            warn!(%error, epoch = %view.epoch(), "cannot record the epoch of a saved view");
+        }
     }
 
     async fn begin(&mut self, view: &View) -> Result<(), StepError> {
