@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_membership::{ChangeId, Rejection, RingCommand, check_abort};
+use annulus_membership::{ChangeId, Rejection, RingCommand, State, check_abort};
 use annulus_proto::{convert, v1};
 use tokio::time::{Instant, sleep};
 
@@ -15,6 +15,8 @@ use crate::api::{
 
 /// While [`wait`] sees no new log entry, it checks this often that the server still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long [`abort`] waits for a node that seems dead. After an election, every node must connect and report again.
+const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) async fn list(
     admin: &Admin,
@@ -97,16 +99,25 @@ pub(super) async fn abort(
             request.request_id = convert::id128_bytes(request_id.0);
             return forward!(admin, call, leader.abort_change(request), Write);
         }
-        let now_ms = context.clock.now_ms();
-        context.read_state(|state| {
+        let check = |state: &State| {
             // Skip the safety check if this request ID was already answered or the ring is unknown. The
             // proposal below gives the right response in both cases.
             let (None, Some(ring)) = (state.answer(request_id), state.rings.get(&name)) else {
                 return Ok(());
             };
+            let now_ms = context.clock.now_ms();
             (context.streams)
                 .with_reports(&name, |reports| check_abort(ring, change, reports, now_ms))
-        })?;
+        };
+        let deadline = Instant::now() + RECONNECT_GRACE;
+        loop {
+            match context.read_state(check) {
+                Err(Rejection::RestoresDeadNode { .. }) if Instant::now() < deadline => {
+                    sleep(RECONNECT_GRACE / 20).await;
+                }
+                checked => break checked?,
+            }
+        }
     }
     admin
         .propose(call, request_id, name, RingCommand::Abort { change })

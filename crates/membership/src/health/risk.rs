@@ -1,6 +1,6 @@
 //! Risks that an operator must confirm before a command is proposed.
 
-use super::Purpose;
+use super::{Fault, Purpose};
 use std::collections::BTreeSet;
 
 use annulus_ring::{Handle, Member, NodeId, Slot, Step};
@@ -117,12 +117,17 @@ pub fn check_abort(
     if !matches!(record.phase, ChangePhase::Running(_)) || transition.step == Step::FlippingBack {
         return Ok(());
     }
+    let is_switched = transition.step == Step::Switched;
+    // Only a node's report shows whether it has been emptied, and a new leader has none at first.
+    let needs_report = is_switched
+        && ring.replication().rf == 1
+        && ring.config.is_cache()
+        && !ring.config.exclusive;
     for member in ring.members.values() {
         let node = &member.node_id;
-        let dead = !reports
-            .health(ring, member)
-            .at(now_ms)
-            .allows(Purpose::Restoring);
+        let health = reports.health(ring, member).at(now_ms);
+        let dead =
+            !health.allows(Purpose::Restoring) || needs_report && health.has(Fault::Unreported);
         let leaves = transition.draining.contains(node) || record.change.vacates() == Some(node);
         if dead && ring.config.exclusive {
             // The switched slots cannot move back to it, so the rollback would wait.
@@ -139,7 +144,6 @@ pub fn check_abort(
                 });
             }
         }
-        let is_switched = transition.step == Step::Switched;
         let loss = current(ring, reports, node).and_then(|report| report.warm_up_loss);
         let is_emptied = is_switched
             && ring.replication().rf == 1

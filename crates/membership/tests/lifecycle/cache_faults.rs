@@ -166,6 +166,22 @@ fn a_rollback_to_an_emptied_node_needs_confirmation() {
 }
 
 #[test]
+fn a_new_leader_allows_no_rollback_until_the_sources_have_reported() {
+    let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 3_600_000);
+    let join = world.join("x").unwrap();
+    world.run_until("the soak", |world| world.step() == Some(Step::Switched));
+    let check = |world: &World| check_abort(world.ring_state(), join, &world.reports, world.now_ms);
+    world.new_leader();
+    let refused = check(&world);
+    assert!(
+        matches!(refused, Err(Rejection::RestoresDeadNode { .. })),
+        "{refused:?}"
+    );
+    world.nodes_act();
+    assert_eq!(check(&world), Ok(()));
+}
+
+#[test]
 fn a_warm_up_is_repeated_three_times_at_most_and_only_within_its_limit() {
     for (pause_ms, repeats) in [(0, 3), (WARM_UP_MS * 2 / 3, 1)] {
         let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);
