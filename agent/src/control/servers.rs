@@ -11,6 +11,7 @@ use annulus_proto::v1;
 use annulus_ring::{ClusterId, Endpoint};
 use annulus_util::write_atomically;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use tracing::{info, warn};
 
 use crate::types::simulated;
@@ -22,6 +23,28 @@ struct Learned {
     /// The highest `Origin.history` seen, which identifies the cluster's latest restore from backup.
     history: u64,
     endpoints: Vec<Endpoint>,
+    /// Covers the other fields, because a `history` that the servers do not know freezes the ring. Versions before
+    /// 0.3.0 write none, and the leader's next list replaces such a file.
+    checksum: Option<[u8; 32]>,
+}
+
+impl Learned {
+    fn read(path: &Path) -> io::Result<Self> {
+        let learned: Self = serde_json::from_slice(&fs::read(path)?)?;
+        if learned
+            .checksum
+            .is_some_and(|stored| stored != learned.hash())
+        {
+            return Err(io::Error::other("the file does not match its checksum"));
+        }
+        Ok(learned)
+    }
+
+    fn hash(&self) -> [u8; 32] {
+        let cluster = self.cluster_id.map_or(0, |id| id.0);
+        let endpoints = Vec::from_iter(self.endpoints.iter().map(ToString::to_string)).join(",");
+        Sha256::digest(format!("{cluster} {} {endpoints}", self.history)).into()
+    }
 }
 
 pub(super) struct Servers {
@@ -34,7 +57,7 @@ pub(super) struct Servers {
 impl Servers {
     pub(super) fn open(dir: &Path, configured: &[Endpoint], cluster_id: Option<ClusterId>) -> Self {
         let path = dir.join("servers");
-        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Learned>(&bytes)?));
+        let read = Learned::read(&path);
         if let Err(error) = &read
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -98,7 +121,7 @@ impl Servers {
 
     /// Records the list in a verified `origin`, if it has one.
     pub(super) async fn learn(&mut self, cluster_id: ClusterId, origin: &v1::Origin) {
-        let learned = Learned {
+        let mut learned = Learned {
             cluster_id: Some(cluster_id),
             history: origin.history.max(self.history(Some(cluster_id))),
             endpoints: origin
@@ -106,7 +129,9 @@ impl Servers {
                 .iter()
                 .filter_map(|text| Endpoint::new(text).ok())
                 .collect(),
+            checksum: None,
         };
+        learned.checksum = Some(learned.hash());
         if learned.endpoints.is_empty() || learned == self.learned {
             return;
         }
@@ -130,6 +155,27 @@ impl Servers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn an_older_file_gains_a_checksum_and_no_flipped_bit_then_invents_a_restore() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, cluster) = (dir.path().join("servers"), Some(ClusterId(1)));
+        let open = || Servers::open(dir.path(), &[], cluster);
+        fs::write(&path, r#"{"cluster_id":1,"history":4,"endpoints":["a:1"]}"#).unwrap();
+        let origin = v1::Origin {
+            servers: vec!["a:1".to_owned()],
+            ..v1::Origin::default()
+        };
+        open().learn(ClusterId(1), &origin).await;
+        assert_eq!(open().history(cluster), 4);
+        let whole = fs::read(&path).unwrap();
+        for bit in 0..whole.len() * 8 {
+            let mut damaged = whole.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, damaged).unwrap();
+            assert!(matches!(open().history(cluster), 0 | 4), "bit {bit}");
+        }
+    }
 
     #[tokio::test]
     async fn learned_servers_survive_a_restart_in_the_same_cluster_only() {
