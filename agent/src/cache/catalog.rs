@@ -9,7 +9,7 @@ use std::{
 };
 
 use annulus_ring::{Epoch, SessionId, Slot};
-use annulus_util::write_atomically;
+use annulus_util::{fails_checksum, with_checksum, write_atomically};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -156,6 +156,11 @@ impl Catalog {
 
 /// Reports valid JSON of an unknown shape as a newer format rather than as damage.
 fn decode(bytes: &[u8]) -> io::Result<Vec<Row>> {
+    if fails_checksum(bytes) {
+        let text =
+            format!("{FILE} is damaged (wrong checksum); delete it to start with a cold cache");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
     serde_json::from_slice(bytes).map_err(|error| {
         if serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok() {
             let text = format!("{FILE} was written by a newer version of Annulus ({error}); keep the directory and start that version or a later one");
@@ -180,7 +185,7 @@ fn write(path: &Path, replicas: &Replicas) -> io::Result<()> {
             attempt: state.attempt,
         }
     });
-    let json = serde_json::to_vec(&Vec::from_iter(rows))?;
+    let json = with_checksum(serde_json::to_vec(&Vec::from_iter(rows))?);
     let temporary = path.with_extension("new");
     write_atomically(path, &temporary, |file| file.write_all(&json)).map(drop)
 }
@@ -232,5 +237,9 @@ mod tests {
         let json = fs::read_to_string(dir.path().join(FILE)).unwrap();
         let row = r#"{"slot":2,"role":"staging","session":7,"attempt":2}"#;
         assert!(json.contains(row), "{json}");
+        for damaged in [json.replace('7', "6"), json.replace("live", "mive")] {
+            let error = open(&damaged).unwrap_err().to_string();
+            assert!(error.contains("damaged"), "{error}");
+        }
     }
 }

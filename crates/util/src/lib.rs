@@ -1,12 +1,14 @@
 //! Helpers that both servers and clients need. Internal: this crate has no stable API.
 
 mod backoff;
+mod checksum;
 mod file;
 mod limited;
 mod suggest;
 mod text;
 
 pub use backoff::Backoff;
+pub use checksum::{fails_checksum, with_checksum};
 pub use file::{sync_directory, write_atomically};
 pub use limited::{read_file_limited, read_limited};
 pub use suggest::nearest_key;

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use annulus_util::write_atomically;
+use annulus_util::{fails_checksum, with_checksum, write_atomically};
 
 use crate::server::{Inspection, Server};
 
@@ -52,10 +52,11 @@ impl Marker {
         Self(dir.join("fenced"))
     }
 
-    /// `None` without the file, and `Some(None)` if it names no server.
+    /// `None` without the file, and `Some(None)` if it names no server or is damaged.
     pub(super) fn read(&self) -> io::Result<Option<Option<Place>>> {
-        match fs::read_to_string(&self.0) {
-            Ok(text) => Ok(Some(Place::parse(&text))),
+        match fs::read(&self.0) {
+            Ok(bytes) if fails_checksum(&bytes) => Ok(Some(None)),
+            Ok(bytes) => Ok(Some(str::from_utf8(&bytes).ok().and_then(Place::parse))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -64,7 +65,7 @@ impl Marker {
     pub(super) fn write(&self, place: &Place) -> io::Result<()> {
         let Place { run, database, url } = place;
         write_atomically(&self.0, &self.0.with_extension("new"), |file| {
-            writeln!(file, "{run} {database} {url}")
+            file.write_all(&with_checksum(format!("{run} {database} {url}").into()))
         })
         .map(drop)
     }
