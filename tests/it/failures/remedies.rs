@@ -46,7 +46,7 @@ async fn a_dead_member_is_removed(kind: Kind) {
     assert_eq!(advice.contains("node rebuild"), !is_only_copy, "{advice}");
     let confirmed = ring.follow(&advice, "node remove").await;
     assert_eq!(confirmed.contains("--begin-empty"), kind == Kind::Single);
-    ring.becomes_healthy().await;
+    ring.recovers_without("n4").await;
 }
 
 async fn a_lost_disk_is_rebuilt(kind: Kind) {
@@ -97,7 +97,7 @@ async fn the_last_possible_replica_is_replaced(kind: Kind) {
     ring.cluster.registered("r", &["n4"]).await;
     ring.follow(&advice.replace("NEW", "n4"), "node replace")
         .await;
-    ring.becomes_healthy().await;
+    ring.recovers_without("n1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -116,15 +116,19 @@ async fn nightly_disk_use_levels_off_under_endless_create_and_delete() {
         .bootstrap_new_ring(RingPlan::small(RING), &NODES)
         .await;
     let kv = KvClient::new(cluster.client(RING).await);
-    // Each round's tombstones take over 4 MB, as long keys are stored in the index too.
-    for round in 0..12 {
+    // Each round writes about 15 MB, as long keys are stored in the index too. A busy node may keep 48 memtables of
+    // garbage, and an idle one almost none.
+    for round in 0..16 {
         let keys = keys(&format!("{round:01000}"), 2_000);
         write(&kv, &keys, Some(&Bytes::from_static(b"value"))).await;
         write(&kv, &keys, None).await;
         collected(&kv, &keys[keys.len() - 20..]).await;
         let used = disk_bytes(&cluster.nodes["n1"].data_dir);
         println!("round {round}: {used} bytes");
-        assert!(used < 30 * MB, "{used} bytes after round {round}");
+        assert!(
+            used < (30 + 48 * 2) * MB,
+            "{used} bytes after round {round}"
+        );
     }
     for (node, _) in NODES {
         shrinks_to(&cluster, node, 6 * MB).await;

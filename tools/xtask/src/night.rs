@@ -16,8 +16,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub struct Night {
-    /// Test length, from 0 (as in an ordinary run) to 100 (full). On two cores, 100 takes an estimated six
-    /// hours, and 1 a little over one hour
+    /// Test length, from 0 (as in an ordinary run) to 100 (full). On two cores, even 1 takes about four hours
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(..=100))]
     percent: u32,
     /// How many simulations with enough changes and faults to require [default: scaled by --percent]

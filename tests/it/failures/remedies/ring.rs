@@ -263,12 +263,29 @@ impl Ring {
 
     /// Waits until `check` has no warning, and reads every acknowledged write.
     pub async fn becomes_healthy(&self) {
+        self.clears_all_but(None).await;
+    }
+
+    /// As [`Self::becomes_healthy`], but an exclusive ring must go on reporting the state that `node` has lost.
+    pub async fn recovers_without(&self, node: &str) {
+        let remains = (self.kind == Kind::Exclusive).then_some("state_lost");
+        self.clears_all_but(remains).await;
+        if let Some(code) = remains {
+            self.finding(code, &[node]).await;
+        }
+    }
+
+    async fn clears_all_but(&self, remains: Option<&str>) {
         until(CHANGE_TIMEOUT, "check to pass", || async {
             let ran = self.run("check -o json").await;
             let report: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
             let findings = report["findings"].as_array().ok_or(ran.stderr)?;
             // One server is a finding by itself.
-            let is_harmless = |one: &Value| one["check"] == "quorum" || one["severity"] == "notice";
+            let is_harmless = |one: &Value| {
+                one["check"] == "quorum"
+                    || one["severity"] == "notice"
+                    || remains.is_some_and(|code| one["code"] == code)
+            };
             let show = self.cluster.show("r").await;
             (findings.iter().all(is_harmless) && show["transition"].is_null())
                 .then_some(())
