@@ -42,7 +42,8 @@ const FALLBACK_DURATION: Duration = Duration::from_secs(5);
 /// A failed call to a Redis server.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "redis server {url}: cannot {doing}: {source}{}",
+    "redis server {url}: cannot {doing}: {source}{}{}",
+    if .source.is_timeout() { "; it did not answer in time" } else { "" },
     if *.unanswered { "; the write may still be applied" } else { "" }
 )]
 pub struct ServerError {

@@ -62,7 +62,11 @@ impl Observed<'_> {
                     .with_since(Some(Since::WallMs(maintenance.since_ms))),
             );
         }
-        if ring.auto_remove_ms.is_some() && auto_remove::frozen(ring, reports) {
+        let is_left = |node| ring.is_down(node) && !ring.is_force_removed(node);
+        if ring.auto_remove_ms.is_some()
+            && auto_remove::frozen(ring, reports)
+            && ring.members.keys().any(is_left)
+        {
             found.push(Condition::new(Detail::AutoRemoveSuspended));
         }
         if let Some(dead) = auto_remove::overdue(ring, reports, self.now_ms)

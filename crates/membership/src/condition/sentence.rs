@@ -330,7 +330,7 @@ fn outage(
         write!(f, ", and too few replicas are {state} for failover")?;
     }
     if !stopped.is_empty() {
-        write!(f, "; restart {}", join(stopped, " or "))?;
+        write!(f, "; restart {}", join(stopped, " and "))?;
     }
     if !old.is_empty() && cause != OutageCause::NoWriteQuorum {
         write!(

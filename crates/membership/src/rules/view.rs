@@ -219,7 +219,7 @@ impl RingState {
             let handles: BTreeSet<Handle> = down.iter().map(|member| member.handle).collect();
             let is_down = |handle: &Handle| handles.contains(handle);
             let slots = self.slots.slots();
-            let degraded = slots.filter(|slot| self.slots.list(*slot).iter().any(is_down));
+            let degraded = slots.filter(|slot| self.sets(*slot).read_set().iter().any(is_down));
             let names: Vec<_> = down.iter().map(|member| member.node_id.as_str()).collect();
             let (count, names) = (degraded.count(), names.join(", "));
             if count > 0 {
