@@ -44,7 +44,7 @@ class Move:
         self._fleet, self._before = fleet, holders(fleet)
         joins = verb == "join"
         self.node = fleet.add(REDIS, 1, THROTTLE)[0] if joins else min(self._before)
-        self._id = fleet.run(f"node {verb} {RING} {self.node} --detach")["change_id"]
+        self.id = fleet.run(f"node {verb} {RING} {self.node} --detach")["change_id"]
         wait_until("the copy", lambda: current_step(fleet) >= COPYING)
 
     def pause(self) -> None:
@@ -70,7 +70,7 @@ class Move:
         self._wait_for_end(self._before ^ {self.node})
 
     def abort(self) -> None:
-        self._fleet.run(f"change abort {RING} {self._id}")
+        self._fleet.run(f"change abort {RING} {self.id}")
         self._wait_for_end(self._before)
 
     def _wait_for_end(self, expected: set[str]) -> None:

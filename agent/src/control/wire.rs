@@ -43,6 +43,7 @@ pub(crate) struct View {
     pub converted: Epoch,
     /// Slots that lost all their replicas and restarted empty, with the epoch of the restart.
     pub begun_empty: Arc<BTreeMap<Slot, Epoch>>,
+    pub marked_down: Arc<[v1::MarkedDown]>,
     /// The replicas that this node must retain until it may delete them.
     pub retained: Arc<Retained>,
     pub repartition: Option<Repartition>,
@@ -266,6 +267,7 @@ pub(crate) fn view(
         converting: message.converting,
         converted: Epoch(message.converted_epoch),
         begun_empty: Arc::new(begun_empty.collect()),
+        marked_down: message.marked_down.as_slice().into(),
         retained: Arc::new(retained),
         repartition: message
             .repartition

@@ -188,6 +188,7 @@ struct Inner {
     requests: Counter,
     stale_requests: Counter,
     warm_up_loss: Mutex<Option<WarmUpLoss>>,
+    down_epoch: Mutex<Option<Epoch>>,
 }
 
 impl EpochGuard {
@@ -213,6 +214,7 @@ impl EpochGuard {
             requests: Counter::default(),
             stale_requests: Counter::default(),
             warm_up_loss: Mutex::default(),
+            down_epoch: Mutex::default(),
         };
         Self {
             inner: Arc::new(inner),
@@ -241,6 +243,17 @@ impl EpochGuard {
     #[must_use]
     pub fn copies_slots(&self) -> bool {
         self.terms().copies
+    }
+
+    /// The epoch that marked this cache node down, for the view last passed to `begin_epoch`. `None` if the node is
+    /// up, or if the epoch is unknown, as before feature level 4.
+    #[must_use]
+    pub fn down_epoch(&self) -> Option<Epoch> {
+        *lock(&self.inner.down_epoch)
+    }
+
+    pub(crate) fn set_down_epoch(&self, epoch: Option<Epoch>) {
+        *lock(&self.inner.down_epoch) = epoch;
     }
 
     /// What this cache node has failed to move in the last session in which that happened.

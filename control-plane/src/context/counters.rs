@@ -64,7 +64,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::BeginCutover { .. } => "begin_cutover",
         RingCommand::AbortRepartition => "abort_repartition",
         RingCommand::Unseal { .. } => "unseal",
-        RingCommand::Requeue { .. } => "requeue",
+        RingCommand::Requeue { .. } | RingCommand::Salvage { .. } => "requeue",
         RingCommand::RefuseJoin { .. } => "refuse_join",
         RingCommand::RecordCold { .. } => "record_cold",
         RingCommand::Start { .. } | RingCommand::Evacuate { .. } => "start",

@@ -515,6 +515,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::AbortRepartition
         | RingCommand::Unseal { .. }
         | RingCommand::Requeue { .. }
+        | RingCommand::Salvage { .. }
         | RingCommand::PromoteIncoming { .. }
         | RingCommand::Requested { .. }
         | RingCommand::SetSelfService { .. }

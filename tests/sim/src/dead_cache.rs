@@ -4,6 +4,8 @@
 //!   bootstrap --> changes --> an owner dies --> it is removed --> every key is served
 //!     --> it returns with its old directory, and stays out --> it joins with an empty one
 //! ```
+//!
+//! Some seeds instead kill a source and a new owner during the soak of two joins.
 
 use std::{
     collections::BTreeSet,
@@ -11,8 +13,9 @@ use std::{
     time::Duration,
 };
 
-use annulus_client::{AdminClient, AdminConfig};
+use annulus_client::{AdminClient, AdminConfig, AdminError};
 use annulus_proto::v1;
+use annulus_ring::Step;
 
 use crate::{
     admin::AdminRequest,
@@ -27,6 +30,8 @@ use crate::{
 
 /// The name of this fault in the coverage statistics.
 pub const KIND: &str = "dead cache owner";
+/// The name of the double fault.
+pub const IN_SOAK: &str = "dead cache source and owner";
 const MEMBERS: usize = 5;
 const REMOVE_AFTER_MS: u64 = 5_000;
 /// With the default down time of 10 s.
@@ -50,10 +55,14 @@ pub fn run(seed: u64, record: Record) -> Run {
     world.add_operator(MEMBERS, layouts);
     world.add_client();
     let mut random = fastrand::Rng::with_seed(seed ^ 0xdead);
+    let (kind, play) = match seed.is_multiple_of(6) {
+        true => (IN_SOAK, play_in_soak as fn(&mut _, &mut _) -> _),
+        false => (KIND, play as _),
+    };
     let outcome = catch_unwind(AssertUnwindSafe(|| play(&mut world, &mut random)));
     Run {
         seed,
-        drawn: BTreeSet::from([KIND]),
+        drawn: BTreeSet::from([kind]),
         lasted: world.sim.elapsed(),
         broken: outcome.map_or_else(|panic| Some(describe_panic(&*panic)), Result::err),
         record: world.record.all(),
@@ -65,7 +74,14 @@ fn play(world: &mut World<'_>, random: &mut fastrand::Rng) -> Result<(), String>
     until(world, WITHIN, "ring bootstrap", |world| {
         world.shared.with(|state| state.bootstrapped)
     })?;
-    enable_removal(world);
+    administer(world, |admin, ring| async move {
+        let request = v1::AutoRemoveRequest {
+            ring,
+            after_ms: Some(REMOVE_AFTER_MS),
+            ..v1::AutoRemoveRequest::default()
+        };
+        admin.set_auto_remove(request).await.map(drop)
+    });
     world.shared.with(|state| state.stop_changes = false);
     run_for(world, Duration::from_millis(random.u64(..2_000)))?;
     world.shared.with(|state| state.stop_changes = true);
@@ -111,20 +127,96 @@ fn play(world: &mut World<'_>, random: &mut fastrand::Rng) -> Result<(), String>
     })
 }
 
-fn enable_removal(world: &mut World<'_>) {
+fn play_in_soak(world: &mut World<'_>, random: &mut fastrand::Rng) -> Result<(), String> {
+    let probe = Probe::start(world).1;
+    world.add_node();
+    until(world, WITHIN, "ring bootstrap", |world| {
+        world.shared.with(|state| state.bootstrapped)
+    })?;
+    let (peek, ring) = (world.servers[0].peek.clone(), world.ring.clone());
+    let mut joiners = world.node_hosts();
+    joiners.retain(|node| !peek.is_member(&ring, node));
+    run_for(world, Duration::from_secs(2))?;
+    administer(world, move |admin, ring| {
+        let joiners = joiners.clone();
+        async move { join_together(&admin, ring, joiners).await }
+    });
+    let soaks = || matches!(peek.progress(&ring).transition, Some((_, Step::Switched)));
+    until(world, WITHIN, "the soak", |_| soaks())?;
+    run_for(world, Duration::from_millis(random.u64(..500)))?;
+
+    let moves = peek.moves(&ring);
+    let pairs = moves
+        .iter()
+        .flat_map(|one| moves.iter().map(move |other| (one, other)));
+    let apart = Vec::from_iter(pairs.filter(|(one, other)| one.1 != other.1 && one.2 != other.2));
+    let (stays, returns) = random
+        .choice(apart)
+        .ok_or("VACUOUS: all moves share a node")?;
+    let faults = [&stays.1, &returns.2].map(|node| Fault::Killed(node.clone()));
+    for fault in &faults {
+        world.say(&format!("FAULT {fault}"));
+        world.begin(fault, random);
+    }
+    until(world, SERVES_WITHIN, "the end of the soak", |_| !soaks())?;
+    for (slot, survivor) in [(stays.0, &stays.2), (returns.0, &returns.1)] {
+        if peek.owner(&ring, slot).as_ref() != Some(survivor) {
+            return Err(format!("CONTAINED: {survivor} does not own slot {slot}"));
+        }
+    }
+    for fault in &faults {
+        world.end(fault, random);
+    }
+    let deadline = world.sim.elapsed() + WITHIN;
+    while !serves_every_key(world, &probe)? {
+        if world.sim.elapsed() > deadline {
+            return Err("AVAILABLE: keys fail although both nodes are back".to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Joins `nodes` in one transition with a long soak.
+async fn join_together(
+    admin: &AdminClient,
+    ring: String,
+    nodes: Vec<String>,
+) -> Result<(), AdminError> {
+    let retention = v1::SetRetentionRequest {
+        ring: ring.clone(),
+        soak_ms: Some(600_000),
+        ..v1::SetRetentionRequest::default()
+    };
+    admin.set_retention(retention).await?;
+    let pause = |reason| v1::BrakeRequest {
+        ring: ring.clone(),
+        reason,
+        ..v1::BrakeRequest::default()
+    };
+    admin.pause_ring(pause(Some("joins".to_owned()))).await?;
+    for node in nodes {
+        let join = v1::JoinNodeRequest {
+            ring: ring.clone(),
+            node,
+            ..v1::JoinNodeRequest::default()
+        };
+        admin.join_node(join).await?;
+    }
+    admin.pause_ring(pause(None)).await.map(drop)
+}
+
+fn administer<F>(world: &mut World<'_>, call: impl Fn(AdminClient, String) -> F + Clone + 'static)
+where
+    F: Future<Output = Result<(), AdminError>> + 'static,
+{
     let (config, ring) = (world.admin_config(), world.ring.to_string());
     world.add_program(move |_| {
-        let (config, ring) = (config.clone(), ring.clone());
+        let (config, ring, call) = (config.clone(), ring.clone(), call.clone());
         async move {
             // The operator's client has the same seed, and would draw the same request IDs.
             let seed = config.seed.map(|seed| !seed);
             let admin = AdminClient::start(AdminConfig { seed, ..config })?;
-            let request = v1::AutoRemoveRequest {
-                ring,
-                after_ms: Some(REMOVE_AFTER_MS),
-                ..v1::AutoRemoveRequest::default()
-            };
-            admin.set_auto_remove(request).await?;
+            call(admin, ring).await?;
             std::future::pending().await
         }
     });

@@ -284,6 +284,35 @@ impl Peek {
         })
     }
 
+    /// Each moving slot, with the first node of its old and of its new replica set.
+    #[must_use]
+    pub fn moves(&self, ring: &RingName) -> Vec<(Slot, String, String)> {
+        let moves = self.open().clone().and_then(|open| {
+            open.shared.read(|state, _| {
+                let ring = state.rings.get(ring)?;
+                let first = |list: &[_]| Some(ring.by_handle(*list.first()?)?.node_id.to_string());
+                let target = ring.transition.as_ref()?.target.iter();
+                target
+                    .map(|(slot, new)| Some((*slot, first(ring.slots.list(*slot))?, first(new)?)))
+                    .collect()
+            })
+        });
+        moves.unwrap_or_default()
+    }
+
+    /// The node that owns `slot`.
+    #[must_use]
+    pub fn owner(&self, ring: &RingName, slot: Slot) -> Option<String> {
+        self.open().clone()?.shared.read(|state, _| {
+            let ring = state.rings.get(ring)?;
+            Some(
+                ring.by_handle(ring.sets(slot).owner()?)?
+                    .node_id
+                    .to_string(),
+            )
+        })
+    }
+
     /// Whether `node` is a member, in any state.
     #[must_use]
     pub fn is_member(&self, ring: &RingName, node: &str) -> bool {

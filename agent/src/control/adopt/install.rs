@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use annulus_ring::{Handle, Slot, copies::changed_since};
+use annulus_ring::{Epoch, Handle, Slot, copies::changed_since};
 use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
@@ -79,6 +79,8 @@ impl Adopter {
         }
         self.shared.guard.set_terms(view.terms);
         let next = self.node_view(view, self.own_handle(view));
+        let down = (view.marked_down.iter()).find(|one| one.node_id == next.node.as_str());
+        (self.shared.guard).set_down_epoch(down.map(|one| Epoch(one.epoch)));
         self.shared
             .store
             .call(move |store| store.begin_epoch(&next))

@@ -37,6 +37,7 @@ impl Session {
                 repartition: known.repartition.as_ref().map(repartition::target),
                 cutover: known.cutover.map(repartition::cutover),
                 begun_empty: begun_empty(known),
+                marked_down: marked_down(known),
                 retained: retained(known, &self.hello.node_id),
                 manifest: self
                     .manifest
@@ -111,6 +112,14 @@ fn begun_empty(ring: &RingState) -> Vec<v1::BegunEmpty> {
         epoch: epoch.0,
     };
     begun.map(message).collect()
+}
+
+fn marked_down(ring: &RingState) -> Vec<v1::MarkedDown> {
+    let message = |(node, epoch): (&NodeId, &Epoch)| v1::MarkedDown {
+        node_id: node.to_string(),
+        epoch: epoch.0,
+    };
+    ring.down_epochs.iter().map(message).collect()
 }
 
 fn retained(ring: &RingState, node: &NodeId) -> Vec<v1::SlotSet> {

@@ -13,6 +13,7 @@ use crate::{
     rules::{
         cache,
         evidence::{self, Barrier, Proof},
+        removal, salvage,
         transition::{leaving_owners, soak_left_ms},
     },
 };
@@ -89,6 +90,25 @@ fn superseded_removals(ring: &RingState, node: &NodeId) -> impl Iterator<Item = 
     };
     let waiting = ring.changes.iter().filter(move |(_, record)| waits(record));
     waiting.map(|(id, _)| Event::ChangeDone { id: *id })
+}
+
+/// Decides [`crate::RingCommand::Salvage`], even while the ring is paused, because slots lack an owner until then.
+pub(super) fn salvage(
+    ring: &RingState,
+    id: TransitionId,
+    failed: &[NodeId],
+    evidence: &Evidence,
+) -> Result<Decision, Rejection> {
+    ring.running(id)?;
+    let transition = salvage::transition(ring).ok_or(Rejection::NothingToSettle)?;
+    for node in failed {
+        removal::check_down(ring, ring.member(node)?)?;
+    }
+    let required = salvage::barrier(ring, transition);
+    check(ring, transition.session(), &required, evidence)
+        .map_err(|reason| Rejection::Evidence { reason })?;
+    let failed = failed.to_vec();
+    Ok(vec![Event::Salvaged { failed }].into())
 }
 
 pub(super) fn record_cold(

@@ -271,6 +271,11 @@ fn decide_ring(
         RingCommand::PromoteIncoming { successor, slots } => {
             failover::promote_incoming(ring, successor, slots)
         }
+        RingCommand::Salvage {
+            transition,
+            failed,
+            evidence,
+        } => advance::salvage(ring, *transition, failed, evidence),
         RingCommand::RefuseJoin { change, keys } => change::refuse_join(ring, *change, *keys),
         RingCommand::RecordCold { transition, cold } => {
             advance::record_cold(ring, *transition, *cold)
@@ -311,7 +316,7 @@ fn decide_ring(
             incarnation,
             availability,
             others,
-        } => suspension::availability(ring, (node, *incarnation), others, *availability),
+        } => suspension::availability(state, ring, (node, *incarnation), others, *availability),
         RingCommand::Maintain {
             node,
             for_ms,
@@ -388,6 +393,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::HandOver(_)
         | RingCommand::HandOvers(_)
         | RingCommand::PromoteIncoming { .. }
+        | RingCommand::Salvage { .. }
         | RingCommand::Requested { .. }
         | RingCommand::RenewTerms { .. }
         | RingCommand::Evacuate { .. }

@@ -71,6 +71,7 @@ fn checked(reason: Option<&String>) -> Result<(), Rejection> {
 }
 
 pub(super) fn availability(
+    state: &State,
     ring: &RingState,
     (node, incarnation): (&NodeId, Incarnation),
     others: &[(NodeId, Incarnation)],
@@ -88,8 +89,13 @@ pub(super) fn availability(
             .ok_or_else(|| Rejection::NotMember { node: node.clone() })?;
         // Another leader may already have committed this value, in which case no epoch is needed.
         if member.availability != availability {
-            let node = node.clone();
-            events.push(Event::AvailabilityChanged { node, availability });
+            events.push(Event::AvailabilityChanged {
+                node: node.clone(),
+                availability,
+            });
+            if availability == Availability::Down && recovers_by_itself(state, ring) {
+                events.push(Event::DownEpochRecorded { node: node.clone() });
+            }
         }
     }
     Ok(events.into())

@@ -78,9 +78,10 @@ impl RingState {
         self.retained.retain(|copies| copies.node != *node);
     }
 
-    pub(super) fn remove_member(&mut self, node: &NodeId) {
+    pub(crate) fn remove_member(&mut self, node: &NodeId) {
         self.maintenance.remove(node);
         self.members.remove(node);
+        self.down_epochs.remove(node);
         // A dead node cannot delete its retained replicas, so stop waiting for that.
         self.retained.retain(|copies| copies.node != *node);
         self.end_registration(node, false);

@@ -92,6 +92,7 @@ impl RingState {
             Event::Settled => self.settle(now_ms),
             Event::TransitionAborted { change } => self.abort(*change),
             Event::TransitionInterrupted { dead } => self.interrupt(dead.as_ref()),
+            Event::Salvaged { failed } => self.salvage(failed, now_ms),
             Event::BatchStarted { batch } => self.start_batch(batch),
             Event::FailoverBegun { batch } => self.begin_failover(batch),
             Event::BatchCommitted { batch, lists } => self.commit_batch(*batch, lists),
@@ -115,6 +116,10 @@ impl RingState {
                 if let Some(member) = self.members.get_mut(node) {
                     member.availability = *availability;
                 }
+                self.down_epochs.remove(node);
+            }
+            Event::DownEpochRecorded { node } => {
+                self.down_epochs.insert(node.clone(), self.epoch);
             }
             Event::PauseSet { reason } => self.paused = suspension(reason.as_ref(), wall_ms),
             Event::AutoRemoveSet { after_ms } => self.auto_remove_ms = *after_ms,

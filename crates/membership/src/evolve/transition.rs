@@ -117,12 +117,27 @@ impl RingState {
             return;
         };
         self.finish_link(&transition);
-        let mut kept: BTreeMap<NodeId, BTreeSet<annulus_ring::Slot>> = BTreeMap::new();
         let rf = transition.afterwards.replication.map_or(0, |new| new.rf);
         let widest = rf.max(self.slots.rf());
         if widest > self.slots.rf() {
             self.slots = self.slots.resized(widest);
         }
+        self.take_target(&transition, now_ms);
+        for (node, weight) in &transition.weights {
+            if let Some(member) = self.members.get_mut(node) {
+                member.weight = *weight;
+            }
+            if let Some(known) = self.registered_mut(node) {
+                set_with_history(&mut known.former_weights, &mut known.weight, *weight);
+            }
+        }
+        self.apply_settings(transition.afterwards);
+        self.layout_epoch = self.epoch;
+    }
+
+    /// Writes the target of `transition` to the table. The outgoing replicas are retained.
+    pub(crate) fn take_target(&mut self, transition: &TransitionState, now_ms: u64) {
+        let mut kept: BTreeMap<NodeId, BTreeSet<annulus_ring::Slot>> = BTreeMap::new();
         for (slot, new) in &transition.target {
             let old = self.slots.list(*slot);
             for outgoing in old.iter().filter(|handle| !new.contains(handle)) {
@@ -149,16 +164,6 @@ impl RingState {
                 permitted: BTreeSet::new(),
             });
         }
-        for (node, weight) in &transition.weights {
-            if let Some(member) = self.members.get_mut(node) {
-                member.weight = *weight;
-            }
-            if let Some(known) = self.registered_mut(node) {
-                set_with_history(&mut known.former_weights, &mut known.weight, *weight);
-            }
-        }
-        self.apply_settings(transition.afterwards);
-        self.layout_epoch = self.epoch;
     }
 
     fn apply_settings(&mut self, afterwards: PendingSettings) {
@@ -210,6 +215,7 @@ impl RingState {
         }
         for node in &transition.joining {
             self.members.remove(node);
+            self.down_epochs.remove(node);
             self.maintenance.remove(node);
         }
         let mut joiners = Vec::new();

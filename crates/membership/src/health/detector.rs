@@ -200,6 +200,11 @@ impl Reports {
     /// Ends the hold-downs that would delay a failover. Rebalancing still waits them out.
     pub(crate) fn end_needed_hold_downs(&mut self, ring: &RingState, now_ms: u64) {
         for node in Fleet::of(ring, self, now_ms).needed_early() {
+            // A cache drops the entries that writers have skipped only when it sees itself marked down.
+            let is_current = (self.node(&node)).is_some_and(|report| report.adopted >= ring.epoch);
+            if !ring.config.seals_handovers() && !is_current {
+                continue;
+            }
             let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);
             if let Some(watched) = self.watched.get_mut(&node) {
                 (watched.down, watched.back_since_ms) = (false, None);

@@ -96,6 +96,14 @@ pub fn check_rebuild_sources(
     }
 }
 
+/// Whether `node` reports that it has lost the entries of single replicas which have switched away from it.
+pub(crate) fn is_emptied(ring: &RingState, reports: &Reports, node: &NodeId) -> bool {
+    let loss = current(ring, reports, node).and_then(|report| report.warm_up_loss);
+    let soaking = ring.transition_at(Step::Switched);
+    ring.replication().rf == 1
+        && (loss.zip(soaking)).is_some_and(|(loss, of)| loss.session == of.session() && loss.purged)
+}
+
 /// Checks that aborting `change` gives no replicas back to a node that is down or unresponsive, and no slots
 /// of a cache with one replica to a node that has lost their entries.
 ///
@@ -144,10 +152,7 @@ pub fn check_abort(
                 });
             }
         }
-        let loss = current(ring, reports, node).and_then(|report| report.warm_up_loss);
-        let is_emptied = is_switched
-            && ring.replication().rf == 1
-            && loss.is_some_and(|loss| loss.session == transition.session() && loss.purged);
+        let is_emptied = is_emptied(ring, reports, node);
         if !(is_emptied || dead && (is_switched || leaves && !ring.is_force_removed(node))) {
             continue;
         }

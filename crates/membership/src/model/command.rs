@@ -278,6 +278,16 @@ pub enum RingCommand {
         /// The slots, sorted; at most [`crate::MAX_FAILOVER`].
         slots: Vec<Slot>,
     },
+    /// Ends the soak of a plain cache ring with one replica. The slots of failed owners return to those sources
+    /// that are up, the other slots stay, and the rest of the changes is queued again.
+    Salvage {
+        /// The running transition.
+        transition: TransitionId,
+        /// The members that have failed. They must be marked down.
+        failed: Vec<NodeId>,
+        /// The acknowledgements of the switch by the members that are up.
+        evidence: Evidence,
+    },
     /// Rejects a queued join or replacement, because its new node now holds keys that it would delete.
     RefuseJoin {
         /// The queued change.

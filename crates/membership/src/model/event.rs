@@ -187,6 +187,16 @@ pub enum Event {
         /// The slots.
         slots: Vec<Slot>,
     },
+    /// The soak ended, and only the slots of failed owners moved back.
+    Salvaged {
+        /// The members that have failed.
+        failed: Vec<NodeId>,
+    },
+    /// The ring remembers that this entry's epoch marked a member down.
+    DownEpochRecorded {
+        /// The member.
+        node: NodeId,
+    },
     /// The failure-detection times changed.
     LivenessSet(Liveness),
     /// A batch was aborted, which lifts its seals.
@@ -393,6 +403,8 @@ impl Event {
             | Self::FailoverBegun { .. }
             | Self::BatchCommitted { .. }
             | Self::IncomingPromoted { .. }
+            | Self::Salvaged { .. }
+            | Self::DownEpochRecorded { .. }
             | Self::TermsRenewed { .. }
             | Self::BegunEmpty { .. }
             | Self::TransitionInterrupted { .. }

@@ -166,6 +166,9 @@ pub struct RingState {
     /// What nodes may do by themselves, and what has happened to their services.
     #[serde(default, skip_serializing_if = "Sidecars::is_unused")]
     pub sidecars: Sidecars,
+    /// Plain cache rings: the epoch that marked each member down, while it is. Writers skipped it in no earlier one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub down_epochs: BTreeMap<NodeId, Epoch>,
 }
 
 /// A period in which a member is expected to be stopped.
@@ -540,6 +543,7 @@ impl RingState {
             moves_single_replicas: false,
             balance: Balance::default(),
             sidecars: Sidecars::default(),
+            down_epochs: BTreeMap::new(),
         }
     }
 

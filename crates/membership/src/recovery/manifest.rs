@@ -222,6 +222,7 @@ impl HeldView {
             plans: BTreeMap::new(),
             last_plan: manifest.last_plan,
             begun_empty: self.begun_empty.clone(),
+            down_epochs: BTreeMap::new(),
             conversion: manifest.conversion,
             converted: manifest.converted,
             buckets: manifest.buckets,

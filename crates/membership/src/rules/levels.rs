@@ -55,8 +55,8 @@ pub(crate) struct Rules {
     pub(crate) promotes_incoming: bool,
     /// Whether the leader proposes [`RingCommand::RefuseJoin`].
     pub(crate) rechecks_foreign_keys: bool,
-    /// Whether a plain cache ring may remove a dead member within seconds, and whether the leader repeats a
-    /// purged warm-up and proposes [`RingCommand::RecordCold`].
+    /// Whether a plain cache ring may remove a dead member within seconds and records when members go down, and whether
+    /// the leader repeats a purged warm-up and proposes [`RingCommand::RecordCold`] and [`RingCommand::Salvage`].
     pub(crate) recovers_caches: bool,
 }
 
@@ -193,6 +193,7 @@ impl RingCommand {
             Self::RefuseJoin { .. }
             | Self::RecordCold { .. }
             | Self::PromoteIncoming { .. }
+            | Self::Salvage { .. }
             | Self::Requested { .. }
             | Self::SetSelfService { .. }
             | Self::RenewTerms { .. }

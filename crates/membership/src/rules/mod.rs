@@ -14,6 +14,7 @@ pub(crate) mod preflight;
 pub mod removal;
 mod repartition;
 pub(crate) mod restart;
+pub(crate) mod salvage;
 mod single;
 pub(crate) mod strategy;
 pub(crate) mod target;

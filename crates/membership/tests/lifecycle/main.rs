@@ -27,6 +27,7 @@ mod problems;
 mod quorums;
 mod recovery;
 mod restarts;
+mod salvage;
 mod scenarios;
 mod shuffle;
 mod space;

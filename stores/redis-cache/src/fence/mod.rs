@@ -8,7 +8,7 @@ use std::{
 };
 
 use annulus_agent::NodeView;
-use annulus_ring::{Member, Slot, Snapshot, Step};
+use annulus_ring::{Epoch, Member, Slot, Snapshot, Step};
 use redis::{FromRedisValue as _, Value, cmd};
 use tracing::{info, warn};
 
@@ -101,6 +101,8 @@ fn holder_of(view: &NodeView) -> String {
 pub(crate) struct Fence {
     marker: Marker,
     view: Option<NodeView>,
+    /// The epoch since which `view` marks the node down, if it does and that is known.
+    down_epoch: Option<Epoch>,
     /// The last state written, in case Redis evicts it.
     written: Option<State>,
     /// The server at the last successful check.
@@ -118,6 +120,7 @@ impl Fence {
         Self {
             marker: Marker::new(dir),
             view: None,
+            down_epoch: None,
             written: None,
             checked: None,
             synced: None,
@@ -127,7 +130,8 @@ impl Fence {
     }
 
     /// Sets the view that [`Self::check`] records in Redis.
-    pub(crate) fn adopt(&mut self, view: &NodeView) {
+    pub(crate) fn adopt(&mut self, view: &NodeView, down_epoch: Option<Epoch>) {
+        self.down_epoch = down_epoch;
         (self.view, self.synced) = (Some(view.clone()), None);
     }
 
@@ -281,7 +285,8 @@ impl Fence {
             true => self.evicted(&state),
             false => found,
         };
-        let plan = state.carry_over(view, earlier.as_ref(), !marked && stored.is_empty());
+        let first = !marked && stored.is_empty();
+        let plan = state.carry_over(view, self.down_epoch, earlier.as_ref(), first);
         self.has_spoiled_copy |= plan.spoils_copy;
         self.write(server, stored, &state, &clear, &plan.track)?;
         if before.as_ref() != Some(&here) {

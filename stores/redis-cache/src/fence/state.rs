@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_agent::NodeView;
-use annulus_ring::{Availability, Lookup, RangeSets, Slot, Step};
+use annulus_ring::{Availability, Epoch, Lookup, RangeSets, Slot, Step};
 
 use super::{HEAD, holder_of};
 use crate::server::Inspection;
@@ -134,6 +134,7 @@ impl State {
     pub(super) fn carry_over(
         &mut self,
         view: &NodeView,
+        down_epoch: Option<Epoch>,
         earlier: Option<&Self>,
         first: bool,
     ) -> Plan {
@@ -152,7 +153,9 @@ impl State {
             });
             let intact = before.filter(|(earlier, _)| {
                 // Writers skip a node that is down, except for the slots it owns.
-                let owned_throughout = owns && view.reign(slot).0 <= earlier.epoch;
+                let since = down_epoch.filter(|_| !earlier.down);
+                let owned_throughout =
+                    owns && view.reign(slot) <= since.unwrap_or(Epoch(earlier.epoch));
                 let skipped = (self.down || earlier.down) && !owned_throughout;
                 let restaged = incoming && self.session != earlier.session;
                 !skipped && !restaged

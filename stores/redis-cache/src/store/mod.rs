@@ -151,7 +151,7 @@ impl RedisStore {
     fn update_fence(&self, preflight: bool, view: Option<&NodeView>) -> Result<(), StoreError> {
         let (mut fence, server) = (lock(&self.inner.fence), &self.inner.server);
         if let Some(view) = view {
-            fence.adopt(view);
+            fence.adopt(view, self.catalog().guard().and_then(|it| it.down_epoch()));
         }
         let purges = fence.purges;
         let inspected = server.inspect().map_err(FenceError::from);

@@ -9,7 +9,7 @@ use annulus_ring::{
 };
 
 use super::node::{A, B, Node, Ring, copying};
-use crate::{RedisStore, problems::Problems, request::Rejected};
+use crate::{RedisStore, fence::Fence, problems::Problems, request::Rejected};
 
 #[test]
 fn the_python_and_node_clients_ship_the_same_lua_script_as_the_rust_client() {
@@ -279,4 +279,48 @@ fn a_source_remembers_until_the_transition_ends_that_it_was_emptied() {
     a.restart_agent();
     assert!(adopt(&a, &|ring| ring.next(false, |_| ())));
     assert!(!adopt(&a, &|ring| ring.assign(&[B])));
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_source_that_missed_a_rollback_keeps_its_entries_only_if_it_was_up_until_then() {
+    let ring = Ring::new(&[A]);
+    let soak = ring.prepare(B).step(Step::Switched);
+    let early = soak.with_availability(A, Down);
+    let late = soak.step(Step::FlippingBack).with_availability(A, Down);
+    let epoch = |ring: &Ring| Some(ring.lookup.epoch());
+    for (now, down_epoch, expected) in [
+        (late.assign(&[A]), epoch(&late), "v"),
+        (late.assign(&[A]), None, "miss"),
+        (early.step(Step::FlippingBack), epoch(&early), "miss"),
+    ] {
+        let a = Node::start(A);
+        a.adopt(&ring);
+        a.write(&ring, "k", "v", "only").unwrap();
+        a.adopt(&soak);
+        let mut fence = Fence::new(a.redis.dir.path());
+        fence.adopt(&now.view(A), down_epoch);
+        fence
+            .check(&a.server, &a.server.inspect().unwrap())
+            .unwrap();
+        assert_eq!(a.get(&now, "k"), expected, "{down_epoch:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_flipped_bit_in_the_record_of_the_fenced_server_costs_no_entry() {
+    let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
+    a.adopt(&ring);
+    a.write(&ring, "k", "v", "only").unwrap();
+    let path = a.redis.dir.path().join("fenced");
+    let whole = fs::read(&path).unwrap();
+    for (at, bit) in (0..whole.len()).flat_map(|at| [(at, 1), (at, 128)]) {
+        let mut damaged = whole.clone();
+        damaged[at] ^= bit;
+        fs::write(&path, damaged).unwrap();
+        a.restart_agent();
+        a.adopt(&ring);
+        assert_eq!(a.get(&ring, "k"), "v", "byte {at}");
+    }
 }

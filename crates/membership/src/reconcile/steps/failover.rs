@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use annulus_ring::{Handle, Member, NodeId, RangeSets, SessionId, Slot, Step};
 
-use super::current;
+use super::{current, salvage};
 use crate::{
     decide::{may_succeed_while_moving, needed, successors},
     health::{
@@ -136,6 +136,9 @@ pub(super) fn requeue(ring: &RingState, reports: &Reports, now_ms: u64) -> Optio
     let fleet = Fleet::of(ring, reports, now_ms);
     let stopped = transition.step == Step::Joint && joint_blocker(ring, reports, now_ms).is_some();
     let blocks = stopped || !takeovers(ring, reports, &fleet).after_rollback.is_empty();
+    if blocks && salvage::is_needed(ring, reports, &fleet) {
+        return salvage::command(ring, reports, &fleet);
+    }
     let transition = transition.id;
     blocks.then_some(RingCommand::Requeue { transition })
 }

@@ -16,6 +16,7 @@ mod meanwhile;
 mod overtaken;
 mod proven;
 mod restart;
+mod salvage;
 mod start;
 mod tidy;
 mod warm_up;

@@ -255,7 +255,7 @@ fn owners(
     let is_promotion = matches!(
         command,
         Command::Ring {
-            command: annulus_membership::RingCommand::PromoteIncoming { .. },
+            command: RingCommand::PromoteIncoming { .. } | RingCommand::Salvage { .. },
             ..
         }
     );
