@@ -31,7 +31,7 @@ const UNREACHABLE: &[(&str, &str)] = &[
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
 /// Commands and rejections that the main run leaves to the restore and balancer episodes, to the model of
-/// exclusive rings, to `tests/lifecycle/{audit,cache_faults,exclusive,foreign_keys,recovery}.rs`, and to the API's handshake.
+/// exclusive rings, to `tests/lifecycle/{audit,cache_faults,exclusive,foreign_keys,recovery,salvage}.rs`, and to the API's handshake.
 const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecovery Adopt Recovering \
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
@@ -157,7 +157,7 @@ pub struct Coverage {
     pub outages: BTreeMap<&'static str, u64>,
     failures: BTreeMap<(Failure, Option<Step>), u64>,
     rejections: BTreeMap<String, u64>,
-    commands: BTreeMap<String, (u64, u64)>,
+    pub commands: BTreeMap<String, (u64, u64)>,
     /// How often each kind of change entered each step.
     changes: BTreeMap<(&'static str, Step), u64>,
     /// Client requests by kind: how many were served, and how many failed.
@@ -287,6 +287,9 @@ impl Coverage {
 
     fn edges(&mut self, before: &RingState, after: &RingState, by: &str) {
         let by = by.split('/').next().unwrap_or(by);
+        if !is_required(by) {
+            return;
+        }
         for (node, is) in &after.members {
             let was = before.members.get(node).map(|member| member.state);
             if was != Some(is.state) {

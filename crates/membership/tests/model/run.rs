@@ -205,6 +205,34 @@ fn a_member_can_be_rebuilt_at_every_step_of_a_transition() {
     }
 }
 
+/// Random episodes rarely lose two nodes in the soak of a cache with one replica.
+#[test]
+fn every_promise_holds_when_any_two_nodes_of_a_cache_fail_in_a_soak() {
+    let agents = String::from_iter((0..6).map(|at| format!("agent n{at} z1 100\n")));
+    let goes = "goes\n".repeat(12);
+    for layout in ["slots", "tokens:8", "jump"] {
+        let mut salvages = 0;
+        for changes in [
+            "join n4\njoin n5",
+            "drain n3\ndrain n2",
+            "join n5\nreplace n0 n4",
+            "layout rendezvous",
+        ] {
+            for (one, other) in (0..6).flat_map(|one| (0..one).map(move |other| (one, other))) {
+                let scenario = format!(
+                    "upgrades\nring layout={layout} kind=cache bits=4 rf=1 soak=60000 grace=500\n{agents}\
+                     found accept n0 n1 n2 n3\n{changes}\n{goes}dies n{one}\ndies n{other}\nwaits\n{goes}\
+                     returns n{one}\nreturns n{other}\nrests\n"
+                );
+                let (world, violation) = episode::replay(&verb::parse(&scenario).unwrap(), None);
+                assert_eq!(violation, None, "{scenario}");
+                salvages += world.coverage.commands.get("Salvage").map_or(0, |it| it.0);
+            }
+        }
+        assert!(salvages > 0, "{layout}");
+    }
+}
+
 /// Replays the scenarios in `found/`, each of which once violated an invariant.
 #[test]
 fn saved_counterexamples_no_longer_violate_an_invariant() {

@@ -302,10 +302,11 @@ impl World {
             HandshakeAction::Refuse(Rejection::TakenForDead { .. }) => {
                 let is_healthy = now_ms >= self.nodes[at].faults.service_ms;
                 match self.ring().automatic_removal(&id).filter(|_| is_healthy) {
-                    Some(change) => {
-                        self.propose(RingCommand::Abort { change }).unwrap();
-                        self.count("spared node");
-                    }
+                    Some(change) => match self.propose(RingCommand::Abort { change }) {
+                        Ok(_) => self.count("spared node"),
+                        // As with the server, the handshake is refused and repeated.
+                        Err(rejection) => assert_eq!(rejection, Rejection::FlipsBack),
+                    },
                     None => self.nodes[at].restart_sidecar(now_ms),
                 }
             }

@@ -13,7 +13,7 @@ pub fn check(seen: &Seen<'_>, memory: &Memory) -> Result<(), String> {
     let Some(command) = seen.done() else {
         return Ok(());
     };
-    nodes(before, after, memory)?;
+    nodes(before, after, memory, seen.salvages())?;
     steps(before, after, command)?;
     for (node, entry) in &before.roster {
         let now = after
@@ -27,7 +27,12 @@ pub fn check(seen: &Seen<'_>, memory: &Memory) -> Result<(), String> {
     Ok(())
 }
 
-fn nodes(before: &RingState, after: &RingState, memory: &Memory) -> Result<(), String> {
+fn nodes(
+    before: &RingState,
+    after: &RingState,
+    memory: &Memory,
+    salvages: bool,
+) -> Result<(), String> {
     use MemberState::{Active, CatchingUp, Copying, Draining, Joining};
     for (node, is) in &after.members {
         let Some(was) = before.members.get(node) else {
@@ -65,7 +70,11 @@ fn nodes(before: &RingState, after: &RingState, memory: &Memory) -> Result<(), S
         if after.members.contains_key(node) {
             continue;
         }
-        ensure(was.state != Active, || {
+        let joins = before
+            .transition
+            .iter()
+            .any(|one| one.joining.contains(node));
+        ensure(was.state != Active || (salvages && joins), || {
             format!("{node} was active and is gone")
         })?;
         let keeps = after.retained.iter().any(|copies| copies.node == *node);

@@ -19,7 +19,9 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     };
     // A forced removal drops the dead node's retained replicas, which are unreachable anyway.
     let taken_out = match command {
-        RingCommand::Change { change, .. } => change.forced_removal().map(|(dead, _)| dead),
+        RingCommand::Change { change, .. } | RingCommand::Requested { change, .. } => {
+            change.forced_removal().map(|(dead, _)| dead)
+        }
         // So does a rebuild.
         RingCommand::Register(registration) => Some(&registration.node),
         _ => None,

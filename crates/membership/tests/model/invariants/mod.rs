@@ -16,6 +16,7 @@ mod one_owner;
 mod one_transition;
 mod place_distinct;
 mod queue;
+mod salvage;
 mod silence;
 
 use std::{
@@ -45,6 +46,10 @@ pub struct Seen<'a> {
 }
 
 impl<'a> Seen<'a> {
+    fn salvages(&self) -> bool {
+        matches!(self.done(), Some(RingCommand::Salvage { .. }))
+    }
+
     /// The ring before and after the entry, if it exists in both states.
     pub fn rings(&self) -> Option<(&'a RingState, &'a RingState)> {
         let before = self.before.rings.get(self.ring)?;
@@ -166,6 +171,7 @@ const INVARIANTS: &[(&str, Check)] = &[
     ("CUTOVER", cutover::check),
     ("NO-LOST-WRITE", no_lost_write::check),
     ("ABORT-CLEAN", abort_clean::check),
+    ("CONTAINED", salvage::check),
     ("LAST-COPY", last_copy::check),
     ("QUEUE", queue::check),
     ("LAYOUT", layout::check),
@@ -198,7 +204,7 @@ pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> 
     if holds { Ok(()) } else { Err(what()) }
 }
 
-/// The transition that this entry ended, and whether its new replica sets took effect.
+/// The transition that this entry ended as a whole, and whether its new replica sets took effect.
 pub fn ended<'a>(
     before: &'a RingState,
     after: &RingState,
@@ -208,7 +214,8 @@ pub fn ended<'a>(
     let is_over = after.transition.as_ref().is_none_or(|is| is.id != was.id);
     let by_advance = matches!(command, Some(RingCommand::Advance { .. }));
     let well = was.step == annulus_ring::Step::Switched && by_advance;
-    is_over.then_some((was, well))
+    let is_whole = !matches!(command, Some(RingCommand::Salvage { .. }));
+    (is_over && is_whole).then_some((was, well))
 }
 
 /// Whether a transition may replace a slot's only replica: rf is 1 and stays 1, from feature level 2 on.

@@ -17,7 +17,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         Some((HandOver::Succeed { .. }, _)) => true,
         // A cache fails over by a plain handover, and from level 3 any ring hands over moving slots.
         Some(_) => seen.before.feature_level.0 > 2 - u32::from(before.config.is_cache()),
-        None => false,
+        None => matches!(command, RingCommand::PromoteIncoming { .. }),
     };
     if let (Some(was), Some(is)) = (&before.transition, &after.transition) {
         // A failover may reorder a slot's target replicas, but not change them.
@@ -91,7 +91,7 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
     let goes_back = is.is_none()
         || is == Some(annulus_ring::Step::FlippingBack)
         || matches!(seen.done(), Some(RingCommand::Unseal { .. }));
-    let ended_well = is.is_none() && was == Some(annulus_ring::Step::Switched);
+    let ended_well = is.is_none() && was == Some(annulus_ring::Step::Switched) && !seen.salvages();
     ensure(was == is || (goes_back && !ended_well), || {
         format!("paused, and yet {was:?} -> {is:?}")
     })?;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use annulus_membership::{Change, RingState};
-use annulus_ring::{Handle, MemberState, Zone};
+use annulus_ring::{Handle, MemberState, Step, Zone};
 
 use super::{Memory, Seen, as_set, changed_replica_sets, ended, ensure, is_single};
 
@@ -40,7 +40,9 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                 .is_some_and(|owner| sets.new.contains(owner));
             let moves_whole = (after.config.is_cache() || is_single(seen, after))
                 && as_set(sets.old).is_disjoint(&as_set(sets.new));
-            ensure((led || moves_whole) && !stays, || {
+            // A cache may promote any new replica in place of a switched owner that has failed.
+            let is_promoted = after.config.is_cache() && sets.step >= Some(Step::Switched);
+            ensure(is_promoted || ((led || moves_whole) && !stays), || {
                 format!("slot {slot}: the owner stays, or the new one never held it")
             })?;
         }

@@ -13,7 +13,9 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         return Ok(());
     };
     match seen.done() {
-        Some(RingCommand::Change { change, .. }) if before.founded => {
+        Some(RingCommand::Change { change, .. } | RingCommand::Requested { change, .. })
+            if before.founded =>
+        {
             let ((nodes, zones), (left, kept)) = (expected(before), expected(after));
             let rf = usize::from(fold::after_queue(after).replication.rf);
             // An operator may accept that a zone drain leaves fewer zones.
