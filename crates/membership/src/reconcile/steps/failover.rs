@@ -229,13 +229,17 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             found.by_pair.entry(pair).or_default().push(slot);
             continue;
         }
+        // A replica that stays is repaired only from an owner, so it needs one even without a write quorum.
+        let mut staying = successors(ring, slot).filter_map(|handle| fleet.get(handle));
+        let repairs =
+            !cut_off && staying.any(|one| one.allows(Purpose::Fencing) && one.is_old(slot));
         let mut outgoing = sets.losers().filter_map(|handle| fleet.get(handle));
         let helper = outgoing.find(|one| {
             let to = one.member.handle;
             to != from
                 && able(one)
                 && !is_deferred(one)
-                && fleet.reaches_quorum(slot, RangeSets::steady(list), to)
+                && (repairs || fleet.reaches_quorum(slot, RangeSets::steady(list), to))
         });
         match helper.map(|one| one.member.handle) {
             // It hands the slot back before the joint step, so the copies need not be repeated.
