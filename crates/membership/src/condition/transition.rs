@@ -16,6 +16,7 @@ use crate::{
     rules::{
         cache::warm_up_left_ms,
         evidence::Proof,
+        removal,
         transition::{leaving_owners, required_handovers, soak_left_ms},
     },
 };
@@ -44,6 +45,17 @@ impl Observed<'_> {
                 found.push(Condition::at(node, Detail::AwaitingProbe { probe }));
             }
         }
+        let dead = (ring.forced_removals()).filter_map(|(node, _)| ring.members.get(node));
+        // A safety window has its own condition.
+        let unfenced = dead.filter(|one| {
+            ring.config.safety_window_ms.is_none() && removal::blocks_failover(ring, one)
+        });
+        let unfenced = Vec::from_iter(unfenced.map(|one| &one.node_id));
+        found.extend(
+            unfenced
+                .iter()
+                .map(|node| Condition::at(node, Detail::RemovalUnfenced)),
+        );
         if leaving_owners(ring, transition) > 0 {
             self.outgoing_owners(transition, found);
             return self.busy_slots(transition, found);
@@ -69,7 +81,8 @@ impl Observed<'_> {
             found.push(Condition::new(Detail::WarmUp { left_ms }));
         }
         if let Err(gaps) = gather(state, ring, transition, reports) {
-            found.extend(gaps.iter().filter_map(|gap| self.gap(transition, gap)));
+            let gaps = gaps.iter().filter(|gap| !unfenced.contains(&&gap.node));
+            found.extend(gaps.filter_map(|gap| self.gap(transition, gap)));
         }
     }
 

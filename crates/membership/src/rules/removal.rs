@@ -245,6 +245,22 @@ fn unsealed(ring: &RingState, at_risk: &Spans) -> Vec<Slot> {
     at_risk.slots().filter(open).collect()
 }
 
+/// Whether a dead owner's slot, whose possible loss was accepted, cannot fail over until `dead` is known to have
+/// stopped. Its removal needed no such confirmation if the owner was still up then.
+pub(crate) fn blocks_failover(ring: &RingState, dead: &Member) -> bool {
+    let owners = ring.dead_handles();
+    let blocks = |slot: &Slot| {
+        let list = ring.slots.list(*slot);
+        owners.contains(&list[0]) && list.contains(&dead.handle)
+    };
+    // The operator's intervals may be far larger than the ring.
+    let is_accepted = |slot: &Slot| ring.forced_removals().any(|(_, one)| one.gives_up(*slot));
+    let slots = ring.slots.slots().filter(blocks).filter(is_accepted);
+    !ring.config.is_cache()
+        && !ring.is_known_stopped(&dead.node_id)
+        && !unsealed(ring, &Spans::of(slots)).is_empty()
+}
+
 /// Counts the replicas in `list` that were declared dead and have certainly stopped serving.
 pub(crate) fn stopped_count(ring: &RingState, list: &[Handle]) -> usize {
     let is_known_stopped = |handle: &&Handle| {
