@@ -37,7 +37,7 @@ const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecover
     UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
     NotRevoked Reassign NotForExclusive ExclusiveUnsupported SetBalance Balance CannotBalance \
     BadRoundLength RefuseJoin ForeignKeys PromoteIncoming \
-    Requested SetSelfService RenewTerms Evacuate RecordCold Salvage";
+    Requested SetSelfService RenewTerms Evacuate RecordCold Salvage RestoresEmptiedNode";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

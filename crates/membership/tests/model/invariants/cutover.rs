@@ -23,7 +23,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         staged(seen, before, after)?;
     }
     match (command, before.cutover) {
-        (RingCommand::Permit { .. }, Some(cutover)) => {
+        // Once the first permit has passed this check, only a rebuilt directory can be behind, and it has no staging.
+        (RingCommand::Permit { .. }, Some(cutover)) if !cutover.proven => {
             let mut listed = before
                 .slots
                 .slots()

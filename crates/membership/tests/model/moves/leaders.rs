@@ -219,7 +219,7 @@ fn follows_status_advice(world: &mut World) {
     // A switch to a single replica that has died is rolled back.
     changes.extend(waits.iter().find_map(|wait| {
         let (_, id) = wait.split_once("roll back with `annulus node abort RING ")?;
-        id.trim_end_matches('`').parse().ok().map(ChangeId)
+        id.split('`').next()?.parse().ok().map(ChangeId)
     }));
     if waits
         .iter()
