@@ -17,7 +17,7 @@ const RETRY_MS: u64 = 1_000;
 /// How many peers probe a new or failing node in each round.
 const RETRY_WITNESSES: usize = 3;
 /// Once a peer that can dial other nodes has failed to reach a node, all peers probe it within this many
-/// rounds.
+/// rounds, unless their queues are full.
 const ROUNDS_TO_ASK_ALL_PEERS: usize = 6;
 /// The most probes queued for one agent to run.
 const MAX_QUEUED: usize = 16;
@@ -81,36 +81,38 @@ impl Target {
         self.reached && self.outage.is_none()
     }
 
-    /// Decides whether the node is down, and picks the peers that probe it next.
-    fn round<'a>(
+    /// Decides whether the node is down, and picks the peers that probe it next from `free`, the
+    /// witnesses whose queues have room.
+    fn round(
         &mut self,
         node: &NodeId,
-        witnesses: &'a [NodeId],
+        witnesses: &[NodeId],
+        free: &[NodeId],
         down_ms: u64,
-    ) -> Vec<&'a NodeId> {
-        let peers = starting_at(witnesses, &self.cursor).filter(|peer| *peer != node);
+    ) -> Vec<NodeId> {
+        let peers = starting_at(free, &self.cursor).filter(|peer| *peer != node);
         if self.is_healthy() {
-            return peers.take(1).collect();
+            return peers.take(1).cloned().collect();
         }
         if let Some(outage) = self.outage.as_mut().filter(|outage| !outage.down)
             && let Some((first, latest)) = outage.confirmed_ms
         {
             let width = RETRY_WITNESSES.max(witnesses.len().div_ceil(ROUNDS_TO_ASK_ALL_PEERS));
-            let untried = peers.clone().filter(|peer| !outage.failed.contains(*peer));
-            let untried: Vec<_> = untried.take(width).collect();
-            if !untried.is_empty() {
-                return untried;
+            let is_untried = |peer: &NodeId| peer != node && !outage.failed.contains(peer);
+            if witnesses.iter().any(is_untried) {
+                let untried = peers.filter(|peer| is_untried(peer));
+                return untried.take(width).cloned().collect();
             }
             outage.down = latest.saturating_sub(first) >= down_ms;
         }
-        peers.take(RETRY_WITNESSES).collect()
+        peers.take(RETRY_WITNESSES).cloned().collect()
     }
 }
 
 fn starting_at<'a>(
     sorted: &'a [NodeId],
     first: &NodeId,
-) -> impl Iterator<Item = &'a NodeId> + Clone + use<'a> {
+) -> impl Iterator<Item = &'a NodeId> + use<'a> {
     let (before, after) = sorted.split_at(sorted.partition_point(|node| node < first));
     after.iter().chain(before)
 }
@@ -202,38 +204,60 @@ impl Probes {
         let healthy = live.filter(|(_, target)| target.is_healthy());
         let healthy: Vec<_> = healthy.map(|(node, _)| node.clone()).collect();
         self.queued.retain(|node, _| is_live(node));
-        let mut to_send = Vec::new();
+        let mut due = Vec::new();
         for (node, target) in &mut self.targets {
             if !is_live(node) {
                 // Ignore probe failures of a node that has stopped; missed heartbeats will mark it down.
                 target.outage.take_if(|outage| !outage.down);
+            } else if self.witnesses.iter().all(|peer| peer == node) {
+                target.outage = None;
             } else if now_ms >= target.deadline_ms {
-                let round = target.round(node, &self.witnesses, self.liveness.down_ms);
-                let Some(last) = round.last() else {
-                    target.outage = None;
-                    continue;
-                };
-                target.cursor = (*last).clone();
-                let pause = if target.is_healthy() {
-                    HEALTHY_MS
-                } else {
-                    RETRY_MS
-                };
-                target.deadline_ms = now_ms + pause;
-                to_send.extend(round.into_iter().map(|witness| (witness, node.clone())));
+                due.push((target.deadline_ms, node.clone()));
             }
         }
+        // The longest wait goes first, so that full queues delay every node and starve none.
+        due.sort_unstable();
+        let mut free = self.witnesses.clone();
+        free.retain(|peer| self.queued.get(peer).map_or(0, Vec::len) < MAX_QUEUED);
+        for (_, node) in due {
+            for witness in self.start_round(&node, &free, now_ms) {
+                if self.enqueue(&witness, &node, &healthy) >= MAX_QUEUED {
+                    free.retain(|peer| *peer != witness);
+                }
+            }
+        }
+    }
+
+    /// Picks the peers that probe a node now. If none of `free` suits, the node stays due.
+    fn start_round(&mut self, node: &NodeId, free: &[NodeId], now_ms: u64) -> Vec<NodeId> {
+        let Some(target) = self.targets.get_mut(node) else {
+            return Vec::new();
+        };
+        let round = target.round(node, &self.witnesses, free, self.liveness.down_ms);
+        if let Some(last) = round.last() {
+            target.cursor = last.clone();
+            let pause = if target.is_healthy() {
+                HEALTHY_MS
+            } else {
+                RETRY_MS
+            };
+            target.deadline_ms = now_ms + pause;
+        }
+        round
+    }
+
+    /// Returns the length of the witness's queue.
+    fn enqueue(&mut self, witness: &NodeId, node: &NodeId, healthy: &[NodeId]) -> usize {
         let address = |node: &NodeId| (node.clone(), self.targets[node].endpoint.clone());
-        for (witness, node) in to_send {
-            let queue = self.queued.entry(witness.clone()).or_default();
-            if queue.len() < MAX_QUEUED && queue.iter().all(|probe| probe.target.0 != node) {
-                let is_third = |other: &&NodeId| *other != witness && **other != node;
-                queue.push(Probe {
-                    target: address(&node),
-                    control: starting_at(&healthy, witness).find(is_third).map(address),
-                });
-            }
+        let queue = self.queued.entry(witness.clone()).or_default();
+        if queue.iter().all(|probe| probe.target.0 != *node) {
+            let is_third = |other: &&NodeId| *other != witness && *other != node;
+            queue.push(Probe {
+                target: address(node),
+                control: starting_at(healthy, witness).find(is_third).map(address),
+            });
         }
+        queue.len()
     }
 
     /// Whether every live peer has failed to reach the node, over at least the down time.
@@ -267,29 +291,39 @@ impl Probes {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
+    #[derive(Clone, Default)]
     struct Fleet {
         probes: Probes,
         nodes: Vec<NodeId>,
+        not_witnesses: Vec<NodeId>,
+        not_reading: Option<usize>,
         now_ms: u64,
     }
 
     impl Fleet {
         fn new(size: usize) -> Self {
-            let name = |index| NodeId::new(format!("n{index:04}")).unwrap();
-            let nodes: Vec<_> = (0..size).map(name).collect();
-            let mut probes = Probes::default();
-            for node in &nodes {
-                probes.connected(node, Some(&Endpoint::new(format!("{node}:1")).unwrap()));
-            }
-            let mut fleet = Self {
-                probes,
-                nodes,
-                now_ms: 0,
-            };
-            fleet.run(2, |_, _| true);
+            let mut fleet = Self::default();
+            fleet.add(size);
             fleet
+        }
+
+        fn add(&mut self, count: usize) {
+            for _ in 0..count {
+                let node = NodeId::new(format!("n{:04}", self.nodes.len())).unwrap();
+                let endpoint = Endpoint::new(format!("{node}:1")).unwrap();
+                self.probes.connected(&node, Some(&endpoint));
+                self.nodes.push(node);
+            }
+            self.run(2, |_, _| true);
+        }
+
+        fn assert_finds_unreachable(&mut self, nodes: Range<usize>, seconds: u64) {
+            self.run(seconds, |_, to| !nodes.contains(&to));
+            assert_eq!(self.down(), nodes.len(), "{nodes:?}");
         }
 
         /// Returns the number of probes that the busiest node ran.
@@ -297,8 +331,12 @@ mod tests {
             let mut counts = vec![0; self.nodes.len()];
             for _ in 0..seconds {
                 self.now_ms += 1_000;
-                self.probes.schedule(|_| true, |_| true, self.now_ms);
+                let may_witness = |node: &NodeId| !self.not_witnesses.contains(node);
+                self.probes.schedule(|_| true, may_witness, self.now_ms);
                 for (from, witness) in self.nodes.iter().enumerate() {
+                    if self.not_reading == Some(from) {
+                        continue;
+                    }
                     let dial =
                         |to: &Address| reaches(from, self.nodes.binary_search(&to.0).unwrap());
                     for probe in self.probes.take(witness) {
@@ -339,6 +377,57 @@ mod tests {
             fleet.run(1, |_, _| true);
             assert_eq!(fleet.down(), 0);
         }
+    }
+
+    #[test]
+    fn every_node_is_probed_after_the_nodes_start_in_the_order_of_their_names() {
+        let mut fleet = Fleet::default();
+        (0..120).for_each(|_| fleet.add(1));
+        for nodes in [0..1, 60..61, 119..120] {
+            fleet.clone().assert_finds_unreachable(nodes, 14);
+        }
+    }
+
+    #[test]
+    fn every_node_is_probed_after_a_rolling_restart() {
+        let mut fleet = Fleet::new(120);
+        for node in fleet.nodes.clone() {
+            fleet.not_witnesses = vec![node];
+            fleet.run(2, |_, _| true);
+        }
+        fleet.not_witnesses.clear();
+        for nodes in [0..1, 60..61, 119..120] {
+            fleet.clone().assert_finds_unreachable(nodes, 14);
+        }
+    }
+
+    #[test]
+    fn three_members_verify_many_new_nodes_even_if_the_first_ones_are_unreachable() {
+        let mut fleet = Fleet::new(120);
+        fleet.not_witnesses = fleet.nodes[3..].to_vec();
+        let (last, moved) = (fleet.nodes[119].clone(), Endpoint::new("moved:1").unwrap());
+        let reaches = |_, to| !(3..60).contains(&to);
+        fleet.run(10, reaches);
+        fleet.probes.connected(&last, Some(&moved));
+        fleet.run(2, reaches);
+        assert_eq!(fleet.probes.unverified(&last), None);
+    }
+
+    #[test]
+    fn an_unreachable_zone_is_marked_down() {
+        for (size, seconds) in [(120, 15), (999, 40)] {
+            Fleet::new(size).assert_finds_unreachable(0..size / 3, seconds);
+        }
+    }
+
+    #[test]
+    fn a_node_is_not_marked_down_before_a_peer_with_a_full_queue_has_tried_it() {
+        let mut fleet = Fleet::new(120);
+        fleet.not_reading = Some(119);
+        fleet.run(30, |_, to| to >= 40);
+        assert_eq!(fleet.down(), 0);
+        fleet.not_reading = None;
+        fleet.assert_finds_unreachable(0..40, 14);
     }
 
     #[test]
