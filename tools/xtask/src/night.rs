@@ -73,8 +73,9 @@ const LONG_FORMS: &[(&str, u64, u64)] = &[
     ("ANNULUS_RESTART_ROUNDS", 10, 200),
     ("ANNULUS_OLD_VOTER_ROUNDS", 3, 50),
     ("ANNULUS_NO_QUORUM_SECONDS", 20, 600),
-    // Run one seed here, because `Part::Seeds` runs thousands.
-    ("ANNULUS_SIM_SEEDS", 1, 1),
+    // Few seeds here, because `Part::Seeds` runs thousands. Only every third has an exclusive ring, and
+    // the outage sweep judges its share of served keys over all of them.
+    ("ANNULUS_SIM_SEEDS", 3, 3),
 ];
 /// The required number of simulations at `--percent` 0 and 100.
 const SIMULATED: (u64, u64) = (300, 2_000);
