@@ -121,8 +121,13 @@ if op == 'set' or op == 'del' or conditional then
     if failed(result) and is_owner then return result end
     store = not failed(result)
   end
-  if unmarked then redis.call('HDEL', copy, slot) end
   if not store then redis.call('UNLINK', key) end
+  if unmarked and redis.call('HGET', copy, slot) == 'source' then
+    -- If a source stopped tracking writes, gateways would drop the slot's other keys.
+    redis.call('HSET', copy, written_field(key), 1)
+  elseif unmarked then
+    redis.call('HDEL', copy, slot)
+  end
   reply[3] = string.format('%.0f', version)
   if order ~= 'only' then redis.call('HSET', fence, 'v' .. slot, ARGV[3] .. ' ' .. reply[3]) end
   -- A negative version only invalidates. If this fence were lost now, its lagging agent would

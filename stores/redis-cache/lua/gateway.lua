@@ -27,6 +27,11 @@ local function failed(reply)
   return type(reply) == 'table' and reply.err ~= nil
 end
 
+-- After a deletion, Redis lets a script write even if memory is full.
+local function ignore_memory_limit()
+  call('HDEL', fence, '')
+end
+
 -- The field that the helpers set to 1, and a prefix that tells two keys with the same field apart.
 local function mark_of(key)
   local digest = redis.sha1hex(key)
@@ -53,8 +58,7 @@ local function mark(key, version)
 end
 
 local function raise(version)
-  -- After a deletion, Redis lets a script write even if memory is full.
-  call('HDEL', fence, '')
+  ignore_memory_limit()
   call('HSET', fence, 'v' .. slot,
     string.format('%.0f %.0f', math.max(last_epoch, epoch), math.max(last_version, version)))
 end
@@ -70,8 +74,7 @@ local AFTER_FETCH, AFTER_DELIVERY, UNTIL_DELIVERY, LONGEST = 32000, 16000, 25000
 
 local function delay_turn(turn, bytes, per_mib)
   local delay = math.min(math.floor(bytes / 1048576) * per_mib, LONGEST)
-  -- After a deletion, Redis lets a script write even if memory is full.
-  call('HDEL', fence, '')
+  ignore_memory_limit()
   call('HSET', copy, turn, string.format('%.0f', microseconds() + delay))
 end
 
@@ -102,7 +105,7 @@ if op == 'fetch' then
       if #dump <= limit then return {{EXACT, version, call('PTTL', key), dump}} end
     end
     -- The key cannot move, so later writes need not try.
-    call('HDEL', fence, '')
+    ignore_memory_limit()
     mark(key)
   end
   return {{LOOSE, '0', DROPPED, ''}}
@@ -116,6 +119,8 @@ if op == 'peek' or op == 'stamp' then
   local next_version = math.max(last_version + 1, microseconds())
   -- A writer that is ahead of this fence may only invalidate, as in fence.lua.
   local is_ahead = epoch > tonumber(head[2])
+  -- The commands have run, so a full server must record their version too.
+  if op == 'stamp' then ignore_memory_limit() end
   for i = 1, count do
     local key, ttl, dump = KEYS[2 + i], DROPPED, ''
     local version = not is_ahead and version_of(key) or nil
@@ -161,6 +166,10 @@ end
 -- Arguments: an image of each entry. Result: a letter for each: Stored or superseded, Dropped or Refused.
 local floor = tonumber(string.match(call('HGET', fence, slot), '%d+'))
 local outcomes, highest = {}, nil
+-- A rollback needs the source's keys, so a full source keeps them current, but takes no new ones.
+-- This write changes nothing, and fails if memory is full.
+local is_full_source = call('HGET', copy, slot) == 'source' and failed(try('HSET', copy, slot, 'source'))
+if is_full_source then ignore_memory_limit() end
 for i = 1, count do
   local key, rule, version = KEYS[2 + i], ARGV[4 * i + 1], tonumber(ARGV[4 * i + 2])
   local ttl, dump = tonumber(ARGV[4 * i + 3]), ARGV[4 * i + 4]
@@ -179,7 +188,8 @@ for i = 1, count do
     mark(key, held and version)
     -- RESTORE takes 0 to mean no TTL.
     local lifetime = ttl == -1 and '0' or string.format('%.0f', math.max(ttl, 1))
-    if ttl < -1 or failed(try('RESTORE', key, lifetime, dump, 'REPLACE')) then
+    local has_room = not is_full_source or call('EXISTS', key) == 1
+    if ttl < -1 or not has_room or failed(try('RESTORE', key, lifetime, dump, 'REPLACE')) then
       outcomes[i] = ttl == ABSENT and 'S' or 'D'
     end
     if ttl == ABSENT or outcomes[i] == 'D' then call('UNLINK', key) end

@@ -28,6 +28,9 @@ pub(crate) const FENCE_KEY: &str = "annulus:fence";
 /// The key of the Redis hash that lists the slots being copied to this server, and the keys that
 /// clients wrote meanwhile, which the copy must not overwrite.
 pub(crate) const COPY_KEY: &str = "annulus:copy";
+/// The values of a slot's field in [`COPY_KEY`]. A source keeps tracking writes when its memory is full.
+const SOURCE: &str = "source";
+const INCOMING: &str = "1";
 /// The key that gateways `WATCH`. Each edit of the fence creates and deletes it, so it never exists.
 pub(crate) const REVISION_KEY: &str = "annulus:revision";
 /// The field of [`FENCE_KEY`] that each edit sets to a random value. The revision restarts at 1.
@@ -288,7 +291,7 @@ impl Fence {
         let first = !marked && stored.is_empty();
         let plan = state.carry_over(view, self.down_epoch, earlier.as_ref(), first);
         self.has_spoiled_copy |= plan.spoils_copy;
-        self.write(server, stored, &state, &clear, &plan.track)?;
+        self.write(server, stored, &state, &clear, &plan.track, SOURCE)?;
         if before.as_ref() != Some(&here) {
             self.marker.write(&here)?;
         }
@@ -303,7 +306,7 @@ impl Fence {
                 count, "purged entries that may be stale"
             );
             state.slots.extend(plan.open);
-            self.write(server, stored, &state, &[], &plan.copy)?;
+            self.write(server, stored, &state, &[], &plan.copy, INCOMING)?;
         }
         Ok(())
     }
@@ -327,6 +330,7 @@ impl Fence {
         state: &State,
         clear: &[u8],
         copy: &[Slot],
+        role: &str,
     ) -> Result<(), ServerError> {
         let revision = stored.remove(REVISION).unwrap_or_default();
         let mut fields = state.encode();
@@ -363,7 +367,7 @@ impl Fence {
             }
         }
         for slot in copy {
-            command.arg((COPY, slot.0, 1));
+            command.arg((COPY, slot.0, role));
         }
         server.with("write the fence", |connection| command.exec(connection))?;
         (*stored, self.written) = (fields, Some(state.clone()));

@@ -200,6 +200,74 @@ fn a_write_that_gets_no_turn_for_its_large_key_is_not_acknowledged() {
     });
 }
 
+impl World {
+    /// Takes the ring to its joint step, stores a list of eight items and 2 MiB under the key `k` on both
+    /// servers, and puts the source over its memory limit. Returns another key of the same slot.
+    async fn with_full_source(&mut self) -> String {
+        self.move_to(Some(Step::Joint));
+        let mut push = vec![Bytes::from("RPUSH"), Bytes::from("k")];
+        for _ in 0..8 {
+            push.push(Bytes::from_iter((0..256 << 10).map(|_| self.random.u8(..))));
+        }
+        let call = self.write(&push, &["k".into()]).await;
+        self.finish_write(call).await.unwrap();
+        self.nodes[0].redis.run("CONFIG SET maxmemory 1");
+        let lookup = &self.rings[0].lookup;
+        let mut keys = (0..1_000).map(|number| format!("k{number}"));
+        keys.find(|key| lookup.slot(key.as_bytes()) == lookup.slot(b"k"))
+            .unwrap()
+    }
+
+    /// Removes an item from the list `k`, and returns the list's length on each server.
+    async fn pop(&mut self) -> [usize; 2] {
+        let call = self.write(&["LPOP", "k"], &["k".into()]).await;
+        self.finish_write(call).await.unwrap();
+        (self.nodes.each_ref()).map(|node| node.redis.query("LLEN k"))
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_list_that_is_consumed_on_a_full_source_moves_intact() {
+    script(1, async |mut world| {
+        world.with_full_source().await;
+        assert_eq!(world.pop().await, [7, 7]);
+        assert_eq!(world.pop().await, [6, 6]);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_helpers_deletion_on_a_full_source_loses_no_other_key() {
+    script(1, async |mut world| {
+        let other = world.with_full_source().await;
+        let ring = &world.rings[world.newest()];
+        world.nodes[0].write(ring, &other, "", "first").unwrap();
+        assert_eq!(world.pop().await, [7, 7]);
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_full_source_keeps_its_keys_for_a_rollback_and_takes_no_new_ones() {
+    script(1, async |mut world| {
+        let other = world.with_full_source().await;
+        world.move_to(Some(Step::Switched));
+        let keys = [Bytes::from(other.clone())];
+        let call = world.write(&["INCR", other.as_str()], &keys).await;
+        world.finish_write(call).await.unwrap();
+        let exists = |node: &Node| node.redis.query::<u8>(&format!("EXISTS {other}"));
+        assert_eq!(world.nodes.each_ref().map(exists), [0, 1]);
+        assert_eq!(world.pop().await, [7, 7]);
+        assert_eq!(world.pop().await, [6, 6]);
+
+        let (rollback, _) = advance(&world.rings[world.newest()], true);
+        world.nodes.iter().for_each(|node| node.adopt(&rollback));
+        world.rings.push(rollback);
+        assert_eq!(world.pop().await, [5, 5]);
+    });
+}
+
 #[test]
 #[ignore = "needs redis-server"]
 fn an_image_that_was_refused_before_the_switch_is_sent_again() {
