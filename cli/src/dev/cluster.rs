@@ -7,7 +7,7 @@ use std::{
 
 use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1;
-use annulus_ring::{NodeId, RingName, Strategy};
+use annulus_ring::{NodeId, RingName};
 use tokio::net::TcpStream;
 
 use super::{
@@ -140,14 +140,14 @@ impl Cluster {
     }
 
     /// Starts the servers and the initial nodes, and bootstraps the ring.
-    pub async fn bootstrap(&mut self, layout: Strategy) -> Result {
+    pub async fn bootstrap(&mut self, plan: &Plan) -> Result {
         let deadline = Instant::now() + START_LIMIT;
         self.start_servers().await?;
         let ring: RingName = plan::RING.parse().expect("a plain word is a name");
         let create = v1::CreateRingRequest {
             ring: ring.to_string(),
-            slot_bits: plan::SLOT_BITS.into(),
-            layout: layout.name().to_owned(),
+            slot_bits: plan.scale.slot_bits.into(),
+            layout: plan.layout.name().to_owned(),
             rf: 3,
             w: 2,
             r: 2,

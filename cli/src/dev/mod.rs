@@ -69,7 +69,7 @@ pub struct DevArgs {
     /// Keep every byte of a line except its final LF
     #[arg(long, requires = "keys")]
     pub raw_keys: bool,
-    /// Number of synthetic keys [default: 100000, with --short 20000]
+    /// Number of synthetic keys [default: 100000, with --short 20000, in a debug build 2000]
     #[arg(long, value_name = "N", conflicts_with = "keys", value_parser = crate::input::key::parse_count)]
     pub key_count: Option<usize>,
     /// Keep data and logs here instead of in a temporary directory
@@ -89,8 +89,6 @@ pub struct DevArgs {
     pub tls: bool,
 }
 
-/// The timeout of one read or write.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long loading, and reading everything back, may take.
 const FILL_LIMIT: Duration = Duration::from_secs(180);
 const CHECK_LIMIT: Duration = Duration::from_secs(180);
@@ -159,11 +157,11 @@ async fn run_demo(
             dir.display()
         ));
     }
-    cluster.bootstrap(plan.layout).await?;
+    cluster.bootstrap(&plan).await?;
     let app = Global {
         tls: cluster.certs.args(certs::APP),
         cluster_id: None,
-        ..global.at(cluster.endpoints.clone(), REQUEST_TIMEOUT)
+        ..global.at(cluster.endpoints.clone(), plan.scale.request_timeout)
     };
     let client = kv::connect(&app, plan::RING, "annulus dev").await?;
     first_write(&client, &plan.keys[0]).await?;
@@ -176,7 +174,7 @@ async fn run_demo(
     let config = LoadConfig {
         writers: plan::WRITERS,
         value_bytes: plan::VALUE_BYTES,
-        ops_per_second: plan.ops_per_s,
+        ops_per_second: plan.scale.ops_per_s,
         seed: fastrand::u64(..),
         ..LoadConfig::new(plan.keys.clone())
     };
@@ -193,7 +191,7 @@ async fn run_demo(
     let counts = load.counts();
     display.say("reading every key back");
     let reading = Instant::now();
-    let report = load.check(CHECK_LIMIT).await;
+    let report = load.check_in_batches(CHECK_LIMIT).await;
     display.close();
     let summary = Summary {
         ready,

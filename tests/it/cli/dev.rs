@@ -1,6 +1,6 @@
-//! `annulus dev --empty`.
+//! `annulus dev`: the demo, and an empty cluster.
 
-use std::{net::TcpListener, path::Path, process::Stdio};
+use std::{net::TcpListener, path::Path, process::Stdio, time::Duration};
 
 use annulus_tests::{cluster::STARTUP_TIMEOUT, ports};
 use serde_json::Value;
@@ -20,6 +20,33 @@ fn dev(port: u16, home: &Path) -> Command {
         .stdout(Stdio::piped())
         .kill_on_drop(true);
     command
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_demo_kills_the_leader_during_a_copy_and_no_operation_fails() {
+    let home = tempfile::tempdir().expect("a directory");
+    let mut demo = Command::new(crate::BINARY);
+    demo.args(["dev", "--key-count", "2000", "-o", "json"])
+        .env("TMPDIR", home.path())
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let output = timeout(Duration::from_secs(400), demo.output()).await;
+    let output = output.expect("in time").expect("it runs");
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{log}");
+    let summary: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    for field in ["refused", "unknown", "unread", "lost", "wrong_reads"] {
+        assert_eq!(summary[field], "0", "{field} in {summary}");
+    }
+    assert_ne!(summary["writes_acknowledged"], "0");
+
+    let (_, kill) = log.split_once("killed the leader").expect("a kill");
+    let progress = kill.split(' ').find_map(|word| word.split_once('/'));
+    let (copied, copies) = progress.expect("the number of copies");
+    assert!(copied != "0" && copied != copies, "{log}");
+    let notes = log.matches("its speed means nothing").count();
+    assert_eq!(notes, usize::from(cfg!(debug_assertions)), "{log}");
 }
 
 #[tokio::test]

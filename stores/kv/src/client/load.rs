@@ -18,6 +18,7 @@ mod popularity;
 mod writer;
 
 use std::{
+    collections::HashMap,
     num::NonZeroU32,
     sync::{
         Arc,
@@ -32,7 +33,7 @@ use futures::{StreamExt, stream};
 use tokio::{
     sync::Mutex,
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -47,7 +48,8 @@ pub use self::{
     popularity::MAX_ZIPF_EXPONENT,
 };
 use crate::{
-    client::{BatchItem, Error, KvClient, Progress, WriteOptions},
+    backup::{BackupError, Options},
+    client::{BatchItem, Error, Found, KvClient, Progress, Scan, WriteOptions},
     limits::{LimitError, MAX_VALUE_BYTES, check_key},
     lock,
 };
@@ -533,6 +535,36 @@ impl Load {
             .buffer_unordered(CONCURRENCY)
             .fold(0, |sum, unread| async move { sum + unread })
             .await;
+        self.report(counts, unread)
+    }
+
+    /// As [`Self::check`], but reads many keys with each request. It reads the whole ring into memory, so
+    /// it suits a ring that holds only this load's keys. If that fails, it reads the keys one by one in the
+    /// remaining time.
+    pub async fn check_in_batches(&mut self, limits: impl Into<Limits>) -> Report {
+        let Limits { deadline, patience } = limits.into();
+        let begun = Instant::now();
+        let scanned = timeout(deadline, read_ring(&self.client, patience)).await;
+        let Ok(Ok((epoch, mut stored))) = scanned else {
+            let deadline = deadline.saturating_sub(begun.elapsed());
+            return self.check(Limits { deadline, patience }).await;
+        };
+        let is_checked = self.is_checked();
+        for history in select(&mut self.histories, is_checked) {
+            let found = Found {
+                value: stored.remove(&history.key),
+                version: None,
+                watermark: None,
+                epoch,
+            };
+            let verdict = history.check_read(&self.values, &found);
+            self.counters.record_verdict(&verdict);
+        }
+        self.report(self.counts(), 0)
+    }
+
+    /// Combines the load's `counts` with the violations found so far.
+    fn report(&self, counts: Snapshot, unread: u64) -> Report {
         let checked = self.counters.snapshot();
         Report {
             counts: Snapshot {
@@ -574,6 +606,23 @@ impl Running {
         self.load.counters.end();
         self.load
     }
+}
+
+/// Reads every key and value of the ring. Also returns the epoch at which the scan began.
+async fn read_ring(
+    client: &KvClient,
+    stall_timeout: Duration,
+) -> Result<(Epoch, HashMap<Bytes, Bytes>), BackupError> {
+    let options = Options {
+        stall_timeout,
+        ..Options::default()
+    };
+    let mut scan = Scan::start(client, options).await?;
+    let mut stored = HashMap::new();
+    while let Some(entries) = scan.next().await? {
+        stored.extend(entries.into_iter().map(|entry| (entry.key, entry.value)));
+    }
+    Ok((scan.ring.epoch(), stored))
 }
 
 fn select(

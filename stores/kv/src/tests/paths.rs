@@ -822,6 +822,22 @@ async fn a_skewed_load_checks_shared_keys_and_reads_back_only_what_it_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_check_in_batches_finds_missing_and_replaced_values() {
+    let (cluster, limit) = (Cluster::start(3, 3).await, Duration::from_secs(20));
+    let client = cluster.client_with(limit).await;
+    let keys = LoadConfig::synthetic_keys(200);
+    let mut load = Load::new(client.clone(), LoadConfig::new(keys.clone())).unwrap();
+    load.fill(limit).await.unwrap();
+    let report = load.check_in_batches(limit).await;
+    assert!(report.is_clean(), "{report:?}");
+
+    client.delete(&keys[0]).await.unwrap();
+    client.put(&keys[199], "foreign").await.unwrap();
+    let report = load.check_in_batches(limit).await;
+    assert_eq!((report.counts.lost, report.unread), (2, 0), "{report:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_owner_replicates_a_write_only_after_storing_it_even_across_an_epoch_change() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client_with(Duration::from_secs(20)).await;
