@@ -1,13 +1,17 @@
 //! What the `kv` commands print on a terminal and on a ring that is not a key-value ring, and how
 //! they export, import and downgrade data.
 
-use std::{net::TcpListener, process::Stdio};
+use std::{fs::File, io::Read, net::TcpListener, process::Stdio};
 
 use annulus_tests::{
     cluster::{Cluster, NodePlan, RingPlan, STARTUP_TIMEOUT, Setup},
     command::run_with_input,
     ports::free_endpoint,
     wait::until_true,
+};
+use rustix::{
+    fs::{Mode, OFlags},
+    pty::{self, OpenptFlags},
 };
 use tokio::process::Command;
 
@@ -24,17 +28,26 @@ async fn kv_get_adds_a_newline_only_on_a_terminal() {
     let piped = cluster.annulus(&["kv", "get", "r", "k"]).await.done();
     assert_eq!(piped.stdout, "v");
 
-    // `script` runs the command on a pseudo-terminal, which turns LF into CRLF.
-    let output = Command::new("script")
-        .args(["-qec", "\"$BINARY\" kv get r k", "/dev/null"])
-        .env("SHELL", "/bin/sh")
-        .env("BINARY", crate::BINARY)
+    let screen = pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a pseudo-terminal");
+    pty::grantpt(&screen).expect("granted");
+    pty::unlockpt(&screen).expect("unlocked");
+    let path = pty::ptsname(&screen, Vec::new()).expect("a path");
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let terminal = rustix::fs::open(path.as_c_str(), flags, Mode::empty()).expect("it opens");
+    let status = Command::new(crate::BINARY)
+        .args(["kv", "get", "r", "k"])
         .env("ANNULUS_ENDPOINTS", cluster.endpoints.join(","))
         .stdin(Stdio::null())
-        .output()
+        .stderr(terminal.try_clone().expect("cloned"))
+        .stdout(terminal)
+        .status()
         .await
-        .expect("script runs");
-    assert_eq!(output.stdout, b"v\r\n", "{output:?}");
+        .expect("it runs");
+    let mut shown = Vec::new();
+    // Linux reports the end of a terminal's output as an error.
+    let _ = File::from(screen).read_to_end(&mut shown);
+    // A terminal turns LF into CRLF.
+    assert_eq!(String::from_utf8_lossy(&shown), "v\r\n", "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,8 +87,8 @@ async fn kv_commands_on_a_ring_of_sidecars_are_refused_with_the_service_address(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_export_is_imported_into_a_ring_of_another_shape() {
+/// Starts a cluster with the empty rings `r` and `s`.
+async fn rings_of_two_shapes() -> Cluster {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
     cluster
@@ -85,6 +98,12 @@ async fn an_export_is_imported_into_a_ring_of_another_shape() {
     let create: Vec<&str> = create.split(' ').collect();
     let _ = cluster.annulus(&create).await.done();
     cluster.bootstrap("s", &[("m1", "z1")]).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_is_imported_into_a_ring_of_another_shape() {
+    let cluster = rings_of_two_shapes().await;
     let run = async |line: &str| {
         let line = line.replace("DIR", &cluster.dir().display().to_string());
         let args: Vec<&str> = line.split(' ').collect();
@@ -116,7 +135,18 @@ async fn an_export_is_imported_into_a_ring_of_another_shape() {
     assert_eq!(run("kv get s k").await.done().stdout, "exported");
     let merged = run("kv export s DIR/r.kv --force -o json").await.done();
     assert_eq!(merged.json()["keys"], "502");
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs bash and gzip"]
+async fn the_documented_export_and_import_run_as_written() {
+    let cluster = rings_of_two_shapes().await;
+    let run = async |line: &str| {
+        let args: Vec<&str> = line.split(' ').collect();
+        cluster.annulus(&args).await
+    };
+    let _ = run("kv load r --count 500").await.done();
+    let _ = run("kv put s k replaced").await.done();
     // The manual shows two ways to import, so the second meets a ring that has keys.
     let _ = run("kv put r k documented").await.done();
     let export = procedure::script("Export a ring's data").replace(" users ", " r ");

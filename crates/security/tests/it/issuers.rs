@@ -60,6 +60,7 @@ fn renewal_is_overdue_with_a_quarter_of_the_lifetime_or_14_days_left() {
 }
 
 #[test]
+#[ignore = "needs OpenSSL 3"]
 fn an_intermediate_that_expires_before_its_leaf_limits_the_chain() {
     let pki = Pki::new();
     let middle = Intermediate::new(&pki, DAY);
@@ -76,6 +77,7 @@ fn an_intermediate_that_expires_before_its_leaf_limits_the_chain() {
 }
 
 #[test]
+#[ignore = "needs OpenSSL 3"]
 fn certificates_outside_the_chain_limit_nothing() {
     let pki = Pki::new();
     let (old, new) = (
@@ -93,6 +95,7 @@ fn certificates_outside_the_chain_limit_nothing() {
 }
 
 #[test]
+#[ignore = "needs OpenSSL 3"]
 fn a_new_root_with_the_same_name_does_not_hide_the_expiry_of_the_old_one() {
     let temp = TempDir::new().unwrap();
     let dir = temp.path();
@@ -106,6 +109,7 @@ fn a_new_root_with_the_same_name_does_not_hide_the_expiry_of_the_old_one() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSL 3"]
 async fn an_expired_intermediate_closes_connections_and_is_named_at_startup() {
     let pki = Pki::new();
     let server = pki.server(Limits::default());
@@ -118,6 +122,7 @@ async fn an_expired_intermediate_closes_connections_and_is_named_at_startup() {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSL 3"]
 async fn one_file_may_hold_the_key_and_the_chain_and_the_ca_file_only_the_intermediate() {
     let pki = Pki::new();
     let middle = Intermediate::new(&pki, 90 * DAY);
@@ -144,6 +149,7 @@ fn a_chain_in_the_wrong_order_is_named() {
 }
 
 #[test]
+#[ignore = "needs OpenSSL 3"]
 fn a_renewal_that_loses_a_key_usage_or_is_not_valid_yet_is_not_used() {
     let pki = Pki::new();
     let renew = |usages: &str| {
