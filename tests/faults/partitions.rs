@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use crate::setup::{self, RING, SPARE, hold_fault_for};
 use annulus_client::Client;
-use annulus_proto::v1::Report;
+use annulus_proto::v1::{Hello, Report};
+use annulus_test_doubles::servers::{Agent, hello};
 use annulus_tests::{
     cluster::{STARTUP_TIMEOUT, json_u64},
     command::CommandOutput,
-    fake_agent::{AgentIdentity, FakeAgent},
     loaded_cluster::{LoadedCluster, server_name},
     network::TEST,
     wait::{scale_for_nightly, until},
@@ -167,15 +167,14 @@ async fn an_isolated_leader_commits_nothing_and_marks_its_reads_stale() {
     let mut others = fixture.cluster.endpoints.clone();
     others.remove(leader);
     // A fake agent connected to the leader. It is not a member, so its reports cannot affect the ring.
-    let claim = AgentIdentity {
+    let claim = Hello {
         ring: RING.to_owned(),
-        node: "teller".to_owned(),
         zone: "z1".to_owned(),
         endpoint: "127.0.0.9:9".to_owned(),
         weight: 100,
+        ..hello("teller")
     };
-    let agent = FakeAgent::connect(&old, &claim).await;
-    let mut agent = agent.expect("it may register");
+    let mut agent = Agent::scripted(&old, claim).await;
     agent.send_report(Report::default()).await;
     isolate_leader(&fixture, leader);
 

@@ -188,6 +188,7 @@ impl Cluster {
     /// If the temporary directory cannot be created or written.
     #[must_use]
     pub fn set_up(binary: &str, servers: usize, setup: Setup) -> Self {
+        crate::cluster_limit::wait_for_turn();
         let dir = tempfile::Builder::new()
             .prefix("annulus-it-")
             .tempdir()

@@ -44,9 +44,11 @@ struct Running {
 }
 
 impl Process {
-    /// Prepares the command `BINARY ARGS.. --until-stdin-closes` without starting it.
+    /// Prepares the command `BINARY ARGS.. --until-stdin-closes` without starting it. A test's first call
+    /// blocks while too many other tests run daemons.
     #[must_use]
     pub fn new(name: &str, binary: &Path, log_dir: &Path, args: Vec<String>) -> Self {
+        crate::cluster_limit::wait_for_turn();
         let log = log_dir.join(format!("{name}.log"));
         Self {
             name: name.to_owned(),

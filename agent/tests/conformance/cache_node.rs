@@ -129,7 +129,10 @@ fn a_copy_that_is_retried_after_the_switch_stages_nothing() {
 async fn a_node_server_reports_its_store_and_frees_its_port_and_directory_at_shutdown() {
     let (dir, any) = (tempfile::tempdir().unwrap(), "127.0.0.1:0".parse().unwrap());
     let (_silent, _, control) = NodeServer::bind(any, None).await.unwrap();
-    let (listener, address, endpoint) = NodeServer::bind(any, None).await.unwrap();
+    let reserved = annulus_test_support::ports::free_endpoint()
+        .parse()
+        .unwrap();
+    let (listener, address, endpoint) = NodeServer::bind(reserved, None).await.unwrap();
     let taken = NodeServer::bind(address, None).await;
     assert!(matches!(taken, Err(BindError::Listen(..))), "{taken:?}");
     let config = AgentConfig::new(

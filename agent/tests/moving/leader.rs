@@ -163,6 +163,7 @@ impl Leader {
     }
 
     pub async fn listen(self: &Arc<Self>) -> (Endpoint, tokio::task::JoinHandle<()>) {
+        annulus_test_support::cluster_limit::wait_for_turn();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
         let service = link_server::LinkServer::new(Service(self.clone()));

@@ -59,7 +59,8 @@ impl Stub {
     pub async fn start(
         greeting: impl Fn(&v1::WatchRequest, usize) -> Vec<Event> + Send + Sync + 'static,
     ) -> Self {
-        Self::listen(TcpListener::bind("127.0.0.1:0").await.unwrap(), greeting)
+        let address = annulus_test_support::ports::free_endpoint();
+        Self::listen(TcpListener::bind(address).await.unwrap(), greeting)
     }
 
     /// Like [`Self::start`], on an existing listener.

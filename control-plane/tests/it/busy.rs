@@ -23,6 +23,7 @@ impl Servers {
     }
 
     fn start_with(configure: impl Fn(&mut Config)) -> Self {
+        annulus_test_support::cluster_limit::wait_for_turn();
         let dirs = tempfile::tempdir().unwrap();
         let start = |id: u64| {
             let (listen, dir) = (

@@ -45,6 +45,7 @@ fn bind(port: u16) -> TcpSocket {
 
 impl Servers {
     fn new() -> Self {
+        annulus_test_support::cluster_limit::wait_for_turn();
         Self {
             ports: (1..=6).map(|id| (id, bind(0))).collect(),
             disks: BTreeMap::new(),

@@ -47,6 +47,7 @@ impl Pki {
 
     /// A cluster with the rings `r` and `other`.
     pub async fn cluster(&self, size: u64) -> Vec<Server> {
+        annulus_test_support::cluster_limit::wait_for_turn();
         let mut servers = Vec::new();
         let mut init = v1::InitClusterRequest::default();
         for id in 1..=size {

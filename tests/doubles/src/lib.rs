@@ -8,6 +8,7 @@
     reason = "helpers of tests"
 )]
 
+pub mod agent;
 pub mod memory;
 pub mod raft_nodes;
 pub mod servers;

@@ -310,6 +310,7 @@ async fn a_drained_node_logs_once_per_start_that_it_can_be_stopped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn dev_serve_exits_cleanly_and_removes_its_files_on_ctrl_c() {
+    annulus_tests::cluster_limit::wait_for_turn();
     let home = tempfile::tempdir().expect("a directory");
     let mut dev = Command::new(crate::BINARY)
         .args(["dev", "--short", "--serve", "--key-count", "500"])

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use annulus_kv::KvClient;
 use annulus_proto::v1::{self, peer_client::PeerClient};
 use annulus_ring::{Slot, Snapshot, Step};
+use annulus_test_doubles::servers::{Agent, hello};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, STARTUP_TIMEOUT},
-    fake_agent::{AgentIdentity, FakeAgent},
     ports,
     timeline::Timeline,
     wait::until,
@@ -28,7 +28,7 @@ struct Proof {
 }
 
 struct IncomingReplica {
-    agent: FakeAgent,
+    agent: Agent,
     session: u64,
     epoch: u64,
     gained: Vec<u32>,
@@ -41,9 +41,9 @@ impl IncomingReplica {
             ring: RING.to_owned(),
             generation: 1,
             epoch: self.epoch,
-            reign: self.agent.reign(slot),
+            reign: self.agent.term(slot),
             node_id: "liar".to_owned(),
-            incarnation: self.agent.incarnation,
+            incarnation: self.agent.incarnation(),
         }
     }
 
@@ -152,20 +152,20 @@ async fn a_copy_is_verified_only_when_every_slot_has_a_matching_digest() {
         let key = format!("key {number}");
         let _ = kv.put(key.as_bytes(), "value").await.expect("a write");
     }
-    let claim = AgentIdentity {
+    let claim = v1::Hello {
         ring: RING.to_owned(),
-        node: "liar".to_owned(),
         zone: "z1".to_owned(),
         endpoint: ports::free_endpoint(),
         weight: 100,
+        ..hello("liar")
     };
-    let agent = FakeAgent::connect(&cluster.endpoints, &claim).await;
+    let agent = Agent::scripted(&cluster.endpoints, claim).await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;
     let change = cluster.change("join", RING, "liar").await;
     let prepared = timeline.at_step(CHANGE_TIMEOUT, Step::Prepared).await;
     let transition = prepared.transition.as_ref().expect("at step 1");
     let mut incoming = IncomingReplica {
-        agent: agent.expect("an empty new node"),
+        agent,
         session: transition.id.0,
         epoch: prepared.epoch.0,
         gained: transition.target.iter().map(|moved| moved.slot.0).collect(),

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_ring::{Lookup, MemberState, Snapshot, Step};
+use annulus_test_doubles::servers::{Agent, hello};
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, Cluster, RingPlan, STARTUP_TIMEOUT},
-    fake_agent::{AgentIdentity, FakeAgent},
     ports,
     timeline::{StoredEpochs, Timeline},
     wait::until,
@@ -70,16 +70,14 @@ async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
     cluster
         .bootstrap_new_ring(RingPlan::small("lies"), &NODES)
         .await;
-    let claim = AgentIdentity {
+    let claim = v1::Hello {
         ring: "lies".to_owned(),
-        node: "liar".to_owned(),
         zone: "z1".to_owned(),
         endpoint: ports::free_endpoint(),
         weight: 100,
+        ..hello("liar")
     };
-    let mut agent = FakeAgent::connect(&cluster.endpoints, &claim)
-        .await
-        .expect("an empty new node");
+    let mut agent = Agent::scripted(&cluster.endpoints, claim).await;
     let timeline = Timeline::watch(&cluster, "lies", 1).await;
     let change = cluster.change("join", "lies", "liar").await;
     let prepared = timeline.at_step(CHANGE_TIMEOUT, Step::Prepared).await;

@@ -1,4 +1,6 @@
 //! Helpers that the tests of several crates share.
 
+pub mod cluster_limit;
 pub mod layers;
+pub mod ports;
 pub mod rings;

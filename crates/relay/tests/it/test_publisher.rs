@@ -52,6 +52,7 @@ pub struct TestPublisher {
 
 impl TestPublisher {
     pub async fn open(snapshot: &Snapshot) -> Self {
+        annulus_test_support::cluster_limit::wait_for_turn();
         let relay = Config::new(Vec::new(), "127.0.0.1:0".parse().unwrap());
         let settings = Settings {
             behind: Duration::from_secs(60),

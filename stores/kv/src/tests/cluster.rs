@@ -12,6 +12,7 @@ use annulus_ring::{
     Step, Transition, Weight, Zone,
 };
 use annulus_security::{Gate, Limits};
+use annulus_test_support::ports;
 use bytes::Bytes;
 use futures::Stream;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
@@ -61,6 +62,7 @@ impl Cluster {
     }
 
     pub async fn start_with(count: u16, members: u16, settings: impl Fn(u16) -> Settings) -> Self {
+        annulus_test_support::cluster_limit::wait_for_turn();
         let replication = Replication { rf: 3, w: 2, r: 2 };
         let mut slots = SlotTable::empty(SLOT_BITS, 3);
         for slot in slots.slots() {
@@ -135,7 +137,7 @@ impl Cluster {
         endpoint: Option<Endpoint>,
         settings: Settings,
     ) -> TestNode {
-        let address = endpoint.map_or("127.0.0.1:0".to_owned(), |endpoint| endpoint.to_string());
+        let address = endpoint.map_or_else(ports::free_endpoint, |endpoint| endpoint.to_string());
         let listener = TcpListener::bind(address).await.unwrap();
         let endpoint = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
         let guard = EpochGuard::detached(NodeView::unknown(

@@ -18,10 +18,11 @@ mod tls;
 mod usage;
 
 use std::{
-    net::TcpListener,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
+
+use annulus_test_support::ports::free as free_port;
 
 use crate::{RedisTls, server::Server};
 
@@ -40,14 +41,6 @@ impl Drop for Redis {
     fn drop(&mut self) {
         self.kill();
     }
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
 }
 
 fn spawn(program: &str, address: &str, dir: &std::path::Path) -> Child {

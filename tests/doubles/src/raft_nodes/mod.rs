@@ -12,6 +12,7 @@ use cables::Cables;
 
 use annulus_control_plane::raft::{Node, NodeConfig, StartError, Storage};
 use annulus_membership::{Command, Outcome, Request, RequestId};
+use annulus_test_support::ports;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -58,6 +59,7 @@ pub fn tick(id: u128, elapsed_ms: u64) -> Request {
 impl Cluster {
     /// Allocates addresses and directories for `count` servers, without starting them.
     pub async fn new(count: u64) -> Self {
+        annulus_test_support::cluster_limit::wait_for_turn();
         // `RUST_LOG` enables logging. Another test in this binary may have installed the subscriber
         // already.
         let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "off".to_owned());
@@ -67,8 +69,7 @@ impl Cluster {
         let _ = logs.try_init();
         let mut addresses = BTreeMap::new();
         for id in 1..=count {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            addresses.insert(id, listener.local_addr().unwrap());
+            addresses.insert(id, ports::free_endpoint().parse().unwrap());
         }
         Self {
             dir: tempfile::tempdir().unwrap(),

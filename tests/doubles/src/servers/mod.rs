@@ -1,5 +1,4 @@
-//! Three servers in one process on loopback, and stub agents that speak the control stream protocol but
-//! store no data.
+//! Three servers in one process on loopback, and the requests that tests send them.
 
 pub mod work;
 
@@ -14,24 +13,19 @@ use std::{
 };
 
 use annulus_control_plane::{Config, Server, Wiring, raft::Dial};
-use annulus_proto::{
-    MAX_MESSAGE_BYTES,
-    v1::{
-        self, admin_client::AdminClient, from_agent, link_client::LinkClient, to_agent,
-        watch_client::WatchClient, watch_event::Event,
-    },
+use annulus_proto::v1::{
+    self, admin_client::AdminClient, watch_client::WatchClient, watch_event::Event,
 };
+use annulus_test_support::ports;
 use bytes::Bytes;
 use prost::Message;
-use tokio::{
-    net::TcpListener,
-    sync::{mpsc, watch},
-};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::net::TcpListener;
 use tonic::{
     Code, Status, Streaming,
     transport::{Channel, server::TcpIncoming},
 };
+
+pub use crate::agent::{Agent, Heard};
 
 /// Longer than any operation in these tests takes on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
@@ -93,6 +87,7 @@ pub fn channel(endpoint: &str) -> Channel {
 impl Cluster {
     /// Starts servers that belong to no cluster yet. `configure` adjusts each server's settings.
     pub async fn start(count: u64, configure: impl Fn(&mut Config)) -> Self {
+        annulus_test_support::cluster_limit::wait_for_turn();
         let dirs = tempfile::tempdir().expect("a folder");
         let mute = Arc::new(AtomicBool::new(false));
         let silence = TcpListener::bind("127.0.0.1:0").await.expect("a listener");
@@ -100,7 +95,7 @@ impl Cluster {
         let mut servers = Vec::new();
         for id in 1..=count {
             let id = NonZeroU64::new(id).expect("from 1");
-            let listen = "127.0.0.1:0".parse().expect("an address");
+            let listen = ports::free_endpoint().parse().expect("an address");
             let mut config = Config::new(id, listen, dirs.path().join(id.to_string()));
             let ms = |value| NonZeroU32::new(value).expect("not 0");
             config.watch.progress_ms = ms(200);
@@ -323,183 +318,7 @@ pub fn hello(node: &str) -> v1::Hello {
     }
 }
 
-/// What a stub agent has received so far.
-#[derive(Clone, Debug, Default)]
-pub struct Heard {
-    pub welcome: Option<v1::Welcome>,
-    /// Each view with its epoch, in the order received. Deltas are expanded to full views.
-    pub views: Vec<(u64, v1::View)>,
-    /// How many views arrived as deltas.
-    pub deltas: usize,
-    pub directives: Vec<v1::Directive>,
-    pub refused: Option<v1::LinkRefused>,
-    /// The leader addresses that the agent was redirected to, in order.
-    pub leaders: Vec<String>,
-    pub acks: u64,
-    /// The number of the last heartbeat on this stream. `confirmed` is the newest that the leader
-    /// confirmed.
-    pub renewed: u64,
-    pub confirmed: u64,
-    /// The load that the agent sends with every heartbeat.
-    pub load: Option<v1::Load>,
-}
-
 /// A stub agent with this name reports that its disk has no free space.
 pub const NODE_WITHOUT_SPACE: &str = "no-space";
 /// A stub agent of this name reports no size for its replicas, as a Redis agent does.
 pub const NODE_WITHOUT_SIZES: &str = "cache";
-
-/// A stub agent without data. It adopts every view and reports every directive as done at once, follows
-/// leader redirects, and sends heartbeats.
-pub struct Agent {
-    heard: watch::Sender<Heard>,
-    task: tokio::task::JoinHandle<()>,
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-impl Agent {
-    pub async fn start(cluster: &Cluster, hello: v1::Hello) -> Self {
-        let leader = cluster.leader().await;
-        Self::start_at(cluster.endpoint(leader), hello)
-    }
-
-    pub fn start_at(endpoint: String, hello: v1::Hello) -> Self {
-        let tell = watch::Sender::new(Heard::default());
-        Self {
-            heard: tell.clone(),
-            task: tokio::spawn(link(endpoint, hello, tell)),
-        }
-    }
-
-    pub fn report_load(&self, load: v1::Load) {
-        self.heard.send_modify(|heard| heard.load = Some(load));
-    }
-
-    /// Waits until `ready` returns true.
-    pub async fn wait(&self, what: &str, ready: impl Fn(&Heard) -> bool) -> Heard {
-        let mut heard = self.heard.subscribe();
-        let found = within(what, heard.wait_for(|heard| ready(heard))).await;
-        found.expect("the agent runs").clone()
-    }
-
-    pub async fn welcomed(&self) -> v1::Welcome {
-        let heard = self
-            .wait("a welcome", |heard| heard.welcome.is_some())
-            .await;
-        heard.welcome.expect("waited for")
-    }
-
-    pub async fn refused(&self) -> v1::LinkRefused {
-        let heard = self
-            .wait("a refusal", |heard| heard.refused.is_some())
-            .await;
-        heard.refused.expect("waited for")
-    }
-
-    pub async fn sees(&self, epoch: u64) -> Heard {
-        self.wait("a view", |heard| {
-            heard.views.last().is_some_and(|view| view.0 >= epoch)
-        })
-        .await
-    }
-}
-
-async fn link(mut endpoint: String, mut hello: v1::Hello, tell: watch::Sender<Heard>) {
-    let mut work = work::Work::default();
-    loop {
-        let leader = one_link(&endpoint, &mut hello, &mut work, &tell).await;
-        if tell.borrow().refused.is_some() {
-            return std::future::pending().await;
-        }
-        if let Some(leader) = leader.filter(|leader| !leader.is_empty()) {
-            endpoint = leader;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
-async fn one_link(
-    endpoint: &str,
-    hello: &mut v1::Hello,
-    work: &mut work::Work,
-    tell: &watch::Sender<Heard>,
-) -> Option<String> {
-    let (sender, receiver) = mpsc::channel(16);
-    let message = |message| v1::FromAgent {
-        message: Some(message),
-    };
-    sender
-        .send(message(from_agent::Message::Hello(hello.clone())))
-        .await
-        .ok()?;
-    let node = hello.node_id.clone();
-    let client = LinkClient::new(channel(endpoint));
-    let mut client = client.max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let mut stream = client
-        .open(ReceiverStream::new(receiver))
-        .await
-        .ok()?
-        .into_inner();
-    let mut renew = tokio::time::interval(Duration::from_millis(200));
-    let mut seq = 0;
-    tell.send_modify(|heard| (heard.renewed, heard.confirmed) = (0, 0));
-    loop {
-        let heard = tokio::select! {
-            heard = stream.message() => heard.ok()??.message?,
-            _ = renew.tick() => {
-                seq += 1;
-                tell.send_modify(|heard| heard.renewed = seq);
-                let load = tell.borrow().load.clone();
-                sender.send(message(from_agent::Message::Renew(v1::Renew { seq, load, ..Default::default() }))).await.ok()?;
-                continue;
-            }
-        };
-        match heard {
-            to_agent::Message::Welcome(welcome) => {
-                hello.incarnation = welcome.incarnation;
-                tell.send_modify(|heard| heard.welcome = Some(welcome));
-            }
-            to_agent::Message::View(view) => {
-                let is_delta = view.delta.is_some();
-                let view = work.whole(view);
-                let epoch = work.view(&node, &view);
-                hello.adopted_epoch = epoch;
-                let report = work.report(&node);
-                sender
-                    .send(message(from_agent::Message::Report(report)))
-                    .await
-                    .ok()?;
-                tell.send_modify(|heard| {
-                    heard.views.push((epoch, view));
-                    heard.deltas += usize::from(is_delta);
-                });
-            }
-            to_agent::Message::Directive(directive) => {
-                work.directive(directive.clone());
-                let report = work.report(&node);
-                sender
-                    .send(message(from_agent::Message::Report(report)))
-                    .await
-                    .ok()?;
-                tell.send_modify(|heard| heard.directives.push(directive));
-            }
-            to_agent::Message::Leader(leader) => {
-                tell.send_modify(|heard| heard.leaders.push(leader.endpoint.clone()));
-                return Some(leader.endpoint);
-            }
-            to_agent::Message::Refused(refused) => {
-                tell.send_modify(|heard| heard.refused = Some(refused));
-                return None;
-            }
-            to_agent::Message::RenewAck(ack) => tell.send_modify(|heard| {
-                heard.acks += 1;
-                heard.confirmed = heard.confirmed.max(ack.confirmed_seq);
-            }),
-        }
-    }
-}

@@ -11,6 +11,8 @@ use annulus_proto::{
 use annulus_ring::{Handle, RangeSets, RingName, Slot, SlotChange, Snapshot, Step};
 use bytes::Bytes;
 
+use crate::agent::Reporter;
+
 /// The only ring of these tests.
 pub fn ring() -> RingName {
     RingName::new("r").expect("a name")
@@ -28,6 +30,7 @@ pub fn expect(ring: &RingName) -> Expect<'_> {
 /// The state of one stub node.
 #[derive(Debug, Default)]
 pub struct Work {
+    node: String,
     view: Option<(Snapshot, Vec<u64>)>,
     /// The last view, with any delta expanded.
     whole: Option<v1::View>,
@@ -36,9 +39,50 @@ pub struct Work {
     retained: BTreeMap<u64, BTreeSet<u32>>,
 }
 
+impl Reporter for Work {
+    fn adopt(&mut self, view: &mut v1::View) -> u64 {
+        *view = self.whole(std::mem::take(view));
+        let bytes = view.snapshot.as_ref().expect("a view has a snapshot");
+        let now = verify_and_decode(bytes, expect(&ring())).expect("a whole snapshot");
+        let epoch = now.epoch.0;
+        if let Some((before, _)) = self.view.take() {
+            assert!(
+                before.epoch <= now.epoch,
+                "views never fall, across leaders too"
+            );
+            self.retain(&before, &now);
+        }
+        self.view = Some((now, view.reigns.clone()));
+        epoch
+    }
+
+    /// Stores a directive, and deletes the retained replicas that it has permits for.
+    fn on_directive(&mut self, directive: &v1::Directive) {
+        for permit in &directive.permits {
+            if let Some(kept) = self.retained.get_mut(&permit.session) {
+                permit.slots.iter().for_each(|slot| {
+                    kept.remove(slot);
+                });
+            }
+        }
+        self.directive.clone_from(directive);
+    }
+
+    fn next_report(&mut self) -> Option<v1::Report> {
+        Some(self.report())
+    }
+}
+
 impl Work {
+    pub fn new(node: &str) -> Self {
+        Self {
+            node: node.to_owned(),
+            ..Self::default()
+        }
+    }
+
     /// Expands a delta into a full view. Returns a full view unchanged.
-    pub fn whole(&mut self, mut view: v1::View) -> v1::View {
+    fn whole(&mut self, mut view: v1::View) -> v1::View {
         if let Some(delta) = view.delta.take() {
             let before = self.whole.take().expect("one came before");
             let bytes = before.snapshot.expect("it was whole");
@@ -65,28 +109,12 @@ impl Work {
         view
     }
 
-    /// Adopts a view and returns its epoch.
-    pub fn view(&mut self, node: &str, view: &v1::View) -> u64 {
-        let bytes = view.snapshot.as_ref().expect("a view has a snapshot");
-        let now = verify_and_decode(bytes, expect(&ring())).expect("a whole snapshot");
-        let epoch = now.epoch.0;
-        if let Some((before, _)) = self.view.take() {
-            assert!(
-                before.epoch <= now.epoch,
-                "views never fall, across leaders too"
-            );
-            self.retain(node, &before, &now);
-        }
-        self.view = Some((now, view.reigns.clone()));
-        epoch
-    }
-
     /// When a transition completes, its outgoing replicas become retained replicas.
-    fn retain(&mut self, node: &str, before: &Snapshot, now: &Snapshot) {
+    fn retain(&mut self, before: &Snapshot, now: &Snapshot) {
         let (Some(ended), None) = (&before.transition, &now.transition) else {
             return;
         };
-        let Some(me) = handle(before, node) else {
+        let Some(me) = handle(before, &self.node) else {
             return;
         };
         for SlotChange { slot, to } in &ended.target {
@@ -98,20 +126,9 @@ impl Work {
         }
     }
 
-    /// Stores a directive, and deletes the retained replicas that it has permits for.
-    pub fn directive(&mut self, directive: v1::Directive) {
-        for permit in &directive.permits {
-            if let Some(kept) = self.retained.get_mut(&permit.session) {
-                permit.slots.iter().for_each(|slot| {
-                    kept.remove(slot);
-                });
-            }
-        }
-        self.directive = directive;
-    }
-
     /// The node's full report.
-    pub fn report(&self, node: &str) -> v1::Report {
+    fn report(&self) -> v1::Report {
+        let node = self.node.as_str();
         let Some((snapshot, reigns)) = &self.view else {
             return v1::Report::default();
         };

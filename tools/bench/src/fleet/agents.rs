@@ -1,5 +1,5 @@
-//! Lightweight agents. Each has its own connection and control stream, but no store and no
-//! listener, so copies, seals and fences complete at once.
+//! Reports for a thousand stub agents. They share decoded views and send only the digests that the leader
+//! asks for. Copies, seals and fences complete at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,31 +7,20 @@ use std::{
     time::Duration,
 };
 
-use annulus_proto::{
-    MAX_MESSAGE_BYTES,
-    v1::{self, from_agent::Message as Out, link_client::LinkClient, to_agent::Message as In},
-};
-use tokio::{
-    sync::mpsc,
-    task::{AbortHandle, JoinSet},
-};
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use annulus_proto::v1;
+use annulus_test_doubles::agent::{Agent, Heard, Reporter};
+use tokio::sync::mpsc;
 
 use super::views::{View, Views};
 use crate::stand_ins;
 
-const HEARTBEAT: Duration = Duration::from_secs(1);
-const RECONNECT: Duration = Duration::from_millis(200);
-
 /// The agents stop when this is dropped.
 #[derive(Default)]
 pub struct Agents {
-    tasks: JoinSet<()>,
-    by_name: BTreeMap<String, AbortHandle>,
+    by_name: BTreeMap<String, Agent>,
 }
 
 struct Shared {
-    servers: Vec<String>,
     views: Views,
     /// Replaces the peer call by which a replica asks an owner to report its digest.
     peers: BTreeMap<String, mpsc::UnboundedSender<v1::SlotReport>>,
@@ -46,21 +35,23 @@ impl Agents {
         });
         let (peers, inboxes): (_, Vec<_>) = channels.unzip();
         let shared = Arc::new(Shared {
-            servers: servers.to_vec(),
             views: Views::default(),
             peers,
         });
         let mut agents = Self::default();
         for (&(name, zone), inbox) in nodes.iter().zip(inboxes) {
-            let agent = Agent {
-                hello: v1::Hello {
-                    ring: super::RING.to_owned(),
-                    zone: zone.to_owned(),
-                    takes_deltas: true,
-                    ..stand_ins::hello(name)
-                },
+            let hello = v1::Hello {
+                ring: super::RING.to_owned(),
+                zone: zone.to_owned(),
+                takes_deltas: true,
+                ..stand_ins::hello(name)
+            };
+            let node = Node {
+                name: name.to_owned(),
                 shared: Arc::clone(&shared),
                 inbox,
+                digests: Vec::new(),
+                last_report: None,
                 view: None,
                 directive: v1::Directive::default(),
                 retained: Vec::new(),
@@ -68,22 +59,25 @@ impl Agents {
             };
             agents
                 .by_name
-                .insert(name.to_owned(), agents.tasks.spawn(agent.run()));
+                .insert(name.to_owned(), Agent::start_with(servers, hello, node));
         }
         agents
     }
 
-    pub fn kill(&self, names: &[String]) {
+    pub fn kill(&mut self, names: &[String]) {
         for name in names {
-            self.by_name[name].abort();
+            self.by_name.remove(name).expect("a running agent");
         }
     }
 }
 
-struct Agent {
-    hello: v1::Hello,
+struct Node {
+    name: String,
     shared: Arc<Shared>,
     inbox: mpsc::UnboundedReceiver<v1::SlotReport>,
+    /// The digests from `inbox` that are not reported yet.
+    digests: Vec<v1::SlotReport>,
+    last_report: Option<v1::Report>,
     view: Option<Arc<View>>,
     directive: v1::Directive,
     retained: Vec<v1::SlotSet>,
@@ -91,82 +85,58 @@ struct Agent {
     deleted: BTreeSet<(u64, u32)>,
 }
 
-impl Agent {
-    async fn run(mut self) {
-        for server in self.shared.servers.clone().into_iter().cycle() {
-            if let Some(leader) = self.stream(&server).await {
-                self.stream(&leader).await;
-            }
-            tokio::time::sleep(RECONNECT).await;
+impl Reporter for Node {
+    const HEARTBEAT: Duration = Duration::from_secs(1);
+    const KEEPS_HISTORY: bool = false;
+
+    fn adopt(&mut self, message: &mut v1::View) -> u64 {
+        let view = self.shared.views.decode(message, self.view.as_deref());
+        self.retained = std::mem::take(&mut message.retained);
+        self.view.insert(view).snapshot.epoch.0
+    }
+
+    fn on_directive(&mut self, directive: &v1::Directive) {
+        self.directive.clone_from(directive);
+    }
+
+    fn next_report(&mut self) -> Option<v1::Report> {
+        let mut report = self.report()?;
+        if self.last_report.as_ref() != Some(&report) {
+            self.last_report = Some(report.clone());
+            self.ask_owners();
+        } else if self.digests.is_empty() {
+            return None;
         }
+        report.slots.append(&mut self.digests);
+        Some(report)
     }
 
-    /// Runs one control stream. Returns the leader's address if the server redirects to it.
-    async fn stream(&mut self, server: &str) -> Option<String> {
-        let (sender, outgoing) = mpsc::unbounded_channel();
-        let send = |message| {
-            sender
-                .send(v1::FromAgent {
-                    message: Some(message),
-                })
-                .ok()
-        };
-        send(Out::Hello(self.hello.clone()))?;
-        let mut client = LinkClient::new(stand_ins::channel(server))
-            .max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let mut incoming = client
-            .open(UnboundedReceiverStream::new(outgoing))
-            .await
-            .ok()?
-            .into_inner();
-        let mut heartbeat = tokio::time::interval(HEARTBEAT);
-        let (mut seq, mut last, mut digests) = (0, None, Vec::new());
-        loop {
-            tokio::select! {
-                            message = incoming.message() => match message.ok()??.message? {
-                                In::Welcome(welcome) => self.hello.incarnation = welcome.incarnation,
-                                In::View(view) => self.adopt(view),
-                                In::Directive(directive) => self.directive = directive,
-                                In::Leader(leader) => return Some(leader.endpoint).filter(|at| !at.is_empty()),
-                                In::Refused(refused) if refused.r#final => std::future::pending().await,
-            In::Refused(_) => return None,
-                                In::RenewAck(_) => continue,
-                            },
-                            _ = self.inbox.recv_many(&mut digests, usize::MAX) => {}
-                            _ = heartbeat.tick() => {
-                                seq += 1;
-                                send(Out::Renew(v1::Renew { seq, ..Default::default() }))?;
-                                // Ask for digests again, because an owner may have reported one before it adopted the epoch.
-                                self.ask_owners();
-                                continue;
-                            }
-                        }
-            let Some(mut report) = self.report() else {
-                continue;
-            };
-            let changed = last.as_ref() != Some(&report);
-            if changed {
-                last = Some(report.clone());
-                self.ask_owners();
-            }
-            if changed || !digests.is_empty() {
-                report.slots.append(&mut digests);
-                send(Out::Report(report))?;
-            }
-        }
+    fn on_handshake(&mut self) {
+        self.last_report = None;
     }
 
-    fn adopt(&mut self, message: v1::View) {
-        let view = self.shared.views.decode(&message, self.view.as_deref());
-        self.hello.adopted_epoch = view.snapshot.epoch.0;
-        self.view = Some(view);
-        self.retained = message.retained;
+    /// Asks for digests again, because an owner may have reported one before it adopted the epoch.
+    fn on_heartbeat(&mut self) {
+        self.ask_owners();
     }
 
+    async fn changed(&mut self) {
+        self.inbox.recv_many(&mut self.digests, usize::MAX).await;
+    }
+
+    fn reconnects(heard: &Heard) -> bool {
+        heard
+            .refused
+            .as_ref()
+            .is_none_or(|refused| !refused.r#final)
+    }
+}
+
+impl Node {
     fn ask_owners(&self) {
         let Some(view) = &self.view else { return };
         for &slot in &self.directive.verify {
-            let digest = Some(view.digest(slot, &self.hello.node_id));
+            let digest = Some(view.digest(slot, &self.name));
             let report = v1::SlotReport {
                 slot,
                 digest,
@@ -179,7 +149,7 @@ impl Agent {
 
     /// Builds the agent's report, or returns `None` while its view is older than the leader's directive.
     fn report(&mut self) -> Option<v1::Report> {
-        let (node, directive) = (&self.hello.node_id, &self.directive);
+        let (node, directive) = (&self.name, &self.directive);
         let view = self
             .view
             .as_ref()

@@ -40,7 +40,7 @@ async fn costs(binary: &Path, size: usize) -> Vec<(&'static str, Cost)> {
         .zip(ZONES.into_iter().cycle())
         .collect();
     nodes.push(("spare", "z2"));
-    let agents = Agents::start(&cluster.endpoints, &nodes);
+    let mut agents = Agents::start(&cluster.endpoints, &nodes);
     cluster
         .registered(RING, &[&names[..], &["spare"]].concat())
         .await;
