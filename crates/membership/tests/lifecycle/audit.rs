@@ -7,6 +7,8 @@ use annulus_membership::{
 };
 use annulus_ring::{ClusterId, Epoch, FeatureLevel, RingName};
 
+use crate::support::NEWEST;
+
 fn cluster(level: u32) -> State {
     State {
         cluster_id: Some(ClusterId(1)),
@@ -74,7 +76,7 @@ fn restore(identity: &str) -> Command {
 
 #[test]
 fn a_retried_command_is_recorded_once_with_its_epoch() {
-    let mut state = cluster(2);
+    let mut state = cluster(NEWEST);
     for (id, outcome) in [(1, "ok"), (1, "ok"), (2, "RingExists")] {
         assert_eq!(apply(&mut state, Some(id), create()), outcome);
     }
@@ -107,7 +109,7 @@ fn feature_level_1_stores_no_audit_records_or_revocations() {
 
 #[test]
 fn a_flood_of_audit_records_evicts_only_records_of_the_same_class() {
-    let mut state = cluster(2);
+    let mut state = cluster(NEWEST);
     apply(&mut state, None, record(None, Verdict::DONE));
     let rejected = Verdict::Rejected {
         name: "NoWeight".to_owned(),
@@ -125,7 +127,7 @@ fn a_flood_of_audit_records_evicts_only_records_of_the_same_class() {
 
 #[test]
 fn revocations_are_versioned_and_bounded_and_cannot_lock_out_the_caller() {
-    let mut state = cluster(2);
+    let mut state = cluster(NEWEST);
     for (command, outcome, version) in [
         (revoke("admin/ann", "admin/ann"), "LocksOut", 0),
         (revoke("admin/bob", "admin/ann"), "ok", 1),
@@ -156,7 +158,7 @@ fn revocations_are_versioned_and_bounded_and_cannot_lock_out_the_caller() {
 
 #[test]
 fn a_restore_keeps_records_and_revocations_and_is_recorded() {
-    let mut state = cluster(2);
+    let mut state = cluster(NEWEST);
     apply(
         &mut state,
         None,

@@ -12,7 +12,7 @@ use annulus_membership::{
 };
 use annulus_ring::{Availability, FeatureLevel, NodeId, Replication, Step};
 
-use super::support::World;
+use super::support::{NEWEST, World};
 
 /// Twice the default down time, plus 20 s.
 const BOUND_MS: u64 = 40_000;
@@ -184,9 +184,9 @@ fn a_transition_waits_before_a_joint_step_that_would_stop_writes() {
 fn an_outgoing_replica_takes_over_and_only_from_the_joint_step_on_needs_a_rollback() {
     for (level, step, rollbacks) in [
         (3, Step::Copying, 1),
-        (4, Step::Copying, 0),
-        (4, Step::Joint, 1),
-        (4, Step::Switched, 1),
+        (NEWEST, Step::Copying, 0),
+        (NEWEST, Step::Joint, 1),
+        (NEWEST, Step::Switched, 1),
     ] {
         let mut world = ring_of(FeatureLevel(level), &["a", "b", "c"]);
         let mut changes = Vec::new();
@@ -299,7 +299,7 @@ fn every_kind_of_slot_outage_reports_when_it_began() {
 
 #[test]
 fn a_replica_that_never_seals_delays_the_failover_of_its_own_slots_only() {
-    let mut world = World::at_level(FeatureLevel::NEWEST, World::config(6, 3));
+    let mut world = World::new(World::config(6, 3));
     let nodes = ["a", "b", "c", "d", "e"];
     for node in nodes {
         world.agent(node, node, 100);
@@ -362,7 +362,7 @@ fn a_stalled_disk_causes_a_failover_although_the_node_cannot_adopt_a_doubling() 
 
 #[test]
 fn a_cache_leaves_the_joint_step_only_if_its_owner_replicates_to_a_dead_incoming_replica() {
-    let mut world = World::at_level(FeatureLevel::NEWEST, World::cache(3, 1, WarmUp::None));
+    let mut world = World::new(World::cache(3, 1, WarmUp::None));
     for node in ["a", "g"] {
         world.agent(node, node, 100);
     }

@@ -81,7 +81,7 @@ struct Loaded {
 
 impl Loaded {
     fn new(mode: Mode) -> Self {
-        let mut world = World::at_level(FeatureLevel(3), World::config(8, 3));
+        let mut world = World::new(World::config(8, 3));
         for (node, zone) in NODES.iter().zip(["x", "y", "z"].iter().cycle()) {
             world.agent(node, zone, 100);
         }
@@ -414,7 +414,7 @@ fn a_ring_with_one_hot_slot_is_not_called_balanced() {
 
 #[test]
 fn a_store_whose_state_cannot_move_is_known_from_before_the_bootstrap() {
-    let mut world = World::at_level(FeatureLevel(3), World::cache(6, 2, WarmUp::None));
+    let mut world = World::new(World::cache(6, 2, WarmUp::None));
     world.agent("a", "x", 100);
     world.agent("b", "y", 100);
     let report = LoadReport {
@@ -481,14 +481,14 @@ fn unsupported_rings_and_round_lengths_are_refused() {
         World::config(6, 1),
         World::cache(6, 1, WarmUp::None),
     ] {
-        let mut world = World::at_level(FeatureLevel(3), config);
+        let mut world = World::new(config);
         for mode in [Mode::Suggest, Mode::On] {
             let refused = world.ring_command(set_mode(mode));
             assert!(matches!(refused, Err(Rejection::CannotBalance { .. })));
         }
         world.ring_command(set_mode(Mode::Off)).unwrap();
     }
-    let mut world = World::at_level(FeatureLevel(3), World::config(6, 3));
+    let mut world = World::new(World::config(6, 3));
     for found_ms in [0, 1_999, 3_600_001] {
         let (mode, every_ms) = (Mode::On, Some(found_ms));
         assert_eq!(

@@ -1,13 +1,13 @@
 //! Concurrent batches under failures, and the failure detection that starts them.
 
 use annulus_membership::{BatchId, HandOver, HandoverBatch, LivenessState, Rejection, RingCommand};
-use annulus_ring::{Availability, FeatureLevel, NodeId};
+use annulus_ring::{Availability, NodeId};
 
 use crate::support::World;
 
 /// Seven nodes and five replicas, so that failover survives a second failure. Returns one member too.
 fn cluster() -> (World, NodeId) {
-    let mut world = World::at_level(FeatureLevel(2), World::config(7, 5));
+    let mut world = World::new(World::config(7, 5));
     let names = ["a", "b", "c", "d", "e", "f", "g"];
     for name in names {
         world.agent(name, name, 100);

@@ -10,7 +10,7 @@ use annulus_ring::{FeatureLevel, Step};
 
 use super::{
     availability::{id, is_up, run, stopped},
-    support::World,
+    support::{NEWEST, World},
 };
 
 const NINE: [&str; 9] = ["a1", "b1", "c1", "a2", "b2", "c2", "a3", "b3", "c3"];
@@ -62,18 +62,18 @@ fn without_copies(_: &str, report: &mut Report) {
 #[test]
 fn a_dead_member_leaves_a_cache_with_one_replica_at_once_from_level_4() {
     let config = World::cache(5, 1, WarmUp::Time { time_ms: 600_000 });
-    for (level, stopped) in [(3, false), (3, true), (4, false), (4, true)] {
+    for (level, stopped) in (3..=NEWEST).flat_map(|level| [(level, false), (level, true)]) {
         let mut world = ring_of(level, config.clone(), &NINE[..3]);
         let removal = remove_dead(&mut world, "c1", stopped);
         run(&mut world, 5_000, without_copies);
         let is_done = phase(&world, removal) == ChangePhase::Done;
-        assert_eq!(is_done, level == 4, "level {level}, stopped: {stopped}");
+        assert_eq!(is_done, level >= 4, "level {level}, stopped: {stopped}");
     }
 }
 
 #[test]
 fn a_second_drain_joins_the_first_instead_of_receiving_its_slots() {
-    for (level, expected) in [(3, 0), (4, 1)] {
+    for (level, expected) in [(3, 0), (NEWEST, 1)] {
         let mut world = ring_of(level, World::config(6, 3), &NINE);
         let first = world.drain("a1").unwrap();
         run(&mut world, 5_000, without_copies);
@@ -81,7 +81,7 @@ fn a_second_drain_joins_the_first_instead_of_receiving_its_slots() {
         let second = world.drain("a2").unwrap();
         let commands = run(&mut world, 5_000, without_copies);
         assert_eq!(requeues(&commands), expected);
-        assert_eq!(phase(&world, first) == phase(&world, second), level == 4);
+        assert_eq!(phase(&world, first) == phase(&world, second), level >= 4);
         world.run_to_rest();
         assert_eq!(world.ring_state().members.len(), 7);
     }
@@ -90,7 +90,7 @@ fn a_second_drain_joins_the_first_instead_of_receiving_its_slots() {
 #[test]
 fn a_drain_keeps_its_finished_copies_unless_the_second_leaver_is_full() {
     for is_full in [false, true] {
-        let mut world = ring_of(4, World::config(6, 3), &NINE);
+        let mut world = ring_of(NEWEST, World::config(6, 3), &NINE);
         world.drain("a1").unwrap();
         let fault = |node: &str, report: &mut Report| {
             if node == "a2" {
@@ -113,7 +113,7 @@ fn a_drain_keeps_its_finished_copies_unless_the_second_leaver_is_full() {
 #[test]
 fn a_drain_of_the_joiner_or_of_a_bystander_restarts_nothing() {
     for leaver in ["a4", "b1"] {
-        let mut world = ring_of(4, World::config(6, 3), &NINE);
+        let mut world = ring_of(NEWEST, World::config(6, 3), &NINE);
         world.agent("a4", "a", 100);
         world.join("a4").unwrap();
         run(&mut world, 5_000, without_copies);
@@ -124,7 +124,7 @@ fn a_drain_of_the_joiner_or_of_a_bystander_restarts_nothing() {
 
 #[test]
 fn a_member_that_returns_regains_its_slots_while_a_join_waits_for_a_dead_node() {
-    let mut world = ring_of(4, World::config(7, 3), &NINE);
+    let mut world = ring_of(NEWEST, World::config(7, 3), &NINE);
     world.agent("a4", "a", 100);
     world.join("a4").unwrap();
     run(&mut world, 5_000, without_copies);
@@ -143,7 +143,7 @@ fn a_member_that_returns_regains_its_slots_while_a_join_waits_for_a_dead_node() 
 
 #[test]
 fn a_member_whose_disk_hangs_does_not_stand_in_for_a_peer() {
-    let mut world = ring_of(4, World::config(3, 3), &NINE[..3]);
+    let mut world = ring_of(NEWEST, World::config(3, 3), &NINE[..3]);
     // Two slow disks of three are no outliers, so both stay marked up.
     run(&mut world, 15_000, |node, report| {
         report.stalled_ms = (node != "c1").then_some(12_000);
@@ -175,7 +175,7 @@ fn a_cache_slot_leaves_an_owner_that_fails_around_the_switch() {
     for victim in ["a1", "a2", "a3", "a4"] {
         // An agent whose store is down still acknowledges epochs.
         for agent_runs in [false, true] {
-            let mut world = ring_of(4, config.clone(), &["a1", "a2", "a3"]);
+            let mut world = ring_of(NEWEST, config.clone(), &["a1", "a2", "a3"]);
             world.agent("a4", "a", 100);
             world.join("a4").unwrap();
             world.run_until("the soak", |world| world.step() == Some(Step::Switched));
@@ -196,7 +196,7 @@ fn cache_at(rf: u8, change: &str, step: Step) -> World {
         soak_ms: 600_000,
         ..World::cache(4, rf, WarmUp::Time { time_ms: 1_000 })
     };
-    let mut world = ring_of(4, config, &["a1", "a2", "a3", "a4"]);
+    let mut world = ring_of(NEWEST, config, &["a1", "a2", "a3", "a4"]);
     world.agent("a5", "a", 100);
     match change {
         "join" => world.join("a5").unwrap(),
@@ -273,7 +273,7 @@ fn a_new_replica_is_promoted_only_in_place_of_a_switched_owner_that_is_down() {
 #[test]
 fn a_drain_of_a_faulty_joiner_aborts_its_join() {
     let config = World::cache(5, 2, WarmUp::Time { time_ms: 600_000 });
-    for (level, expected) in [(3, false), (4, true)] {
+    for (level, expected) in [(3, false), (NEWEST, true)] {
         let mut world = ring_of(level, config.clone(), &NINE[..3]);
         world.agent("a2", "a", 100);
         let join = world.join("a2").unwrap();

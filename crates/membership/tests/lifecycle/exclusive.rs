@@ -18,7 +18,7 @@ use annulus_ring::{
     Replication, RingKind, RingName, Slot, SlotChange, Step, Strategy, Weight, Zone,
 };
 
-use crate::support::World;
+use crate::support::{NEWEST, World};
 
 const ROUND_MS: u64 = 200;
 
@@ -606,7 +606,12 @@ fn an_exclusive_ring_needs_level_three_one_replica_and_a_safety_window() {
             ..config()
         },
     ] {
-        assert!(is_unsupported(create(3, refused.clone())), "{refused:?}");
+        for level in 3..=NEWEST {
+            assert!(
+                is_unsupported(create(level, refused.clone())),
+                "{refused:?}"
+            );
+        }
     }
 }
 

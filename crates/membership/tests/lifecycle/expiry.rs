@@ -3,7 +3,7 @@
 use annulus_membership::{Change, Rejection, RingCommand, steps::FORGET_AFTER_MS};
 use annulus_ring::{FeatureLevel, Incarnation, NodeId};
 
-use crate::support::World;
+use crate::support::{NEWEST, World};
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -36,7 +36,7 @@ fn forgotten_after(world: &mut World, ms: u64) -> Vec<String> {
 
 #[test]
 fn a_node_that_never_joined_is_forgotten_after_an_hour_away_and_can_return() {
-    let mut world = cluster(2);
+    let mut world = cluster(NEWEST);
     assert!(forgotten_after(&mut world, 2 * FORGET_AFTER_MS).is_empty());
     world.falls_silent(&id("x"));
     assert!(forgotten_after(&mut world, FORGET_AFTER_MS - 1).is_empty());
@@ -61,7 +61,7 @@ fn a_new_leader_or_a_brief_return_restarts_the_hour() {
     };
     let events: [fn(&mut World); 2] = [World::new_leader, reconnect];
     for event in events {
-        let mut world = cluster(2);
+        let mut world = cluster(NEWEST);
         world.falls_silent(&id("x"));
         assert!(forgotten_after(&mut world, FORGET_AFTER_MS - 1).is_empty());
         event(&mut world);
@@ -79,7 +79,7 @@ fn no_node_expires_at_feature_level_1() {
 
 #[test]
 fn a_node_that_a_stored_plan_names_does_not_expire() {
-    let mut world = cluster(2);
+    let mut world = cluster(NEWEST);
     let replace = Change::Replace {
         node: id("a"),
         by: id("x"),
@@ -93,7 +93,7 @@ fn a_node_that_a_stored_plan_names_does_not_expire() {
 
 #[test]
 fn before_the_bootstrap_only_nodes_without_a_queued_join_expire() {
-    let mut world = World::at_level(FeatureLevel(2), World::config(4, 3));
+    let mut world = World::new(World::config(4, 3));
     for node in ["x", "y"] {
         world.agent(node, "z", 100);
         world.falls_silent(&id(node));
@@ -104,7 +104,7 @@ fn before_the_bootstrap_only_nodes_without_a_queued_join_expire() {
 
 #[test]
 fn a_removed_members_directory_stays_refused_although_its_name_was_used_again() {
-    let mut world = cluster(2);
+    let mut world = cluster(NEWEST);
     world.drain("d").unwrap();
     world.run_to_rest();
     let removed = world.nodes[&id("d")].clone();

@@ -10,7 +10,7 @@ use annulus_membership::{
     RingConfig, RingState, SlotReport, bootstrap_command, directive, founders, handshake,
     next_step, waiting_for,
 };
-use annulus_ring::{Endpoint, FeatureLevel, Handle, NodeId, Step, Weight, Zone};
+use annulus_ring::{Endpoint, Handle, NodeId, Step, Weight, Zone};
 
 use crate::support::{
     World,
@@ -29,7 +29,7 @@ fn fleet(size: usize) -> World {
         soak_ms: 0,
         ..World::config(14, 3)
     };
-    let mut world = World::at_level(FeatureLevel(2), config);
+    let mut world = World::new(config);
     for index in 0..=size {
         let registration = Registration {
             node: name(index),

@@ -6,7 +6,7 @@ use annulus_membership::{
     condition::{Code, conditions},
     slots_at_risk, waiting_for,
 };
-use annulus_ring::{FeatureLevel, Slot};
+use annulus_ring::Slot;
 
 use super::{
     availability::{id, run},
@@ -16,7 +16,7 @@ use super::{
 const DOWN_MS: u64 = 20_000;
 
 fn four() -> World {
-    let mut world = World::at_level(FeatureLevel::NEWEST, World::config(6, 3));
+    let mut world = World::new(World::config(6, 3));
     let nodes = ["a", "b", "c", "d"];
     for node in nodes {
         world.agent(node, node, 100);

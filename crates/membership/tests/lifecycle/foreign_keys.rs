@@ -1,13 +1,12 @@
 //! A cache node that receives keys while its join is queued does not delete them unasked.
 
 use annulus_membership::{Change, ChangePhase, Rejection, RingCommand, WarmUp};
-use annulus_ring::FeatureLevel;
 
 use super::{availability::id, support::World};
 
 fn cache() -> World {
     let config = World::cache(4, 1, WarmUp::Time { time_ms: 1_000 });
-    let mut world = World::at_level(FeatureLevel::NEWEST, config);
+    let mut world = World::new(config);
     for node in ["a", "b", "c", "x"] {
         world.agent(node, "z", 100);
     }

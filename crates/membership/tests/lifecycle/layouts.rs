@@ -37,7 +37,7 @@ fn cache(strategy: Strategy, rf: u8) -> RingConfig {
 
 /// Registers n0 to n9 in three zones and bootstraps the ring on `initial`.
 fn ring(config: RingConfig, initial: impl IntoIterator<Item = usize>) -> World {
-    let mut world = World::at_level(FeatureLevel(2), config);
+    let mut world = World::new(config);
     (0..10).for_each(|at| world.agent(node(at).as_str(), &format!("z{}", at % 3), 100));
     for at in initial {
         world.join(node(at).as_str()).unwrap();
@@ -357,7 +357,7 @@ fn changes_that_a_layout_does_not_support_are_rejected() {
 
 #[test]
 fn feature_level_1_rejects_non_default_layouts() {
-    let mut world = World::new(durable(Strategy::Slots));
+    let mut world = World::at_level(FeatureLevel::FIRST, durable(Strategy::Slots));
     let change = Change::Layout { to: TOKENS };
     let base_layout_epoch = world.ring_state().layout_epoch;
     for result in [
@@ -521,7 +521,7 @@ fn a_chain_ends_after_a_failed_node_returns_or_is_removed() {
 #[test]
 fn a_layout_change_on_a_large_ring_moves_one_replica_per_slot_and_keeps_zone_spread() {
     // The per-entry checks visit every slot, so the ring is enlarged after the registrations.
-    let mut world = World::at_level(FeatureLevel(2), durable(Strategy::Slots));
+    let mut world = World::new(durable(Strategy::Slots));
     let ids: Vec<NodeId> = (0..120).map(node).collect();
     for (at, id) in ids.iter().enumerate() {
         world.agent(id.as_str(), &format!("z{}", at % 3), 100);

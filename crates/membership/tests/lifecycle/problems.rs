@@ -6,13 +6,13 @@ use annulus_membership::{
     reports::{Problem, Severity},
     waiting_for,
 };
-use annulus_ring::{Availability, FeatureLevel, NodeId, Step};
+use annulus_ring::{Availability, NodeId, Step};
 
 use crate::support::World;
 
 fn cache() -> World {
     let config = World::cache(4, 1, WarmUp::Time { time_ms: 5_000 });
-    let mut world = World::at_level(FeatureLevel(2), config);
+    let mut world = World::new(config);
     for node in ["a", "b", "c"] {
         world.agent(node, "z", 100);
     }

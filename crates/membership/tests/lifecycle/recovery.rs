@@ -22,7 +22,7 @@ fn name() -> RingName {
 }
 
 fn cluster() -> World {
-    let mut world = World::at_level(FeatureLevel(2), World::config(4, 3));
+    let mut world = World::new(World::config(4, 3));
     let nodes = ["a", "b", "c", "d"];
     nodes.iter().for_each(|node| world.agent(node, node, 100));
     world.found(&nodes, true).unwrap();
@@ -414,14 +414,18 @@ fn service_addresses_and_hash_tags_need_feature_level_2_and_survive_ring_recover
         incarnation: annulus_ring::Incarnation(1),
         service: annulus_ring::Endpoint::new("a:6379").ok(),
     };
-    let mut old = World::new(World::config(4, 1));
+    let mut old = World::at_level(FeatureLevel::FIRST, World::config(4, 1));
     for refused in [
         old.create("tagged", config.clone()),
         old.ring_command(set_service.clone()),
     ] {
         assert_eq!(refused.unwrap_err().name(), "FeatureLevelTooLow");
     }
-    let mut world = World::at_level(FeatureLevel(2), config);
+    let mut second = World::at_level(FeatureLevel(2), config.clone());
+    second.agent("a", "a", 100);
+    second.ring_command(set_service.clone()).unwrap();
+
+    let mut world = World::new(config);
     world.agent("a", "a", 100);
     world.found(&["a"], true).unwrap();
     let (backup, epoch) = (world.state.clone(), world.ring_state().epoch);

@@ -10,7 +10,7 @@ use annulus_ring::{FeatureLevel, NodeId, Slot, Step, Strategy};
 
 use super::{
     availability::{id, is_up, run},
-    support::World,
+    support::{NEWEST, World},
 };
 
 fn soaking(level: u32, strategy: Strategy, changes: &str) -> World {
@@ -121,14 +121,14 @@ fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_st
             ("replace a x, replace b y, replace c z", "dxyz"),
             ("replace a x, join y", "bcdxy"),
         ] {
-            let moves = moves(&soaking(4, strategy, changes));
+            let moves = moves(&soaking(NEWEST, strategy, changes));
             let sources = BTreeSet::from_iter(moves.iter().map(|one| &one.1));
             let victims = BTreeSet::from_iter(moves.iter().map(|one| &one.2));
             let mut salvages = 0;
             for (source, dies) in sources.iter().flat_map(|one| [(one, false), (one, true)]) {
                 for victim in victims.iter().filter(|one| *one != source) {
                     println!("{strategy:?}, {changes}: {source} (dies: {dies}) and {victim}");
-                    let mut world = soaking(4, strategy, changes);
+                    let mut world = soaking(NEWEST, strategy, changes);
                     if !fail(&mut world, source, dies, victim) {
                         continue;
                     }
@@ -155,7 +155,7 @@ fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_st
 #[test]
 fn a_salvaged_change_ends_when_the_dead_nodes_are_removed() {
     for (changes, dies) in [("drain d", false), ("drain d, drain c", true)] {
-        let mut world = soaking(4, Strategy::Slots, changes);
+        let mut world = soaking(NEWEST, Strategy::Slots, changes);
         assert!(fail(&mut world, &id("d"), dies, &id("a")));
         for node in world.silent.clone() {
             let removal = ForcedRemoval::default();
@@ -169,7 +169,7 @@ fn a_salvaged_change_ends_when_the_dead_nodes_are_removed() {
 
 #[test]
 fn everything_rolls_back_if_the_sources_are_intact_or_below_feature_level_4() {
-    for level in [3, 4] {
+    for level in 3..=NEWEST {
         let mut world = soaking(level, Strategy::Slots, "drain d");
         if level == 3 {
             empty(&mut world, &id("d"));
@@ -183,7 +183,7 @@ fn everything_rolls_back_if_the_sources_are_intact_or_below_feature_level_4() {
 
 #[test]
 fn a_salvage_needs_the_acknowledgements_and_owners_that_are_down() {
-    let mut world = soaking(4, Strategy::Slots, "drain d");
+    let mut world = soaking(NEWEST, Strategy::Slots, "drain d");
     let transition = world.ring_state().last_transition;
     let mut salvage = |failed| {
         let evidence = Evidence::default();
@@ -214,7 +214,7 @@ fn a_salvage_needs_the_acknowledgements_and_owners_that_are_down() {
 
 #[test]
 fn a_node_that_is_needed_at_once_is_marked_up_only_after_it_has_seen_itself_down() {
-    let mut world = soaking(4, Strategy::Slots, "drain d");
+    let mut world = soaking(NEWEST, Strategy::Slots, "drain d");
     world.nodes_act();
     let before = world.ring_state().epoch;
     world.falls_silent(&id("d"));
@@ -237,7 +237,7 @@ fn a_node_that_is_needed_at_once_is_marked_up_only_after_it_has_seen_itself_down
 
 #[test]
 fn pins_follow_a_salvaged_replacement_and_new_ones_are_accepted() {
-    let mut world = soaking(4, Strategy::Slots, "pin a, replace a x, replace b y");
+    let mut world = soaking(NEWEST, Strategy::Slots, "pin a, replace a x, replace b y");
     let pinned = world.ring_state().pins.of(&id("a"));
     assert!(fail(&mut world, &id("a"), false, &id("y")));
     assert_eq!(world.ring_state().pins.of(&id("x")), pinned);
@@ -246,7 +246,7 @@ fn pins_follow_a_salvaged_replacement_and_new_ones_are_accepted() {
 
 #[test]
 fn a_failed_owner_must_later_delete_the_slots_that_returned() {
-    let mut world = soaking(4, Strategy::Slots, "drain d");
+    let mut world = soaking(NEWEST, Strategy::Slots, "drain d");
     let returned = moves(&world).into_iter().filter(|one| one.2 == id("a"));
     assert!(fail(&mut world, &id("d"), false, &id("a")));
     let mut retained = world.ring_state().retained.iter();
@@ -256,7 +256,7 @@ fn a_failed_owner_must_later_delete_the_slots_that_returned() {
 
 #[test]
 fn status_neither_counts_a_dead_source_nor_asks_twice_for_a_removal() {
-    let mut world = soaking(4, Strategy::Slots, "drain d, drain c");
+    let mut world = soaking(NEWEST, Strategy::Slots, "drain d, drain c");
     let after_ms = Some(5_000);
     world
         .ring_command(RingCommand::AutoRemove { after_ms })

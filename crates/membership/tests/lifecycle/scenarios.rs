@@ -2,6 +2,7 @@
 //!
 //! Each block has commands, a line of dashes, and the expected output: responses, epoch, members and the
 //! slots that changed since the last block. `UPDATE_GOLDEN=1` (`cargo x golden`) regenerates the output.
+//! A scenario runs at the newest feature level, unless its `ring` command has `level=N`.
 
 use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
@@ -48,7 +49,10 @@ impl Stage {
                     true => World::cache(bits, factor, warm_up),
                     false => World::config(bits, factor),
                 };
-                self.world = Some(World::new(config));
+                let level = option("level").map_or(FeatureLevel::NEWEST, |level| {
+                    FeatureLevel(number(level) as u32)
+                });
+                self.world = Some(World::at_level(level, config));
                 Ok(())
             }
             "agent" => {

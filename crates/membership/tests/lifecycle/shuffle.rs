@@ -1,7 +1,7 @@
 //! Seeded random sequences of commands, late and duplicate reports, and leader changes. Every invariant
 //! is checked after every entry. The ring is then left alone and must become idle.
 
-use super::support::World;
+use super::support::{NEWEST, World};
 use annulus_membership::{Change, ChangePhase, PinKind, Report, RingCommand, Spans};
 use annulus_ring::{FeatureLevel, NodeId, Replication, Slot, Step, Weight, Zone};
 
@@ -20,8 +20,7 @@ struct Shuffle {
 }
 
 impl Shuffle {
-    fn new(seed: u64) -> Self {
-        let level = FeatureLevel(if seed & 1 == 0 { 1 } else { 2 });
+    fn new(seed: u64, level: FeatureLevel) -> Self {
         let mut world = World::at_level(level, World::config(3, 3));
         for (at, id) in ["a", "b", "c", "d", "e", "f"].into_iter().enumerate() {
             world.agent(id, ["z1", "z2", "z3"][at % 3], 100);
@@ -231,13 +230,21 @@ impl Drop for PanicContext {
 
 #[test]
 fn promises_hold_under_shuffled_commands_and_reports() {
+    play(seeds(), |_| FeatureLevel::NEWEST);
+}
+
+#[test]
+fn promises_hold_under_shuffled_commands_at_older_feature_levels() {
+    play(seeds(), |seed| FeatureLevel(1 + seed as u32 % (NEWEST - 1)));
+}
+
+fn play(seeds: std::ops::Range<u64>, level: fn(u64) -> FeatureLevel) {
     let (mut switches, mut aborts, mut flips_back, mut commits) = (0, 0, 0, 0);
     let (mut hand_overs, mut permits, mut removals) = (0, 0, 0);
-    let seeds = seeds();
     let count = seeds.end - seeds.start;
     for seed in seeds {
         let _named = PanicContext(seed);
-        let mut shuffle = Shuffle::new(seed);
+        let mut shuffle = Shuffle::new(seed, level(seed));
         (0..STEPS).for_each(|_| shuffle.step());
         let world = &mut shuffle.world;
         world.new_leader();

@@ -7,7 +7,7 @@ use annulus_membership::{
     plan::{PlanId, space::Disks},
     plan_command,
 };
-use annulus_ring::{FeatureLevel, NodeId, Replication, Slot, Step, Strategy, Weight};
+use annulus_ring::{NodeId, Replication, Slot, Step, Strategy, Weight};
 
 use super::support::World;
 
@@ -23,7 +23,7 @@ fn four() -> World {
 fn four_with(strategy: Strategy) -> World {
     let mut config = World::config(4, 3);
     config.strategy = strategy;
-    let mut world = World::at_level(FeatureLevel::NEWEST, config);
+    let mut world = World::new(config);
     for (node, zone) in [("a", "z1"), ("b", "z2"), ("c", "z3"), ("d", "z1")] {
         world.agent(node, zone, 100);
     }

@@ -67,6 +67,7 @@ pub fn edges_match_golden(coverage: &Coverage, is_long: bool) {
 
 /// A join and a drain, so that every step has incoming replicas, outgoing replicas and an outgoing owner.
 const SCRIPT: &str = "
+upgrades
 ring bits=2 rf=3
 agent n0 z1 100
 agent n1 z2 100
@@ -136,8 +137,7 @@ fn at(step: Option<Step>) -> World {
 }
 
 /// The result of a move: the new step (as in "-> joint"), "yes" if the step stays, or the rejection.
-fn tried(step: Option<Step>, line: &str) -> String {
-    let mut world = at(step);
+fn tried(mut world: World, step: Option<Step>, line: &str) -> String {
     world.last = None;
     verb::Move::parse(line).unwrap().act(&mut world);
     match &world.last {
@@ -162,8 +162,9 @@ fn tried(step: Option<Step>, line: &str) -> String {
 
 #[test]
 fn each_command_at_each_step_gives_the_result_in_the_golden_table() {
-    let steps: Vec<Option<Step>> = std::iter::once(None)
+    let steps: Vec<_> = std::iter::once(None)
         .chain(Step::ALL.into_iter().map(Some))
+        .map(|step| (step, at(step)))
         .collect();
     let mut text = String::from(
         "# What each command gives at each step (0: nothing moves; 9: flipping back), everybody\n\
@@ -176,8 +177,9 @@ fn each_command_at_each_step_gives_the_result_in_the_golden_table() {
         .chain(forged);
     for line in lines {
         let mut given: Vec<(String, u8, u8)> = Vec::new();
-        for step in &steps {
-            let (answer, number) = (tried(*step, &line), step.map_or(0, Step::number));
+        for (step, world) in &steps {
+            let answer = tried(world.clone(), *step, &line);
+            let number = step.map_or(0, Step::number);
             match given.last_mut().filter(|(last, ..)| *last == answer) {
                 Some((_, _, to)) => *to = number,
                 None => given.push((answer, number, number)),

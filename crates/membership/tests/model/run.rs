@@ -246,9 +246,13 @@ fn saved_counterexamples_no_longer_violate_an_invariant() {
     for file in files {
         let name = file.display();
         let text = fs::read_to_string(&file).unwrap();
-        let moves = verb::parse(&text).unwrap_or_else(|why| panic!("{name}: {why}"));
-        let (world, violation) = episode::replay(&moves, None);
-        assert_eq!(violation, None, "{name}");
-        assert!(world.coverage.accepted > 3, "{name} does nothing any more");
+        // As it was found, and with the newest feature level from the start.
+        for first in ["", "upgrades"] {
+            let moves = verb::parse(&format!("{first}\n{text}"))
+                .unwrap_or_else(|why| panic!("{name}: {why}"));
+            let (world, violation) = episode::replay(&moves, None);
+            assert_eq!(violation, None, "{name} {first}");
+            assert!(world.coverage.accepted > 3, "{name} does nothing any more");
+        }
     }
 }

@@ -19,6 +19,9 @@ use annulus_ring::{
 use invariants::Invariants;
 use node::Node;
 
+/// The number of the newest feature level, for tests that compare levels.
+pub const NEWEST: u32 = FeatureLevel::NEWEST.0;
+
 /// The state machine, its leader and the data nodes.
 #[derive(Clone)]
 pub struct World {
@@ -40,7 +43,7 @@ pub struct World {
 
 impl World {
     pub fn new(config: RingConfig) -> Self {
-        Self::at_level(FeatureLevel::FIRST, config)
+        Self::at_level(FeatureLevel::NEWEST, config)
     }
 
     pub fn at_level(level: FeatureLevel, config: RingConfig) -> Self {
