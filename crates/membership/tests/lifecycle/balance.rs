@@ -106,7 +106,11 @@ impl Loaded {
             world.now_ms += STEP_MS;
             world.nodes_act();
             let ring = &world.state.rings[&world.ring];
-            for node in ring.members.keys().filter(|it| !world.silent.contains(*it)) {
+            for node in ring
+                .members
+                .keys()
+                .filter(|it| !world.suite.silent.contains(*it))
+            {
                 let mut report = self.traffic.report(ring, node, world.now_ms);
                 (self.edit)(node, &mut report);
                 world.reports.take_load(ring, node, &report, world.now_ms);
@@ -174,7 +178,7 @@ fn the_balancer_evens_out_load_by_handovers_alone_and_then_stops() {
     loaded.run(10);
     assert_eq!(loaded.ring().epoch, ring.epoch);
     assert_eq!(loaded.activity(), &Activity::Balanced);
-    loaded.world.replicas_are_equal();
+    loaded.world.restart_twin();
 }
 
 #[test]

@@ -191,7 +191,7 @@ fn slots_fail_over_to_another_replica_if_the_chosen_successor_also_dies() {
     world.run_until("failover", |world| {
         !world.owns(&dead) && !world.owns(&successor)
     });
-    world.replicas_are_equal();
+    world.restart_twin();
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_new_leader_finishes_running_handovers_and_failovers_without_restarting_them
         started(&mut world);
         let last = world.ring_state().last_batch;
         world.nodes_act();
-        world.replicas_are_equal();
+        world.restart_twin();
         world.new_leader();
         world.run_until("commits", |world| !world.owns(&owner));
         assert_eq!(world.ring_state().last_batch, last, "a batch was retried");

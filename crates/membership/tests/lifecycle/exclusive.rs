@@ -7,18 +7,21 @@ mod deploys;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
-    Birth, Change, ChangeId, ChangePhase, Command, Entry, ForcedRemoval, HandOver, Outcome,
-    Registration, Rejection, Report, Reports, RingCommand, RingConfig, RingState, ServiceReport,
-    SlotReport, State, WarmUp, bootstrap_command, directive, founders, next_step, outages,
+    Birth, Change, ChangeId, ChangePhase, Effect, Entry, ForcedRemoval, HandOver, Registration,
+    Rejection, Report, RingCommand, RingConfig, RingState, ServiceReport, SlotReport, WarmUp,
+    bootstrap_command, directive, founders, outages,
     reports::{Problem, Severity},
     tick_due,
 };
 use annulus_ring::{
-    Availability, ClusterId, Endpoint, FeatureLevel, List, MemberState, NodeId, Position,
-    Replication, RingKind, RingName, Slot, SlotChange, Step, Strategy, Weight, Zone,
+    Availability, Endpoint, FeatureLevel, List, MemberState, NodeId, Position, Replication,
+    RingKind, Slot, SlotChange, Step, Strategy, Weight, Zone,
 };
 
-use crate::support::{NEWEST, World};
+use crate::{
+    support::{NEWEST, World},
+    world::{self, Suite},
+};
 
 const ROUND_MS: u64 = 200;
 
@@ -36,39 +39,36 @@ fn config() -> RingConfig {
 }
 
 /// A ring with the members a, b and c and the spare node d, whose services never fail a hook.
-struct Ring {
-    state: State,
-    name: RingName,
-    reports: Reports,
+type Ring = world::World<Services>;
+
+struct Services {
     silent: BTreeSet<NodeId>,
-    services: BTreeMap<NodeId, ServiceReport>,
     /// Whether the services release slots when asked.
     releases: bool,
     /// The slots that keep a release from ending, and what the services then do.
     stuck: BTreeSet<Slot>,
     answer: busy::Answer,
-    now_ms: u64,
+}
+
+impl Suite for Services {
+    type Nodes = BTreeMap<NodeId, ServiceReport>;
+
+    fn after_entry(world: &mut Ring, _: &Entry, effect: &Effect) {
+        if let Some(ring) = &effect.published {
+            world.state.snapshot(ring).unwrap().check().unwrap();
+        }
+    }
 }
 
 impl Ring {
     fn uncreated(level: FeatureLevel) -> Self {
-        let mut ring = Self {
-            state: State::new(),
-            name: RingName::new("test").unwrap(),
-            reports: Reports::default(),
+        let services = Services {
             silent: BTreeSet::new(),
-            services: BTreeMap::new(),
             releases: true,
             stuck: BTreeSet::new(),
             answer: busy::Answer::Nothing,
-            now_ms: 0,
         };
-        ring.apply(Command::Init {
-            cluster_id: ClusterId(7),
-        })
-        .unwrap();
-        ring.apply(Command::RaiseLevel { level }).unwrap();
-        ring
+        Self::cluster(services, level)
     }
 
     fn new() -> Self {
@@ -97,7 +97,7 @@ impl Ring {
         }
         let first = founders(
             &ring.state,
-            &ring.name,
+            &ring.ring,
             &["a", "b", "c"].map(id),
             &ring.reports,
             0,
@@ -108,28 +108,7 @@ impl Ring {
     }
 
     fn get(&self) -> &RingState {
-        &self.state.rings[&self.name]
-    }
-
-    fn apply(&mut self, command: Command) -> Result<(), Rejection> {
-        let entry = Entry {
-            wall_ms: self.now_ms,
-            request_id: None,
-            command,
-        };
-        match self.state.apply(&entry).outcome {
-            Outcome::Applied(_) => Ok(()),
-            Outcome::Rejected(rejection) => Err(rejection),
-        }
-    }
-
-    fn propose(&mut self, command: RingCommand) -> Result<(), Rejection> {
-        self.apply(Command::Ring {
-            ring: self.name.clone(),
-            command,
-        })?;
-        self.state.snapshot(&self.name).unwrap().check().unwrap();
-        Ok(())
+        &self.state.rings[&self.ring]
     }
 
     fn change(&mut self, change: Change) -> ChangeId {
@@ -144,15 +123,15 @@ impl Ring {
 
     fn round(&mut self) {
         self.now_ms += ROUND_MS;
-        let ring = &self.state.rings[&self.name];
+        let ring = &self.state.rings[&self.ring];
         for node in ring
             .roster
             .keys()
-            .filter(|node| !self.silent.contains(*node))
+            .filter(|node| !self.suite.silent.contains(*node))
         {
             let mut report = Report {
                 adopted: ring.epoch,
-                service: self.services.get(node).cloned().unwrap_or_default(),
+                service: self.nodes.get(node).cloned().unwrap_or_default(),
                 ..Report::default()
             };
             if let Some(transition) = &ring.transition {
@@ -186,14 +165,9 @@ impl Ring {
             self.reports.take(node, report, self.now_ms);
         }
         if tick_due(&self.state, u64::MAX).is_some() {
-            self.apply(Command::Tick {
-                elapsed_ms: ROUND_MS,
-            })
-            .unwrap();
+            self.tick(ROUND_MS);
         }
-        if let Some(command) = next_step(&self.state, &self.name, &mut self.reports, self.now_ms) {
-            self.propose(command).unwrap();
-        }
+        self.leader_acts();
     }
 
     fn until(&mut self, done: impl Fn(&RingState) -> bool) {

@@ -125,7 +125,7 @@ fn step(world: &mut World) {
     let mut copies = copies(ring);
     for _ in 0..2 {
         for (id, node) in &mut world.nodes {
-            if world.silent.contains(id) {
+            if world.suite.silent.contains(id) {
                 continue;
             }
             node.adopted = ring.epoch;

@@ -75,7 +75,7 @@ fn sets(world: &World) -> Vec<BTreeSet<NodeId>> {
 /// layout prescribes.
 fn settle(world: &mut World) {
     world.run_to_rest();
-    world.replicas_are_equal();
+    world.restart_twin();
     let ring = world.ring_state();
     assert!(ring.changes.values().all(|record| record.phase.ended()));
     let RingConfig {

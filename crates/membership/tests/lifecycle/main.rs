@@ -33,3 +33,5 @@ mod shuffle;
 mod space;
 mod support;
 mod window;
+#[path = "../world/mod.rs"]
+mod world;

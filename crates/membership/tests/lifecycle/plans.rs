@@ -43,7 +43,7 @@ fn the_oldest_plans_are_evicted_at_the_limit() {
         world.commit(first),
         Err(Rejection::UnknownPlan { plan: first })
     );
-    world.replicas_are_equal();
+    world.restart_twin();
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn every_kind_of_change_can_be_planned() {
             let member = &world.ring_state().members[&holder.node];
             assert_eq!((member.weight, &member.zone), (holder.weight, &holder.zone));
         }
-        world.replicas_are_equal();
+        world.restart_twin();
     }
 }
 

@@ -135,7 +135,7 @@ fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_st
                     salvages += 1;
                     revive(&mut world);
                     world.run_to_rest();
-                    world.replicas_are_equal();
+                    world.restart_twin();
                     let ring = world.ring_state();
                     for record in ring.changes.values() {
                         assert_eq!(record.phase, ChangePhase::Done, "{record:?}");

@@ -251,7 +251,7 @@ fn play(seeds: std::ops::Range<u64>, level: fn(u64) -> FeatureLevel) {
         let _ = world.ring_command(RingCommand::Pause { reason: None });
         let _ = world.ring_command(RingCommand::Hold { reason: None });
         world.run_to_rest();
-        world.replicas_are_equal();
+        world.restart_twin();
         let ring = world.ring_state();
         assert!(
             ring.changes.values().all(|record| record.phase.ended()),

@@ -11,7 +11,7 @@ use annulus_ring::{
     forward::{Answer, Facts, Hint, MAX_HOPS, Next, decide},
 };
 
-use super::{node::Node, world::World};
+use super::{node::Node, suite::World};
 
 /// The client library's default.
 const MAX_TRIES: u32 = 8;

@@ -2,7 +2,7 @@
 
 use annulus_ring::{NodeId, Slot};
 
-use super::{node::Staged, verb, world::World};
+use super::{node::Staged, suite::World, verb};
 
 const THREE_MEMBERS: &str = "
 upgrades

@@ -15,8 +15,8 @@ use super::{
     coverage::Coverage,
     invariants::Violation,
     moves::quotes,
+    suite::{Planted, World},
     verb::{self, Move},
-    world::{Planted, World},
 };
 
 /// The number of random moves in an episode.
@@ -471,8 +471,8 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
     }));
     Run {
         moves: episode.moves,
-        violation: broken(episode.world.violation, panicked),
-        coverage: episode.world.coverage,
+        violation: broken(episode.world.suite.violation, panicked),
+        coverage: episode.world.suite.coverage,
     }
 }
 

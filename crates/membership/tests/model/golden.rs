@@ -8,8 +8,9 @@ use annulus_ring::Step;
 
 use super::{
     coverage::{Coverage, Edge, rejection_name},
-    episode, moves, verb,
-    world::World,
+    episode, moves,
+    suite::World,
+    verb,
 };
 
 fn path(name: &str) -> PathBuf {

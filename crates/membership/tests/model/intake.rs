@@ -8,7 +8,7 @@ use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot};
 
 use super::{
     node::Node,
-    world::{Mutant, World},
+    suite::{Mutant, World},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,6 +28,8 @@ mod run;
 mod scripted;
 mod self_test;
 mod shrink;
+mod suite;
 mod variants;
 mod verb;
+#[path = "../world/mod.rs"]
 mod world;

@@ -16,7 +16,7 @@ use annulus_ring::{
     copies::{Before, Copy, Held, Holding, Told},
 };
 
-use super::{intake::Intake, outage::node::Outage, world::EpochView};
+use super::{intake::Intake, outage::node::Outage, suite::EpochView};
 
 /// A staging replica.
 #[derive(Clone, Debug, Default)]

@@ -2,7 +2,7 @@
 //! still fails. This is a greedy form of Zeller and Hildebrandt, "Simplifying and isolating
 //! failure-inducing input", 2002.
 
-use super::{episode, invariants::Violation, verb::Move, world::Planted};
+use super::{episode, invariants::Violation, suite::Planted, verb::Move};
 
 /// The most moves to replay, so that a failing run ends soon.
 const BUDGET: usize = 200_000;

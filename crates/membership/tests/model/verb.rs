@@ -9,7 +9,7 @@ use annulus_membership::{ChangeId, ChangePhase, ChangeRecord};
 use annulus_ring::{NodeId, Step, Weight, Zone};
 use fastrand::Rng;
 
-use super::{moves, world::World};
+use super::{moves, suite::World};
 
 /// One kind of move.
 pub struct Verb {

@@ -18,7 +18,7 @@ impl Ring {
     }
 
     fn round_under(&mut self, traffic: &Traffic) {
-        let ring = &self.state.rings[&self.name];
+        let ring = &self.state.rings[&self.ring];
         for node in ring.members.keys() {
             let report = traffic.report(ring, node, self.now_ms);
             self.reports.take_load(ring, node, &report, self.now_ms);
@@ -136,7 +136,7 @@ fn a_plan_that_the_balancer_outdates_stops_it_long_enough_to_plan_again() {
     let (mut ring, traffic) = Ring::loaded();
     ring.until_under(&traffic, |ring| ring.transition.is_some());
     let store = |ring: &mut Ring| {
-        let command = plan_command(&ring.name, ring.get(), &[join_d()]).unwrap();
+        let command = plan_command(&ring.ring, ring.get(), &[join_d()]).unwrap();
         ring.propose(command).unwrap();
         ring.get().last_plan
     };

@@ -22,7 +22,7 @@ impl Ring {
             is_stateless,
             has_open_hooks: false,
         };
-        self.services.insert(id(node), report);
+        self.nodes.insert(id(node), report);
         self.round();
         self.round();
     }

@@ -1,5 +1,4 @@
-//! A simulated cluster without I/O: the state machine, the leader's reports, and correct data nodes that
-//! track only which slots they hold. Both the scripted and the randomized tests use it.
+//! What the lifecycle tests add to the world: correct data nodes that track only which slots they hold.
 
 pub mod invariants;
 pub mod node;
@@ -8,37 +7,61 @@ pub mod plans;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
-    Birth, Change, ChangeId, Command, Entry, HandOver, HandshakeAction, Hello, Outcome,
-    Registration, Rejection, Reports, Request, RequestId, RingCommand, RingConfig, State, WarmUp,
-    bootstrap_command, directive, founders, handshake, next_step, tick_due,
+    Birth, Change, ChangeId, Command, Effect, Entry, HandOver, HandshakeAction, Hello, Outcome,
+    Registration, Rejection, Reports, Request, RequestId, RingCommand, RingConfig, WarmUp,
+    bootstrap_command, directive, founders, handshake, next_step,
 };
 use annulus_ring::{
-    Checksum, ClusterId, Endpoint, FeatureLevel, HashName, NodeId, Replication, RingKind, RingName,
-    Snapshot, Step, Weight, Zone,
+    Endpoint, FeatureLevel, HashName, NodeId, Replication, RingKind, RingName, Snapshot, Step,
+    Weight, Zone,
 };
 use invariants::Invariants;
 use node::Node;
 
+use crate::world::{self, Suite};
+
 /// The number of the newest feature level, for tests that compare levels.
 pub const NEWEST: u32 = FeatureLevel::NEWEST.0;
 
-/// The state machine, its leader and the data nodes.
-#[derive(Clone)]
-pub struct World {
-    pub state: State,
-    /// A second server that applies the same entries. It must stay byte-identical (REPLICAS-EQUAL).
-    twin: State,
-    pub ring: RingName,
-    pub reports: Reports,
-    pub nodes: BTreeMap<NodeId, Node>,
+pub type World = world::World<Lifecycle>;
+
+#[derive(Clone, Default)]
+pub struct Lifecycle {
     /// Unresponsive nodes, which neither act nor report.
     pub silent: BTreeSet<NodeId>,
-    pub now_ms: u64,
-    last_tick_ms: u64,
-    next_request: u128,
     /// Every published snapshot, from epoch 1.
     pub history: Vec<Snapshot>,
     pub invariants: Invariants,
+}
+
+impl Suite for Lifecycle {
+    type Nodes = BTreeMap<NodeId, Node>;
+
+    fn after_entry(world: &mut World, entry: &Entry, effect: &Effect) {
+        let (before, after, suite) = (&world.twin, &world.state, &mut world.suite);
+        let command = &entry.command;
+        if std::env::var_os("ANNULUS_TRACE").is_some() {
+            eprintln!("{} {command:?}", entry.wall_ms);
+        }
+        let logged: Entry = serde_json::from_slice(&serde_json::to_vec(entry).unwrap()).unwrap();
+        assert_eq!(logged, *entry, "the log would change the entry");
+        if let Some(ring) = &effect.published {
+            let snapshot = after.snapshot(ring).unwrap();
+            snapshot.check().expect("a published snapshot is valid");
+            if *ring == world.ring {
+                suite.history.push(snapshot);
+            }
+        }
+        if matches!(effect.outcome, Outcome::Rejected(_)) {
+            let mut same = after.clone();
+            same.answers = before.answers.clone();
+            same.wall_ms = before.wall_ms;
+            assert_eq!(same, *before, "a rejection touched the state");
+        }
+        suite
+            .invariants
+            .check(before, after, &suite.history, command, &world.nodes);
+    }
 }
 
 impl World {
@@ -47,27 +70,7 @@ impl World {
     }
 
     pub fn at_level(level: FeatureLevel, config: RingConfig) -> Self {
-        let ring = RingName::new("test").unwrap();
-        let mut world = Self {
-            state: State::new(),
-            twin: State::new(),
-            ring,
-            reports: Reports::default(),
-            nodes: BTreeMap::new(),
-            silent: BTreeSet::new(),
-            now_ms: 0,
-            last_tick_ms: 0,
-            next_request: 1,
-            history: Vec::new(),
-            invariants: Invariants::default(),
-        };
-        world.apply(
-            None,
-            Command::Init {
-                cluster_id: ClusterId(7),
-            },
-        );
-        world.apply(None, Command::RaiseLevel { level });
+        let mut world = Self::cluster(Lifecycle::default(), level);
         world
             .ring_command(RingCommand::Create {
                 config,
@@ -110,9 +113,8 @@ impl World {
 
     /// Edits the ring on both servers directly, to reach a state that would take too many entries.
     pub fn edit_ring(&mut self, change: impl Fn(&mut annulus_membership::RingState)) {
-        for state in [&mut self.state, &mut self.twin] {
-            change(state.rings.get_mut(&self.ring).unwrap());
-        }
+        let ring = self.ring.clone();
+        self.prepare(|state| change(state.rings.get_mut(&ring).unwrap()));
     }
 
     /// The step of the running transition.
@@ -135,67 +137,9 @@ impl World {
         self.reports.unlink(node);
     }
 
-    /// Applies one entry on both servers, publishes its snapshot, and checks every invariant.
-    pub fn apply(&mut self, request_id: Option<RequestId>, command: Command) -> Outcome {
-        let before = self.state.clone();
-        if std::env::var_os("ANNULUS_TRACE").is_some() {
-            eprintln!("{} {command:?}", self.now_ms);
-        }
-        let entry = Entry {
-            wall_ms: self.now_ms,
-            request_id,
-            command,
-        };
-        // Round-trip the entry through serde, as the Raft log does.
-        let bytes = serde_json::to_vec(&entry).unwrap();
-        let entry: Entry = serde_json::from_slice(&bytes).unwrap();
-        let effect = self.state.apply(&entry);
-        let twin = self.twin.apply(&entry);
-        assert_eq!(effect, twin, "REPLICAS-EQUAL");
-        if let Some(ring) = &effect.published {
-            let snapshot = self.state.snapshot(ring).unwrap();
-            snapshot
-                .check()
-                .unwrap_or_else(|error| panic!("published nonsense: {error}"));
-            let checksum = stub_checksum(&snapshot);
-            self.state.note_checksum(ring, checksum);
-            self.twin.note_checksum(ring, checksum);
-            if *ring == self.ring {
-                self.history.push(snapshot);
-            }
-        }
-        if matches!(effect.outcome, Outcome::Rejected(_)) {
-            let mut same = self.state.clone();
-            same.answers = before.answers.clone();
-            same.wall_ms = before.wall_ms;
-            assert_eq!(same, before, "a rejection touched the state");
-        }
-        self.invariants.check(
-            &before,
-            &self.state,
-            &self.history,
-            &entry.command,
-            &self.nodes,
-        );
-        effect.outcome
-    }
-
-    /// Asserts that both servers' states serialize to the same bytes.
-    pub fn replicas_are_equal(&self) {
-        let one = serde_json::to_vec(&self.state).unwrap();
-        let other = serde_json::to_vec(&self.twin).unwrap();
-        assert!(one == other, "REPLICAS-EQUAL: the serde forms differ");
-        let back: State = serde_json::from_slice(&one).unwrap();
-        assert_eq!(back, self.state, "the serde form lost something");
-    }
-
     pub fn request(&mut self, command: RingCommand) -> Outcome {
-        let id = RequestId(self.next_request);
-        self.next_request += 1;
-        let command = Command::Ring {
-            ring: self.ring.clone(),
-            command,
-        };
+        let id = RequestId(self.fresh_id());
+        let command = self.on_ring(command);
         let first = self.apply(Some(id), command.clone());
         let epoch = self.ring_state().epoch;
         let again = self.apply(Some(id), command);
@@ -210,10 +154,7 @@ impl World {
 
     pub fn ring_command(&mut self, command: RingCommand) -> Result<(), Rejection> {
         // `check` must predict the outcome of `apply`.
-        let full = Command::Ring {
-            ring: self.ring.clone(),
-            command: command.clone(),
-        };
+        let full = self.on_ring(command.clone());
         let foreseen = self.state.check(&Request {
             request_id: None,
             command: full,
@@ -252,8 +193,7 @@ impl World {
         weight: u32,
         at: &str,
     ) -> Result<(), Rejection> {
-        let birth = Birth(self.next_request);
-        self.next_request += 1;
+        let birth = Birth(self.fresh_id());
         let node = NodeId::new(id).unwrap();
         let registration = Registration {
             node: node.clone(),
@@ -279,8 +219,7 @@ impl World {
                 HandshakeAction::Refuse(rejection) => return Err(rejection),
                 HandshakeAction::Propose(command) => self.ring_command(command)?,
                 HandshakeAction::Welcome { discard: true, .. } => {
-                    let birth = Birth(self.next_request);
-                    self.next_request += 1;
+                    let birth = Birth(self.fresh_id());
                     self.nodes.get_mut(id).unwrap().reset_directory(birth);
                 }
                 HandshakeAction::Welcome {
@@ -358,37 +297,16 @@ impl World {
     }
 
     pub fn node_adopts(&mut self, id: &NodeId) {
-        let snapshot = self.history.last().cloned();
+        let snapshot = self.suite.history.last();
         let ring = &self.state.rings[&self.ring];
         let directive = directive(&self.state, ring, &mut self.reports, id);
-        let state = self.ring_state().clone();
         if let (Some(snapshot), Some(node)) = (snapshot, self.nodes.get_mut(id)) {
-            node.act(&snapshot, &state, &directive);
+            node.act(snapshot, ring, &directive);
         }
     }
 
     pub fn node_report(&self, id: &NodeId) -> annulus_membership::Report {
         self.nodes[id].report(self.ring_state())
-    }
-
-    /// Applies the command that the leader would propose now.
-    pub fn leader_acts(&mut self) -> Option<RingCommand> {
-        if let Some(tick) = tick_due(&self.state, self.now_ms - self.last_tick_ms) {
-            self.apply(None, tick);
-            self.last_tick_ms = self.now_ms;
-        }
-        let ring = self.ring.clone();
-        let command = next_step(&self.state, &ring, &mut self.reports, self.now_ms)?;
-        let full = Command::Ring {
-            ring,
-            command: command.clone(),
-        };
-        match self.apply(None, full) {
-            Outcome::Applied(_) => Some(command),
-            Outcome::Rejected(rejection) => {
-                panic!("the leader proposed {command:?}, which was refused: {rejection}")
-            }
-        }
     }
 
     /// Lets the nodes and the leader act in turn until `done` holds.
@@ -447,11 +365,4 @@ fn batch_steps(command: &RingCommand) -> &[HandOver] {
         RingCommand::HandOvers(steps) => steps,
         _ => &[],
     }
-}
-
-fn stub_checksum(snapshot: &Snapshot) -> Checksum {
-    let mut checksum = snapshot.previous_checksum;
-    checksum.0[..8].copy_from_slice(&snapshot.epoch.0.to_be_bytes());
-    checksum.0[8] = checksum.0[8].wrapping_add(1);
-    checksum
 }

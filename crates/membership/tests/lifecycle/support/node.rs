@@ -110,7 +110,9 @@ impl Node {
             // The node has the same slots under both hashes.
             self.kept.insert(cutover.session, self.live.clone());
         }
-        self.view = Some(snapshot.clone());
+        if snapshot.epoch > acked {
+            self.view = Some(snapshot.clone());
+        }
         self.adopted = snapshot.epoch;
         let session = snapshot.transition.as_ref().map(|t| SessionId::from(t.id));
         self.cache = ring.config.is_cache();

@@ -6,7 +6,7 @@ use annulus_membership::{
 };
 use annulus_ring::{Member, Slot, Step};
 
-use super::{moves, world::World};
+use super::{moves, suite::World};
 use crate::balance::{
     forgeries, rules,
     traffic::{FAULTS, SAMPLE_MS},
@@ -46,7 +46,10 @@ pub fn start(world: &mut World) -> bool {
 
 fn shift_load(world: &mut World) {
     let (hot, faulty) = (moves::any_node(world), moves::any_node(world));
-    world.traffic.heat(&world.state.rings[&world.name], &hot);
+    world
+        .suite
+        .traffic
+        .heat(&world.state.rings[&world.ring], &hot);
     // Two shifts in three leave every node's samples correct.
     let fault = FAULTS.get(world.rng.usize(..3 * FAULTS.len())).copied();
     world.traffic.fault = fault.map(|(_, fault)| (faulty, fault));
@@ -77,8 +80,8 @@ pub fn disturb(world: &mut World) {
         shift_load(world);
     }
     if world.one_in(12) {
-        let ring = &world.state.rings[&world.name];
-        if let Some(command) = forgeries::large_round(&world.state, ring, &mut world.rng) {
+        let ring = &world.state.rings[&world.ring];
+        if let Some(command) = forgeries::large_round(&world.state, ring, &mut world.suite.rng) {
             world.propose(command).unwrap();
         }
     }
@@ -109,15 +112,15 @@ fn interrupt(world: &mut World) {
 }
 
 fn forged_command_is_rejected(world: &mut World) {
-    let (state, ring) = (&world.state, &world.state.rings[&world.name]);
-    let Some(command) = forgeries::illegal(state, ring, &mut world.rng) else {
+    let (state, ring) = (&world.state, &world.state.rings[&world.ring]);
+    let Some(command) = forgeries::illegal(state, ring, &mut world.suite.rng) else {
         return;
     };
     let row = rules::rejection_row(state, ring, &command);
     let request = Request {
         request_id: None,
         command: Command::Ring {
-            ring: world.name.clone(),
+            ring: world.ring.clone(),
             command,
         },
     };

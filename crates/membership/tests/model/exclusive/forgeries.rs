@@ -3,7 +3,7 @@
 use annulus_membership::{Command, HandOver, Request, RingCommand, RingState};
 use annulus_ring::{Availability, Epoch, List, Position, Slot, SlotChange, Step};
 
-use super::{invariants::has_switched, world::World};
+use super::{invariants::has_switched, suite::World};
 
 pub fn all_are_rejected(world: &mut World) {
     let (slot, pick) = (Slot(world.rng.u32(..16)), world.rng.usize(..60));
@@ -21,7 +21,7 @@ pub fn all_are_rejected(world: &mut World) {
     for (row, command) in forged {
         let Some(command) = command else { continue };
         let command = Command::Ring {
-            ring: world.name.clone(),
+            ring: world.ring.clone(),
             command,
         };
         let request = Request {

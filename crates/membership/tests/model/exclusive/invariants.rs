@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_membership::{RingCommand, RingState, State, waiting_for};
 use annulus_ring::{Epoch, NodeId, Slot, SlotTable, Step};
 
-use super::{node::Faults, world::World};
+use super::{node::Faults, suite::World};
 
 /// What has happened, as an observer outside the system sees it.
 #[derive(Default)]
@@ -88,14 +88,14 @@ pub fn increment(world: &mut World, at: usize, slot: Slot, term: Epoch) {
 
 /// `before` is the ring as of the epoch before `command`.
 pub fn after_entry(world: &mut World, before: &RingState, command: &RingCommand) {
-    let ring = &world.state.rings[&world.name];
-    world.state.snapshot(&world.name).unwrap().check().unwrap();
+    let ring = &world.state.rings[&world.ring];
+    world.state.snapshot(&world.ring).unwrap().check().unwrap();
     let renewed = match command {
         RingCommand::RenewTerms { node, .. } => Some(node),
         _ => None,
     };
     terms_rise(before, ring, renewed);
-    abort_restores_the_table(&mut world.history, before, ring, command);
+    abort_restores_the_table(&mut world.suite.history, before, ring, command);
     if let RingCommand::Reassign { lists, .. } = command {
         world
             .history
@@ -160,7 +160,7 @@ fn abort_restores_the_table(
     }
 }
 
-pub fn survives_serialization(state: &State) {
+fn survives_serialization(state: &State) {
     let back: State = serde_json::from_slice(&serde_json::to_vec(state).unwrap()).unwrap();
     assert!(back == *state, "the serialized state lost something");
 }

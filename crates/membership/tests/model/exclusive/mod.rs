@@ -11,11 +11,11 @@ mod node;
 mod recovery;
 mod service;
 mod sidecar;
-mod world;
+mod suite;
 
 use std::collections::BTreeMap;
 
-use self::world::World;
+use self::suite::World;
 use crate::run::number;
 
 const STEPS: u64 = 20_000;
@@ -64,7 +64,7 @@ fn play(
             world.round();
         }
         invariants::comes_to_rest(&mut world);
-        invariants::survives_serialization(&world.state);
+        world.restart_twin();
         for (row, count) in &world.seen {
             *seen.entry(row.clone()).or_default() += count;
         }

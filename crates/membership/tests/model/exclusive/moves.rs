@@ -3,7 +3,7 @@
 use annulus_membership::{Change, ForcedRemoval, PinKind, Requester, RingCommand, Spans};
 use annulus_ring::{Availability, NodeId, Slot, Weight};
 
-use super::{invariants::has_switched, recovery, world::World};
+use super::{invariants::has_switched, recovery, suite::World};
 
 /// Perhaps injects a fault, and perhaps lets an operator act.
 pub fn disturb(world: &mut World) {
@@ -43,7 +43,7 @@ pub fn disturb(world: &mut World) {
 }
 
 fn fault(world: &mut World) {
-    let at = world.rng.usize(..world.nodes.len());
+    let at = world.suite.rng.usize(..world.nodes.len());
     let (id, now_ms) = (world.nodes[at].id(), world.now_ms);
     let until_ms = now_ms + [500, 3_000, 14_000, 30_000][world.rng.usize(..4)];
     let row = match world.rng.u32(..8) {
@@ -93,21 +93,21 @@ fn restart_service(world: &mut World, at: usize) {
     let node = &mut world.nodes[at];
     node.predecessors
         .push(std::mem::replace(&mut node.service, fresh));
-    let ring = &world.state.rings[&world.name];
+    let ring = &world.state.rings[&world.ring];
     let own = ring.members.get(&id).map(|member| member.handle);
     let owned = ring
         .slots
         .slots()
         .filter(|slot| ring.slots.list(*slot).first().copied() == own);
-    world.history.at_risk.extend(owned);
+    world.suite.history.at_risk.extend(owned);
     // A successor holds the only copy from its confirmation on.
     for batch in ring.batches.values().filter(|batch| batch.successor == id) {
-        world.history.at_risk.extend(&batch.slots);
+        world.suite.history.at_risk.extend(&batch.slots);
     }
 }
 
 pub fn any_node(world: &mut World) -> NodeId {
-    let at = world.rng.usize(..world.nodes.len());
+    let at = world.suite.rng.usize(..world.nodes.len());
     world.nodes[at].id()
 }
 

@@ -1,12 +1,13 @@
 //! The loss of all servers, and the ring's recovery from an old backup and the nodes' views.
 
 use annulus_membership::{
-    Command, Hello, RingCommand, RingState, State,
+    Entry, Hello, Outcome, RingCommand, RingState, State,
     recovery::{HeldView, NodeState, ViewId, assess, newest},
 };
 use annulus_ring::{SessionId, Slot};
 
-use super::{node::Node, world::World};
+use super::{node::Node, suite::World};
+use crate::world::apply_to;
 
 fn report(node: &Node) -> NodeState {
     let disk = &node.sidecar.disk;
@@ -30,9 +31,9 @@ fn report(node: &Node) -> NodeState {
 
 fn held_view(world: &World, ring: &RingState) -> HeldView {
     let mut state: State = world.state.clone();
-    *state.rings.get_mut(&world.name).unwrap() = ring.clone();
+    *state.rings.get_mut(&world.ring).unwrap() = ring.clone();
     HeldView {
-        snapshot: state.snapshot(&world.name).unwrap(),
+        snapshot: state.snapshot(&world.ring).unwrap(),
         reigns: ring.reigns.clone(),
         last_changes: ring.last_changes.clone(),
         begun_empty: ring.begun_empty.clone(),
@@ -43,22 +44,28 @@ fn held_view(world: &World, ring: &RingState) -> HeldView {
 
 /// Epochs that no node has are lost. The operator waits for every member, so this does nothing if one cannot report.
 pub fn restore(world: &mut World) {
-    let restored = world.backup.clone().restored(world.now_ms);
+    let mut restored = world.backup.clone().restored(world.now_ms);
     let reports = Vec::from_iter(world.nodes.iter().map(report));
-    let view = newest(&restored, &world.name, &reports).map(|source| {
+    let view = newest(&restored, &world.ring, &reports).map(|source| {
         let node = &world.nodes[world.index(&source.hello.registration.node)];
         held_view(world, node.sidecar.disk.view.as_ref().unwrap())
     });
-    let assessment = assess(&restored, &world.name, &reports, view.as_ref()).unwrap();
+    let assessment = assess(&restored, &world.ring, &reports, view.as_ref()).unwrap();
     let Ok(commands) = assessment.adopt(&[], world.now_ms) else {
         return;
     };
     let lost = world.ring().clone();
-    world.state = restored;
     for command in commands {
-        let ring = world.name.clone();
-        world.apply(Command::Ring { ring, command }).unwrap();
+        let entry = Entry {
+            wall_ms: world.now_ms,
+            request_id: None,
+            command: world.on_ring(command),
+        };
+        let outcome = apply_to(&mut restored, &entry).outcome;
+        assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
     }
+    world.prepare(|state| state.clone_from(&restored));
+    world.published = Some(world.ring().clone().into());
     world.change_leader();
     world.nodes.iter_mut().for_each(|node| node.stream = None);
     world.history.before_transition = None;

@@ -7,8 +7,8 @@ use fastrand::Rng;
 use super::{ROUNDS_UNTIL_DOWN, any_name, any_node, transition};
 use crate::{
     coverage::Failure,
+    suite::{MAX_IN_FLIGHT, World},
     verb::{Verb, Words, one_of, plain},
-    world::{MAX_IN_FLIGHT, World},
 };
 
 /// The most nodes that may be stopped at once.

@@ -10,9 +10,9 @@ use crate::{
         traffic::{FAULTS, SAMPLE_MS},
     },
     coverage::Failure,
+    suite::World,
     variants,
     verb::{Verb, Words, one_of, plain},
-    world::World,
 };
 
 /// The most commands in one `forges-balance` move.
@@ -44,7 +44,7 @@ pub const VERBS: &[Verb] = &[
         draw: |world, rng| Some(member(world, rng, None)?.to_string()),
         act: |world, words| {
             if let (Some(ring), Some(node)) = (world.state.rings.get(&world.ring), words.node(0)) {
-                world.traffic.heat(ring, &node);
+                world.suite.traffic.heat(ring, &node);
             }
         },
     },
@@ -93,7 +93,7 @@ fn forges(world: &mut World, words: Words<'_>) {
         let forged = ring.and_then(|ring| forgeries::illegal(&world.state, ring, &mut rng));
         if let Some(command) = forged {
             world.failure(Failure::ForgedCommand);
-            world.propose(command);
+            let _ = world.propose(command);
         }
     }
 }

@@ -9,8 +9,8 @@ use fastrand::Rng;
 
 use super::{ROUNDS_UNTIL_DOWN, any_node, member, newcomer};
 use crate::{
+    suite::World,
     verb::{Verb, Words, one_of},
-    world::World,
 };
 
 /// Slots are doubled up to this many bits. More would cost time and test nothing new.
@@ -317,7 +317,7 @@ pub const VERBS: &[Verb] = &[
         act: |world, _| {
             let ring = world.ring_state();
             if let Some(begun) = ring.and_then(|ring| Some(ring.conversion.as_ref()?.begun)) {
-                world.propose(RingCommand::AbortConversion { begun });
+                let _ = world.propose(RingCommand::AbortConversion { begun });
             }
         },
     },

@@ -4,8 +4,8 @@ use annulus_ring::admission::Intent;
 
 use crate::{
     client::News,
+    suite::{CLIENTS, World},
     verb::{Verb, one_of},
-    world::{CLIENTS, World},
 };
 
 /// The number of distinct keys, enough to reach most slots of a typical test ring.

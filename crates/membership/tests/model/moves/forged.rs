@@ -4,8 +4,8 @@
 use super::forgeries::{self, Forgery};
 use crate::{
     coverage::Failure,
+    suite::World,
     verb::{Verb, Words},
-    world::World,
 };
 
 /// How many forged commands are tried to find one that applies to the current state.

@@ -4,8 +4,8 @@ use annulus_membership::{Change, Command, RingCommand};
 use annulus_ring::{FeatureLevel, Step, Strategy};
 
 use crate::{
+    suite::World,
     verb::{Verb, Words, one_of},
-    world::World,
 };
 
 pub const VERBS: &[Verb] = &[

@@ -11,8 +11,8 @@ use crate::{
     coverage::Failure,
     invariants::{balance, layout},
     node::Node,
+    suite::{MAX_IN_FLIGHT, World},
     verb::{Verb, plain},
-    world::{MAX_IN_FLIGHT, World},
 };
 
 /// The most rounds that an undisturbed ring may need to become idle.
@@ -63,7 +63,7 @@ pub const VERBS: &[Verb] = &[
             let at = at as usize % world.parked.len();
             let command = world.parked.remove(at);
             world.failure(Failure::LateCommand);
-            world.propose(command);
+            let _ = world.propose(command);
         },
     },
     Verb {
@@ -83,7 +83,7 @@ pub const VERBS: &[Verb] = &[
         act: |world, _| {
             if let Some(command) = world.deposed_proposal() {
                 world.failure(Failure::DeposedSpeaks);
-                world.propose(command);
+                let _ = world.propose(command);
             }
         },
     },
@@ -99,7 +99,9 @@ pub const VERBS: &[Verb] = &[
         name: "tick",
         weight: 170,
         draw: |_, rng| Some(rng.u64(1..600).to_string()),
-        act: |world, words| world.tick(words.number(0).unwrap_or_default()),
+        act: |world, words| {
+            world.tick(words.number(0).unwrap_or_default());
+        },
     },
     // `again REQUEST`: repeats a request, as if its response was lost.
     Verb {
@@ -169,7 +171,7 @@ fn rests(world: &mut World) {
             }
             return;
         }
-        let acted = world.leader_acts();
+        let acted = world.leader_acts().is_some();
         retries_handshakes(world);
         settles_vouches(world);
         world.all_nodes_act();
@@ -228,7 +230,7 @@ fn follows_status_advice(world: &mut World) {
         let ring = ring.clone();
         let nodes = world.nodes.values_mut();
         for slot in nodes.flat_map(|node| node.accept_old_data(&ring)) {
-            world.acknowledged.remove(&slot);
+            world.suite.acknowledged.remove(&slot);
         }
     }
     for change in changes {

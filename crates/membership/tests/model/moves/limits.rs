@@ -13,7 +13,7 @@ use annulus_ring::{
 };
 
 use super::forgeries::batches::begin;
-use crate::{verb::Verb, world::World};
+use crate::{suite::World, verb::Verb};
 
 pub const VERBS: &[Verb] = &[
     Verb {

@@ -24,8 +24,8 @@ use annulus_ring::{MemberState, NodeId};
 use fastrand::Rng;
 
 use super::{
+    suite::World,
     verb::{Verb, one_of},
-    world::World,
 };
 
 pub const TABLES: &[&[Verb]] = &[

@@ -7,8 +7,8 @@ use fastrand::Rng;
 use super::{any_node, member, newcomer, transition};
 use crate::{
     coverage::Failure,
+    suite::World,
     verb::{Verb, Words, one_of, plain},
-    world::World,
 };
 
 pub const VERBS: &[Verb] = &[

@@ -5,8 +5,8 @@ use annulus_ring::{NodeId, admission::Intent};
 use super::{any_name, changes::quotes};
 use crate::{
     client::News,
+    suite::World,
     verb::{Move, Verb, Words, plain},
-    world::World,
 };
 
 /// Enough keys to reach most slots of a test ring.

@@ -9,8 +9,8 @@ use annulus_ring::SessionId;
 use super::any_name;
 use crate::{
     node::Node,
+    suite::World,
     verb::{Verb, Words, plain},
-    world::World,
 };
 
 pub const VERBS: &[Verb] = &[

@@ -5,8 +5,8 @@ use annulus_membership::{NodeEvidence, RingCommand};
 use annulus_ring::{Epoch, HashName, SessionId};
 
 use crate::{
+    suite::{Mutant, World},
     verb::{Verb, Words, one_of, plain},
-    world::{Mutant, World},
 };
 
 pub const VERBS: &[Verb] = &[
@@ -36,7 +36,7 @@ pub const VERBS: &[Verb] = &[
         act: |world, words| {
             if let (Some(ring), Some(age)) = (world.ring_state(), words.number(0)) {
                 let session = SessionId(ring.last_transition.0.saturating_sub(age));
-                world.propose(RingCommand::BeginCutover { session });
+                let _ = world.propose(RingCommand::BeginCutover { session });
             }
         },
     },
@@ -55,7 +55,7 @@ pub const VERBS: &[Verb] = &[
         act: |world, words| {
             let step = super::transition(world).map_or(0, |(_, one)| one.step_epoch.0);
             let entered = Epoch(step.saturating_sub(words.number(0).unwrap_or_default()));
-            world.propose(RingCommand::Unseal { entered });
+            let _ = world.propose(RingCommand::Unseal { entered });
         },
     },
     // Syntax: `mutant no-flush|no-seal`
@@ -103,5 +103,5 @@ fn finishes_unflushed(world: &mut World, _: Words<'_>) {
         hit_permille: None,
     });
     let evidence = evidence.collect();
-    world.propose(RingCommand::FinishConversion { begun, evidence });
+    let _ = world.propose(RingCommand::FinishConversion { begun, evidence });
 }

@@ -7,8 +7,8 @@ use annulus_ring::{ClusterId, Endpoint, NodeId, Replication, RingKind, Weight, Z
 
 use super::{any_node, layouts::strategy};
 use crate::{
+    suite::World,
     verb::{Verb, Words},
-    world::World,
 };
 
 /// The most agents in an ordinary episode.
@@ -22,7 +22,7 @@ pub const VERBS: &[Verb] = &[
         draw: |_, _| None,
         act: |world, words| {
             let config = config(words);
-            world.propose(RingCommand::Create {
+            let _ = world.propose(RingCommand::Create {
                 config,
                 accept: true,
             });

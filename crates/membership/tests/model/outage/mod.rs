@@ -10,8 +10,8 @@ use crate::{
     episode::outage::FIRST_WITH_OUTAGES,
     moves::served_keys,
     run::{number, play_until},
+    suite::World,
     verb,
-    world::World,
 };
 
 /// The steps of an ordinary run. A long run takes a fifth of `ANNULUS_MODEL_STEPS`.

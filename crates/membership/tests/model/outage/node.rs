@@ -12,7 +12,7 @@ use annulus_ring::{
 
 use crate::{
     node::Node,
-    world::{EpochView, World},
+    suite::{EpochView, World},
 };
 
 #[derive(Clone, Debug, Default)]

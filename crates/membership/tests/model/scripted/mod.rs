@@ -11,12 +11,15 @@ use std::{
 };
 
 use annulus_membership::{
-    Change, ChangeId, Command, Outcome, Rejection, RingCommand, RingConfig, RingState,
-    bootstrap_command, founders, next_step, waiting_for,
+    Change, ChangeId, Outcome, Rejection, RingCommand, RingConfig, RingState, bootstrap_command,
+    founders, next_step, waiting_for,
 };
-use annulus_ring::{Availability, ClusterId, FeatureLevel, NodeId, Replication, Step};
+use annulus_ring::{Availability, FeatureLevel, NodeId, Replication, Step};
 
-use super::{verb::Move, world::World};
+use super::{
+    suite::{Model, World},
+    verb::Move,
+};
 
 fn id(node: &str) -> NodeId {
     NodeId::new(node).unwrap()
@@ -45,11 +48,8 @@ impl DerefMut for Script {
 impl Script {
     fn new(slot_bits: u8, replication: Replication) -> Self {
         let mut script = Self {
-            world: World::new(),
+            world: World::cluster(Model::default(), FeatureLevel::NEWEST),
         };
-        let (cluster_id, level) = (ClusterId(7), FeatureLevel::NEWEST);
-        script.apply(None, Command::Init { cluster_id });
-        script.apply(None, Command::RaiseLevel { level });
         let config = RingConfig {
             slot_bits,
             replication,
@@ -155,7 +155,7 @@ impl Script {
 
     /// Commits the command that the leader would propose now, and returns it.
     fn leader_acts(&mut self) -> Option<RingCommand> {
-        let command = self.world.leader_proposes();
+        let command = self.world.leader_acts();
         self.assert_holds();
         command
     }

@@ -9,7 +9,7 @@ use annulus_ring::{
 };
 
 use super::{Forgery, pick_of};
-use crate::world::World;
+use crate::suite::World;
 
 pub const FORGERIES: &[Forgery] = &[
     ("cluster-under-another-id", |_, _| {

@@ -4,7 +4,7 @@ use annulus_membership::{Command, RingCommand, starting};
 use annulus_ring::{Epoch, Handle, SlotChange};
 
 use super::{Forgery, pick_of};
-use crate::world::World;
+use crate::suite::World;
 
 pub const FORGERIES: &[Forgery] = &[
     ("realign-out-of-turn", |world, _| {

@@ -4,7 +4,7 @@ use annulus_membership::{Command, NodeEvidence, RingCommand, RingState};
 use annulus_ring::{Epoch, Incarnation, SessionId};
 
 use super::{Forgery, founded, pick_of};
-use crate::world::World;
+use crate::suite::World;
 
 pub const FORGERIES: &[Forgery] = &[
     ("finish-of-no-conversion", |world, _| {

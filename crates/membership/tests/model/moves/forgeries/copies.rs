@@ -8,7 +8,7 @@ use annulus_membership::{
 use annulus_ring::{Epoch, Incarnation, SessionId, Slot, Zone};
 
 use super::{Forgery, founded, pick_of};
-use crate::world::World;
+use crate::suite::World;
 
 pub const FORGERIES: &[Forgery] = &[
     ("permit-in-grace", |world, pick| {

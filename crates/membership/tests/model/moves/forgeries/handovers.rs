@@ -8,7 +8,7 @@ use annulus_ring::{
 };
 
 use super::{Forgery, founded, pick_of};
-use crate::{moves::transition, world::World};
+use crate::{moves::transition, suite::World};
 
 pub const FORGERIES: &[Forgery] = &[
     ("wave-while-another-runs", |world, pick| {

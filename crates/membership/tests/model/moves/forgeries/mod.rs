@@ -15,7 +15,7 @@ mod targets;
 
 use annulus_membership::{Command, RingState};
 
-use crate::world::World;
+use crate::suite::World;
 
 pub type Forgery = (&'static str, fn(&World, usize) -> Option<Command>);
 

@@ -4,7 +4,7 @@ use annulus_membership::{Change, Command, RingCommand, RingState, plan::MAX_PLAN
 use annulus_ring::{ASSIGNER_VERSION, NodeId, Weight};
 
 use super::{Forgery, founded, pick_of};
-use crate::world::World;
+use crate::suite::World;
 
 pub const FORGERIES: &[Forgery] = &[
     ("plan-of-nothing", |world, _| {

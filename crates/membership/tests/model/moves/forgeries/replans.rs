@@ -4,7 +4,7 @@ use annulus_membership::{RingCommand, RingState, TransitionState};
 use annulus_ring::{Availability, Member, Step};
 
 use super::{Forgery, pick_of};
-use crate::{moves::transition, world::World};
+use crate::{moves::transition, suite::World};
 
 pub const FORGERIES: &[Forgery] = &[
     // Legal before the switch, although a real leader would wait longer.

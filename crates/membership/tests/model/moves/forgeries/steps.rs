@@ -7,7 +7,7 @@ use annulus_membership::{
 use annulus_ring::{Epoch, Incarnation, SessionId, Step};
 
 use super::{Forgery, pick_of};
-use crate::{moves::transition, world::World};
+use crate::{moves::transition, suite::World};
 
 pub const FORGERIES: &[Forgery] = &[
     ("step-of-another-life", |world, pick| {

@@ -5,7 +5,7 @@ use annulus_membership::{Command, RingCommand, RingState, fold};
 use annulus_ring::{ASSIGNER_VERSION, Handle, List, SlotChange};
 
 use super::{Forgery, founded, pick_of};
-use crate::world::World;
+use crate::suite::World;
 
 type Target = Vec<SlotChange>;
 

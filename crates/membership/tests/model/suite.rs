@@ -1,16 +1,15 @@
-//! The model's world: a state machine, a second server (the twin) that is one entry behind, the leader's
-//! reports, a deposed leader, reports in flight, and data nodes. Every applied entry is checked against
-//! every invariant.
+//! What the model adds to the world: data nodes, clients, a deposed leader and messages in flight. Every
+//! applied entry is checked against every invariant.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_membership::{
-    BatchOrder, Birth, Command, Entry, HandshakeAction, Outcome, Registration, Rejection, Report,
-    Reports, RequestId, RingCommand, RingState, State, TransitionState, directive, handshake,
-    next_step, tick_due,
+    BatchOrder, Birth, Command, Effect, Entry, HandshakeAction, Outcome, Registration, Rejection,
+    Report, Reports, RequestId, RingCommand, RingState, State, TransitionState, directive,
+    handshake, next_step,
 };
 use annulus_ring::{
-    Checksum, Epoch, Handle, Incarnation, Lookup, NodeId, Position, RingName, Slot, Step,
+    Epoch, Handle, Incarnation, Lookup, NodeId, Position, Slot, Step,
     admission::{ReplicaStamp, SourceStamp},
     copies::Told,
 };
@@ -20,6 +19,7 @@ use super::{
     coverage::{Coverage, Failure},
     invariants::{self, Memory, Seen, Violation},
     node::{Head, Node, Tails, halves},
+    world::{self, Suite, publish},
 };
 
 /// The number of simulated clients.
@@ -28,8 +28,6 @@ pub const CLIENTS: usize = 4;
 const MAX_ANSWERED: usize = 32;
 /// The most reports, and the most proposals, that may be in flight.
 pub const MAX_IN_FLIGHT: usize = 24;
-/// The number of entries between full comparisons of the two servers' states.
-const TWIN_CHECK_INTERVAL: u64 = 32;
 
 /// A report in flight.
 #[derive(Clone)]
@@ -69,21 +67,14 @@ pub enum Mutant {
     NoSeal,
 }
 
-#[derive(Clone)]
-pub struct World {
-    pub ring: RingName,
-    pub state: State,
+pub type World = world::World<Model>;
+
+#[derive(Clone, Default)]
+pub struct Model {
     /// The view of the newest epoch, built on first use.
     shown: Option<EpochView>,
-    /// A second server. It supplies the state before each entry, then applies the entry and must be
-    /// equal.
-    twin: State,
-    pub reports: Reports,
     /// The reports that the previous leader had when it was deposed.
     pub deposed: Option<Reports>,
-    pub now_ms: u64,
-    ticked_ms: u64,
-    pub nodes: BTreeMap<NodeId, Node>,
     pub mail: Vec<InFlightReport>,
     pub traffic: Traffic,
     /// Each client's snapshot, or `None` before its first request.
@@ -93,8 +84,6 @@ pub struct World {
     /// Commands that some leader proposed, but that are not committed yet.
     pub parked: Vec<RingCommand>,
     pub answered_requests: Vec<Answered>,
-    next_id: u128,
-    entries: u64,
     /// The outcome of the last entry.
     pub last: Option<Outcome>,
     memory: Memory,
@@ -109,36 +98,59 @@ pub struct World {
     pub mutant: Option<Mutant>,
 }
 
+impl Suite for Model {
+    type Nodes = BTreeMap<NodeId, Node>;
+
+    fn after_entry(world: &mut World, entry: &Entry, effect: &Effect) {
+        world.converted();
+        let seen = Seen {
+            ring: &world.ring,
+            before: &world.twin,
+            after: &world.state,
+            entry,
+            effect,
+            nodes: &world.nodes,
+            acknowledged: &world.suite.acknowledged,
+        };
+        let planted = world.planted.and_then(|planted| {
+            let what = planted(&seen).err()?;
+            let promise = "PLANTED";
+            Some(Violation { promise, what })
+        });
+        let violation = invariants::judge(&seen, &world.suite.memory).or(planted);
+        world.suite.coverage.entry(&seen);
+        world.suite.memory.note(&seen);
+        world.suite.violation = world.suite.violation.take().or(violation);
+        // A repeated bootstrap request publishes nothing, and must not reset the nodes.
+        if effect.published.is_some() {
+            world.founded(&entry.command, &effect.outcome);
+        }
+        if matches!(effect.outcome, Outcome::Applied(_)) {
+            world.stopped(&entry.command);
+        }
+        world.last = Some(effect.outcome.clone());
+    }
+
+    fn check_proposal(world: &mut World, command: Option<&RingCommand>) {
+        let Some(command) = command else {
+            return;
+        };
+        let (ring, now_ms) = (&world.state.rings[&world.ring], world.now_ms);
+        let checked = rules::check_proposal(ring, &world.reports, &world.traffic, command, now_ms);
+        if let Err(what) = checked {
+            world.fail("BALANCE", what);
+        }
+    }
+
+    /// Keeps the first violation, so that the run can be shrunk.
+    fn violated(&mut self, promise: &'static str, what: String) {
+        self.violation.get_or_insert(Violation { promise, what });
+    }
+}
+
 impl World {
     pub fn new() -> Self {
-        Self {
-            ring: RingName::new("test").unwrap(),
-            state: State::new(),
-            shown: None,
-            twin: State::new(),
-            reports: Reports::default(),
-            deposed: None,
-            now_ms: 0,
-            ticked_ms: 0,
-            nodes: BTreeMap::new(),
-            mail: Vec::new(),
-            traffic: Traffic::default(),
-            clients: Default::default(),
-            acknowledged: BTreeMap::new(),
-            parked: Vec::new(),
-            answered_requests: Vec::new(),
-            next_id: 1,
-            entries: 0,
-            last: None,
-            memory: Memory::default(),
-            coverage: Coverage::default(),
-            violation: None,
-            varies_layout: false,
-            backup: None,
-            keeps_views: false,
-            planted: None,
-            mutant: None,
-        }
+        Self::empty(Model::default())
     }
 
     /// The ring's state, or `None` before the ring is created.
@@ -150,77 +162,12 @@ impl World {
         self.ring_state().is_some_and(|ring| ring.config.is_cache())
     }
 
-    pub fn fresh_id(&mut self) -> u128 {
-        self.next_id += 1;
-        self.next_id
-    }
-
-    pub fn fail(&mut self, promise: &'static str, what: String) {
-        if self.violation.is_none() {
-            self.violation = Some(Violation { promise, what });
-        }
-    }
-
     pub fn failure(&mut self, failure: Failure) {
         let step = self
             .ring_state()
             .and_then(|ring| ring.transition.as_ref())
             .map(|transition| transition.step);
         self.coverage.failure(failure, step);
-    }
-
-    /// Applies one entry, checks the invariants, and then applies the entry to the second server.
-    pub fn apply(&mut self, request_id: Option<RequestId>, command: Command) -> Outcome {
-        let entry = Entry {
-            wall_ms: self.now_ms,
-            request_id,
-            command,
-        };
-        let effect = self.state.apply(&entry);
-        self.entries += 1;
-        if let Some(ring) = &effect.published {
-            publish(&mut self.state, ring);
-        }
-        self.converted();
-        let seen = Seen {
-            ring: &self.ring,
-            before: &self.twin,
-            after: &self.state,
-            entry: &entry,
-            effect: &effect,
-            nodes: &self.nodes,
-            acknowledged: &self.acknowledged,
-        };
-        let planted = self.planted.and_then(|planted| {
-            let what = planted(&seen).err()?;
-            let promise = "PLANTED";
-            Some(Violation { promise, what })
-        });
-        let violation = invariants::judge(&seen, &self.memory).or(planted);
-        self.coverage.entry(&seen);
-        self.memory.note(&seen);
-        self.violation = self.violation.take().or(violation);
-        // A repeated bootstrap request publishes nothing, and must not reset the nodes.
-        if effect.published.is_some() {
-            self.founded(&entry.command, &effect.outcome);
-        }
-        if matches!(effect.outcome, Outcome::Applied(_)) {
-            self.stopped(&entry.command);
-        }
-
-        let followed = self.twin.apply(&entry);
-        if let Some(ring) = &followed.published {
-            publish(&mut self.twin, ring);
-        }
-        if followed != effect {
-            let what = format!("{followed:?} on one server, {effect:?} on the other");
-            self.fail("REPLICAS-EQUAL", what);
-        }
-        if self.entries.is_multiple_of(TWIN_CHECK_INTERVAL) {
-            self.compare_twins();
-        }
-        self.last = Some(effect.outcome.clone());
-        effect.outcome
     }
 
     /// Renumbers every node's slots as soon as a doubling of the slot count commits. No node serves the
@@ -271,16 +218,10 @@ impl World {
         }
     }
 
-    /// Edits every server's state directly, to reach a state that would take too many entries.
-    pub fn prepare(&mut self, change: impl Fn(&mut State)) {
-        change(&mut self.state);
-        change(&mut self.twin);
-    }
-
     /// Replaces the servers with new ones that have just recovered the ring. No old message reaches them.
     pub fn replace_servers(&mut self, mut state: State) {
         publish(&mut state, &self.ring);
-        self.memory.rewind(&state.rings[&self.ring]);
+        self.suite.memory.rewind(&state.rings[&self.ring]);
         self.twin = state.clone();
         self.state = state;
         self.shown = None;
@@ -289,27 +230,6 @@ impl World {
         self.answered_requests.clear();
         self.new_leader(true);
         self.deposed = None;
-    }
-
-    pub fn compare_twins(&mut self) {
-        if self.state != self.twin {
-            self.fail("REPLICAS-EQUAL", "the states differ".to_owned());
-        }
-    }
-
-    /// Restarts the second server from its log snapshot.
-    pub fn restart_twin(&mut self) {
-        let bytes = serde_json::to_vec(&self.twin).unwrap();
-        self.twin = serde_json::from_slice(&bytes).unwrap();
-        let (one, other) = (serde_json::to_vec(&self.state).unwrap(), bytes);
-        if one != other {
-            self.fail("REPLICAS-EQUAL", "the serde forms differ".to_owned());
-        }
-        let cache = annulus_membership::HashCache::Reuse;
-        if self.state.feature_level.0 >= 3 && self.state.hash(cache) != self.twin.hash(cache) {
-            self.fail("REPLICAS-EQUAL", "the state hashes differ".to_owned());
-        }
-        self.compare_twins();
     }
 
     /// Gives each initial member empty live replicas of its slots.
@@ -341,13 +261,6 @@ impl World {
         }
     }
 
-    pub fn on_ring(&self, command: RingCommand) -> Command {
-        Command::Ring {
-            ring: self.ring.clone(),
-            command,
-        }
-    }
-
     /// Applies a command under a new request ID, and keeps it for later retries.
     pub fn request(&mut self, command: RingCommand) -> Outcome {
         let command = self.on_ring(command);
@@ -364,57 +277,16 @@ impl World {
         outcome
     }
 
-    /// Applies a command of the leader itself, which has no request ID.
-    pub fn propose(&mut self, command: RingCommand) -> Outcome {
-        let command = self.on_ring(command);
-        self.apply(None, command)
-    }
-
-    pub fn tick(&mut self, elapsed_ms: u64) {
-        self.apply(None, Command::Tick { elapsed_ms });
-        self.ticked_ms = self.now_ms;
-    }
-
-    /// The command that the leader would propose now.
-    pub fn next_step(&mut self) -> Option<RingCommand> {
-        next_step(&self.state, &self.ring, &mut self.reports, self.now_ms)
-    }
-
     /// The command that the deposed leader would propose now.
     pub fn deposed_proposal(&mut self) -> Option<RingCommand> {
-        let reports = self.deposed.as_mut()?;
+        let reports = self.suite.deposed.as_mut()?;
         next_step(&self.state, &self.ring, reports, self.now_ms)
-    }
-
-    /// Commits the command that the leader would propose now.
-    pub fn leader_acts(&mut self) -> bool {
-        self.leader_proposes().is_some()
-    }
-
-    /// Like [`Self::leader_acts`], and returns the command.
-    pub fn leader_proposes(&mut self) -> Option<RingCommand> {
-        if let Some(Command::Tick { elapsed_ms }) =
-            tick_due(&self.state, self.now_ms.saturating_sub(self.ticked_ms))
-        {
-            self.tick(elapsed_ms);
-        }
-        let command = self.next_step()?;
-        let (ring, now_ms) = (&self.state.rings[&self.ring], self.now_ms);
-        let checked = rules::check_proposal(ring, &self.reports, &self.traffic, &command, now_ms);
-        if let Err(what) = checked {
-            self.fail("BALANCE", what);
-        }
-        let outcome = self.propose(command.clone());
-        if let Outcome::Rejected(why) = outcome {
-            self.fail("DUE-IS-LEGAL", format!("{command:?} was refused: {why}"));
-        }
-        Some(command)
     }
 
     /// Starts a new leader without reports. If `is_linked`, every running node connects to it at once.
     pub fn new_leader(&mut self, is_linked: bool) {
         self.deposed = Some(std::mem::take(&mut self.reports));
-        self.traffic.note_election(self.now_ms);
+        self.suite.traffic.note_election(self.now_ms);
         self.nodes.values_mut().for_each(|node| node.linked = false);
         if is_linked {
             let ids: Vec<NodeId> = self.nodes.keys().cloned().collect();
@@ -529,7 +401,7 @@ impl World {
             .iter()
             .filter_map(|order| Some((order.batch.id, tails(ring, &self.nodes, order)?)))
             .collect();
-        let shown = self.shown.as_ref()?;
+        let shown = self.suite.shown.as_ref()?;
         let retained = ring.retained_by(id);
         let facts = Told {
             retained: &retained,
@@ -542,7 +414,7 @@ impl World {
         node.renewed_ms = self.now_ms;
         let directive = node.outage.receive(id, shown, ring, directive);
         if !node.outage.vouches.is_empty() {
-            self.coverage.outage("held back");
+            self.suite.coverage.outage("held back");
         }
         let Some(directive) = directive else {
             node.persisted.clone_from(&shown.state);
@@ -553,7 +425,7 @@ impl World {
             });
         };
         let deleted = node.act((ring, shown, facts), &directive, &heads, &tails);
-        if self.mutant != Some(Mutant::NoSeal) {
+        if self.suite.mutant != Some(Mutant::NoSeal) {
             node.seal_for_switch(facts);
         }
         let lost = invariants::last_copy::after_deletion(ring, &self.nodes, id, &deleted);
@@ -579,7 +451,7 @@ impl World {
         if known.is_some_and(|known| known.incarnation == letter.incarnation) {
             self.reports.take(&letter.node, letter.report, self.now_ms);
             if let Some(ring) = self.state.rings.get(&self.ring) {
-                (self.traffic).deliver(&mut self.reports, ring, &letter.node, self.now_ms);
+                (self.suite.traffic).deliver(&mut self.reports, ring, &letter.node, self.now_ms);
             }
         }
     }
@@ -660,13 +532,4 @@ fn tails(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, order: &BatchOrder) -
         }
     }
     Some((from, positions))
-}
-
-/// Computes and stores a stand-in checksum for a newly published epoch.
-fn publish(state: &mut State, name: &RingName) {
-    let ring = &state.rings[name];
-    let mut checksum: Checksum = ring.previous_checksum;
-    checksum.0[..8].copy_from_slice(&ring.epoch.0.to_be_bytes());
-    checksum.0[8] = checksum.0[8].wrapping_add(1);
-    state.note_checksum(name, checksum);
 }

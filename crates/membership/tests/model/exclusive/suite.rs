@@ -1,15 +1,13 @@
-//! The leader, the nodes and the clients, and one round of their ordinary work.
+//! The nodes and the clients, and one round of their ordinary work.
 
 use std::{collections::BTreeMap, rc::Rc};
 
 use annulus_membership::{
-    Command, Entry, HandOver, HandshakeAction, Hello, Outcome, Rejection, Reports, RingCommand,
-    RingConfig, RingState, State, WarmUp, bootstrap_command, directive, founders, handshake,
-    next_step, tick_due,
+    Command, Effect, Entry, HandOver, HandshakeAction, Hello, Outcome, Rejection, Reports,
+    RingCommand, RingConfig, RingState, State, WarmUp, bootstrap_command, directive, founders,
+    handshake,
 };
-use annulus_ring::{
-    ClusterId, FeatureLevel, NodeId, Replication, RingKind, RingName, Slot, Step, Strategy,
-};
+use annulus_ring::{FeatureLevel, NodeId, Replication, RingKind, Slot, Step, Strategy};
 
 use super::{
     balance,
@@ -21,18 +19,16 @@ use super::{
 use crate::{
     balance::{rules, traffic::Traffic},
     variants,
+    world::{self, Suite},
 };
 
-pub struct World {
+pub type World = world::World<Exclusive>;
+
+pub struct Exclusive {
     pub rng: fastrand::Rng,
-    pub state: State,
     /// The state at the bootstrap.
     pub backup: State,
-    pub name: RingName,
-    pub reports: Reports,
-    pub nodes: Vec<Node>,
     pub traffic: Traffic,
-    pub now_ms: u64,
     /// The average number of rounds between faults.
     pub calm: u32,
     /// Whether faults and delays have stopped.
@@ -41,21 +37,56 @@ pub struct World {
     /// How often each kind of event happened.
     pub seen: BTreeMap<String, u64>,
     /// The ring as of its last epoch.
-    published: Option<Rc<RingState>>,
-    last_tick_ms: u64,
+    pub published: Option<Rc<RingState>>,
     last_id: u64,
     trace: Vec<String>,
 }
 
-impl Drop for World {
+impl Drop for Exclusive {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            println!(
-                "{}\nfailed at {} ms: {}",
-                self.trace.join("\n"),
-                self.now_ms,
-                self.trace[0]
+            println!("{}\nfailed: {}", self.trace.join("\n"), self.trace[0]);
+        }
+    }
+}
+
+impl Suite for Exclusive {
+    type Nodes = Vec<Node>;
+
+    fn after_entry(world: &mut World, entry: &Entry, effect: &Effect) {
+        let before = world.published.clone();
+        if effect.published.is_some() {
+            world.published = Some(Rc::new(world.ring().clone()));
+        }
+        let Command::Ring { ring, command } = &entry.command else {
+            return;
+        };
+        let outcome = &effect.outcome;
+        let is_applied = matches!(outcome, Outcome::Applied(_));
+        let known = world.twin.rings.get(ring);
+        if let Some(broken) = known.and_then(|known| rules::broken_by(&world.twin, known, command))
+        {
+            assert_eq!(
+                is_applied,
+                broken.is_empty(),
+                "BALANCE: {command:?} breaks {broken:?}, and gave {outcome:?}"
             );
+        }
+        if !is_applied {
+            return;
+        }
+        world.note(&variants::name(command), command);
+        if let Some(before) = before.filter(|ring| ring.founded) {
+            world.count_kinds(&before, command);
+            invariants::after_entry(world, &before, command);
+            balance::after_entry(world, &before, command);
+        }
+    }
+
+    fn check_proposal(world: &mut World, command: Option<&RingCommand>) {
+        balance::check_proposal(world, command);
+        if let Some(RingCommand::Change { .. } | RingCommand::Requested { .. }) = command {
+            world.count("automatic removal");
         }
     }
 }
@@ -63,40 +94,26 @@ impl Drop for World {
 impl World {
     /// A bootstrapped ring with three members and two spare nodes.
     pub fn new(seed: u64, episode: u64) -> Self {
-        let mut world = Self {
+        let suite = Exclusive {
             rng: fastrand::Rng::with_seed(seed.rotate_left(32) ^ episode),
-            state: State::new(),
             backup: State::new(),
-            name: RingName::new("test").unwrap(),
-            reports: Reports::default(),
-            nodes: Vec::new(),
             traffic: Traffic::default(),
-            now_ms: 0,
             calm: [6, 15, 40][(episode % 3) as usize],
             is_healed: false,
             history: History::default(),
             seen: BTreeMap::new(),
             published: None,
-            last_tick_ms: 0,
             last_id: 100,
             trace: vec![format!(
                 "ANNULUS_MODEL_SEED={seed} ANNULUS_MODEL_EPISODE={episode}"
             )],
         };
-        world
-            .apply(Command::Init {
-                cluster_id: ClusterId(7),
-            })
-            .unwrap();
-        world
-            .apply(Command::RaiseLevel {
-                level: if episode % 4 == 3 {
-                    FeatureLevel(3)
-                } else {
-                    FeatureLevel::NEWEST
-                },
-            })
-            .unwrap();
+        let level = if episode % 4 == 3 {
+            FeatureLevel(3)
+        } else {
+            FeatureLevel::NEWEST
+        };
+        let mut world = Self::cluster(suite, level);
         let config = RingConfig {
             exclusive: true,
             kind: RingKind::Cache,
@@ -125,7 +142,7 @@ impl World {
             world.connect(number as usize);
         }
         let first = Vec::from_iter(world.nodes[..3].iter().map(Node::id));
-        let first = founders(&world.state, &world.name, &first, &world.reports, 0).unwrap();
+        let first = founders(&world.state, &world.ring, &first, &world.reports, 0).unwrap();
         world
             .propose(bootstrap_command(world.ring(), first, true).unwrap())
             .unwrap();
@@ -141,7 +158,7 @@ impl World {
     }
 
     pub fn ring(&self) -> &RingState {
-        &self.state.rings[&self.name]
+        &self.state.rings[&self.ring]
     }
 
     pub fn index(&self, id: &NodeId) -> usize {
@@ -180,49 +197,9 @@ impl World {
 
     pub fn note(&mut self, row: &str, detail: &dyn std::fmt::Debug) {
         self.count(row);
-        self.trace
+        self.suite
+            .trace
             .push(format!("{} {row}: {detail:?}", self.now_ms));
-    }
-
-    pub fn apply(&mut self, command: Command) -> Result<(), Rejection> {
-        let effect = self.state.apply(&Entry {
-            wall_ms: self.now_ms,
-            request_id: None,
-            command,
-        });
-        if let Outcome::Rejected(rejection) = effect.outcome {
-            return Err(rejection);
-        }
-        if effect.published.is_some() {
-            self.published = Some(Rc::new(self.ring().clone()));
-        }
-        Ok(())
-    }
-
-    /// Applies a command, and checks the invariants of the state if it is accepted.
-    pub fn propose(&mut self, command: RingCommand) -> Result<(), Rejection> {
-        let (ring, before) = (self.name.clone(), self.published.clone());
-        let known = self.state.rings.get(&ring);
-        let broken = known.and_then(|known| rules::broken_by(&self.state, known, &command));
-        let outcome = self.apply(Command::Ring {
-            ring,
-            command: command.clone(),
-        });
-        if let Some(broken) = broken {
-            assert_eq!(
-                outcome.is_ok(),
-                broken.is_empty(),
-                "BALANCE: {command:?} breaks {broken:?}, and gave {outcome:?}"
-            );
-        }
-        outcome?;
-        self.note(&variants::name(&command), &command);
-        if let Some(before) = before.filter(|ring| ring.founded) {
-            self.count_kinds(&before, &command);
-            invariants::after_entry(self, &before, &command);
-            balance::after_entry(self, &before, &command);
-        }
-        Ok(())
     }
 
     fn count_kinds(&mut self, before: &RingState, command: &RingCommand) {
@@ -277,7 +254,7 @@ impl World {
 
     pub fn change_leader(&mut self) {
         self.reports = Reports::default();
-        self.traffic.note_election(self.now_ms);
+        self.suite.traffic.note_election(self.now_ms);
         let streams = self
             .nodes
             .iter_mut()
@@ -332,7 +309,7 @@ impl World {
 
     /// The leader takes a node's heartbeats, and responds.
     fn serve_stream(&mut self, at: usize) {
-        let (ring, node) = (&self.state.rings[&self.name], &mut self.nodes[at]);
+        let (ring, node) = (&self.state.rings[&self.ring], &mut self.nodes[at]);
         let id = &node.registration.node;
         let Some(stream) = node.stream.as_mut().filter(|one| !one.is_closed) else {
             return;
@@ -352,10 +329,10 @@ impl World {
             self.reports.take(id, heartbeat.report, self.now_ms);
             stream.to_agent.push_back(ToAgent::Ack(heartbeat.sent_ms));
         }
-        (self.traffic).deliver(&mut self.reports, ring, id, self.now_ms);
+        (self.suite.traffic).deliver(&mut self.reports, ring, id, self.now_ms);
         stream
             .to_agent
-            .extend(self.published.clone().map(ToAgent::View));
+            .extend(self.suite.published.clone().map(ToAgent::View));
         let orders = directive(&self.state, ring, &mut self.reports, id);
         stream.to_agent.push_back(ToAgent::Directive(orders));
     }
@@ -471,27 +448,6 @@ impl World {
         }
     }
 
-    fn leader_acts(&mut self) {
-        if let Some(tick) = tick_due(&self.state, self.now_ms - self.last_tick_ms) {
-            self.apply(tick).unwrap();
-            self.last_tick_ms = self.now_ms;
-        }
-        let command = next_step(&self.state, &self.name, &mut self.reports, self.now_ms);
-        balance::check_proposal(self, command.as_ref());
-        let Some(command) = command else {
-            return;
-        };
-        if matches!(
-            command,
-            RingCommand::Change { .. } | RingCommand::Requested { .. }
-        ) {
-            self.count("automatic removal");
-        }
-        if let Err(rejection) = self.propose(command.clone()) {
-            panic!("the leader proposed {command:?}, which was rejected: {rejection}");
-        }
-    }
-
     pub fn round(&mut self) {
         // Time passes slowly while slots are sealed, or every batch would time out.
         self.now_ms += if self.ring().batches.is_empty() {
@@ -499,7 +455,7 @@ impl World {
         } else {
             100
         };
-        let first = self.rng.usize(..self.nodes.len());
+        let first = self.suite.rng.usize(..self.nodes.len());
         for turn in 0..self.nodes.len() {
             self.node_acts((first + turn) % self.nodes.len());
         }
