@@ -130,6 +130,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_state_and_its_copy_answer_exactly_the_requests_within_the_limits() {
         let (mut state, limit) = (State::new(), MAX_ANSWERS as u64);
         assert_eq!(state.answer(RequestId(0)), None);

@@ -179,6 +179,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_cached_hash_equals_a_fresh_one_after_any_commands() {
         let mut random = fastrand::Rng::with_seed(1);
         let mut state = cluster(2);

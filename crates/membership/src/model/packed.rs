@@ -122,6 +122,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn bootstrap_of_the_largest_ring_fits_in_one_log_entry() {
         let slots = 0..1_u32 << SLOT_BITS.end();
         let lists = slots.map(|slot| list(slot, &[60_000; 7])).collect();

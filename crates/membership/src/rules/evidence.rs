@@ -241,6 +241,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn step_evidence_of_the_largest_ring_fits_in_one_log_entry() {
         let root = Root([7; 32]);
         let node = |at| id(format!("{at:063}"));

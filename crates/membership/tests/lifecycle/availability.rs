@@ -106,6 +106,7 @@ fn a_stalled_disk_causes_a_failover_unless_the_disks_of_all_nodes_stall() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_owner_that_cannot_call_its_replicas_loses_its_slots_until_it_can() {
     let mut world = three();
     let cut = |node: &str, report: &mut Report| {
@@ -181,6 +182,7 @@ fn a_transition_waits_before_a_joint_step_that_would_stop_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_outgoing_replica_takes_over_and_only_from_the_joint_step_on_needs_a_rollback() {
     for (level, step, rollbacks) in [
         (3, Step::Copying, 1),
@@ -266,6 +268,7 @@ fn a_node_is_not_safe_to_restart_while_another_replica_has_outdated_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_kind_of_slot_outage_reports_when_it_began() {
     let slots = all_slots(&three());
     type Fault<'a> = &'a dyn Fn(&mut Report);

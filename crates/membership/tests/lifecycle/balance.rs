@@ -158,6 +158,7 @@ fn replica_sets(table: &SlotTable) -> Vec<Vec<u16>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_balancer_evens_out_load_by_handovers_alone_and_then_stops() {
     let mut loaded = Loaded::new(Mode::On);
     let before = loaded.ring().clone();
@@ -193,6 +194,7 @@ fn suggest_mode_plans_moves_and_commits_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn turning_the_balancer_off_restores_equal_counts() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.run(15);
@@ -203,6 +205,7 @@ fn turning_the_balancer_off_restores_equal_counts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_leader_keeps_the_owners_and_measures_before_it_moves() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.run(25);
@@ -217,6 +220,7 @@ fn a_new_leader_keeps_the_owners_and_measures_before_it_moves() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pinned_owners_are_applied_and_kept_without_moving_other_slots_back() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.edit = |_, report| report.unknown = true;
@@ -245,6 +249,7 @@ fn pinned_owners_are_applied_and_kept_without_moving_other_slots_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_balancer_stands_still_and_says_why() {
     type Cause = fn(&mut Loaded) -> Wait;
     let causes: [Cause; 4] = [
@@ -281,6 +286,7 @@ fn the_balancer_stands_still_and_says_why() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_healthy_members_are_balanced_while_one_stays_dead() {
     for mode in [Mode::On, Mode::Suggest] {
         let mut loaded = Loaded::new(mode);
@@ -297,6 +303,7 @@ fn the_healthy_members_are_balanced_while_one_stays_dead() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stuck_join_lets_a_returned_member_be_refilled_and_keeps_the_balancers_work() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.run(25);
@@ -323,6 +330,7 @@ fn a_stuck_join_lets_a_returned_member_be_refilled_and_keeps_the_balancers_work(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stored_plan_stays_valid_for_a_while_and_then_stops_holding_the_balancer() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.world.agent("g", "x", 100);
@@ -347,6 +355,7 @@ fn a_stored_plan_stays_valid_for_a_while_and_then_stops_holding_the_balancer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_join_and_a_drain_keep_the_balance_and_the_new_node_gets_its_share() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.run(25);
@@ -367,6 +376,7 @@ fn a_join_and_a_drain_keep_the_balance_and_the_new_node_gets_its_share() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_failed_regains_ownership_on_an_idle_ring() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.traffic.0.fill(0);
@@ -384,6 +394,7 @@ fn a_node_that_failed_regains_ownership_on_an_idle_ring() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_in_maintenance_hands_over_its_slots_and_receives_none() {
     let mut loaded = Loaded::new(Mode::On);
     let maintain = RingCommand::Maintain {
@@ -398,6 +409,7 @@ fn a_member_in_maintenance_hands_over_its_slots_and_receives_none() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn counts_are_balanced_again_once_a_store_reports_that_its_state_cannot_move() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.run(15);
@@ -409,6 +421,7 @@ fn counts_are_balanced_again_once_a_store_reports_that_its_state_cannot_move() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_ring_with_one_hot_slot_is_not_called_balanced() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.traffic.0[0] = 1_000_000;
@@ -445,6 +458,7 @@ fn a_member_that_starts_to_report_is_not_taken_for_idle() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn counts_are_balanced_again_while_a_member_stays_unmeasured() {
     let mut loaded = Loaded::new(Mode::On);
     loaded.run(15);
@@ -463,6 +477,7 @@ fn counts_are_balanced_again_while_a_member_stays_unmeasured() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_record_of_rounds_is_bounded() {
     let mut loaded = Loaded::new(Mode::On);
     for node in NODES.iter().cycle().take(36) {

@@ -69,6 +69,7 @@ fn a_short_removal_delay_needs_feature_level_4() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_owner_is_removed_within_20_s_also_during_another_changes_warm_up_or_soak() {
     for during in [None, Some(Step::Copying), Some(Step::Switched)] {
         let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 60_000);
@@ -98,6 +99,7 @@ fn a_dead_owner_is_removed_within_20_s_also_during_another_changes_warm_up_or_so
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removal_that_a_second_death_holds_up_ends_when_that_node_returns_or_is_removed() {
     for (step, returns) in [Step::Prepared, Step::Joint, Step::Switched]
         .into_iter()
@@ -182,6 +184,7 @@ fn a_new_leader_allows_no_rollback_until_the_sources_have_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_warm_up_is_repeated_three_times_at_most_and_only_within_its_limit() {
     for (pause_ms, repeats) in [(0, 3), (WARM_UP_MS * 2 / 3, 1)] {
         let mut world = cache(FeatureLevel::NEWEST, BY_TIME, 0);

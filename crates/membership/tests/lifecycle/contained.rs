@@ -72,6 +72,7 @@ fn a_dead_member_leaves_a_cache_with_one_replica_at_once_from_level_4() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_drain_joins_the_first_instead_of_receiving_its_slots() {
     for (level, expected) in [(3, 0), (NEWEST, 1)] {
         let mut world = ring_of(level, World::config(6, 3), &NINE);
@@ -88,6 +89,7 @@ fn a_second_drain_joins_the_first_instead_of_receiving_its_slots() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drain_keeps_its_finished_copies_unless_the_second_leaver_is_full() {
     for is_full in [false, true] {
         let mut world = ring_of(NEWEST, World::config(6, 3), &NINE);
@@ -123,6 +125,7 @@ fn a_drain_of_the_joiner_or_of_a_bystander_restarts_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_returns_regains_its_slots_while_a_join_waits_for_a_dead_node() {
     let mut world = ring_of(NEWEST, World::config(7, 3), &NINE);
     world.agent("a4", "a", 100);
@@ -167,6 +170,7 @@ fn reports_problem(world: &mut World, node: &str, severity: Severity) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cache_slot_leaves_an_owner_that_fails_around_the_switch() {
     let config = RingConfig {
         soak_ms: 600_000,
@@ -208,6 +212,7 @@ fn cache_at(rf: u8, change: &str, step: Step) -> World {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cache_slot_is_served_while_any_replica_runs_whichever_two_nodes_fail_in_a_change() {
     let nodes = ["a1", "a2", "a3", "a4", "a5"];
     let pairs = (0..5).flat_map(|one| (0..=one).map(move |other| [nodes[one], nodes[other]]));

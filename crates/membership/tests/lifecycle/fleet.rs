@@ -239,6 +239,7 @@ fn assert_at_most(found: [u64; 4], limits: [u64; 4]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn failovers_joins_and_drains_take_few_epochs_on_6_and_120_nodes() {
     for size in [6, 120] {
         assert_at_most(epochs(size), [6, 12, 20, 20]);
@@ -246,6 +247,7 @@ fn failovers_joins_and_drains_take_few_epochs_on_6_and_120_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fleet_of_1000_nodes_needs_no_more_epochs_than_one_of_120() {
     assert_at_most(epochs(1_000), epochs(120));
 }

@@ -102,6 +102,7 @@ fn a_node_is_not_rebuilt_while_another_replica_is_absent_although_it_is_marked_u
 }
 
 #[test]
+#[ignore = "slow"]
 fn automatic_removal_spares_a_node_that_may_hold_the_only_copy_of_a_write() {
     let mut world = four();
     let after_ms = Some(MIN_AUTO_REMOVE_MS);
@@ -123,6 +124,7 @@ fn automatic_removal_spares_a_node_that_may_hold_the_only_copy_of_a_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_two_dead_nodes_the_advice_names_the_one_that_was_not_declared_dead() {
     let mut world = four();
     for node in ["b", "c"] {

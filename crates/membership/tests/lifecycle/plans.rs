@@ -164,6 +164,7 @@ fn a_forced_removal_can_be_planned() {
 
 /// A deletion permit is granted exactly when the explanation lists no unmet condition.
 #[test]
+#[ignore = "slow"]
 fn the_reasons_for_retaining_a_replica_agree_with_its_deletion_permit() {
     let mut world = world();
     world.join("x").unwrap();

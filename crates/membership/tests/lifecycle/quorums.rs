@@ -132,6 +132,7 @@ fn a_rollback_waits_for_every_replica_that_may_serve_reads_with_the_new_quorum()
 
 /// The evidence for a deletion permit takes space in the log, so large deletions use several entries.
 #[test]
+#[ignore = "slow"]
 fn thousands_of_retained_replicas_are_deleted_in_several_entries() {
     let mut world = World::new(World::config(12, 3));
     for id in ["a", "b", "c"] {

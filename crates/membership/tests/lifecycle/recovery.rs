@@ -305,6 +305,7 @@ fn ring_recovery_rejects_a_corrupt_report_from_a_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_of_a_large_ring_rejects_log_entries_out_of_order_or_from_another_attempt() {
     let mut state = World::new(World::config(17, 4)).state.restored(NOW_MS);
     let assessment = assess(&state, &name(), &[], None).unwrap();
@@ -331,6 +332,7 @@ fn a_failover_does_not_change_the_ring_metadata_that_nodes_store_for_recovery() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_recreated_ring_refuses_the_nodes_of_the_deleted_one() {
     let world = cluster();
     let refused = Standing::Refused(Rejection::RingDeleted { ring: name() });

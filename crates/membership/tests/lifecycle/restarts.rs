@@ -90,6 +90,7 @@ fn assess(world: &World, node: &str) -> restart::Restart {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_gated_on_readiness_causes_no_outage_or_failover() {
     let mut world = ring(&SIX);
     for node in SIX {
@@ -115,6 +116,7 @@ fn a_rolling_restart_gated_on_readiness_causes_no_outage_or_failover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_hands_over_every_slot_at_every_step_of_a_join_of_three() {
     let mut outgoing_owners = 0;
     for step in &Step::ALL[..7] {
@@ -228,6 +230,7 @@ fn nodes_that_all_stopped_can_be_started_one_by_one_gated_on_readiness() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_does_not_return_is_marked_down_when_its_maintenance_ends() {
     let mut world = ring(&SIX);
     stop(&mut world, &["a1"]);

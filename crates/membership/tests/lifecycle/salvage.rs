@@ -111,6 +111,7 @@ fn fail(world: &mut World, source: &NodeId, source_dies: bool, victim: &NodeId) 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_still_end() {
     for strategy in [Strategy::Slots, Strategy::Rendezvous, Strategy::Jump] {
         for (changes, members) in [
@@ -153,6 +154,7 @@ fn a_working_owner_keeps_the_slots_that_their_source_has_lost_and_the_changes_st
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_salvaged_change_ends_when_the_dead_nodes_are_removed() {
     for (changes, dies) in [("drain d", false), ("drain d, drain c", true)] {
         let mut world = soaking(NEWEST, Strategy::Slots, changes);

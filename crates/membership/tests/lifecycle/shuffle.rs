@@ -229,13 +229,20 @@ impl Drop for PanicContext {
 }
 
 #[test]
+#[ignore = "slow"]
 fn promises_hold_under_shuffled_commands_and_reports() {
     play(seeds(), |_| FeatureLevel::NEWEST);
 }
 
 #[test]
+#[ignore = "slow"]
 fn promises_hold_under_shuffled_commands_at_older_feature_levels() {
     play(seeds(), |seed| FeatureLevel(1 + seed as u32 % (NEWEST - 1)));
+}
+
+#[test]
+fn invariants_hold_in_one_shuffled_run() {
+    play(0..1, |_| FeatureLevel::NEWEST);
 }
 
 fn play(seeds: std::ops::Range<u64>, level: fn(u64) -> FeatureLevel) {

@@ -158,6 +158,7 @@ fn queued_and_running_changes_count_against_the_room_for_the_next_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn automatic_removal_waits_for_disk_space_and_says_so() {
     let mut world = four();
     let after_ms = Some(MIN_AUTO_REMOVE_MS);

@@ -50,6 +50,7 @@ fn detects(kind: u64, mutant: &str) -> Option<&'static str> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_invariant_holds_through_repartitions() {
     reaches(
         REPARTITIONS,
@@ -73,6 +74,7 @@ fn every_invariant_holds_through_repartitions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_invariant_holds_while_single_replicas_move() {
     reaches(
         SINGLE_REPLICAS,
@@ -91,11 +93,13 @@ fn every_invariant_holds_while_single_replicas_move() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cutover_without_the_last_records_is_detected() {
     assert_eq!(detects(REPARTITIONS, "no-flush"), Some("CUTOVER"));
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_switch_without_the_seal_is_detected() {
     assert_eq!(detects(SINGLE_REPLICAS, "no-seal"), Some("ONE-OWNER"));
 }

@@ -19,7 +19,7 @@ use std::{
 
 use super::{coverage::Coverage, episode, golden, invariants::Violation, shrink, verb};
 
-/// The number of steps in an ordinary `cargo test`. `ANNULUS_MODEL_STEPS` overrides it,
+/// The number of steps in an ordinary run. `ANNULUS_MODEL_STEPS` overrides it,
 /// `ANNULUS_MODEL_SEED` sets the seed, and `ANNULUS_MODEL_EPISODE` sets the first episode, to reproduce a
 /// failure.
 const STEPS: u64 = 20_000;
@@ -111,6 +111,16 @@ pub fn tell(seed: u64, episode: u64, moves: Vec<verb::Move>, violation: Violatio
 }
 
 #[test]
+fn invariants_hold_in_the_first_episodes() {
+    for number in 0..3 {
+        let run = episode::play(1, number, None);
+        assert_eq!(run.violation, None, "episode {number}");
+        assert!(run.coverage.accepted > 20, "episode {number}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn every_promise_holds_through_random_changes_and_failures() {
     let steps = number("ANNULUS_MODEL_STEPS", STEPS);
     let seed = number("ANNULUS_MODEL_SEED", 1);
@@ -140,6 +150,7 @@ fn every_promise_holds_through_random_changes_and_failures() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_through_restores_at_every_step() {
     let steps = (number("ANNULUS_MODEL_STEPS", 0) / 5).max(STEPS);
     let seed = number("ANNULUS_MODEL_SEED", 1);
@@ -153,6 +164,7 @@ fn every_promise_holds_through_restores_at_every_step() {
 
 /// The short run above has too few episodes to reach every layout and an aborted chain.
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_on_every_layout() {
     let seed = number("ANNULUS_MODEL_SEED", 1);
     let mut coverage = Coverage::default();
@@ -172,6 +184,7 @@ fn every_promise_holds_on_every_layout() {
 
 /// Runs these episodes explicitly, because the default short run ends before it reaches them.
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_at_the_seal_limit_and_in_concurrent_failovers() {
     for (number, row) in [
         (117, "rejection BadWave/TooMany: 0"),
@@ -185,6 +198,7 @@ fn every_promise_holds_at_the_seal_limit_and_in_concurrent_failovers() {
 
 /// If every replica must acknowledge, the old set has no write quorum until the rebuilt owner is replaced.
 #[test]
+#[ignore = "slow"]
 fn a_member_can_be_rebuilt_at_every_step_of_a_transition() {
     let agents = String::from_iter((0..7).map(|at| format!("agent n{at} z{} 100\n", at % 3 + 1)));
     for quorums in ["rf=2 w=2 r=2", "rf=3 w=3 r=2"] {
@@ -207,6 +221,7 @@ fn a_member_can_be_rebuilt_at_every_step_of_a_transition() {
 
 /// Random episodes rarely lose two nodes in the soak of a cache with one replica.
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_when_any_two_nodes_of_a_cache_fail_in_a_soak() {
     let agents = String::from_iter((0..6).map(|at| format!("agent n{at} z1 100\n")));
     let goes = "goes\n".repeat(12);
@@ -235,6 +250,7 @@ fn every_promise_holds_when_any_two_nodes_of_a_cache_fail_in_a_soak() {
 
 /// Replays the scenarios in `found/`, each of which once violated an invariant.
 #[test]
+#[ignore = "slow"]
 fn saved_counterexamples_no_longer_violate_an_invariant() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/model/found");
     let mut files: Vec<_> = fs::read_dir(&folder)

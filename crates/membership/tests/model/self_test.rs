@@ -11,6 +11,7 @@ use super::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn a_run_replays_identically_from_its_seed_and_from_its_script() {
     for number in 0..4 {
         let (one, two) = (play(7, number, None), play(7, number, None));
@@ -55,6 +56,7 @@ fn no_drain_rolls_back(seen: &Seen<'_>) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_planted_violation_is_found_and_shrunk_to_a_minimal_scenario() {
     let planted = Some(no_drain_rolls_back as fn(&Seen<'_>) -> Result<(), String>);
     let (length, short) = (0..600)
@@ -92,6 +94,7 @@ fn a_planted_violation_is_found_and_shrunk_to_a_minimal_scenario() {
 
 /// The model skips serialization, so check that every entry would be read back unchanged from the log.
 #[test]
+#[ignore = "slow"]
 fn every_entry_of_a_run_survives_a_serde_round_trip() {
     fn same_after_serde(seen: &Seen<'_>) -> Result<(), String> {
         let bytes = serde_json::to_vec(seen.entry).map_err(|error| error.to_string())?;

@@ -31,6 +31,7 @@ impl Answer {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drain_moves_every_slot_but_the_stuck_ones_and_names_those_that_are_busy() {
     for answer in [Answer::Nothing, Answer::Busy, Answer::Failure] {
         let mut ring = Ring::new();

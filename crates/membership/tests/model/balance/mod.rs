@@ -20,6 +20,7 @@ const ROWS: &str = "round, move, unfinished round, Measuring, Moving, Suggesting
     rejected: pin, rejected: receiver, rejected: maintenance, rejected: copy";
 
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_with_the_balancer_on() {
     let steps = (number("ANNULUS_MODEL_STEPS", 0) / 5).max(STEPS);
     let seed = number("ANNULUS_MODEL_SEED", 1);

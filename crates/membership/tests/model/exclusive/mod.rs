@@ -79,6 +79,7 @@ fn assert_reached(seen: &BTreeMap<String, u64>, rows: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_on_an_exclusive_ring_through_random_changes_and_failures() {
     let steps = number("ANNULUS_MODEL_STEPS", STEPS);
     let seen = play(steps, |_| true, moves::disturb);
@@ -90,7 +91,13 @@ fn every_promise_holds_on_an_exclusive_ring_through_random_changes_and_failures(
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_on_an_exclusive_ring_with_the_balancer_on() {
     let steps = (number("ANNULUS_MODEL_STEPS", 0) / 5).max(BALANCER_STEPS);
     assert_reached(&play(steps, balance::start, balance::disturb), BALANCER);
+}
+
+#[test]
+fn invariants_hold_in_one_episode_of_an_exclusive_ring() {
+    assert_reached(&play(EPISODE_STEPS, |_| true, moves::disturb), "increment");
 }

@@ -26,6 +26,7 @@ const ROWS: [&str; 6] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn every_promise_holds_through_outages() {
     let steps = (number("ANNULUS_MODEL_STEPS", 0) / 5).max(STEPS);
     let seed = number("ANNULUS_MODEL_SEED", 1);

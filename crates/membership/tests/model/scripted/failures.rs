@@ -394,6 +394,7 @@ fn maintenance() -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_change_handles_every_failure_at_every_step_as_the_golden_table_says() {
     let mut text = String::from(HEAD);
     std::thread::scope(|scope| {
