@@ -70,7 +70,7 @@ pub struct DevArgs {
     #[arg(long, requires = "keys")]
     pub raw_keys: bool,
     /// Number of synthetic keys [default: 100000, with --short 20000, in a debug build 2000]
-    #[arg(long, value_name = "N", conflicts_with = "keys", value_parser = crate::input::key::parse_count)]
+    #[arg(long, value_name = "N", conflicts_with = "keys", value_parser = crate::key_list::parse_count)]
     pub key_count: Option<usize>,
     /// Keep data and logs here instead of in a temporary directory
     #[arg(long, value_name = "DIR")]
@@ -172,7 +172,7 @@ async fn run_demo(
     ));
 
     let config = LoadConfig {
-        writers: plan::WRITERS,
+        writers: plan.scale.writers,
         value_bytes: plan::VALUE_BYTES,
         ops_per_second: plan.scale.ops_per_s,
         seed: fastrand::u64(..),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::{
     dev::DevArgs,
     exit::{Failure, Result},
-    input::key_list,
+    key_list,
 };
 
 /// Name of the ring.
@@ -29,8 +29,8 @@ pub const JOINER: usize = 7;
 pub const LEAVER: usize = 1;
 /// The size of each value.
 pub const VALUE_BYTES: usize = 64;
-/// Concurrent writers in the steady load. Each also reads its own keys back.
-pub const WRITERS: usize = 32;
+/// Concurrent writers at the full scale.
+const WRITERS: usize = 32;
 
 /// The default number of keys: in a release build, there with `--short`, and in a debug build.
 const KEYS: usize = 100_000;
@@ -41,6 +41,8 @@ const DEBUG_KEYS: usize = 2_000;
 pub struct Scale {
     /// The base-2 logarithm of the slot count.
     pub slot_bits: u8,
+    /// Concurrent writers in the steady load. Each also reads its own keys back.
+    pub writers: usize,
     /// The steady load's target rate of reads and writes per second.
     pub ops_per_s: Option<NonZeroU32>,
     /// The timeout of one read or write.
@@ -52,14 +54,16 @@ pub struct Scale {
 impl Scale {
     const FULL: Self = Self {
         slot_bits: 10,
+        writers: WRITERS,
         ops_per_s: NonZeroU32::new(4_000),
         request_timeout: Duration::from_secs(5),
         copy_seconds: 4,
     };
     /// For ten unoptimized processes on one core. They report progress later, so the copy must last longer.
     const SMALL: Self = Self {
-        slot_bits: 7,
-        ops_per_s: NonZeroU32::new(100),
+        slot_bits: 6,
+        writers: 2,
+        ops_per_s: NonZeroU32::new(20),
         request_timeout: Duration::from_secs(15),
         copy_seconds: 10,
     };

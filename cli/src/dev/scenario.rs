@@ -224,7 +224,9 @@ impl Scenario<'_> {
                 seen.ranges = seen.ranges.max(transition.changed_ranges);
                 seen.copies = seen.copies.max(transition.copies);
                 waits_for = transition.waiting_for.join("; ");
-                let middle = transition.step == 3 && transition.copied * 5 >= transition.copies;
+                let middle = transition.step == 3
+                    && transition.copied * 5 >= transition.copies
+                    && transition.copied < transition.copies;
                 if leader == Leader::IsKilledWhileCopying && middle && self.figures.kill.is_none() {
                     self.kill_leader((transition.copied, transition.copies))
                         .await?;
