@@ -9,13 +9,13 @@ use annulus_proto::v1::{MoveReport, ServiceReport};
 use annulus_ring::Slot;
 use tokio::sync::watch;
 
+use crate::context::Shared;
 pub use crate::context::assignment::{Assignment, Move, Role};
-use crate::{context::Shared, guard::window::Moment};
 
 /// The clock of leases: the time since boot, which keeps running during system sleep.
 #[must_use]
 pub fn now() -> Duration {
-    Moment::now().since_boot()
+    annulus_util::clock::now()
 }
 
 /// A handle to the agent of an exclusive ring. Clones are cheap.

@@ -6,15 +6,13 @@
 //!
 //! | Folder | Contents |
 //! |---|---|
-//! | `commands` | one module per command: its arguments, API call and view |
+//! | `commands` | the top-level parser, and the commands that process keys or data |
 //! | `daemons` | long-running commands and their configuration |
 //! | `dev` | the demo cluster, which runs the daemons as child processes |
 //! | `ui` | the web dashboard and its embedded assets |
-//! | `admin` | builds the `AdminClient` and turns its errors into failures |
-//! | `logging` | log filter, rate limit and non-blocking standard error |
-//! | `input`, `output` | shared flags and parsers; shared views and progress |
+//! | `logging` | log filter and rate limit |
 //!
-//! To add a subcommand, add an enum variant, a match arm and a function to its command's module.
+//! [`annulus_operator`] has the commands that administer and inspect a cluster.
 
 /// Shadows the standard macro, which panics if standard error is a closed pipe.
 macro_rules! eprintln {
@@ -23,21 +21,19 @@ macro_rules! eprintln {
     };
 }
 
-mod admin;
 mod commands;
 mod daemons;
 mod dev;
-pub mod exit;
-mod input;
+mod key_list;
 mod logging;
-mod output;
 mod ui;
 
+pub use annulus_operator::{exit, output::views};
 pub use commands::command;
-pub use output::views;
 
 use std::{process::ExitCode, sync::atomic::Ordering};
 
+use annulus_operator::{admin, commands::repeat, input, output};
 use annulus_ring::RingName;
 use clap::{ArgMatches, FromArgMatches};
 
@@ -86,9 +82,7 @@ fn run_command() -> ExitCode {
     }
     let result = runtime
         .block_on(commands::run(&cli.global, cli.command))
-        .or_else(|failure| {
-            runtime.block_on(commands::repeat::resolve(&cli.global, &matches, failure))
-        })
+        .or_else(|failure| runtime.block_on(repeat::resolve(&cli.global, &matches, failure)))
         .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global, failure)))
         .map_err(|failure| failure.after_mutations(cli.global.mutations.load(Ordering::Relaxed)));
     // Do not wait for a blocking read of standard input that may still be pending.

@@ -28,7 +28,7 @@ mod version;
 /// Generated from `annulus/v1/*.proto`.
 pub mod v1 {
     #![allow(missing_docs, clippy::all, clippy::unwrap_used)]
-    include!(concat!(env!("OUT_DIR"), "/annulus.v1.rs"));
+    include!("generated/annulus.v1.rs");
 }
 
 /// The largest message that either end sends or decodes, in bytes. Both ends set it, because tonic's

@@ -40,7 +40,7 @@ def rust_counter() -> str:
     if not os.path.isfile(path):
         raise FileNotFoundError(
             f"the Rust counter {path} does not exist; set ANNULUS_RUST_COUNTER, or run"
-            " `cargo build --package annulus-sidecar --example counter`"
+            " `cargo build --package annulus-middleware --example counter`"
         )
     return os.path.abspath(path)
 

@@ -8,9 +8,7 @@ use std::{
     time::Duration,
 };
 
-use rustix::time::{ClockId, clock_gettime};
-
-use crate::types::simulated;
+use annulus_util::clock;
 
 /// Time since boot, in ns. A coarser unit could round an interval down and extend the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,19 +16,7 @@ pub(crate) struct Moment(u64);
 
 impl Moment {
     pub(crate) fn now() -> Self {
-        let now = simulated::clock().unwrap_or_else(|| {
-            #[cfg(target_os = "linux")]
-            let clock = ClockId::Boottime;
-            #[cfg(not(target_os = "linux"))]
-            let clock = ClockId::Monotonic;
-            // POSIX guarantees that neither clock is negative.
-            clock_gettime(clock).try_into().unwrap_or_default()
-        });
-        Self(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX))
-    }
-
-    pub(crate) fn since_boot(self) -> Duration {
-        Duration::from_nanos(self.0)
+        Self(u64::try_from(clock::now().as_nanos()).unwrap_or(u64::MAX))
     }
 }
 

@@ -9,14 +9,14 @@ use std::{
 use annulus_ring::{Epoch, Slot};
 use serde::{Deserialize, Serialize};
 
-use crate::types::{simulated, slot_set::SlotSet};
+use crate::types::slot_set::SlotSet;
 
 pub(crate) const DAY_SECONDS: u64 = 24 * 3_600;
 
 /// Seconds since the Unix epoch, or the simulated time.
 pub(crate) fn now_seconds() -> u64 {
     let real = || SystemTime::now().duration_since(UNIX_EPOCH).ok();
-    simulated::clock()
+    annulus_util::clock::simulated()
         .or_else(real)
         .unwrap_or_default()
         .as_secs()

@@ -3,13 +3,9 @@
 //!
 //! Simulation starts only with [`seed_this_thread`], which no shipped program calls.
 
-use std::{
-    any::Any,
-    cell::Cell,
-    future::Future,
-    time::{Duration, Instant},
-};
+use std::{any::Any, cell::Cell, future::Future, time::Duration};
 
+use annulus_util::clock;
 use futures::FutureExt as _;
 use tokio::{
     runtime::Handle,
@@ -17,8 +13,6 @@ use tokio::{
 };
 
 thread_local! {
-    /// When this thread's simulation started, if it has.
-    static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     /// The number of records that fill a page or chunk, if the simulation has lowered it.
     static PAGE_RECORDS: Cell<Option<usize>> = const { Cell::new(None) };
     static PAGED_COPIES: Cell<PagedCopies> = Cell::default();
@@ -40,13 +34,13 @@ pub struct PagedCopies {
 /// Starts a simulation on this thread: seeds its RNG, and runs blocking work as ordinary tasks.
 pub fn seed_this_thread(seed: u64) {
     fastrand::seed(seed);
-    SINCE.set(Some(Instant::now()));
+    clock::simulate_on_this_thread(|| tokio::time::Instant::now().into_std());
 }
 
 /// Whether this thread runs a simulation.
 #[must_use]
 pub fn is_simulated() -> bool {
-    SINCE.get().is_some()
+    clock::is_simulated()
 }
 
 /// Limits pages and chunks on this thread to `records`, so that even a tiny slot takes several.
@@ -136,12 +130,4 @@ pub(crate) fn unique() -> u128 {
     } else {
         rand::random()
     }
-}
-
-/// The simulated time, or `None` outside a simulation.
-pub(crate) fn clock() -> Option<Duration> {
-    let since = SINCE.get()?;
-    // The runtime's clock may start before the thread was seeded. The offset prevents an underflow.
-    let early = Duration::from_secs(3_600);
-    Some(tokio::time::Instant::now().into_std() + early - since)
 }

@@ -30,9 +30,9 @@ use crate::{
     input::{
         Global,
         key::{self, KeyArgs},
-        key_list,
         values::{from_one, parse_duration, parse_size},
     },
+    key_list,
     output::render::{self, Output, Render, Wide, grouped, span},
 };
 
@@ -125,7 +125,7 @@ pub struct KvLoadArgs {
         long,
         value_name = "N",
         default_value_t = 100_000,
-        value_parser = key::parse_count,
+        value_parser = key_list::parse_count,
         conflicts_with = "keys"
     )]
     pub count: usize,

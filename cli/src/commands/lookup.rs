@@ -23,8 +23,8 @@ use crate::{
     input::{
         Global,
         key::{self, KeyArgs},
-        key_list::Pages,
     },
+    key_list::Pages,
     output::{
         render::{self, Hex64, Output, Render, Wide},
         token::TokenView,

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use tokio::{task::JoinHandle, time::timeout};
-
-use super::{
-    Command, access::AccessCommand, change::ChangeCommand, cluster::ClusterCommand, kv::KvCommand,
+use annulus_operator::commands::{
+    Command as Operator, access::AccessCommand, change::ChangeCommand, cluster::ClusterCommand,
     node::NodeCommand, plan::PlanCommand, ring::RingCommand,
 };
+use tokio::{task::JoinHandle, time::timeout};
+
+use super::{Command, kv::KvCommand};
 use crate::{admin::survey, input::Global};
 
 /// How long a finished command waits for its warning, so that a hung server delays it little.
@@ -24,20 +25,13 @@ enum Policy {
 
 fn policy(command: &Command) -> Policy {
     match command {
-        Command::Cluster(
-            ClusterCommand::Init { .. }
-            | ClusterCommand::Recover(_)
-            | ClusterCommand::Status { .. },
-        )
-        | Command::Kv(
+        Command::Operator(command) => operator_policy(command),
+        Command::Kv(
             KvCommand::Serve(_) | KvCommand::Verify { .. } | KvCommand::Downgrade { .. },
         )
         | Command::Dev(_)
         | Command::Serve(_)
         | Command::Relay(_)
-        | Command::Status(_)
-        | Command::Check(_)
-        | Command::Cert(_)
         | Command::Redis(_)
         | Command::Agent(_)
         | Command::Haproxy(_)
@@ -45,35 +39,46 @@ fn policy(command: &Command) -> Policy {
         | Command::Compare(_)
         | Command::Generate(_) => Policy::Skip,
         Command::Kv(KvCommand::Import(_)) => Policy::Refuse,
-        Command::Ring(RingCommand::Balance(args)) if args.only_reads() => Policy::Warn,
         Command::Lookup(args) if args.snapshot.is_some() => Policy::Skip,
-        Command::Ring(
+        Command::Ui(_) | Command::Lookup(_) | Command::Kv(_) => Policy::Warn,
+    }
+}
+
+fn operator_policy(command: &Operator) -> Policy {
+    match command {
+        Operator::Cluster(
+            ClusterCommand::Init { .. }
+            | ClusterCommand::Recover(_)
+            | ClusterCommand::Status { .. },
+        )
+        | Operator::Status(_)
+        | Operator::Check(_)
+        | Operator::Cert(_) => Policy::Skip,
+        Operator::Ring(RingCommand::Balance(args)) if args.only_reads() => Policy::Warn,
+        Operator::Ring(
             RingCommand::List { .. }
             | RingCommand::Show { .. }
             | RingCommand::Dump { .. }
             | RingCommand::Epochs { .. },
         )
-        | Command::Node(NodeCommand::List { .. } | NodeCommand::Show { .. })
-        | Command::Change(ChangeCommand::List { .. } | ChangeCommand::Show { .. })
-        | Command::Plan(PlanCommand::List { .. })
-        | Command::Access(AccessCommand::List { .. })
-        | Command::Explain(_)
-        | Command::WhyKept(_)
-        | Command::Ui(_)
-        | Command::Watch(_)
-        | Command::Watchers(_)
-        | Command::Lookup(_)
-        | Command::Audit(_)
-        | Command::Kv(_) => Policy::Warn,
-        Command::Cluster(_)
-        | Command::Backup(_)
-        | Command::Ring(_)
-        | Command::Apply(_)
-        | Command::Node(_)
-        | Command::Zone(_)
-        | Command::Change(_)
-        | Command::Plan(_)
-        | Command::Access(_) => Policy::Refuse,
+        | Operator::Node(NodeCommand::List { .. } | NodeCommand::Show { .. })
+        | Operator::Change(ChangeCommand::List { .. } | ChangeCommand::Show { .. })
+        | Operator::Plan(PlanCommand::List { .. })
+        | Operator::Access(AccessCommand::List { .. })
+        | Operator::Explain(_)
+        | Operator::WhyKept(_)
+        | Operator::Watch(_)
+        | Operator::Watchers(_)
+        | Operator::Audit(_) => Policy::Warn,
+        Operator::Cluster(_)
+        | Operator::Backup(_)
+        | Operator::Ring(_)
+        | Operator::Apply(_)
+        | Operator::Node(_)
+        | Operator::Zone(_)
+        | Operator::Change(_)
+        | Operator::Plan(_)
+        | Operator::Access(_) => Policy::Refuse,
     }
 }
 

@@ -1,30 +1,12 @@
 //! The top-level commands. Each module owns its arguments, its API call and its view.
 
-pub mod access;
-pub mod apply;
-pub mod audit;
-pub mod backup;
-pub mod cert;
-pub mod change;
-pub mod check;
-pub mod cluster;
-pub mod explain;
-pub mod follow;
 pub mod generate;
 pub mod kv;
 pub mod lookup;
 mod mixed_endpoints;
-pub mod node;
-pub mod plan;
-pub mod repeat;
-pub mod ring;
 pub mod simulate;
-pub mod status;
-pub mod watch;
-pub mod watchers;
-pub mod why_kept;
-pub mod zone;
 
+use annulus_operator::commands::{self as operator, repeat};
 use clap::{Parser, Subcommand};
 
 use crate::{
@@ -75,63 +57,14 @@ pub enum Command {
     /// Run a relay that fans out ring updates to many watchers
     #[command(after_help = "Example:\n  annulus relay --listen 127.0.0.1:7010 --ring users")]
     Relay(relay::RelayArgs),
-    /// Initialize, inspect and upgrade the control plane
-    #[command(subcommand)]
-    Cluster(cluster::ClusterCommand),
-    /// Save, verify and restore control-plane backups
-    #[command(subcommand)]
-    Backup(backup::BackupCommand),
-    /// Create, bootstrap, configure and inspect rings
-    #[command(subcommand)]
-    Ring(ring::RingCommand),
-    /// Make a ring match a file of settings, members and weights
-    #[command(after_help = apply::AFTER_HELP)]
-    Apply(apply::ApplyArgs),
-    /// Join, drain, replace and inspect data nodes
-    #[command(subcommand)]
-    Node(node::NodeCommand),
-    /// Drain a whole zone
-    #[command(subcommand)]
-    Zone(zone::ZoneCommand),
-    /// List, show and wait for changes
-    #[command(subcommand)]
-    Change(change::ChangeCommand),
-    /// Preview, compare and commit membership changes
-    #[command(subcommand)]
-    Plan(plan::PlanCommand),
-    /// Explain a key's placement or a change's progress
-    #[command(subcommand)]
-    Explain(explain::ExplainCommand),
-    /// Show why retained replicas have not been deleted
-    #[command(after_help = "Example:\n  annulus why-kept users n1")]
-    WhyKept(why_kept::WhyKeptArgs),
-    /// Show the leader, rings, nodes and running changes
-    #[command(after_help = "Example:\n  annulus status users")]
-    Status(status::StatusArgs),
-    /// Check cluster health and suggest a remedy for each finding
-    #[command(after_help = "Example:\n  annulus check --strict")]
-    Check(check::CheckArgs),
+    #[command(flatten)]
+    Operator(operator::Command),
     /// Serve a read-only web dashboard on loopback
     #[command(after_help = "Example:\n  annulus ui --listen 127.0.0.1:7080")]
     Ui(ui::UiArgs),
-    /// Stream a ring's epochs and what changed in each
-    #[command(after_help = "Example:\n  annulus watch users -o json")]
-    Watch(watch::WatchArgs),
-    /// Show each watcher's epoch and lag
-    #[command(after_help = "Example:\n  annulus watchers users")]
-    Watchers(watchers::WatchersArgs),
     /// Show a key's slot, owner and replicas
     #[command(after_help = "Example:\n  annulus lookup users user:42")]
     Lookup(lookup::LookupArgs),
-    /// Create a CA and issue TLS certificates
-    #[command(subcommand)]
-    Cert(cert::CertCommand),
-    /// Revoke and restore identities
-    #[command(subcommand)]
-    Access(access::AccessCommand),
-    /// List who changed what, when and why
-    #[command(after_help = "Example:\n  annulus audit")]
-    Audit(audit::AuditArgs),
     /// Run a node of the reference key-value store, or read and write keys
     #[command(subcommand)]
     Kv(kv::KvCommand),
@@ -216,26 +149,10 @@ async fn dispatch(global: &Global, command: Command) -> Result {
     match command {
         Command::Dev(args) => dev::run(global, &args).await,
         Command::Serve(args) => serve::run(global, &args).await,
-        Command::Cluster(command) => cluster::run(global, command).await,
-        Command::Backup(command) => backup::run(global, &command).await,
-        Command::Ring(command) => ring::run(global, command).await,
-        Command::Apply(args) => apply::run(global, &args).await,
-        Command::Node(command) => node::run(global, command).await,
-        Command::Zone(command) => zone::run(global, command).await,
-        Command::Change(command) => change::run(global, command).await,
-        Command::Plan(command) => plan::run(global, command).await,
-        Command::Explain(command) => explain::run(global, command).await,
-        Command::WhyKept(args) => why_kept::run(global, &args).await,
-        Command::Status(args) => status::run(global, &args).await,
-        Command::Check(args) => check::run(global, &args).await,
+        Command::Operator(command) => operator::run(global, command).await,
         Command::Ui(args) => ui::run(global, &args).await,
-        Command::Watch(args) => watch::run(global, &args).await,
-        Command::Watchers(args) => watchers::run(global, &args).await,
         Command::Relay(args) => relay::run(global, args).await,
         Command::Lookup(args) => lookup::run(global, &args).await,
-        Command::Cert(command) => cert::run(global, &command),
-        Command::Access(command) => access::run(global, command).await,
-        Command::Audit(args) => audit::run(global, &args).await,
         Command::Kv(command) => kv::run(global, command).await,
         Command::Redis(command) => redis::run(global, command).await,
         Command::Agent(args) => agent::run(global, &args).await,

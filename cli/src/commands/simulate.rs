@@ -23,12 +23,12 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 
 use crate::{
-    exit::{Failure, Result},
+    exit::Result,
     input::{
         Global,
-        key::Notes,
         values::{parse_duration, parse_size_range, trimmed},
     },
+    key_list::Notes,
     output::render::{self, Output},
 };
 
@@ -479,13 +479,6 @@ fn finish(global: &Global, report: &impl Report, charts: Option<&Path>) -> Resul
         }
     }
     Ok(())
-}
-
-impl From<InputError> for Failure {
-    fn from(error: InputError) -> Self {
-        // Every input error comes from the command line or a file that it names.
-        Self::usage(&error, error.next())
-    }
 }
 
 /// Shows a progress bar, but only on a terminal.

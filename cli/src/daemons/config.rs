@@ -1,10 +1,6 @@
 //! The TOML loader of every daemon. An unknown key is an error that names the nearest known key.
 
-use std::{
-    fmt::Display,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::path::{Path, PathBuf};
 
 use serde::{
     Deserialize, Deserializer,
@@ -12,6 +8,7 @@ use serde::{
 };
 
 use super::keys::{self, Keys};
+pub use crate::input::config::{as_flag, duration};
 use crate::{
     exit::{Failure, Result},
     input::{Global, values},
@@ -94,23 +91,6 @@ pub fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D
         toml::Value::String(text) => Ok(Some(vec![text])),
         other => other.try_into().map_err(D::Error::custom),
     }
-}
-
-/// Reads a string or a number with the parser of its flag.
-pub fn as_flag<'de, D: Deserializer<'de>, T, E: Display>(
-    from: D,
-    parse: fn(&str) -> Result<T, E>,
-) -> Result<Option<T>, D::Error> {
-    let text = match toml::Value::deserialize(from)? {
-        toml::Value::String(text) => text,
-        other => other.to_string(),
-    };
-    parse(&text).map(Some).map_err(D::Error::custom)
-}
-
-/// Reads a duration such as `"30s"`.
-pub fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-    as_flag(from, values::parse_duration)
 }
 
 /// The parser's message, with Rust type names replaced by plain words.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use annulus_client::{AdminClient, admin::Read};
+use annulus_operator::commands::{cluster::initialize, ring::create::bootstrap_request};
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 use tokio::net::TcpStream;
@@ -16,7 +17,6 @@ use super::{
     plan::{self, Plan},
 };
 use crate::{
-    commands::{cluster::initialize, ring::create::bootstrap_request},
     exit::{Failure, Kind, Result},
     input::{Global, values::millis},
 };

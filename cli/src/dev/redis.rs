@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use annulus_operator::commands::ring::create::bootstrap_request;
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 use serde::Serialize;
@@ -22,7 +23,6 @@ use super::{
     empty::{CHECK_INTERVAL, choose_port},
 };
 use crate::{
-    commands::ring::create::bootstrap_request,
     daemons::closing::Closing,
     exit::{Failure, Result},
     input::{Global, values::millis},

@@ -18,13 +18,13 @@ use std::{
     path::PathBuf,
 };
 
+use annulus_operator::commands::check;
 use clap::Args;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::{net::TcpListener, task::JoinHandle};
 
 use self::source::Source;
 use crate::{
-    commands::check,
     daemons::{closing::Closing, config, keys},
     exit::{Failure, Result},
     input::Global,

@@ -3,6 +3,13 @@
 use std::time::{Duration, Instant};
 
 use annulus_client::{AdminClient, admin::Read};
+use annulus_operator::commands::{
+    audit::Record,
+    check,
+    explain::{explain_change, explain_slot},
+    plan::{self, view::PlanView},
+    watchers::Adopted,
+};
 use annulus_proto::v1::{self, explain_range_request::What};
 use annulus_ring::RingName;
 use annulus_security::policy;
@@ -20,13 +27,6 @@ use super::{
 };
 use crate::{
     admin::{failure::REPORT_BUG, survey},
-    commands::{
-        audit::Record,
-        check,
-        explain::{explain_change, explain_slot},
-        plan::{self, view::PlanView},
-        watchers::Adopted,
-    },
     exit::{Failure, Kind, Result},
     input::Global,
     output::{

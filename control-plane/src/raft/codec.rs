@@ -4,9 +4,14 @@
 
 use std::{fmt, io, path::Path};
 
+use annulus_membership::{State, json};
 use annulus_ring::level::UnsupportedLevel;
 use bytes::{BufMut, Bytes, BytesMut};
-use serde::de::DeserializeOwned;
+use serde::{
+    Deserialize, Deserializer,
+    de::{DeserializeOwned, Error as _},
+};
+use serde_json::value::RawValue;
 
 use super::types::{LogEntry, Payload};
 use super::{StartError, stored};
@@ -71,18 +76,13 @@ impl From<serde_json::Error> for CodecError {
 /// Decodes all of `json` or fails. By default serde skips unknown fields, and a server would
 /// then apply a different command than the one that was committed.
 pub(super) fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
-    let mut unknown = None;
-    // A trait object, so that callers share the compiled decoders of common types.
-    let note: &mut dyn FnMut(serde_ignored::Path<'_>) = &mut |path| {
-        unknown.get_or_insert_with(|| path.to_string());
-    };
-    let mut reader = serde_json::Deserializer::from_slice(json);
-    let value = serde_ignored::deserialize(&mut reader, note)?;
-    reader.end()?;
-    match unknown {
-        None => Ok(value),
-        Some(path) => Err(CodecError::Newer(format!("unknown field `{path}`"))),
-    }
+    Ok(json::decode(json)?.complete()?)
+}
+
+/// Decodes a field with [`State::from_json`], so that this crate does not compile the state's decoder again.
+pub(super) fn state_field<'de, D: Deserializer<'de>>(from: D) -> Result<State, D::Error> {
+    let json = <&RawValue>::deserialize(from)?.get();
+    State::from_json(json.as_bytes()).map_err(|error| D::Error::custom(format!("state: {error}")))
 }
 
 pub(super) fn encode_payload(payload: &Payload) -> io::Result<Bytes> {

@@ -60,6 +60,10 @@ struct Body<S, H> {
     snapshot_store: H,
 }
 
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct StateField(#[serde(deserialize_with = "codec::state_field")] State);
+
 /// Encodes a log snapshot, with its header and hash.
 pub(super) fn encode(
     meta: &SnapshotMeta,
@@ -88,7 +92,7 @@ pub(super) fn encode(
 pub(super) fn decode(bytes: &[u8]) -> Result<Content, CodecError> {
     let Body {
         meta,
-        state,
+        state: StateField(state),
         snapshot_store,
     } = codec::from_json(checked(bytes)?)?;
     Ok(Content {

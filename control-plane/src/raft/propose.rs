@@ -16,7 +16,7 @@ use super::node::Node;
 use super::runtime::offload_if;
 use super::service::NOT_APPENDED;
 use super::types::{LogEntry, LogId};
-use super::{Leader, ProposeError, ReadError, Standing, codec, wire};
+use super::{Leader, ProposeError, ReadError, Standing, wire};
 
 /// The size limit of a log entry, in bytes. A change that needs more is rejected when it is planned.
 pub const MAX_ENTRY_BYTES: u64 = 8 << 20;
@@ -273,7 +273,7 @@ async fn forward_to_leader(
     };
     let request = node.peers().addressed(leader.id, left(until), message);
     match tokio::time::timeout(left(until), client.propose(request)).await {
-        Ok(Ok(response)) => match codec::from_json(&response.into_inner().outcome) {
+        Ok(Ok(response)) => match Outcome::from_json(&response.into_inner().outcome) {
             Ok(outcome) => Attempt::Done(outcome),
             Err(error) => {
                 Attempt::MaybeAppended(format!("cannot decode the leader's response: {error}"))

@@ -256,7 +256,7 @@ impl Service for RaftService {
     ) -> Result<Response<v1::ProposeResponse>, Status> {
         let request = self.validated(request)?.request;
         let read = offload_if(request.len() > LARGE_MESSAGE_BYTES, move || {
-            codec::from_json(&request)
+            annulus_membership::Request::from_json(&request)
         });
         let request = read.await.map_err(stopped)?.map_err(|error| {
             Status::invalid_argument(format!("cannot decode the request: {error}"))

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::codec::{self, CodecError};
+use super::codec::CodecError;
 use annulus_membership::{Applied, Command, Entry, Outcome};
 use bytes::Bytes;
 use openraft::impls::leader_id_std;
@@ -40,7 +40,7 @@ impl LogEntry {
     }
 
     pub(super) fn from_json(json: Bytes) -> Result<Self, CodecError> {
-        let entry: Entry = codec::from_json(&json)?;
+        let entry = Entry::from_json(&json)?;
         entry.command.level().supported()?;
         Ok(Self {
             entry: Arc::new(entry),

@@ -1,6 +1,6 @@
 //! `/metrics`, `/livez` and `/readyz`.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -22,7 +22,16 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 pub fn serve(
     listener: TcpListener,
     health: &Health,
-    metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
+    metrics: impl Fn() -> String + Send + Sync + 'static,
+) -> JoinHandle<()> {
+    serve_erased(listener, health, Arc::new(metrics))
+}
+
+/// Not generic, so that the HTTP server is compiled here and not in each daemon's crate.
+fn serve_erased(
+    listener: TcpListener,
+    health: &Health,
+    metrics: Arc<dyn Fn() -> String + Send + Sync>,
 ) -> JoinHandle<()> {
     let page = move |request: HeaderMap| async move {
         let (format, body) = exposition::negotiate(&request, metrics());

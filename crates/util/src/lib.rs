@@ -2,6 +2,7 @@
 
 mod backoff;
 mod checksum;
+pub mod clock;
 mod file;
 mod limited;
 mod suggest;

@@ -42,7 +42,7 @@ mod tests;
 /// Generated from `proto/kv.proto`.
 pub mod pb {
     #![allow(missing_docs, clippy::all, clippy::unwrap_used)]
-    tonic::include_proto!("annulus.kv.v1");
+    include!("generated/annulus.kv.v1.rs");
 }
 
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

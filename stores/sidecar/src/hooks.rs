@@ -60,10 +60,10 @@ fn source(lookup: &Lookup, slot: Slot) -> Option<Source> {
         .filter_map(|handle| lookup.member(*handle))
         .filter(|member| member.availability == Availability::Up)
         .find_map(|member| {
-            Some(Source {
-                node: member.node_id.clone(),
-                service: lookup.service(&member.node_id)?.clone(),
-            })
+            Some(Source::new(
+                member.node_id.clone(),
+                lookup.service(&member.node_id)?.clone(),
+            ))
         })
 }
 

@@ -33,20 +33,36 @@
 mod exclusive;
 mod hooks;
 mod load;
-pub mod middleware;
 mod monitor;
 mod node;
 mod probe;
-pub mod protocol;
 mod remote;
-mod secret;
 mod service;
 mod shared;
 mod stops;
 mod store;
 
 pub use annulus_agent::{AgentConfig, Usage};
+pub use annulus_middleware::protocol::{self, Source};
+use annulus_middleware::secret;
 pub use node::{Sidecar, StartError};
 pub use remote::{Check, Remote, RemoteError};
-pub use service::{Batch, Error, Service, SlotRates, Source};
+pub use service::{Batch, Error, Service, SlotRates};
 pub use stops::StopRequests;
+
+/// The middleware for exclusive rings. A service whose sidecar is another process needs only
+/// [`annulus_middleware`], which builds faster. Both crates offer the same types:
+///
+/// ```
+/// # use annulus_sidecar::{Source, protocol::Call};
+/// # use annulus_sidecar::middleware::{
+/// #     Admission, Origin, Ownership, OwnershipLayer, OwnershipService, Peers, Permit, State, Token, Worker, rustls,
+/// # };
+/// let options: annulus_sidecar::middleware::Options = annulus_middleware::Options::default();
+/// ```
+pub mod middleware {
+    pub use annulus_middleware::{
+        Admission, Options, Origin, Ownership, OwnershipLayer, OwnershipService, Peers, Permit,
+        State, Token, Worker, rustls,
+    };
+}

@@ -146,13 +146,13 @@ mod tests {
     }
 
     fn counts() -> Load {
-        Load {
-            slots: vec![Slot(7), Slot(u32::MAX)],
-            costs: vec![30, 2],
-            rest: 3,
-            requests: 10,
-            busy_ms: 1,
-        }
+        let mut load = Load::default();
+        load.slots = vec![Slot(7), Slot(u32::MAX)];
+        load.costs = vec![30, 2];
+        load.rest = 3;
+        load.requests = 10;
+        load.busy_ms = 1;
+        load
     }
 
     fn sample(slots: &[(u32, u64)], rest: u64, requests: u64, busy_ms: u64) -> Option<SlotLoad> {

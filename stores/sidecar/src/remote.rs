@@ -2,6 +2,7 @@
 
 use std::{str::FromStr, sync::Once, time::Duration};
 
+use annulus_middleware::explain;
 use annulus_ring::{Endpoint, Slot};
 use bytes::Bytes;
 use http::{
@@ -348,14 +349,6 @@ fn url(service: &Endpoint, target: &str) -> Result<Uri, RemoteError> {
             && !target.contains('#')
     };
     url.ok().filter(is_usable).ok_or(RemoteError::Url)
-}
-
-/// Reports the root cause, because the outer errors of hyper and tonic say little.
-pub(crate) fn explain(context: &str, mut error: &dyn std::error::Error) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    format!("{context}: {error}")
 }
 
 #[cfg(test)]

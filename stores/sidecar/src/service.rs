@@ -3,10 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_agent::Usage;
-use annulus_ring::{Endpoint, Epoch, NodeId, Slot, Snapshot};
-use serde::{Deserialize, Serialize};
+use annulus_ring::{Endpoint, Epoch, Slot, Snapshot};
 
-use crate::protocol::{Call, Reply};
+use crate::{
+    middleware::{Ownership, State},
+    protocol::{Call, Reply, Source},
+};
 
 /// A failed check or hook. `annulus status` shows its text.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -80,9 +82,31 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Handles every hook of an exclusive ring, which calls none of the three above.
-    /// [`Ownership`](crate::middleware::Ownership) implements it for state that can be exported by slot.
+    /// [`Ownership`] implements it for state that can be exported by slot.
     fn exclusive(&self, call: Call) -> impl Future<Output = Result<Reply, Error>> + Send {
         async move { Err(format!("the service has no {} hook", call.name()).into()) }
+    }
+}
+
+impl<S: State> Service for Ownership<S> {
+    fn address(&self) -> Endpoint {
+        self.service_address().clone()
+    }
+
+    fn needs_probe(&self) -> bool {
+        self.uses_tcp()
+    }
+
+    async fn check(&self) -> Result<Option<String>, Error> {
+        Ok(Some(self.instance_id().to_owned()))
+    }
+
+    fn supports_exclusive(&self) -> bool {
+        true
+    }
+
+    async fn exclusive(&self, call: Call) -> Result<Reply, Error> {
+        self.local_hook(call).await
     }
 }
 
@@ -129,14 +153,4 @@ impl Batch {
         let slot = Slot::of(layout.hash_key(key), layout.slots.bits());
         self.slots.binary_search(&slot).is_ok()
     }
-}
-
-/// The node to copy from.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Source {
-    /// The source node's name.
-    pub node: NodeId,
-    /// The address of the source node's service.
-    pub service: Endpoint,
 }

@@ -220,9 +220,11 @@ impl<R: Reporter> ControlStream<R> {
                     servers.retain(|server| *server != leader);
                     servers.insert(0, leader);
                 }
-                None => servers.rotate_left(1),
+                None => {
+                    servers.rotate_left(1);
+                    tokio::time::sleep(R::HEARTBEAT / 5).await;
+                }
             }
-            tokio::time::sleep(R::HEARTBEAT / 4).await;
         }
     }
 

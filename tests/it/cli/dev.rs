@@ -2,7 +2,7 @@
 
 use std::{net::TcpListener, path::Path, process::Stdio, time::Duration};
 
-use annulus_tests::{cluster::STARTUP_TIMEOUT, ports};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, cluster_limit, ports};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -11,6 +11,7 @@ use tokio::{
 };
 
 fn dev(port: u16, home: &Path) -> Command {
+    cluster_limit::wait_for_turn();
     let mut command = Command::new(crate::BINARY);
     command
         .args(["dev", "--empty", "-o", "json"])
@@ -25,6 +26,7 @@ fn dev(port: u16, home: &Path) -> Command {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_demo_kills_the_leader_during_a_copy_and_no_operation_fails() {
+    cluster_limit::wait_for_turn();
     let home = tempfile::tempdir().expect("a directory");
     let mut demo = Command::new(crate::BINARY);
     demo.args(["dev", "--key-count", "2000", "-o", "json"])

@@ -23,6 +23,7 @@ use crate::guides::documentation::{root, shell_blocks};
 #[tokio::test]
 #[ignore = "needs bash and timeout"]
 async fn the_quick_start_runs_as_written() {
+    annulus_tests::cluster_limit::wait_for_turn();
     let page = fs::read_to_string(root().join("docs/quick-start.md")).expect("the page");
     let mut endpoints = BTreeMap::new();
     let address = Regex::new(r"127\.0\.0\.1:\d+").expect("a valid pattern");

@@ -9,7 +9,8 @@ use prost_types::{
 
 static FILES: LazyLock<Vec<FileDescriptorProto>> = LazyLock::new(|| {
     [
-        include_bytes!(concat!(env!("OUT_DIR"), "/descriptors")),
+        include_bytes!("../../../proto/src/generated/descriptors.bin").as_slice(),
+        include_bytes!("../../../stores/kv/src/generated/descriptors.bin"),
         tonic_health::pb::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,

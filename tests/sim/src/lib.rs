@@ -3,8 +3,10 @@
 //! Real servers, data nodes and clients run on simulated hosts. turmoil simulates the network and clock,
 //! and this crate simulates the disks. The seed determines the entire run.
 //!
-//! This is a separate crate because turmoil enables tokio's test clock, which must stay out of the binary
-//! that `annulus-tests` runs.
+//! turmoil can seed tokio's own randomness only with `--cfg tokio_unstable`, so this crate is empty without
+//! that flag. `cargo x slow`, `cargo x seeds` and `cargo x sim` set it.
+
+#![cfg(tokio_unstable)]
 
 pub mod audit;
 pub mod availability;

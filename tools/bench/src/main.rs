@@ -1,4 +1,4 @@
-//! Benchmarks, run with `cargo run --release -p annulus-bench -- SUITE`. `ring` measures lookups and
+//! Benchmarks, run with `cargo run --release -p annulus-bench --features peers -- SUITE`. `ring` measures lookups and
 //! placement, `moving` the effect of handovers and joins on clients, `watch` the delay from a commit to
 //! all watchers, `fleet` join, drain and failover at 6, 120 and 1,000 nodes, and `storage` the disk, memory
 //! and time that `kv` nodes need to hold and move data.

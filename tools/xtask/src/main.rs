@@ -4,6 +4,7 @@ mod dist;
 mod mutants;
 mod night;
 mod run;
+mod slow;
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
@@ -24,6 +25,12 @@ enum Task {
     Check,
     /// Format the code and apply clippy's suggestions
     Fix,
+    /// Run a suite of the tests that `cargo test` leaves out; needs cargo-nextest
+    Slow(slow::Slow),
+    /// Make the optimized test build, in target/heavy
+    Heavy,
+    /// Regenerate the Rust code of the .proto files
+    Proto,
     /// Run one simulated cluster and print its event log
     Sim {
         /// The seed, as printed by a failed run
@@ -77,6 +84,9 @@ fn main() -> Result<()> {
     match Args::parse().task {
         Task::Check => check(),
         Task::Fix => fix(),
+        Task::Slow(slow) => slow::run(&slow),
+        Task::Heavy => slow::heavy_test().args(["--test", "*", "--no-run"]).run(),
+        Task::Proto => Cargo::new(["run", "--package", "annulus-protogen"]).run(),
         Task::Sim { seed } => sim(seed),
         Task::Seeds { count } => seeds(count),
         Task::Shuffle { seed } => shuffle(seed),
@@ -97,10 +107,12 @@ fn check() -> Result<()> {
             "clippy",
             "--workspace",
             "--all-targets",
+            "--all-features",
             "--",
             "-D",
             "warnings",
         ])
+        .with_seeded_tokio()
         .run()
     })?;
     step("only control-plane uses sled", only_control_plane_uses_sled)
@@ -141,31 +153,32 @@ fn fix() -> Result<()> {
             "--fix",
             "--workspace",
             "--all-targets",
+            "--all-features",
             "--allow-dirty",
         ];
-        Cargo::new(args).arg("--allow-staged").run()
+        Cargo::new(args)
+            .arg("--allow-staged")
+            .with_seeded_tokio()
+            .run()
     })?;
     step("format", || Cargo::new(["fmt", "--all"]).run())
 }
 
 fn sim(seed: u64) -> Result<()> {
     step(&format!("simulated cluster, seed {seed}"), || {
-        simulation()
+        slow::heavy_test()
+            .args(["--test", "sim", "every_promise_holds"])
+            .args(["--", "--exact", "--nocapture"])
             .env("ANNULUS_SIM_SEED", &seed.to_string())
             .run()
     })
-}
-
-/// Builds the simulation test command. `--workspace` reuses the test binaries that are already built.
-fn simulation() -> Cargo {
-    let test = ["test", "--workspace", "--tests", "every_promise_holds"];
-    Cargo::new(test).args(["--", "--exact", "--nocapture"])
 }
 
 fn seeds(count: u64) -> Result<()> {
     step(&format!("{count} simulated clusters"), || {
         let test = ["test", "--profile", "sweep", "--package", "annulus-sim"];
         let output = Cargo::new(test)
+            .with_seeded_tokio()
             .args(["--test", "sim", "every_promise_holds", "--", "--nocapture"])
             .env("ANNULUS_SIM_SEEDS", &count.to_string())
             .output()?;
@@ -186,7 +199,7 @@ fn shuffle(seed: u64) -> Result<()> {
             "lifecycle",
             "promises_hold",
         ])
-        .args(["--", "--nocapture"])
+        .args(["--", "--include-ignored", "--nocapture"])
         .env("ANNULUS_TRACE", "1")
         .env("ANNULUS_SEED", &seed)
         .run()
@@ -208,7 +221,7 @@ fn model(steps: u64, seed: u64) -> Result<()> {
             "model",
             "every_promise_holds",
         ])
-        .args(["--", "--nocapture"])
+        .args(["--", "--include-ignored", "--nocapture"])
         .env("ANNULUS_MODEL_STEPS", &steps.to_string())
         .env("ANNULUS_MODEL_SEED", &seed.to_string())
         .output()?;
@@ -249,6 +262,12 @@ fn golden() -> Result<()> {
         .env("UPDATE_GOLDEN", "1")
         .env("INSTA_UPDATE", "always")
         .run()
+    })?;
+    step("failure and coverage tables", || {
+        slow::heavy_test()
+            .args(["--test", "lifecycle", "--test", "model", "--", "--ignored"])
+            .env("UPDATE_GOLDEN", "1")
+            .run()
     })?;
     step("error reference", || {
         Cargo::new(["test", "--workspace", "--test", "error_reasons"])

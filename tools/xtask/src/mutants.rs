@@ -131,12 +131,6 @@ fn copy_workspace(root: &Path) -> Result<PathBuf> {
             fs::copy(from, to).with_context(|| format!("copy {file}"))?;
         }
     }
-    // Every mutant is compiled once and runs one test, so optimizing costs more than it saves.
-    let manifest = fs::read_to_string(copy.join("Cargo.toml"))?;
-    let (unoptimized, _) = manifest
-        .split_once("[profile.dev.package]")
-        .context("Cargo.toml has no [profile.dev.package]")?;
-    fs::write(copy.join("Cargo.toml"), unoptimized)?;
     Ok(copy)
 }
 
@@ -187,10 +181,8 @@ impl Test {
         };
         let output = cargo
             .args(["--", "--include-ignored", "--exact", &self.name])
-            .env("RUSTC_WORKSPACE_WRAPPER", "")
+            .with_seeded_tokio()
             .env("CARGO_INCREMENTAL", "1")
-            // A change recompiles every unit that it touches, so they must be small.
-            .env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "256")
             // Otherwise each package would build the dependencies again, with its own set of features.
             .env("CARGO_RESOLVER_FEATURE_UNIFICATION", "workspace")
             .env("CARGO_UNSTABLE_FEATURE_UNIFICATION", "true")

@@ -167,8 +167,10 @@ impl Night {
     }
 
     fn test_command(&self, histories: &Path, threads: &str) -> Cargo {
-        let test = Cargo::new(["test", "--workspace", "--tests", "--no-fail-fast", "--"])
+        let test = all_tests()
+            .args(["--tests", "--no-fail-fast", "--"])
             .args(["--test-threads", threads])
+            .env("ANNULUS_TEST_CLUSTERS", threads)
             .env("ANNULUS_HISTORIES", &histories.to_string_lossy())
             .env("ANNULUS_NIGHT_PERCENT", &self.percent.to_string());
         let unset = |(name, ..): &&(&str, u64, u64)| std::env::var_os(name).is_none();
@@ -202,9 +204,9 @@ impl Part {
 
     fn run(self, night: &Night, histories: &Path) -> Result<()> {
         match self {
-            Self::Build => Cargo::new(["test", "--workspace", "--no-run"]).run(),
+            Self::Build => all_tests().arg("--no-run").run(),
             Self::Dev => Cargo::program(&built("annulus_under_test")?)
-                .arg("dev")
+                .args(["dev", "--key-count", "100000"])
                 .run(),
             Self::Upgrade => check("upgrade"),
             Self::Api => check("api"),
@@ -233,6 +235,11 @@ impl Part {
             Self::Mutants => mutants::run(night.filter.as_slice(), false),
         }
     }
+}
+
+/// `cargo test` with every crate optimized, which the long forms need.
+fn all_tests() -> Cargo {
+    Cargo::new(["test", "--workspace", "--profile", "heavy"]).with_seeded_tokio()
 }
 
 /// Runs one check of the `.ci/check` script, which installs the tools that it needs.

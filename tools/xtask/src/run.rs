@@ -76,6 +76,12 @@ impl Cargo {
         self
     }
 
+    /// Adds the compiler flag with which a simulation can seed tokio's randomness.
+    pub fn with_seeded_tokio(self) -> Self {
+        let flags = std::env::var("RUSTFLAGS").unwrap_or_default();
+        self.env("RUSTFLAGS", format!("{flags} --cfg tokio_unstable").trim())
+    }
+
     /// Runs the command without capturing its output. A nonzero exit code is an error.
     pub fn run(mut self) -> Result<()> {
         let shown = self.shown.join(" ");
@@ -124,12 +130,14 @@ fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Builds a helper binary of the test suite and returns its path. It is built with the tests, because
+/// Builds an optimized binary of the test suite and returns its path. It is built with the tests, because
 /// `cargo run` would recompile its dependencies with different features.
 pub fn built(name: &str) -> Result<PathBuf> {
-    Cargo::new(["test", "--workspace", "--test", "it", "--no-run"]).run()?;
+    crate::slow::heavy_test()
+        .args(["--test", "it", "--no-run"])
+        .run()?;
     let this = std::env::current_exe().context("cannot find the path of this program")?;
-    Ok(this.with_file_name(name))
+    Ok(this.with_file_name("../heavy").join(name))
 }
 
 /// Runs a step and prints its result and duration.

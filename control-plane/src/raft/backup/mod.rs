@@ -28,6 +28,7 @@ pub struct Backup {
     index: u64,
     /// The IDs of the Raft members, which `state` may not list.
     servers: BTreeSet<u64>,
+    #[serde(deserialize_with = "super::codec::state_field")]
     state: State,
     #[serde(rename = "shelf")]
     snapshot_store: SnapshotStore,

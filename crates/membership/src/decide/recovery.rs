@@ -86,9 +86,9 @@ pub(crate) fn adopt(
         Some(expected) if expected != digest(&text) => return Err(interrupted()),
         Some(_) => {}
     }
-    // `from_str` would compile the state's decoders a second time.
-    let mut adopted: Box<RingState> = serde_json::from_slice(text.as_bytes())
-        .map_err(|_| cannot_adopt("the rebuilt state is unreadable"))?;
+    let mut adopted: Box<RingState> = crate::model::json::decode(text.as_bytes())
+        .map_err(|_| cannot_adopt("the rebuilt state is unreadable"))?
+        .value;
     if adopted.generation <= ring.generation.max(state.generation_floor)
         || adopted.epoch <= ring.epoch
     {

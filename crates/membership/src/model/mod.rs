@@ -11,6 +11,7 @@ mod decision;
 pub(crate) mod deleted;
 pub mod event;
 pub(crate) mod hash;
+pub mod json;
 pub(crate) mod limits;
 mod liveness;
 pub(crate) mod members;

@@ -163,11 +163,13 @@ impl RingState {
 impl HeldView {
     /// The ring at this view's epoch.
     pub(super) fn to_ring(&self) -> Result<RingState, Rejection> {
-        let manifest: Manifest = serde_json::from_slice(&self.manifest).map_err(|error| {
-            cannot_adopt(format!(
-                "the newest view has no readable manifest ({error})"
-            ))
-        })?;
+        let manifest: Manifest = crate::model::json::decode(&self.manifest)
+            .map_err(|error| {
+                cannot_adopt(format!(
+                    "the newest view has no readable manifest ({error})"
+                ))
+            })?
+            .value;
         let snapshot = &self.snapshot;
         let transition = match (manifest.transition, &snapshot.transition) {
             (None, None) => None,

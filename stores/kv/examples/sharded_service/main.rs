@@ -7,7 +7,7 @@
 mod node;
 
 mod pb {
-    tonic::include_proto!("greeter");
+    include!("generated/greeter.rs");
 }
 
 use std::{env, error::Error, fs, process, time::Duration};

@@ -349,7 +349,7 @@ fn services(routes: RoutesBuilder) -> Services {
         pb::export_server::SERVICE_NAME,
         pb::replica_server::SERVICE_NAME,
     ];
-    services.descriptors = vec![include_bytes!(concat!(env!("OUT_DIR"), "/kv.descriptors"))];
+    services.descriptors = vec![include_bytes!("../generated/descriptors.bin")];
     services
 }
 

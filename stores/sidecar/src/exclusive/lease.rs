@@ -143,12 +143,11 @@ async fn grant(
     let instance = Some(ask.instance.clone());
     (driver.holder)
         .send_if_modified(|known| std::mem::replace(known, instance.clone()) != instance);
-    Ok(Lease {
-        instance: ask.instance,
-        asked_ms: ask.now_ms,
-        lease_ms: u64::try_from(left.as_millis()).unwrap_or(0),
-        drain: None,
-    })
+    let mut lease = Lease::default();
+    lease.instance = ask.instance;
+    lease.asked_ms = ask.now_ms;
+    lease.lease_ms = u64::try_from(left.as_millis()).unwrap_or(0);
+    Ok(lease)
 }
 
 pub(super) async fn run(driver: &Driver<impl Service>, dir: &Path) {

@@ -26,20 +26,20 @@ fn routes(view: &NodeView) -> Option<Routes> {
         if member.availability != Availability::Up {
             down.push(position);
         }
-        nodes.push(Source {
-            node: member.node_id.clone(),
-            service: lookup.service(&member.node_id)?.clone(),
-        });
+        nodes.push(Source::new(
+            member.node_id.clone(),
+            lookup.service(&member.node_id)?.clone(),
+        ));
     }
     let slots = lookup.snapshot().layout.slots.slots();
     let owners = slots.map(|slot| index.get(&lookup.sets(slot).owner()?).copied());
-    Some(Routes {
-        generation: view.generation().0,
-        epoch: view.epoch().0,
-        owners: owners.collect::<Option<_>>().unwrap_or_default(),
-        nodes,
-        down,
-    })
+    let mut routes = Routes::default();
+    routes.generation = view.generation().0;
+    routes.epoch = view.epoch().0;
+    routes.owners = owners.collect::<Option<_>>().unwrap_or_default();
+    routes.nodes = nodes;
+    routes.down = down;
+    Some(routes)
 }
 
 pub(super) async fn run(driver: &Driver<impl Service>) {

@@ -325,30 +325,19 @@ impl<S: Service> Hooks<'_, S> {
 }
 
 fn source(view: &NodeView, node: &NodeId) -> Option<Source> {
-    Some(Source {
-        node: node.clone(),
-        service: view.lookup.as_ref()?.service(node)?.clone(),
-    })
+    Some(Source::new(
+        node.clone(),
+        view.lookup.as_ref()?.service(node)?.clone(),
+    ))
 }
 
 fn arguments(view: &NodeView, session: &str, slots: Vec<Slot>) -> Slots {
     let lookup = view.lookup.as_ref().expect("an assignment has a snapshot");
     let layout = &lookup.snapshot().layout;
-    Slots {
-        session: session.to_owned(),
-        ring: view.ring.clone(),
-        node: view.node.clone(),
-        generation: view.generation().0,
-        epoch: view.epoch().0,
-        hash: layout.hash.as_str().to_owned(),
-        seed: layout.seed,
-        hash_tags: layout.hash_tags(),
-        slot_bits: layout.slots.bits(),
-        terms: slots.iter().map(|slot| Term(view.reign(*slot).0)).collect(),
-        slots,
-        reassigned: Vec::new(),
-        source: None,
-        cursor: None,
-        wait_ms: None,
-    }
+    let version = (view.generation(), view.epoch());
+    let mut args = Slots::new(view.ring.clone(), view.node.clone(), version, layout);
+    args.session = session.to_owned();
+    args.terms = slots.iter().map(|slot| Term(view.reign(*slot).0)).collect();
+    args.slots = slots;
+    args
 }

@@ -7,6 +7,7 @@
 //! With `ANNULUS_SIM_BALANCER=1`, only the seeds that
 //! run the load balancer are simulated.
 
+#![cfg(tokio_unstable)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
 mod balancer;

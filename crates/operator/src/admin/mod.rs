@@ -1,0 +1,199 @@
+//! Access to the admin API. Commands call [`AdminClient`] directly and return its errors with `?`.
+
+pub mod failure;
+pub mod released;
+pub mod survey;
+
+use std::{sync::Arc, time::Duration};
+
+use annulus_client::{AdminClient, AdminConfig, AdminError, Client, Dial, admin::Read};
+use annulus_proto::{snapshot::DecodeError, v1};
+use annulus_ring::{Placement, RingName, Snapshot};
+use annulus_security::policy;
+
+use crate::{
+    exit::{Failure, Kind, Result},
+    input::{Global, values},
+    output::views::RingView,
+};
+
+/// How long to wait for a watch stream's first snapshot before also requesting it with an admin call,
+/// whose error tells whether the ring exists.
+const WATCH_HEAD_START: Duration = Duration::from_millis(300);
+
+impl Global {
+    /// Returns a copy of these options with different endpoints and timeout.
+    pub fn at(&self, endpoints: Vec<String>, timeout: Duration) -> Self {
+        Self {
+            endpoints,
+            timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Connection settings with the caller's credentials.
+    pub fn dial(&self) -> Result<Dial> {
+        self.tls.load(None).map(Dial::from)
+    }
+
+    /// A client for these options. Connects on the first call.
+    pub fn admin(&self) -> Result<AdminClient> {
+        let endpoints = self
+            .endpoints
+            .iter()
+            .map(|text| values::endpoint(text.trim(), "--endpoints"))
+            .collect::<Result<_>>()?;
+        let defaults = AdminConfig::new(endpoints);
+        let config = AdminConfig {
+            deadline: self.timeout,
+            // A longer --timeout must also help a single slow call.
+            try_timeout: defaults.try_timeout.max(self.timeout / 2),
+            dial: self.dial()?,
+            ..defaults
+        };
+        let mut client = AdminClient::start(config)
+            .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?
+            .with_error_log(failure::ERRORS.clone())
+            .with_mutation_counter(Arc::clone(&self.mutations));
+        if let Some(cluster_id) = self.cluster_id {
+            client = client.with_cluster_id(cluster_id);
+        }
+        if self.checks_reads {
+            client = client.with_checked_reads();
+        }
+        Ok(match &self.reason {
+            Some(reason) => client.with_reason(reason),
+            None => client,
+        })
+    }
+
+    /// A client that watches `ring` in the background. Servers list it under `name`.
+    pub fn watcher(&self, ring: impl std::fmt::Display, name: &str) -> Result<Client> {
+        self.cached_watcher(ring, name, None)
+    }
+
+    /// As [`Self::watcher`], for a client that keeps its last snapshot in `cache_dir`.
+    pub fn cached_watcher(
+        &self,
+        ring: impl std::fmt::Display,
+        name: &str,
+        cache_dir: Option<&std::path::Path>,
+    ) -> Result<Client> {
+        let mut builder = Client::builder(ring)
+            .endpoints(&self.endpoints)
+            .dial(self.dial()?)
+            .name(name);
+        if let Some(cluster_id) = self.cluster_id {
+            builder = builder.cluster_id(cluster_id);
+        }
+        if let Some(dir) = cache_dir {
+            builder = builder.cache_dir(dir);
+        }
+        builder
+            .connect_lazy()
+            .map_err(|error| Failure::usage(error, "correct --endpoints"))
+    }
+
+    /// Whether the caller's role may read status. A forbidden call would be logged as a denial.
+    fn may_read_status(&self) -> bool {
+        let Ok(Some(tls)) = self.tls.load(None) else {
+            return true;
+        };
+        policy::lookup("/annulus.v1.Admin/GetRing")
+            .is_some_and(|policy| policy.allows(tls.identity().role()))
+    }
+}
+
+/// Fetches a ring's current status through the leader.
+pub async fn ring_view(admin: &AdminClient, ring: &RingName) -> Result<RingView, AdminError> {
+    Ok(admin.ring(ring, Read::Linearizable).await?.into())
+}
+
+/// The read mode that `--local` selects.
+pub fn read_mode(local: bool) -> Read {
+    if local {
+        Read::Local
+    } else {
+        Read::Linearizable
+    }
+}
+
+/// Whether every endpoint failed the TLS handshake in a way that would also fail a watch. A relay has the
+/// wrong role for admin calls, but can still be watched.
+fn cannot_be_watched(error: &AdminError) -> bool {
+    let details = failure::ERRORS.details(error);
+    matches!(error, AdminError::Unavailable { tried }
+        if !tried.is_empty() && details.handshake_failed.len() == tried.len())
+        && details.wrong_role.is_empty()
+}
+
+/// Waits for a client's first snapshot. Fails early if the ring is unknown or in recovery.
+pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
+    let admin = global.admin()?;
+    let refused = async {
+        let ring = client.ring();
+        let recovery = if global.may_read_status() {
+            ring_view(&admin, ring).await.map(|view| view.recovery)
+        } else {
+            tokio::time::sleep(WATCH_HEAD_START).await;
+            let snapshot = admin.snapshot_bytes(ring, None, Read::Linearizable).await;
+            snapshot.map(|_| None)
+        };
+        match recovery {
+            Err(error @ (AdminError::Refused { .. } | AdminError::Invalid { .. })) => error,
+            Ok(Some(reason)) => AdminError::Refused {
+                name: "Recovering".to_owned(),
+                message: format!(
+                    "ring {ring} is in recovery: {reason}; run `annulus ring recover {ring}`"
+                ),
+            },
+            Err(error) if cannot_be_watched(&error) => error,
+            // The ring exists or its state is unknown, so let the client's own wait decide.
+            Ok(_) | Err(_) => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        biased;
+        ready = client.ready(global.timeout) => ready.map(drop).map_err(|error| {
+            let next = if client.status().handshake_failed {
+                failure::CHECK_TLS
+            } else {
+                "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running: \
+                 `annulus cluster status`"
+            };
+            Failure::unavailable(error, next)
+        }),
+        error = refused => Err(error.into()),
+    }
+}
+
+/// A snapshot's layout name, with its members' tokens, buckets and service addresses. These are empty
+/// for a layout that is newer than this CLI.
+pub fn placement(bytes: &v1::SnapshotBytes) -> Result<(String, Placement)> {
+    match annulus_proto::snapshot::placement(bytes) {
+        Ok(placement) => Ok((placement.strategy.name().to_owned(), placement)),
+        Err(DecodeError::UnknownStrategy { found, .. }) => Ok((found, Placement::default())),
+        Err(error) => Err(Failure::failed(error, failure::REPORT_BUG)),
+    }
+}
+
+/// Fetches a ring's latest snapshot and its bytes. Without a leader, falls back to a stale one.
+pub async fn newest_snapshot(
+    global: &Global,
+    ring: &RingName,
+) -> Result<(Arc<Snapshot>, v1::SnapshotBytes)> {
+    let admin = global.admin()?;
+    let latest = admin.snapshot_bytes(ring, None, Read::Linearizable).await;
+    match latest.map_err(Failure::from) {
+        Ok((snapshot, bytes)) => Ok((Arc::new(snapshot), bytes)),
+        Err(failure) if failure.kind() == Kind::Unavailable => {
+            // A follower can still serve a snapshot, although it may be stale.
+            let Ok((snapshot, bytes)) = admin.snapshot_bytes(ring, None, Read::Local).await else {
+                return Err(failure);
+            };
+            eprintln!("STALE: {}", survey::diagnose(global, failure).await);
+            Ok((Arc::new(snapshot), bytes))
+        }
+        Err(failure) => Err(failure),
+    }
+}

@@ -1,0 +1,149 @@
+//! The views of changes, transitions, handover batches and repartitions.
+
+use std::io::{self, Write};
+
+use serde::Serialize;
+
+use crate::output::render::{self, Wide};
+
+/// A running change of a durable ring's hash or seed.
+#[derive(Clone, Debug, Serialize)]
+pub struct RepartitionView {
+    /// The new hash function.
+    pub hash: String,
+    /// The new seed.
+    pub seed: Wide,
+    /// `copying`, `verifying`, `catching_up` or `stopped`.
+    pub phase: String,
+    /// Copy progress across all nodes.
+    pub copied_percent: u32,
+    /// Verification progress across all nodes.
+    pub verified_percent: u32,
+    /// Bytes received by the nodes since they last started.
+    pub copied_bytes: Wide,
+    /// What blocks the repartition, apart from its own copying and verification.
+    pub waiting_for: Vec<String>,
+}
+
+/// An operator's change.
+#[derive(Clone, Debug, Serialize)]
+pub struct ChangeView {
+    /// The change's ID.
+    pub id: Wide,
+    /// The kind of change, such as "join", "drain" or "pin".
+    pub kind: String,
+    /// The affected node, or empty if the change is not about one node.
+    pub node: String,
+    /// Further details, such as the slots or the zone. May be empty.
+    pub about: String,
+    /// The new node of a replacement.
+    pub replacement: Option<String>,
+    /// "queued", "running", "done", "aborted" or "refused".
+    pub state: &'static str,
+    /// Why the change was refused, or how much of a cache it left cold.
+    pub reason: String,
+}
+
+impl ChangeView {
+    /// Whether the change is queued or running.
+    pub fn is_open(&self) -> bool {
+        matches!(self.state, "queued" | "running")
+    }
+
+    /// Describes the change, as in "pin n2 slots 3-7".
+    #[must_use]
+    pub fn sentence(&self) -> String {
+        let words = [&self.kind, &self.node, &self.about];
+        let words: Vec<&str> = words.iter().map(|word| word.as_str()).collect();
+        words.join(" ").trim_end().replace("  ", " ")
+    }
+}
+
+/// The running transition.
+#[derive(Clone, Debug, Serialize)]
+pub struct TransitionView {
+    /// The transition's ID.
+    pub id: Wide,
+    /// The step's number: 1 to 7, or 9 during a rollback.
+    pub step: u32,
+    /// The step's name.
+    pub step_name: &'static str,
+    /// Slots whose replica set changes.
+    pub changed_ranges: u32,
+    /// Copies to make, one per slot and incoming replica. Only the leader reports copy progress.
+    pub copies: u32,
+    /// Copies completed.
+    pub copied: u32,
+    /// Copies that passed verification.
+    pub verified: u32,
+    /// Bytes copied.
+    pub copied_bytes: Wide,
+    /// The recent copy rate. Leader only.
+    pub bytes_per_second: Option<Wide>,
+    /// Time since the transition last made progress. Leader only.
+    pub idle_ms: Option<Wide>,
+    /// What blocks the transition, each with a suggested command.
+    pub waiting_for: Vec<String>,
+    /// The IDs of the changes that the transition carries out.
+    pub changes: Vec<Wide>,
+    /// Whether the load balancer started it. It then has no changes, and yields to any that is queued.
+    pub balances: bool,
+}
+
+impl TransitionView {
+    /// Returns the name of a step number.
+    #[must_use]
+    pub fn name_of(step: u32) -> &'static str {
+        u8::try_from(step)
+            .ok()
+            .and_then(annulus_ring::Step::from_number)
+            .map_or("unknown", annulus_ring::Step::as_str)
+    }
+
+    /// Describes the step and the progress in one line.
+    #[must_use]
+    pub fn sentence(&self) -> String {
+        format!(
+            "{}{} at step {} {}: {} slot(s) change, copied {}/{}, verified {}/{}",
+            self.id,
+            if self.balances { " (balancing)" } else { "" },
+            self.step,
+            self.step_name,
+            self.changed_ranges,
+            self.copied,
+            self.copies,
+            self.verified,
+            self.copies
+        )
+    }
+}
+
+/// A handover batch.
+#[derive(Clone, Debug, Serialize)]
+pub struct BatchView {
+    /// The batch's ID.
+    pub id: Wide,
+    /// The slots' current owner.
+    pub owner: String,
+    /// The slots' next owner.
+    pub successor: String,
+    /// The number of slots.
+    pub ranges: u32,
+}
+
+/// Writes a table of changes.
+pub(crate) fn write_changes(out: &mut dyn Write, changes: &[ChangeView]) -> io::Result<()> {
+    let header = ["CHANGE", "KIND", "NODE", "DETAILS", "STATE", "REASON"];
+    let mut table = render::columns(&header);
+    for change in changes {
+        table.add_row([
+            change.id.to_string().as_str(),
+            &change.kind,
+            &change.node,
+            &change.about,
+            change.state,
+            &change.reason,
+        ]);
+    }
+    render::write_table(out, &table)
+}

@@ -1,0 +1,91 @@
+//! Hands the slots over before the process stops.
+
+use std::time::Duration;
+
+use annulus_ring::Slot;
+use annulus_util::clock::now;
+use tokio::net::TcpListener;
+
+use super::{Ownership, State, table::Table};
+use crate::Error;
+
+/// A sidecar that has not called for this long has stopped.
+const SIDECAR_SILENCE: Duration = Duration::from_secs(2);
+/// It fits a grace period of 30 s.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl<S: State> Ownership<S> {
+    /// Asks the sidecar to drain this node, and waits for that and the ring's soak, for at most `timeout`.
+    /// Call it on SIGTERM, keep serving until it returns, and then stop the server. 25 s fit a grace period of 30 s.
+    ///
+    /// # Errors
+    /// Slots are left at the timeout, or the sidecar cannot drain, as without `--drain-on-exit`.
+    pub async fn shutdown(&self, timeout: Duration) -> Result<(), Error> {
+        let deadline = now().saturating_add(timeout);
+        self.inner.table.lock().is_stopping = true;
+        loop {
+            if let Some(result) = outcome(&self.inner.table.lock(), now() >= deadline) {
+                self.inner.forwarder.stop();
+                return result;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Serves the hooks for a [`Worker`](super::Worker) that has no server of its own. Once `stop` resolves, it
+    /// makes the [`Self::shutdown`] call with a timeout of 25 s.
+    ///
+    /// # Errors
+    /// Those of [`Self::shutdown`].
+    pub async fn serve(
+        &self,
+        listener: TcpListener,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), Error> {
+        let hooks = axum::Router::new().layer(self.layer(|_| None));
+        let stopped = async {
+            stop.await;
+            self.shutdown(SERVE_TIMEOUT).await
+        };
+        tokio::select! {
+            biased;
+            result = stopped => result,
+            result = axum::serve(listener, hooks).into_future() => Ok(result?),
+        }
+    }
+}
+
+fn outcome(table: &Table, is_late: bool) -> Option<Result<(), Error>> {
+    let is_silent = (table.last_lease_call).is_none_or(|at| now() >= at + SIDECAR_SILENCE);
+    let error = match table.drained.as_ref().map(|one| one.error.as_deref()) {
+        Some(None) => return Some(Ok(())),
+        Some(error) => error,
+        None if is_silent => {
+            is_late.then_some("the time is up, and the sidecar has stopped calling")
+        }
+        None => is_late.then_some("the time is up"),
+    };
+    if error.is_none() && !is_silent {
+        return None;
+    }
+    match slots_left(table) {
+        0 => Some(Ok(())),
+        left => error.map(|why| Err(format!("{left} slot(s) were not handed over: {why}").into())),
+    }
+}
+
+/// Counts the slots that are served or routed here. A released slot is routed here until it has switched.
+fn slots_left(table: &Table) -> usize {
+    let Some(settings) = &table.settings else {
+        return 0;
+    };
+    let is_here = |slot: &Slot| {
+        table.slots.get(slot).is_some_and(|record| record.is_served)
+            || (table.routes.owner(*slot)).is_some_and(|(node, _)| *node == settings.node)
+    };
+    (0..1 << settings.slot_bits)
+        .map(Slot)
+        .filter(is_here)
+        .count()
+}
