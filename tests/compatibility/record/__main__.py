@@ -11,14 +11,16 @@ import cluster
 import commands
 import exclusive
 import fjall
+import outage
 import rebuild
+import redis_move
 import redis_ring
 import repartition
 import sidecar
 import tokens
 
 NAMES = ["commands", "cluster", "tokens", "repartition", "redis", "sidecar", "clients"]
-NAMES += ["fjall", "rebuild", "balancer", "exclusive"]
+NAMES += ["fjall", "rebuild", "balancer", "exclusive", "outage", "redis-move"]
 
 
 def _absolute(text: str) -> Path:
@@ -51,6 +53,8 @@ def main() -> None:
             "rebuild": lambda: rebuild.record(binary, work, output),
             "balancer": lambda: balancer.record(binary, work, output),
             "exclusive": lambda: exclusive.record(binary, work, output),
+            "outage": lambda: outage.record(binary, work, output),
+            "redis-move": lambda: redis_move.record(binary, work, output),
         }
         for name in args.only or NAMES:
             print(f"recording {name}", flush=True)

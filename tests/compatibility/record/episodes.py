@@ -29,24 +29,69 @@ STOP_AFTER = [
     "RingCommand::Rebuild",
     "RingCommand::Restart",
     "RingCommand::Reassign",
+    "RingCommand::Evacuate",
+    "RingCommand::PromoteIncoming",
+    "RingCommand::RecordCold",
+    "RingCommand::Salvage",
 ]
+# Lifecycle tests of commands and rules that the models rarely or never reach. The log
+# has their clusters in full, because a rule can differ where the commands do not.
+LIFECYCLE = {
+    "availability": [
+        "an_outgoing_replica_takes_over_and_only_from_the_joint_step_on_needs_a_rollback",
+    ],
+    "cache_faults": [
+        "a_purged_warm_up_starts_again_once_the_node_is_up_and_ends_warm",
+        "a_change_records_the_slots_and_entries_that_it_did_not_move",
+    ],
+    "contained": [
+        "a_dead_member_leaves_a_cache_with_one_replica_at_once_from_level_4",
+        "a_second_drain_joins_the_first_instead_of_receiving_its_slots",
+        "a_member_that_returns_regains_its_slots_while_a_join_waits_for_a_dead_node",
+        "a_new_replica_is_promoted_only_in_place_of_a_switched_owner_that_is_down",
+    ],
+    "exclusive": ["a_member_with_a_queued_drain_receives_nothing_more"],
+    "exclusive::deploys": [
+        "a_restarted_service_gets_higher_terms_once_in_its_own_slots",
+        "a_removal_records_how_many_slots_started_empty",
+        "a_returning_node_may_cancel_an_automatic_removal_but_not_an_operators",
+        "an_evacuation_moves_all_slots_of_stopping_members_and_no_others",
+    ],
+    "foreign_keys": [
+        "a_queued_join_or_replacement_is_refused_unless_the_deletion_was_accepted",
+    ],
+    "salvage": [
+        "a_salvaged_change_ends_when_the_dead_nodes_are_removed",
+        "pins_follow_a_salvaged_replacement_and_new_ones_are_accepted",
+    ],
+}
 
 
 def select(model: Model) -> list[dict[str, Any]]:
     """Returns entries without timestamps that cover all that the candidates cover."""
-    played = {number: _play(model, number) for number in CANDIDATES}
+    logs = list(_lifecycle_logs(model))
+    whole = [(number, len(log)) for number, log in enumerate(logs)]
+    logs += ([one.entry for one in model.play(number)] for number in CANDIDATES)
+    played = {number: _replay(model, log) for number, log in enumerate(logs)}
     covered = {n: [features.covered(one) for one in played[n]] for n in played}
     repeats: Counter[frozenset[str]] = Counter()
     entries: list[dict[str, Any]] = []
-    for ring, (number, end) in enumerate(_prefixes(covered)):
+    for ring, (number, end) in enumerate([*_prefixes(covered), *whole]):
         for decision in _thin(played[number][:end], repeats):
             _append(entries, _rename(decision, ring, len(entries)))
     return entries
 
 
-def _play(model: Model, number: int) -> list[Decision]:
+def _lifecycle_logs(model: Model) -> Iterator[list[dict[str, Any]]]:
+    """Yields the logs of the tests' clusters that have the merged log's level."""
+    for module, tests in LIFECYCLE.items():
+        for test in tests:
+            logs = model.lifecycle(f"{module}::{test}")
+            yield from (log for log in logs if log[1]["command"] == scripted.START[1])
+
+
+def _replay(model: Model, entries: list[dict[str, Any]]) -> list[Decision]:
     """Returns an episode's decisions at the merged log's feature level."""
-    entries = [decision.entry for decision in model.play(number)]
     start = [{"wall_ms": 0, "command": command} for command in scripted.START]
     return model.replay(start + entries)[len(start) :]
 

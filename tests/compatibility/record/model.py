@@ -1,4 +1,4 @@
-"""Builds and runs the release's membership model as a source of log entries."""
+"""Builds and runs the release's membership tests as a source of log entries."""
 
 import json
 import os
@@ -14,6 +14,7 @@ APPLY = "let effect = self.state.apply(&entry);"
 # A restore replaces the state without a log entry, so episodes lose their backups.
 CAPTURE = "crate::export::capture(&entry, &effect.outcome); self.backup = None;"
 REPLACE = "self.state = state;"
+EXCLUSIVE_REPLACE = "world.state = restored;"
 STOP = "crate::export::stop();"
 EXCLUSIVE_APPLY = """let effect = self.state.apply(&Entry {
             wall_ms: self.now_ms,
@@ -39,6 +40,11 @@ pub fn play_one(episode: u64, balances: bool) {
     }
 }
 """
+LIFECYCLE_APPLY = "self.state.apply(&entry)"
+LIFECYCLE_CAPTURE = """self.state.apply({
+    eprintln!("{}", serde_json::to_string(&entry).unwrap());
+    &entry
+})"""
 # The release's model runs the balancer from the first number on. `model_export.rs`
 # maps the other two to the model of exclusive rings.
 BALANCED = 2_000_000_000
@@ -56,7 +62,7 @@ class Decision:
 
 
 class Model:
-    """The model test with `model_export.rs` added. Reuses a build in `directory`."""
+    """The model and lifecycle tests, with export hooks. Reuses a build in `directory`."""
 
     def __init__(self, source: Path, directory: Path) -> None:
         self.directory = directory
@@ -68,6 +74,23 @@ class Model:
     def play(self, episode: int) -> list[Decision]:
         """Returns the entries of one episode with seed 1."""
         return _parse(self._run("play", EPISODE=str(episode)))
+
+    def lifecycle(self, test: str) -> list[list[dict[str, Any]]]:
+        """Returns the entries of each cluster that a lifecycle test creates."""
+        result = subprocess.run(
+            [self.directory / "lifecycle-export", "--exact", test, "--nocapture"],
+            capture_output=True,
+            check=True,
+            timeout=300,
+        )
+        logs: list[list[dict[str, Any]]] = []
+        for entry in map(json.loads, result.stderr.splitlines()):
+            if "Init" in entry["command"]:
+                logs.append([])
+            logs[-1].append(entry)
+        if not logs:
+            raise RuntimeError(f"the release has no lifecycle test {test}")
+        return logs
 
     def replay(self, entries: list[dict[str, Any]]) -> list[Decision]:
         """Applies entries to an empty state and serializes them as the release does."""
@@ -98,13 +121,15 @@ class Model:
 
     def _build(self) -> None:
         command = ["cargo", "test", "-j1", "--no-run", "--locked"]
-        command += ["-p", "annulus-membership", "--test", "model"]
+        command += ["-p", "annulus-membership", "--test=model", "--test=lifecycle"]
         command += ["--message-format=json-render-diagnostics"]
         for name in UNOPTIMIZED:
             command += ["--config", f"profile.dev.package.{name}.opt-level=0"]
         output = subprocess.check_output(command, cwd=self.directory, timeout=900)
-        built = (json.loads(line).get("executable") for line in output.splitlines())
-        shutil.copy(next(path for path in built if path), self.executable)
+        for built in map(json.loads, output.splitlines()):
+            if built.get("executable"):
+                name = f"{built['target']['name']}-export"
+                shutil.copy(built["executable"], self.directory / name)
 
     def _run(self, test: str, **environment: str) -> str:
         subprocess.run(
@@ -119,16 +144,23 @@ class Model:
 
 
 def add_export(source: Path) -> None:
-    """Adds `model_export.rs` and its hooks to the model test in `source`."""
+    """Adds `model_export.rs` and the hooks to the membership tests in `source`."""
     tests = source / "crates/membership/tests/model"
     shutil.copy(Path(__file__).with_name("model_export.rs"), tests / "export.rs")
-    main, world = tests / "main.rs", tests / "world.rs"
-    main.write_text(main.read_text() + "mod export;\n")
-    text = world.read_text().replace(APPLY, APPLY + CAPTURE)
-    world.write_text(text.replace(REPLACE, REPLACE + STOP))
-    main, world = tests / "exclusive/mod.rs", tests / "exclusive/world.rs"
-    main.write_text(main.read_text() + EXCLUSIVE_PLAY)
-    world.write_text(world.read_text().replace(EXCLUSIVE_APPLY, EXCLUSIVE_CAPTURE))
+    for file, end in ("main.rs", "mod export;\n"), ("exclusive/mod.rs", EXCLUSIVE_PLAY):
+        (tests / file).write_text((tests / file).read_text() + end)
+    for file, old, new in (
+        ("world.rs", APPLY, APPLY + CAPTURE),
+        ("world.rs", REPLACE, REPLACE + STOP),
+        ("exclusive/world.rs", EXCLUSIVE_APPLY, EXCLUSIVE_CAPTURE),
+        ("exclusive/recovery.rs", EXCLUSIVE_REPLACE, EXCLUSIVE_REPLACE + STOP),
+        ("../lifecycle/support/mod.rs", LIFECYCLE_APPLY, LIFECYCLE_CAPTURE),
+        ("../lifecycle/exclusive.rs", LIFECYCLE_APPLY, LIFECYCLE_CAPTURE),
+    ):
+        text = (tests / file).read_text()
+        if old not in text:
+            raise RuntimeError(f"{file} lacks `{old}`; adapt the hook to this release")
+        (tests / file).write_text(text.replace(old, new))
 
 
 def _parse(output: str) -> list[Decision]:

@@ -18,17 +18,17 @@ def record(binary: Path, work: Path, output: Path) -> None:
         release.run(
             f"ring create {RING} --kind cache --rf 1 --slot-bits 6 --warm-up 5m"
         )
-        ports = {f"n{number}": _start_node(release, number) for number in (1, 2, 3)}
+        ports = {f"n{number}": start_node(release, number) for number in (1, 2, 3)}
         release.run(f"ring found {RING} n1 n2")
         release.wait_for_adoption(RING)
-        for number, (key, owner) in enumerate(_owners(release).items()):
+        for number, (key, owner) in enumerate(owners(release).items()):
             expiry = f"EXAT {EXPIRES_AT}" if number % 2 else ""
-            _redis(ports[owner], f"SET {key} value{number} {expiry}")
+            redis(ports[owner], f"SET {key} value{number} {expiry}")
         release.run(f"node join {RING} n3")
         release.wait_for_adoption(RING)
         values = {
-            key: _redis(ports[owner], f"GET {key}")
-            for key, owner in _owners(release).items()
+            key: redis(ports[owner], f"GET {key}")
+            for key, owner in owners(release).items()
         }
         if not all(values.values()):
             raise RuntimeError("the join lost cache entries")
@@ -41,22 +41,22 @@ def record(binary: Path, work: Path, output: Path) -> None:
         # An agent stops first, so that its directory matches the RDB file.
         for name, port in ports.items():
             release.stop(name)
-            _redis(port, "SAVE")
+            redis(port, "SAVE")
     write_archive(output / "redis.tar.gz", release.directory)
     write_json(output / "redis.json", expected)
 
 
-def _start_node(release: Release, number: int) -> int:
+def start_node(release: Release, number: int, flags: str = "") -> int:
     """Starts a Redis server and its agent. Returns the Redis port."""
     name, port = f"n{number}-redis", REDIS_PORT + number
     (release.directory / name).mkdir()
     command = f"redis-server --bind 127.0.0.1 --port {port} --dir {name}".split()
     release.spawn(name, port, [*command, "--save", ""])
-    release.start_node("redis", RING, number, f"--server {address(port)}")
+    release.start_node("redis", RING, number, f"--server {address(port)} {flags}")
     return port
 
 
-def _owners(release: Release) -> dict[str, str]:
+def owners(release: Release) -> dict[str, str]:
     routes = release.lookup(RING, [key.encode() for key in KEYS])
     return {
         key: route["replicas"][0]["node"]
@@ -64,6 +64,6 @@ def _owners(release: Release) -> dict[str, str]:
     }
 
 
-def _redis(port: int, line: str) -> str:
+def redis(port: int, line: str) -> str:
     command = f"redis-cli -e -h 127.0.0.1 -p {port} {line}".split()
     return subprocess.check_output(command, text=True, timeout=30).strip()

@@ -16,6 +16,9 @@ NODE_PORT = 11410
 REDIS_PORT = 11420
 SERVICE_PORT = 11425
 RELAY_PORT = 11430
+GATEWAY_PORT = 11431
+# Tests restart the nodes of `outage` on their recorded ports, so those are its own.
+OUTAGE_NODE_PORT = 11440
 
 
 def address(port: int) -> str:
@@ -44,10 +47,13 @@ def _is_listening(port: int) -> bool:
 class Release:
     """A context manager that sends SIGKILL to all of its daemons on exit."""
 
-    def __init__(self, binary: Path, directory: Path) -> None:
+    def __init__(
+        self, binary: Path, directory: Path, node_port: int = NODE_PORT
+    ) -> None:
         directory.mkdir(parents=True)
         self.binary = str(binary)
         self.directory = directory
+        self._node_port = node_port
         self._environment = os.environ | {"ANNULUS_ENDPOINTS": address(SERVER_PORT)}
         self._children: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -95,12 +101,17 @@ class Release:
         self.start_server()
         self.run(f"cluster init 1={address(SERVER_PORT)}")
 
-    def start_node(self, store: str, ring: str, number: int, flags: str = "") -> None:
-        """Starts node `nNUMBER` in one of three zones and waits for it to connect."""
+    def launch_node(self, store: str, ring: str, number: int, flags: str = "") -> None:
+        """Starts node `nNUMBER` in one of three zones."""
         program = "agent" if store == "sidecar" else f"{store} serve"
         name, zone = f"n{number}", f"z{(number - 1) % 3 + 1}"
         line = f"{program} --ring {ring} --node {name} --zone {zone}"
-        self.start(name, NODE_PORT + number, f"{line} --data-dir {name} {flags}")
+        self.start(name, self._node_port + number, f"{line} --data-dir {name} {flags}")
+
+    def start_node(self, store: str, ring: str, number: int, flags: str = "") -> None:
+        """Launches a node and waits for it to connect."""
+        self.launch_node(store, ring, number, flags)
+        name = f"n{number}"
         wait_until(
             f"{name} to connect",
             lambda: any(

@@ -12,7 +12,7 @@ Json = dict[str, Any]
 START_MS = 1_700_000_000_000
 HASHES = ["siphash-2-4", "murmur3-x64-128", "md5-64", "fnv1a-mix-64", "crc32-mix"]
 NODE = {"node": "n1", "incarnation": 1}
-START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 3}}]
+START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 4}}]
 
 
 def surround(model: Model, episodes: list[Json]) -> list[Json]:
@@ -23,6 +23,8 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
         _create("too-early", hash_tags=True),
         {"RaiseLevel": {"level": 2}},
         _create("too-early", kind="cache", exclusive=True),
+        {"RaiseLevel": {"level": 3}},
+        _command("too-early", "SetSelfService", allowed=True),
         START[1],
     ]
     before += _cache_ring("cache-timed", {"time": {"time_ms": 60_000}})
@@ -36,6 +38,7 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
     before += _administration() + _ring_settings("settings")
     before += _recovering("recovering") + _recovering("recovered")
     after += _ring_settings("deleted") + [_command("deleted", "Delete", force=True)]
+    after += _large_batch("large-batch")
     entries = _requests("a", before) + episodes + _requests("b", after)
     adoption = [
         {"Ring": {"ring": "recovered", "command": command}}
@@ -78,6 +81,8 @@ def _ring_settings(ring: str) -> list[Json]:
         *_bootstrap(ring, 1, kind="cache", hash_tags=True),
         _command(ring, "SetService", service="n1:2", **NODE),
         _command(ring, "SetLiveness", suspect_ms=4_000, down_ms=20_000),
+        _command(ring, "SetSelfService", allowed=True),
+        _command(ring, "AutoRemove", after_ms=5_000),
         _command(ring, "SetTimes", soak_ms=1_000, grace_ms=2_000),
         _command(ring, "Register", weight=100, **spare),
         _command(ring, "Forget", node="n2"),
@@ -144,6 +149,15 @@ def _cache_ring(ring: str, warm_up: Json) -> list[Json]:
     return commands + [
         _command(ring, "Convert", layout="tokens"),
         _command(ring, "Convert", layout="slots", double=True),
+    ]
+
+
+def _large_batch(ring: str) -> list[Json]:
+    """From feature level 4, this batch is rejected for its successor, not its size."""
+    begin = {"owner": "n1", "successor": "n1", "slots": list(range(2**7))}
+    return [
+        *_bootstrap(ring, 7, kind="cache", exclusive=True, safety_window_ms=5_000),
+        {"Ring": {"ring": ring, "command": {"HandOvers": [{"Begin": begin}]}}},
     ]
 
 
