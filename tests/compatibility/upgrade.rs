@@ -276,6 +276,12 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     cluster.change_is(RING, join, "done").await;
     if raises_level {
         old_binary_is_refused(&mut cluster, &load, old, level, &newer_directory).await;
+    } else {
+        for name in ["s2", "n2"] {
+            replace(&mut cluster, &load, name, old).await;
+            let _ = new_cli(&cluster, VERIFY).await.done();
+            replace(&mut cluster, &load, name, new).await;
+        }
     }
 
     let outcome = load.stop().await;
