@@ -233,7 +233,12 @@ impl Fixture {
 
     /// Checks the value and version of every key, including tombstones. Retries only failed reads.
     pub async fn assert_kv_keys(&self) {
-        let kv = KvClient::new(self.client().await);
+        self.assert_kv_keys_through(&KvClient::new(self.client().await))
+            .await;
+    }
+
+    /// As [`Self::assert_kv_keys`], with the given client.
+    pub async fn assert_kv_keys_through(&self, kv: &KvClient) {
         for (key_hex, recorded) in object(&self.expected["keys"]) {
             let key = hex::decode(key_hex).expect("a hexadecimal key");
             let found = until(

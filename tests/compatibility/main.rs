@@ -3,8 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
 mod fixture;
+mod level_four;
 mod level_three;
 mod level_two;
+mod redis;
 mod stored;
 mod upgrade;
 

@@ -1,25 +1,19 @@
 //! The current code opens the data directories and client files that the releases wrote.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::{self, BufRead, BufReader, Write},
-    net::{TcpListener, TcpStream},
-    path::Path,
-    process::Stdio,
-};
+use std::{fs, net::TcpListener};
 
 use annulus_client::Client;
 use annulus_tests::{
     cluster::{CHANGE_TIMEOUT, STARTUP_TIMEOUT, json_u64},
-    ports,
     wait::{until, until_true},
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::process::{Child, Command};
 
-use crate::fixture::{self, Fixture, object, text};
+use crate::{
+    fixture::{self, Fixture, object, text},
+    redis,
+};
 
 #[tokio::test]
 async fn replaying_a_recorded_log_reproduces_every_epoch() {
@@ -27,6 +21,7 @@ async fn replaying_a_recorded_log_reproduces_every_epoch() {
         "format-1/commands-log",
         "format-2/commands-log",
         "format-3/commands-log",
+        "format-4/commands-log",
     ] {
         Fixture::start(name).await.assert_checksums().await;
     }
@@ -38,6 +33,7 @@ async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
         "format-1/commands-snapshot",
         "format-2/commands-snapshot",
         "format-3/commands-snapshot",
+        "format-4/commands-snapshot",
     ] {
         Fixture::start(name).await.assert_checksums().await;
     }
@@ -95,16 +91,17 @@ async fn directories_converted_back_and_forth_keep_every_key_and_finish_their_ch
 #[ignore = "needs redis-server"]
 async fn upgraded_redis_agents_keep_every_key_and_can_drain_a_node() {
     let mut fixture = Fixture::start("format-1/redis").await;
-    let mut servers = start_redis_nodes(&mut fixture).await;
+    let mut servers = redis::start_servers(&fixture).await;
+    redis::start_agents(&mut fixture, &servers);
     fixture.assert_checksums().await;
     fixture.wait_for_nodes().await;
-    assert_redis_keys(&fixture, &servers).await;
+    redis::assert_keys(&fixture, &servers).await;
 
     // The reads above went straight to Redis. A drain also tests the agents' recorded lists of replicas.
     let drain = ["node", "drain", fixture.ring(), "n1"];
     let _ = fixture.annulus(&drain).await.done();
     servers.remove("n1");
-    assert_redis_keys(&fixture, &servers).await;
+    redis::assert_keys(&fixture, &servers).await;
 }
 
 /// A restarted Redis server may load stale entries from its RDB file. Agents of storage format 2 detect the
@@ -113,7 +110,8 @@ async fn upgraded_redis_agents_keep_every_key_and_can_drain_a_node() {
 #[ignore = "needs redis-server"]
 async fn upgraded_redis_agents_purge_restarted_servers_and_can_drain_a_node() {
     let mut fixture = Fixture::start("format-2/redis").await;
-    let servers = start_redis_nodes(&mut fixture).await;
+    let servers = redis::start_servers(&fixture).await;
+    redis::start_agents(&mut fixture, &servers);
     fixture.assert_checksums().await;
     fixture.wait_for_nodes().await;
     let client = fixture.client().await;
@@ -163,29 +161,6 @@ async fn the_client_routes_by_a_recorded_ring_export() {
     assert_routes(&client, &expected["current"], source);
 }
 
-/// Starts each recorded Redis server and its agent.
-async fn start_redis_nodes(fixture: &mut Fixture) -> BTreeMap<String, Redis> {
-    let mut servers = BTreeMap::new();
-    for name in fixture.node_names() {
-        let redis = Redis::start(&fixture.dir.path().join(format!("{name}-redis"))).await;
-        let mut agent = fixture.node("redis", &name);
-        agent.set_option("--server", &redis.address);
-        fixture.start_node(agent);
-        servers.insert(name, redis);
-    }
-    servers
-}
-
-async fn assert_redis_keys(fixture: &Fixture, servers: &BTreeMap<String, Redis>) {
-    let client = fixture.client().await;
-    for (key, recorded) in object(&fixture.expected["keys"]) {
-        let route = client.lookup(key.as_bytes()).expect("the key has an owner");
-        let owner = route.owner().node_id.as_str();
-        let found = servers[owner].get(key).expect("read from Redis");
-        assert_eq!(found.as_deref(), Some(text(recorded)), "{key} on {owner}");
-    }
-}
-
 fn assert_routes(client: &Client, expected: &Value, source: &str) {
     let Some(held) = client.held() else {
         panic!("{source} was not loaded: {:?}", client.status().last_error);
@@ -201,48 +176,5 @@ fn assert_routes(client: &Client, expected: &Value, source: &str) {
         let route = client.lookup(&key).expect("the key has an owner");
         let replicas: Vec<_> = route.members().map(|node| node.node_id.as_str()).collect();
         assert_eq!(&json!(replicas), recorded, "{source}, key {key_hex}");
-    }
-}
-
-/// A `redis-server` that is killed on drop.
-struct Redis {
-    address: String,
-    _process: Child,
-}
-
-impl Redis {
-    /// Starts a server and waits until it has loaded the RDB file in `dir`.
-    async fn start(dir: &Path) -> Self {
-        let port = ports::free().to_string();
-        let process = Command::new("redis-server")
-            .args(["--bind", "127.0.0.1", "--port", &port, "--save", ""])
-            .current_dir(dir)
-            .stdout(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()
-            .expect("this test needs redis-server 7.0 or later on PATH");
-        let redis = Self {
-            address: format!("127.0.0.1:{port}"),
-            _process: process,
-        };
-        until_true(STARTUP_TIMEOUT, "Redis to load its RDB file", || {
-            redis.get("ready").is_ok()
-        })
-        .await;
-        redis
-    }
-
-    /// Reads a value that is one line of text.
-    fn get(&self, key: &str) -> io::Result<Option<String>> {
-        let mut stream = TcpStream::connect(&self.address)?;
-        stream.set_read_timeout(Some(STARTUP_TIMEOUT))?;
-        stream.write_all(format!("GET {key}\r\n").as_bytes())?;
-        let mut lines = BufReader::new(stream).lines();
-        let header = lines.next().transpose()?.unwrap_or_default();
-        match header.strip_prefix('$') {
-            Some("-1") => Ok(None),
-            Some(_) => lines.next().transpose(),
-            None => Err(io::Error::other(format!("unexpected reply {header:?}"))),
-        }
     }
 }
