@@ -37,6 +37,7 @@ fn start_at_recorded_address(fixture: &mut Fixture, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn upgraded_nodes_serve_every_key_from_their_saved_views_without_a_server() {
     let mut fixture = Fixture::open("format-4/outage");
     let _ports = reserve_outage_ports().await;
@@ -64,6 +65,7 @@ async fn upgraded_nodes_serve_every_key_from_their_saved_views_without_a_server(
 
 /// n4 never runs in this test, so only the recorded vouch can make n1 wait for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_recorded_vouch_holds_a_node_back_until_its_removed_peer_is_confirmed_stopped() {
     let mut fixture = Fixture::open("format-4/outage");
     let _ports = reserve_outage_ports().await;

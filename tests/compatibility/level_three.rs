@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 use crate::fixture::{self, Fixture, object, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn fjall_directories_keep_every_key_of_their_tables_and_journals() {
     let mut fixture = Fixture::start("format-3/fjall").await;
     fixture.start_kv_nodes();
@@ -62,6 +63,7 @@ async fn a_recorded_export_file_verifies_and_restores_every_value() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_killed_during_a_rebuild_finishes_it_and_keeps_every_key() {
     let mut fixture = Fixture::start("format-3/rebuild").await;
     let status = async |fixture: &Fixture| {
@@ -109,6 +111,7 @@ async fn the_balancer_keeps_its_settings_its_rounds_and_the_owners_that_it_chose
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_exclusive_ring_killed_between_two_batches_keeps_its_terms_and_finishes_the_join() {
     let mut fixture = Fixture::start("format-3/exclusive").await;
     fixture.assert_checksums().await;

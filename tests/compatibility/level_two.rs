@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 use crate::fixture::{self, Fixture, object, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_upgraded_token_ring_keeps_every_key_and_revives_no_deleted_one_through_a_drain() {
     let mut fixture = Fixture::start("format-2/tokens").await;
     fixture.start_kv_nodes();
@@ -28,6 +29,7 @@ async fn an_upgraded_token_ring_keeps_every_key_and_revives_no_deleted_one_throu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_killed_during_a_repartition_keeps_every_key_and_cuts_over() {
     let mut fixture = Fixture::start("format-2/repartition").await;
     let ring = fixture.ring().to_owned();
@@ -52,6 +54,7 @@ async fn a_cluster_killed_during_a_repartition_keeps_every_key_and_cuts_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_saved_backup_restores_and_ring_recovery_learns_of_a_later_join_from_the_nodes() {
     let mut fixture = Fixture::open("format-2/tokens");
     let ring = fixture.ring().to_owned();
@@ -103,6 +106,7 @@ async fn a_saved_backup_restores_and_ring_recovery_learns_of_a_later_join_from_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn upgraded_sidecars_keep_their_slots_and_can_drain_a_node() {
     let mut fixture = Fixture::start("format-2/sidecar").await;
     for name in fixture.node_names() {

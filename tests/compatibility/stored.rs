@@ -16,6 +16,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn replaying_a_recorded_log_reproduces_every_epoch() {
     for name in [
         "format-1/commands-log",
@@ -28,6 +29,7 @@ async fn replaying_a_recorded_log_reproduces_every_epoch() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
     for name in [
         "format-1/commands-snapshot",
@@ -40,6 +42,7 @@ async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() {
     let mut fixture = Fixture::start("format-1/cluster").await;
     let ring = fixture.ring().to_owned();

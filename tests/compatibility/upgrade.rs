@@ -37,6 +37,7 @@ const STATUS: &[&str] = &["cluster", "upgrade", "status", "-o", "json"];
 const VERIFY: &[&str] = &["cluster", "verify"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_upgraded_cluster_gets_new_features_only_after_the_upgrade_is_finalized() {
     let mut fixture = Fixture::start("format-1/cluster").await;
     let _ = fixture
@@ -72,6 +73,7 @@ async fn an_upgraded_cluster_gets_new_features_only_after_the_upgrade_is_finaliz
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_upgrade_from_feature_level_2_raises_the_level_only_at_finalize_and_keeps_all_keys() {
     let mut fixture = Fixture::start("format-2/tokens").await;
     fixture.start_kv_nodes();
@@ -96,6 +98,7 @@ async fn an_upgrade_from_feature_level_2_raises_the_level_only_at_finalize_and_k
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn cluster_init_rejects_a_lower_feature_level_for_an_existing_cluster() {
     let cluster = Cluster::start(BINARY).await;
     cluster

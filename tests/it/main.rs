@@ -3,6 +3,7 @@
 mod cli;
 mod failures;
 mod guides;
+mod lifecycle;
 mod monitoring;
 mod nodes;
 mod rings;

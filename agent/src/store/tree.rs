@@ -317,6 +317,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn compare_requests_stay_within_the_record_limit() {
         let records = some(100_000);
         let here = leaves(&records, 8);

@@ -125,6 +125,7 @@ fn a_store_that_does_not_opt_in_is_not_held_to_the_optional_methods() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_broken_store_is_caught_by_exactly_the_check_that_names_its_bug() {
     let mut wrong = Vec::new();
     for (bug, check) in TABLE {

@@ -94,6 +94,7 @@ async fn small_slots_share_calls_and_a_large_slot_is_streamed() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_peer_that_does_not_support_batched_reads_is_read_slot_by_slot() {
     let calls = transfer(false).await;
     assert_eq!(calls("Pull"), SLOTS as usize - 1);

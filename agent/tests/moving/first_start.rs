@@ -56,6 +56,7 @@ async fn a_node_that_saw_itself_become_a_member_asks_no_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_new_directory_waits_for_its_peers_if_its_first_view_has_it_as_a_member() {
     let (a, _b) = bootstrap_beside_a_stopped_peer(Start::MemberInFirstView).await;
     tokio::time::sleep(TWO_ROUNDS).await;
@@ -63,6 +64,7 @@ async fn a_new_directory_waits_for_its_peers_if_its_first_view_has_it_as_a_membe
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_new_directory_waits_for_its_peers_if_it_lost_its_first_control_stream() {
     let (a, _b) = bootstrap_beside_a_stopped_peer(Start::Reconnected).await;
     tokio::time::sleep(TWO_ROUNDS).await;

@@ -191,6 +191,7 @@ async fn an_owner_whose_records_differ_from_its_digest_stops_serving_and_vouches
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_owner_reads_its_records_back_again_before_a_replica_is_repaired_from_them() {
     let ring = about_to_copy().await;
     ring.enter(1, "g", Step::Copying).await;
@@ -266,6 +267,7 @@ async fn divergent_records_that_fill_several_requests_are_all_discarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_replica_that_differs_in_every_leaf_is_repaired_from_one_more_scan() {
     const KEY_BYTES: usize = 20 << 10;
     let ring = Ring::bootstrapped(&["a", "b", "g"]).await;

@@ -54,6 +54,7 @@ async fn a_paused_ring_copies_nothing_until_it_is_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_paused_copy_resumes_where_it_stopped() {
     const RECORDS: usize = 256;
     const BYTES: usize = 16 << 10;

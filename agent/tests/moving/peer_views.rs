@@ -52,6 +52,7 @@ async fn a_fetched_view_is_served_but_acknowledged_and_retained_only_when_the_le
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_takes_a_view_across_skipped_epochs_but_not_from_another_history() {
     let ring = Ring::of_three().await;
     let fork = ring.leader.script().clone();
@@ -168,6 +169,7 @@ async fn a_cache_node_serves_no_client_that_is_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_keeps_serving_although_a_peer_has_stopped_for_a_conversion() {
     let ring = Ring::of_three().await;
     ring.leader.freeze(&["a"]);

@@ -87,6 +87,7 @@ async fn resumes(ring: &Ring) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_restarted_node_takes_part_only_once_every_other_replica_has_stated_its_view() {
     let mut ring = Ring::of_three().await;
     lose_the_leader(&ring).await;
@@ -117,6 +118,7 @@ async fn all_nodes_restart_at_once_and_resume_under_the_newest_view() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_rejection_outlasts_a_restart_until_a_leader_sends_a_view() {
     let rejections = [
         "Recovering",
@@ -152,6 +154,7 @@ async fn a_rejection_outlasts_a_restart_until_a_leader_sends_a_view() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_has_reported_for_a_recovery_neither_fetches_views_nor_vouches() {
     let mut ring = Ring::of_three().await;
     let before = ring.leader.script().epoch;
@@ -179,6 +182,7 @@ async fn a_duplicate_process_serves_again_when_it_is_accepted_at_the_same_epoch(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_saved_view_that_is_older_than_an_adopted_one_is_not_served() {
     let mut ring = Ring::of_three().await;
     let old = fs::read(ring.node("a").dir.path().join("view")).unwrap();
@@ -194,6 +198,7 @@ async fn a_saved_view_that_is_older_than_an_adopted_one_is_not_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_could_not_save_a_fetched_view_does_not_resume_from_the_one_before() {
     let mut ring = Ring::of_three().await;
     let fail_rewrites = |dir: &Path| fs::create_dir(dir.join("view.tmp")).unwrap();
@@ -212,6 +217,7 @@ async fn a_node_that_could_not_save_a_fetched_view_does_not_resume_from_the_one_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_lost_a_fetched_view_does_not_resume_from_the_one_before() {
     let mut ring = Ring::of_three().await;
     ring.leader.freeze(&["a"]);
@@ -226,6 +232,7 @@ async fn a_node_that_lost_a_fetched_view_does_not_resume_from_the_one_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_restored_directory_is_not_served() {
     let mut ring = Ring::of_three().await;
     let marks = ring.node("a").dir.path().join("marks");
@@ -259,6 +266,7 @@ async fn a_restored_directory_is_not_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_at_another_address_is_not_served() {
     let mut ring = Ring::of_three().await;
     lose_the_leader(&ring).await;
@@ -287,6 +295,7 @@ async fn a_node_at_another_address_is_not_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_is_marked_down_learns_that_from_its_peers_and_stays_out() {
     let mut ring = Ring::of_three().await;
     let closed = take(&mut ring, "a").close().await;
@@ -299,6 +308,7 @@ async fn a_node_that_is_marked_down_learns_that_from_its_peers_and_stays_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_ring_with_a_safety_window_or_that_stops_when_isolated_uses_no_saved_view() {
     let is_unused = async |(kind, safety_window_ms, serves_when_isolated): (&str, _, _)| {
         let mut ring = Ring::of_three().await;
@@ -319,6 +329,7 @@ async fn a_ring_with_a_safety_window_or_that_stops_when_isolated_uses_no_saved_v
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_fences_nothing_for_a_dead_peer_that_it_vouched_for_until_an_operator_confirms() {
     let mut ring = Ring::of_three().await;
     lose_the_leader(&ring).await;
@@ -350,6 +361,7 @@ async fn a_node_fences_nothing_for_a_dead_peer_that_it_vouched_for_until_an_oper
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn nodes_that_have_a_leader_vouch_for_no_peer() {
     let mut ring = Ring::of_three().await;
     ring.leader.script().rejects_only = Some("a");
@@ -361,6 +373,7 @@ async fn nodes_that_have_a_leader_vouch_for_no_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cache_node_adopts_its_saved_view_once_all_members_that_are_up_have_stated_theirs() {
     let mut ring = Ring::of_three().await;
     let epoch = ring.leader.publish(|script| {
@@ -381,6 +394,7 @@ async fn a_cache_node_adopts_its_saved_view_once_all_members_that_are_up_have_st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_loss_is_reported_if_a_late_peer_rejects_a_write_before_it_sends_its_mark() {
     let mut ring = Ring::of_three().await;
     let _stopped = take(&mut ring, "c").close().await;

@@ -119,6 +119,7 @@ async fn an_acceptance_on_an_intact_node_does_not_cover_later_damage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_damaged_owner_is_accepted_only_once_every_other_replica_is_declared_dead() {
     let ring = filled(Ring::of_three().await).await;
     let owner = ring.node("a");

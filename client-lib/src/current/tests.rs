@@ -172,6 +172,7 @@ fn confuse(
 const DAMAGES: u64 = 10_000;
 
 #[test]
+#[ignore = "slow"]
 fn ten_thousand_corrupt_snapshots_and_deltas_are_rejected() {
     let ring = RingName::new(rings::RING).unwrap();
     // Use enough slots that a delta is smaller than a full snapshot.

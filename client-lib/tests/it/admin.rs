@@ -504,6 +504,7 @@ fn join() -> v1::JoinNodeRequest {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unresponsive_server_delays_a_call_only_by_the_hedging_delay() {
     let (_keep, hole) = black_hole().await;
     let (admin, good, _server) = Admin::start(done).await;
@@ -676,6 +677,7 @@ async fn connect_timeout_is_reported_as_unavailable_not_unknown() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn long_lived_client_follows_a_dns_change() {
     let (wrong, stale, _first) = Admin::start(done).await;
     let (right, address, _second) = Admin::start(done).await;

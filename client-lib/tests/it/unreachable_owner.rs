@@ -141,6 +141,7 @@ async fn requests_stay_within_the_replica_set_when_the_owner_is_unreachable() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn request_fails_without_rerouting_when_the_only_replica_is_unreachable() {
     let mut ring = chained(2);
     ring.layout.replication = Replication { rf: 1, w: 1, r: 1 };

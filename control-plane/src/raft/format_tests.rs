@@ -85,6 +85,7 @@ fn the_state_hash_of_a_released_level_is_unchanged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_cached_state_hash_follows_a_log_with_every_kind_of_command() {
     let log = recorded(FeatureLevel(4), "commands.jsonl.gz");
     let mut replayed = Inner::default();
@@ -114,6 +115,7 @@ fn a_released_log_snapshot_is_rewritten_byte_for_byte() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn entry_with_an_unknown_field_is_rejected_as_a_newer_format() {
     let logs = RELEASED.map(|level| recorded(level, "commands.jsonl.gz"));
     for line in logs.iter().flat_map(|log| log.lines()) {

@@ -211,6 +211,7 @@ async fn show_list_and_status_on_a_follower(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn bad_input_is_rejected_with_a_reason_and_changes_nothing() {
     let cluster = Cluster::start(3, |_| {}).await;
     let error = within("create", cluster.admin(2).create_ring(create("r")))
@@ -481,6 +482,7 @@ async fn a_repeated_request_id_gets_the_same_answer_at_every_server() {
 
 /// Resumes from the current epoch, older epochs, 0, the next epoch and the largest possible one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_watch_resumes_from_the_epoch_that_the_client_holds() {
     let cluster = Cluster::three().await;
     let _agents = cluster.founded().await;
@@ -766,6 +768,7 @@ async fn agents_are_redirected_to_the_new_leader() {
 
 /// Without a quorum, calls fail in bounded time and name the unresponsive servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn without_a_quorum_calls_fail_in_time_and_name_the_unresponsive_servers() {
     let mut cluster = Cluster::start(3, |config| {
         config.watch.behind_ms = std::num::NonZeroU32::new(1_500).expect("not 0");

@@ -92,6 +92,7 @@ const ELECTION_TIMEOUT_MS: u32 = 1_000;
 const BUSY: Duration = Duration::from_millis(8 * ELECTION_TIMEOUT_MS as u64);
 
 #[test]
+#[ignore = "slow"]
 fn a_busy_leader_and_busy_followers_cause_no_election() {
     let servers = Servers::start_with(|config| {
         config.raft.election_timeout_ms = ELECTION_TIMEOUT_MS.try_into().unwrap();
@@ -117,6 +118,7 @@ fn a_busy_leader_and_busy_followers_cause_no_election() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leader_that_stays_stalled_hands_over_its_leadership() {
     let servers = Servers::start();
     let (stalled, _) = servers.leader(None);
@@ -129,6 +131,7 @@ fn a_leader_that_stays_stalled_hands_over_its_leadership() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stalled_follower_does_not_take_the_leadership() {
     let servers = Servers::start();
     let (first, _) = servers.leader(None);

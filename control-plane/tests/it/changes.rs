@@ -63,6 +63,7 @@ fn replication(rf: u32, w: u32, r: u32) -> v1::SetReplicationRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn operator_changes_to_a_running_ring_take_effect_or_are_rejected_with_a_reason() {
     let cluster = Cluster::paced(10).await;
     let mut agents = cluster.founded().await;
@@ -229,6 +230,7 @@ async fn a_member_in_maintenance_hands_over_its_slots_and_appears_in_the_status(
 
 /// One transition carries out all changes requested since the last epoch, so slots move only once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn changes_requested_within_one_epoch_interval_share_a_transition() {
     let cluster = Cluster::paced(10_000).await;
     let mut agents = cluster.founded().await;

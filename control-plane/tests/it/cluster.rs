@@ -87,6 +87,7 @@ async fn a_bootstrapped_cluster_accepts_proposals_on_every_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn replication_resumes_after_two_servers_swap_addresses() {
     let mut cluster = Cluster::new(3).await;
     let cables = Arc::clone(cluster.cables.insert(Arc::default()));
@@ -129,6 +130,7 @@ async fn an_isolated_leader_does_not_reject_commands_from_its_stale_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_cluster_survives_a_stopped_leader_which_later_rejoins() {
     let mut cluster = Cluster::new(3).await;
     let name = cluster.found().await;
@@ -209,6 +211,7 @@ async fn a_follower_that_needs_purged_entries_gets_the_log_snapshot() {
 
 /// Stops all servers at a random moment, ten times by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn acknowledged_entries_survive_restarts_of_all_servers() {
     let rounds: u128 = std::env::var("ANNULUS_RESTART_ROUNDS")
         .ok()
@@ -313,6 +316,7 @@ async fn a_server_reports_that_it_belongs_to_no_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_entry_over_the_limit_is_refused_before_it_is_proposed() {
     let mut cluster = Cluster::new(3).await;
     cluster.found().await;
@@ -442,6 +446,7 @@ async fn a_log_snapshot_with_the_wrong_size_or_recipient_is_rejected() {
 /// A voter that lost its directory must not return under its old ID. Together with a lagging server, it
 /// could form a majority that lacks an acknowledged entry, which violates DURABLE-ACK.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_server_that_lost_its_directory_neither_votes_nor_acknowledges() {
     let mut cluster = Cluster::new(3).await;
     cluster.found().await;

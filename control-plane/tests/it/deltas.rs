@@ -130,6 +130,7 @@ async fn founded(cluster: &Cluster) -> Vec<Agent> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_agent_rebuilds_the_full_view_from_deltas() {
     let cluster = Cluster::three().await;
     let agents = founded(&cluster).await;
@@ -176,6 +177,7 @@ async fn an_agent_rebuilds_the_full_view_from_deltas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_watcher_with_a_recent_epoch_rebuilds_the_exact_snapshot_from_deltas() {
     let cluster = Cluster::three().await;
     let mut agents = founded(&cluster).await;

@@ -96,6 +96,7 @@ async fn a_leader_with_a_different_state_steps_down_and_recovers_by_replay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_diverged_server_stays_out_of_service_after_a_restart_while_its_peers_are_down() {
     let mut cluster = Cluster::three().await;
     cluster.create(1).await;

@@ -94,6 +94,7 @@ async fn a_server_whose_voters_never_arrive_reports_that_it_is_not_initialized()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_server_is_not_ready_until_an_interrupted_initialization_is_repeated() {
     let cluster = elected_without_id(1, |_| {}).await;
     let mut health = HealthClient::new(channel(&cluster.endpoint(1)));

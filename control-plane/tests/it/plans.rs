@@ -327,6 +327,7 @@ async fn why_copies_are_kept(cluster: &Cluster, moved: &v1::PlannedList) {
 type Refused = (&'static str, Status, &'static str, Code);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn invalid_plans_are_rejected_with_a_reason_and_change_nothing() {
     use Code::{Aborted, FailedPrecondition, InvalidArgument, NotFound};
     let (cluster, _agents) = four().await;

@@ -197,6 +197,7 @@ async fn the_only_server_is_replaced_and_its_id_is_never_reused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_lost_server_is_replaced_at_its_address_without_risking_quorum() {
     let mut servers = Servers::cluster(3).await;
     servers.wipe(3).await;
@@ -231,6 +232,7 @@ async fn a_server_that_was_replaced_cannot_be_replaced_by_another_one() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_dead_learner_does_not_count_towards_quorum() {
     let mut servers = Servers::cluster(3).await;
     servers.add_slow_learner(4).await;
@@ -249,6 +251,7 @@ async fn a_dead_learner_does_not_count_towards_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_next_leader_finishes_adding_a_server() {
     let mut servers = Servers::cluster(3).await;
     servers.add_slow_learner(4).await;

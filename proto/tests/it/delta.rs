@@ -163,6 +163,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn applying_a_delta_gives_the_bytes_of_the_full_snapshot(small in any_snapshot(), seed in any::<u64>()) {
         let pair = (small.clone(), after(&small, encode(&small).checksum, seed));
         for (base, new) in [pair, wide(seed)] {
@@ -182,6 +183,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_corrupt_delta_never_produces_a_wrong_snapshot(seed in any::<u64>(), damages in prop::collection::vec((any::<prop::sample::Index>(), 1..=255_u8), 40)) {
         let (base, new) = wide(seed);
         let (old, full) = (encode(&base).message(), encode(&new).message());

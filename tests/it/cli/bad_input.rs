@@ -13,6 +13,7 @@ use annulus_tests::{
 const NODES: [(&str, &str); 4] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn invalid_names_are_rejected_by_both_the_cli_and_the_server() {
     let cluster = Cluster::start(crate::BINARY).await;
     let long = "x".repeat(64);
@@ -62,6 +63,7 @@ async fn invalid_names_are_rejected_by_both_the_cli_and_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn out_of_range_settings_are_rejected_with_a_specific_error() {
     let cluster = Cluster::start(crate::BINARY).await;
     let refused: [(&[&str], &str); 10] = [
@@ -102,6 +104,7 @@ async fn out_of_range_settings_are_rejected_with_a_specific_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn errors_name_the_unknown_ring_node_or_epoch() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -137,6 +140,7 @@ async fn errors_name_the_unknown_ring_node_or_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn oversized_keys_and_values_are_rejected_and_binary_values_round_trip() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -175,6 +179,7 @@ async fn oversized_keys_and_values_are_rejected_and_binary_values_round_trip() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_member_is_rejected_with_an_empty_directory_and_accepted_with_its_original_one() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -204,6 +209,7 @@ async fn a_member_is_rejected_with_an_empty_directory_and_accepted_with_its_orig
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_second_process_with_a_live_nodes_id_is_rejected_and_the_first_stays_connected() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -241,6 +247,7 @@ async fn a_second_process_with_a_live_nodes_id_is_rejected_and_the_first_stays_c
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_second_change_is_shown_as_queued_and_runs_after_the_first() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster

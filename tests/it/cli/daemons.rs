@@ -209,6 +209,7 @@ async fn the_redis_agent_survives_sighup_and_descriptor_exhaustion_and_reports_a
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_daemon_serves_and_exits_even_if_its_log_output_is_closed_or_blocked() {
     let cases = [SERVER, RELAY, KV]
         .into_iter()

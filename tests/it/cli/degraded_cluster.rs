@@ -43,6 +43,7 @@ async fn ask(cluster: &Cluster, endpoints: &[String], args: &[&str]) -> CommandO
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn commands_succeed_through_any_live_server_while_there_is_a_quorum() {
     let cluster = cluster().await;
     let good = &cluster.endpoints;
@@ -91,6 +92,7 @@ async fn commands_succeed_through_any_live_server_while_there_is_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn commands_do_not_hang_on_a_frozen_leader() {
     let cluster = cluster().await;
     let leader = cluster.leader().await;

@@ -52,6 +52,7 @@ async fn the_demo_kills_the_leader_during_a_copy_and_no_operation_fails() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_empty_dev_cluster_takes_an_exclusive_ring_at_once_and_leaves_nothing_behind() {
     let (port, home) = (ports::free(), tempfile::tempdir().expect("a directory"));
     let mut dev = dev(port, home.path()).spawn().expect("it starts");

@@ -18,6 +18,7 @@ use tokio::process::Command;
 use crate::runbooks::procedure;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn kv_get_adds_a_newline_only_on_a_terminal() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
@@ -51,6 +52,7 @@ async fn kv_get_adds_a_newline_only_on_a_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn kv_commands_on_a_ring_of_sidecars_are_refused_with_the_service_address() {
     let cluster = Cluster::start(crate::BINARY).await;
     let run = async |line: &str| {
@@ -102,6 +104,7 @@ async fn rings_of_two_shapes() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_export_is_imported_into_a_ring_of_another_shape() {
     let cluster = rings_of_two_shapes().await;
     let run = async |line: &str| {

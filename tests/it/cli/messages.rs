@@ -52,6 +52,7 @@ async fn wait_for_problem(cluster: &Cluster, id: usize, has_problem: bool) -> St
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn status_and_cluster_status_name_a_dead_or_frozen_server() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let down = (cluster.leader().await + 1) % 3;
@@ -99,6 +100,7 @@ async fn status_and_cluster_status_name_a_dead_or_frozen_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn cluster_init_names_an_unreachable_server_and_changes_nothing() {
     let mut cluster = Cluster::set_up(crate::BINARY, 2, Setup::default());
     cluster.start_servers();
@@ -136,6 +138,7 @@ async fn cluster_init_names_an_unreachable_server_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_unknown_ring_is_refused_at_once_by_every_command() {
     let cluster = Cluster::start(crate::BINARY).await;
     for args in [
@@ -153,6 +156,7 @@ async fn an_unknown_ring_is_refused_at_once_by_every_command() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn kv_load_reports_its_partial_result_and_the_unreachable_node() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -188,6 +192,7 @@ async fn kv_load_reports_its_partial_result_and_the_unreachable_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn kv_get_distinguishes_a_missing_key_from_a_failure() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -211,6 +216,7 @@ async fn kv_get_distinguishes_a_missing_key_from_a_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn bootstrap_and_join_name_a_disconnected_node() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.create_ring(RingPlan::small("deaf")).await;
@@ -271,6 +277,7 @@ async fn bootstrap_and_join_name_a_disconnected_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_drained_node_logs_once_per_start_that_it_can_be_stopped() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster

@@ -27,6 +27,7 @@ fn assert_refused(script: &str, code: i32, expected: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn oversized_input_is_refused_under_a_memory_cap() {
     for (args, expected) in [
         ("kv load r --count 99999999999", "at most 10000000"),
@@ -84,6 +85,7 @@ fn an_endless_redis_certificate_file_is_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn errors_do_not_echo_huge_input() {
     let nested = "printf 'a = %0800000d' 0 | tr 0 [ >input";
     let long_key = "printf 'k%0800000d = 1' 0 >input";

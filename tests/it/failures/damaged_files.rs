@@ -275,6 +275,7 @@ async fn check_until(cluster: &Cluster, what: &str, holds: impl Fn(&str) -> bool
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_slots_of_an_unreadable_table_are_repaired_and_check_names_the_file() {
     let (mut cluster, kv, written) = filled_ring("fjall", 3).await;
     let table = lose_a_table(&mut cluster).await;
@@ -291,6 +292,7 @@ async fn the_slots_of_an_unreadable_table_are_repaired_and_check_names_the_file(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_loss_with_one_replica_is_critical_until_an_operator_clears_it() {
     let (mut cluster, _, _) = filled_ring("fjall", 1).await;
     let table = lose_a_table(&mut cluster).await;

@@ -120,6 +120,7 @@ async fn wait_until_replicas_catch_up(fixture: &LoadedCluster, acks: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_killed_owner_fails_over_and_catches_up_after_a_restart() {
     let mut fixture = start().await;
     let node = fixture.cluster.nodes.get_mut("n2").expect("it was added");

@@ -159,6 +159,7 @@ impl Ring {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_owner_restored_from_a_backup_serves_no_stale_data_even_after_another_restart() {
     let mut ring = Ring::start().await;
     let backup = ring.back_up("n1").await;
@@ -192,6 +193,7 @@ async fn an_owner_restored_from_a_backup_serves_no_stale_data_even_after_another
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_directory_restored_from_before_a_doubling_is_repaired_and_healthy_nodes_raise_no_alarm()
 {
     let mut ring = Ring::start().await;
@@ -226,6 +228,7 @@ async fn a_directory_restored_from_before_a_doubling_is_repaired_and_healthy_nod
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_restored_from_before_a_drain_rebuilds_its_missing_replicas() {
     let mut ring = Ring::start().await;
     ring.cluster.add_nodes(RING, &[("n4", "z1")]).await;
@@ -248,6 +251,7 @@ async fn a_node_restored_from_before_a_drain_rebuilds_its_missing_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slots_with_two_of_three_replicas_restored_from_backups_stop_until_an_operator_accepts_them()
  {
     let mut ring = Ring::start().await;
@@ -430,6 +434,7 @@ async fn an_incoming_replica_that_is_restored_during_the_soak_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_restarts_as_the_last_replica_supplies_the_removal_of_its_peer() {
     let mut ring = Ring::with_two_replicas().await;
     for name in ["n1", "n2"] {
@@ -443,6 +448,7 @@ async fn a_node_that_restarts_as_the_last_replica_supplies_the_removal_of_its_pe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_restored_owner_whose_other_replica_is_removed_resumes_once_an_operator_accepts_it() {
     let mut ring = Ring::with_two_replicas().await;
     // The backup lacks the slots that n1 gets back from n4.

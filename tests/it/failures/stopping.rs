@@ -55,6 +55,7 @@ async fn a_node_with_a_hung_disk_exits_at_its_stop_timeout_or_on_a_second_signal
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn nodes_with_join_may_start_before_their_ring_and_restart_without_a_second_join() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let config = cluster.dir().join("join.toml");

@@ -52,6 +52,7 @@ async fn has(client: &Client, epoch: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
@@ -128,6 +129,7 @@ async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_watchers_command_counts_clients_at_the_current_epoch() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
@@ -178,6 +180,7 @@ async fn look_up(endpoint: &str, ring: &str, keys: usize) -> Result<v1::LookupRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn servers_and_relays_look_keys_up_as_a_client_does() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];

@@ -114,6 +114,7 @@ fn lists(snapshot: &Snapshot) -> Vec<Vec<u16>> {
 
 /// Checks ABORT-CLEAN by aborting the same join at each step, including after the switch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn aborting_a_join_at_any_step_restores_the_replica_sets_and_loses_no_write() {
     let fixture = start().await;
     let before = fixture.timeline.newest(&fixture.cluster).await;

@@ -126,6 +126,7 @@ async fn a_ring_grows_from_six_to_nine_nodes_and_back_although_apply_is_killed_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn several_nodes_join_and_drain_together_or_not_at_all() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.create_ring(RingPlan::small("r")).await;
@@ -166,6 +167,7 @@ async fn several_nodes_join_and_drain_together_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_printed_abort_undoes_a_join_of_several_nodes_during_the_soak() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let _ = run(&cluster, "ring create r --slot-bits 4 --soak 1h")

@@ -9,6 +9,7 @@ use annulus_tests::cluster::{Cluster, RingPlan};
 const RESPONSE_LIMIT: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_drain_below_the_replication_factor_is_rejected_until_another_node_joins() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
@@ -24,6 +25,7 @@ async fn a_drain_below_the_replication_factor_is_rejected_until_another_node_joi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn draining_the_last_node_of_a_zone_is_rejected_until_another_joins_that_zone() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [

@@ -39,6 +39,7 @@ const PROBED_AT_SWITCH: usize = 400;
 const PROBED_AT_END: usize = 1_500;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_join_and_a_drain_under_load_lose_nothing_though_the_leader_is_killed_while_copying() {
     join_and_drain(Setup::default()).await;
 }

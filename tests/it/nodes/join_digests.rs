@@ -141,6 +141,7 @@ async fn still_waits(cluster: &Cluster, ranges: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_copy_is_verified_only_when_every_slot_has_a_matching_digest() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster

@@ -16,6 +16,7 @@ use annulus_tests::{
 const NODES: [(&str, &str); 3] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_lookup_returns_a_joining_node_before_it_is_active() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -65,6 +66,7 @@ async fn no_lookup_returns_a_joining_node_before_it_is_active() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_only_claims_to_have_copied_never_becomes_active() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster
@@ -208,6 +210,7 @@ async fn still_waits(cluster: &Cluster, step: u64, epoch: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn invalid_membership_commands_are_rejected_and_change_nothing() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster

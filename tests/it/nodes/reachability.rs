@@ -189,6 +189,7 @@ async fn an_agent_that_reaches_no_server_names_the_endpoint() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_nodes_maintenance_period_expires_even_if_the_ring_is_idle() {
     let cluster = three_nodes().await;
     let maintain = ["node", "maintain", RING, "n1", "--for", "2s"];

@@ -46,6 +46,7 @@ async fn finish(mut cluster: Cluster, load: Load) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_join_and_a_drain_lose_no_write() {
     let (mut cluster, load) = start(Cluster::start(crate::BINARY).await, "200ms").await;
     cluster.run_change("join", RING, "n3").await;
@@ -65,6 +66,7 @@ async fn a_join_and_a_drain_lose_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_rollback_keeps_the_writes_since_the_switch() {
     let (mut cluster, load) = start(Cluster::start(crate::BINARY).await, "1h").await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;

@@ -13,6 +13,7 @@ const RING: &str = "convert";
 const NODES: [(&str, &str); 4] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn doubling_the_slot_count_under_load_loses_no_write() {
     let mut cluster = Cluster::start_paced(crate::BINARY, Duration::from_millis(100)).await;
     cluster

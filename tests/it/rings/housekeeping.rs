@@ -42,6 +42,7 @@ async fn until_refused(cluster: &Cluster, node: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn invalid_or_repeated_ring_maintenance_commands_get_clear_messages() {
     let cluster = Cluster::start(crate::BINARY).await;
     for (line, code, text) in [

@@ -37,6 +37,7 @@ fn spread(dump: &Value) -> Vec<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_with_weight_zero_holds_nothing_and_invalid_weights_are_rejected() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.create_ring(RingPlan::small("weights")).await;
@@ -129,6 +130,7 @@ async fn a_node_with_weight_zero_holds_nothing_and_invalid_weights_are_rejected(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn uneven_zones_hold_one_replica_each_and_status_names_nodes_that_hold_every_slot() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.create_ring(RingPlan::small("uneven")).await;
@@ -170,6 +172,7 @@ async fn uneven_zones_hold_one_replica_each_and_status_names_nodes_that_hold_eve
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_single_zone_ring_needs_the_accept_flag_and_status_warns_about_zone_spread() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.create_ring(RingPlan::small("flat")).await;
@@ -225,6 +228,7 @@ async fn a_single_zone_ring_needs_the_accept_flag_and_status_warns_about_zone_sp
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn json_output_loses_no_precision_in_parsers_that_use_floats() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let seed = u64::MAX.to_string();

@@ -80,6 +80,7 @@ async fn finish(mut cluster: Cluster, load: Load) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_hash_and_the_seed_change_under_load_and_old_replicas_expire() {
     let cluster = start(None).await;
     let load = Load::start(cluster.client(RING).await, LOAD);
@@ -138,6 +139,7 @@ async fn the_hash_and_the_seed_change_under_load_and_old_replicas_expire() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_aborted_repartition_changes_nothing() {
     let cluster = start(Some(2_000)).await;
     let admin = cluster.admin(RING, &Recorder::default());

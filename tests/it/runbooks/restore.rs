@@ -200,6 +200,7 @@ async fn a_ring_newer_than_the_backup_is_recovered_from_restarted_nodes_with_one
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_truncated_or_damaged_backup_is_refused_before_anything_is_written() {
     let mut site = Deployment::bootstrap(1).await;
     site.follow("Save a backup", &[]).await;

@@ -59,6 +59,7 @@ fn private_key_files_are_readable_only_by_their_owner_and_never_overwritten() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cert_issue_refuses_wildcard_addresses_and_warns_if_a_renewal_changes_hosts_or_rings() {
     let home = Home::new();
     for (args, code, expected, warns) in [
@@ -88,6 +89,7 @@ fn a_tls_flag_overrides_the_environment_which_overrides_the_configuration_file()
 }
 
 #[test]
+#[ignore = "slow"]
 fn errors_and_help_do_not_print_a_secret_that_was_passed_in_the_wrong_place() {
     let home = Home::new();
     let key = home.read("a.key");

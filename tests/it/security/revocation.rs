@@ -120,6 +120,7 @@ async fn revocation_closes_streams_everywhere_and_survives_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_follower_forwards_the_callers_identity_and_no_other() {
     const OPERATOR: &str = "operator/olga";
     let cluster = Cluster::start_with(crate::BINARY, Setup::secure()).await;

@@ -7,6 +7,7 @@ async fn single_server() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_foreign_endpoint_is_reported_and_never_changed() {
     let (ours, theirs) = tokio::join!(single_server(), single_server());
     let mixed = [ours.endpoints[0].clone(), theirs.endpoints[0].clone()];

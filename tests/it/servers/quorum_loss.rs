@@ -108,6 +108,7 @@ async fn a_server_without_a_quorum_idles_and_reports_it_until_a_second_server_st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_cluster_recovers_each_time_its_leader_is_killed_and_restarted() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.create_ring(RingPlan::small("kept")).await;

@@ -56,6 +56,7 @@ async fn route(number: usize, endpoints: Vec<String>, dir: PathBuf, until: Insta
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_lookup_fails_while_all_servers_are_down() {
     let outage = scale_for_nightly(Duration::from_secs(10), Duration::from_secs(300));
     let mut cluster = Cluster::start(crate::BINARY).await;

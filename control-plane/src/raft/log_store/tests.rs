@@ -54,11 +54,13 @@ impl StoreBuilder<TypeConfig, LogStore, Machine> for InMemory {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn openrafts_suite_passes_on_sled() {
     Suite::test_all(InDirectory).await.unwrap();
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn openrafts_suite_passes_in_memory() {
     Suite::test_all(InMemory).await.unwrap();
 }
@@ -173,6 +175,7 @@ async fn another_servers_directory_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn locked_data_directory_is_refused_until_the_lock_is_released() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");

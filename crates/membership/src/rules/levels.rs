@@ -98,7 +98,7 @@ const LEVEL_3: Rules = Rules {
     hashes_by_part: true,
     ..LEVEL_2
 };
-/// Not released yet, so changes to rules, commands and stored fields go here.
+/// Released in 0.3.0. Do not edit.
 const LEVEL_4: Rules = Rules {
     skips_dead_cache_members: true,
     yields_to_later_changes: true,

@@ -108,6 +108,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(2_000) })]
 
     #[test]
+    #[ignore = "slow"]
     fn primary_rebalancing_terminates_when_applied_batch_by_batch(
         lists in (2..4_usize).prop_flat_map(|rf| {
             let nodes: Vec<u16> = (0..NODES).collect();

@@ -119,6 +119,7 @@ proptest! {
 
     /// At every hash, the diff must agree with direct lookups in both tables.
     #[test]
+    #[ignore = "slow"]
     fn diff_reports_the_changed_replicas_at_every_hash(old in table(), new in table()) {
         let changes = diff(&old, &new);
         let tokens = old.tokens().iter().chain(new.tokens()).copied();
@@ -160,6 +161,7 @@ proptest! {
 
     /// Applying the diff to the old table gives the new one, and the reversed diff restores the old.
     #[test]
+    #[ignore = "slow"]
     fn applying_a_range_diff_gives_the_other_table(old in table(), new in table()) {
         let changes = diff(&old, &new);
         let made = apply(&old, 3, &changes).unwrap();

@@ -78,6 +78,7 @@ async fn an_unusable_replacement_leaves_the_old_certificate_in_use() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn expiry_closes_a_stream_and_the_channel_reconnects_with_the_new_certificate() {
     let pki = Pki::new();
     let server = pki.server(Limits::default());

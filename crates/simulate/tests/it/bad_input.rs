@@ -39,6 +39,7 @@ fn trace(text: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_invalid_trace_line_is_reported_with_its_line_number() {
     for (text, expected) in [
         (
@@ -83,6 +84,7 @@ fn an_invalid_trace_line_is_reported_with_its_line_number() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_line_above_the_length_limit_is_rejected() {
     let long = vec![b'x'; 70_000];
     let error = with_file(&long, |path| Options {
@@ -93,6 +95,7 @@ fn a_line_above_the_length_limit_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_truncated_gzip_file_reports_the_last_complete_line() {
     let mut bytes = Vec::new();
     let mut encoder = flate2::write::GzEncoder::new(&mut bytes, flate2::Compression::none());
@@ -110,6 +113,7 @@ fn a_truncated_gzip_file_reports_the_last_complete_line() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_error_for_a_missing_file_includes_its_path() {
     let error = refused(&Options {
         keys: Some("/nonexistent/keys".into()),

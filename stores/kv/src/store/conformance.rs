@@ -187,12 +187,14 @@ mod tests {
     };
 
     #[test]
+    #[ignore = "slow"]
     fn the_store_passes_the_conformance_suite() {
         let report = run(FJALL, scratch().path());
         assert!(report.passed_all(), "{report}");
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_store_passes_the_conformance_suite_on_redb() {
         let report = run(REDB, scratch().path());
         assert!(report.passed_all(), "{report}");

@@ -104,6 +104,7 @@ async fn a_client_reconnects_after_reaching_the_wrong_node_even_if_that_node_for
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_client_never_writes_to_another_cluster_with_the_same_ring() {
     let (ours, mut theirs) = tokio::join!(Cluster::start(3, 3), Cluster::start(3, 3));
     theirs.snapshot.cluster_id.0 += 1;

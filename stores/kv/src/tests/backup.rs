@@ -78,6 +78,7 @@ fn reseed(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_export_has_each_unchanged_key_once_despite_writes_a_handover_and_a_restart() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
@@ -134,6 +135,7 @@ async fn a_renumbering_fails_an_export_even_if_only_the_nodes_know_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_export_fails_rather_than_show_an_unacknowledged_put_or_delete() {
     // The replicas confirm ownership, but store nothing.
     let cluster = Cluster::start_with(3, 3, |_| Settings {

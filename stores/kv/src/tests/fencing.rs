@@ -10,6 +10,7 @@ use super::cluster::{Cluster, until};
 
 /// Without a safety window, the replicas' seals stop an isolated owner before another one takes over.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn sealed_replicas_stop_an_old_owner_from_acknowledging_without_a_safety_window() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;

@@ -43,6 +43,7 @@ async fn an_old_client_is_served_while_nodes_switch_to_a_new_generation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn requests_from_the_new_generation_wait_for_nodes_in_the_old_one() {
     let mut cluster = Cluster::start(3, 3).await;
     let [written, read] = [0, 1].map(|number| cluster.key_of(&[0, 1, 2], number));

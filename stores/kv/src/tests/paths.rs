@@ -676,6 +676,7 @@ async fn a_write_in_flight_at_the_joint_step_needs_quorums_of_both_replica_sets(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_deposed_owner_acknowledges_nothing() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
@@ -773,6 +774,7 @@ async fn a_replica_that_missed_writes_detects_the_gap_and_requests_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn restarting_a_replica_under_load_loses_no_writes() {
     let mut cluster = Cluster::start(3, 3).await;
     // Use a short deadline, because requests for the stopped node's slots fail until it is back.

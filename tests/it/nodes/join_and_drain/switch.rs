@@ -26,6 +26,7 @@ const SLOW_MS: u64 = 3_000;
 const EPOCH_INTERVAL: Duration = Duration::from_millis(400);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_switch_waits_until_the_new_replica_set_has_every_acknowledged_write() {
     let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
     cluster

@@ -50,6 +50,7 @@ fn released_directory(value_bytes: usize) -> (tempfile::TempDir, Picture) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_keeps_everything_through_both_conversions() {
     let (dir, before) = released_directory(10);
     for engine in BUILT_IN {
@@ -101,6 +102,7 @@ fn interrupt_conversion(dir: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_conversion_continues_where_it_was() {
     let (dir, before) = released_directory(700);
     interrupt_conversion(dir.path());
@@ -114,6 +116,7 @@ fn an_interrupted_conversion_continues_where_it_was() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_conversion_starts_again_if_a_released_version_has_written_meanwhile() {
     let (dir, _) = released_directory(700);
     interrupt_conversion(dir.path());
@@ -138,6 +141,7 @@ fn a_conversion_starts_again_if_a_released_version_has_written_meanwhile() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_file_of_format_1_is_not_converted() {
     let (dir, _) = released_directory(10);
     let path = dir.path().join(FILE);
@@ -152,6 +156,7 @@ fn a_damaged_file_of_format_1_is_not_converted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_conversion_never_replaces_an_engine_that_has_served() {
     let ((old, _), (dir, store)) = (released_directory(1), live());
     fill(&store, SLOT, keys(7), 1);

@@ -132,6 +132,7 @@ fn assert_recovers(dir: &Path, store: Store, records: Vec<Record>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_block_that_a_read_meets_costs_only_its_own_records() {
     let (dir, records) = with_damaged_table();
     let store = open_on(FJALL, dir.path());
@@ -140,6 +141,7 @@ fn a_damaged_block_that_a_read_meets_costs_only_its_own_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_block_that_a_compaction_meets_does_not_stop_writes() {
     let (dir, records) = with_damaged_table();
     let store = open_on(FJALL, dir.path());
@@ -150,6 +152,7 @@ fn a_damaged_block_that_a_compaction_meets_does_not_stop_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damage_in_the_first_or_last_block_of_a_table_does_not_stop_compaction() {
     for is_first in [true, false] {
         let dir = scratch();

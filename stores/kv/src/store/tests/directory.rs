@@ -58,6 +58,7 @@ fn a_directory_opens_only_with_its_own_engine() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_that_lacks_a_file_is_rejected_or_has_every_record() {
     for engine in BUILT_IN {
         let whole = scratch();

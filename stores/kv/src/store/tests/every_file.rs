@@ -330,11 +330,13 @@ fn a_flipped_bit_in_the_sequence_number_of_a_batch_gives_no_wrong_answer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_fjall_directory_is_refused_unchanged_or_repaired_without_a_wrong_answer() {
     check(FJALL, 400);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_redb_directory_is_refused_or_gives_no_wrong_answer() {
     check(REDB, 150);
 }

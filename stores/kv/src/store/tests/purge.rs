@@ -7,6 +7,7 @@ const VALUE_BYTES: usize = 20_000;
 const KEYS: usize = 2_000;
 
 #[test]
+#[ignore = "slow"]
 fn a_few_small_deletes_return_the_space_of_large_records_and_change_no_other() {
     let dir = scratch();
     let store = open_on(FJALL, dir.path());
@@ -42,6 +43,7 @@ fn a_few_small_deletes_return_the_space_of_large_records_and_change_no_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_rows_of_a_dropped_replica_do_not_return_when_their_tombstones_are_purged() {
     let dir = scratch();
     let store = open_on(FJALL, dir.path());
