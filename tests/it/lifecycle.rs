@@ -57,7 +57,12 @@ async fn watchers_follow_a_join_a_drain_and_a_failover_and_every_key_survives() 
     cluster.run_change("drain", RING, "n1").await;
     let drained = timeline.newest(&cluster).await;
     assert_eq!(owned_slots(&drained, "n1"), 0);
-    assert_ne!(owned_slots(&drained, "n4"), 0);
+    // Primary rebalancing follows a change.
+    timeline
+        .until(CHANGE_TIMEOUT, "slots owned by n4", |snapshot| {
+            owned_slots(snapshot, "n4") > 0
+        })
+        .await;
     assert_keys(&cluster, "first").await;
 
     write_keys(&cluster, "second").await;
