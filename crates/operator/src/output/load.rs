@@ -10,7 +10,7 @@ use super::{
     views::NodeView,
 };
 
-/// The columns that [`LoadView::cells`] fills.
+/// The columns that `LoadView::cells` fills.
 pub const COLUMNS: [&str; 3] = ["KEYS", "BYTES", "REQ/S"];
 /// How many of the busiest slots are shown for a whole ring.
 const HOTTEST: usize = 3;

@@ -93,7 +93,7 @@ pub fn print(output: Output, value: &impl Render) -> Result {
 /// Prints `value` as one item of a stream. JSON output has one object per line.
 ///
 /// # Errors
-/// See [`print`].
+/// See [`print()`].
 pub fn print_item(output: Output, value: &impl Render) -> Result {
     if output != Output::Json {
         return print(output, value);
@@ -113,7 +113,7 @@ pub fn no_csv() -> Failure {
 /// Writes bytes to standard output as they are.
 ///
 /// # Errors
-/// See [`print`].
+/// See [`print()`].
 pub fn write_all(bytes: &[u8]) -> Result {
     write_part(bytes).map(drop)
 }
@@ -121,7 +121,7 @@ pub fn write_all(bytes: &[u8]) -> Result {
 /// Like [`write_all`], and returns whether standard output still has a reader.
 ///
 /// # Errors
-/// See [`print`].
+/// See [`print()`].
 pub fn write_part(bytes: &[u8]) -> Result<bool> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
