@@ -35,12 +35,12 @@ def build_go_counter(directory: Path) -> None:
 
 def rust_counter() -> str:
     path = os.getenv("ANNULUS_RUST_COUNTER") or str(
-        Path(os.environ["ANNULUS_BIN"]).resolve().parent / "examples/counter"
+        Path(os.environ["ANNULUS_BIN"]).resolve().parents[1] / "debug/examples/counter"
     )
     if not os.path.isfile(path):
         raise FileNotFoundError(
             f"the Rust counter {path} does not exist; set ANNULUS_RUST_COUNTER, or run"
-            " `cargo build --package annulus-middleware --example counter`"
+            " `cargo test --workspace --no-run`"
         )
     return os.path.abspath(path)
 

@@ -2,7 +2,7 @@
 //! checked load verifies that no acknowledged write is lost, no deleted key returns and no slot has two
 //! owners. Power cuts and conversions are tested on a lone node.
 //!
-//! Network namespaces need root. Run these tests with `-- --ignored`. The `smoke_` tests must pass on
+//! Network namespaces need root. `cargo x slow processes` runs these tests. The `smoke_` tests must pass on
 //! every push.
 
 mod clock;

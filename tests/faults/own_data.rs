@@ -77,8 +77,8 @@ async fn smoke_a_node_that_its_records_have_filled_takes_deletes_which_free_spac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
-async fn a_node_that_is_full_of_small_records_takes_a_delete_of_every_one() {
+#[ignore = "nightly: needs root"]
+async fn nightly_a_node_that_is_full_of_small_records_takes_a_delete_of_every_one() {
     const BATCH: usize = 500;
     let (node, kv) = on_disk(134).await;
     let write = async |batch: usize, value: Option<Bytes>| {

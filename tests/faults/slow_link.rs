@@ -34,8 +34,8 @@ const PLANS: (usize, usize) = (6, 30);
 const RINGS: (usize, usize) = (1, 4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
+#[ignore = "nightly: a slow link"]
+async fn nightly_a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
     let setup = Setup {
         config: CONFIG.to_owned(),
         ..Setup::default()

@@ -18,8 +18,8 @@ const LINES_PER_MINUTE: f64 = 60.0;
 const COMMAND_LIMIT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn a_server_without_a_quorum_idles_and_reports_it_until_a_second_server_starts() {
+#[ignore = "nightly: waits for half a minute"]
+async fn nightly_a_server_without_a_quorum_idles_and_reports_it_until_a_second_server_starts() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
     cluster

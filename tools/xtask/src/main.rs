@@ -1,4 +1,4 @@
-//! `cargo x`: development tasks for contributors and CI, with no extra tools to install.
+//! `cargo x`: development tasks for contributors and CI.
 
 mod dist;
 mod mutants;

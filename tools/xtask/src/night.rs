@@ -48,7 +48,11 @@ enum Part {
     Dependencies,
     /// Release packages, `cargo package` and `cargo install --git`
     Install,
-    /// The Redis gateway under the Java clients, and under django-redis's tests at other settings
+    /// The Compose file and the Helm chart
+    Deploy,
+    /// The API documentation, with warnings denied
+    Rustdoc,
+    /// The Redis gateway under the Java clients, and under the tests of redis-py and django-redis
     Gateway,
     /// The snapshot decoder's fuzz target
     Fuzz,
@@ -151,6 +155,8 @@ impl Night {
                 .with_context(|| format!("cannot empty {}", histories.display()))?;
         }
         check("system")?;
+        // Some tests run the examples, which `--tests` does not build.
+        all_tests().arg("--no-run").run()?;
         let filter = self.filter.as_deref();
         let ordinary = self
             .test_command(histories, "3")
@@ -192,6 +198,8 @@ impl Part {
             Self::Api => "library APIs",
             Self::Dependencies => "dependencies",
             Self::Install => "installation",
+            Self::Deploy => "deployment",
+            Self::Rustdoc => "rustdoc",
             Self::Gateway => "Redis gateway",
             Self::Fuzz => "fuzzing",
             Self::Model => "model",
@@ -212,7 +220,11 @@ impl Part {
             Self::Api => check("api"),
             Self::Dependencies => check("dependencies"),
             Self::Install => check("install"),
-            Self::Gateway => check("gateway_java").and(check("gateway_settings")),
+            Self::Deploy => check("deploy"),
+            Self::Rustdoc => check("rustdoc"),
+            Self::Gateway => check("gateway_java")
+                .and(check("gateway_suites"))
+                .and(check("gateway_settings")),
             Self::Fuzz => check("fuzz"),
             Self::Model => {
                 let seed = night.model_seed.map_or_else(days, Ok)?;
@@ -237,7 +249,7 @@ impl Part {
     }
 }
 
-/// `cargo test` with every crate optimized, which the long forms need.
+/// `cargo test` for every crate in the optimized profile, which the long forms need.
 fn all_tests() -> Cargo {
     Cargo::new(["test", "--workspace", "--profile", "heavy"]).with_seeded_tokio()
 }

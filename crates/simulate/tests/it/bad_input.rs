@@ -22,6 +22,15 @@ fn refused(options: &Options) -> InputError {
     error
 }
 
+/// Files are read after the ring is placed, which takes seconds at the default size in an unoptimized build.
+fn small_ring() -> Options {
+    Options {
+        nodes: Some(3),
+        slot_bits: Some(6),
+        ..Options::default()
+    }
+}
+
 fn with_file(bytes: &[u8], options: impl Fn(&Path) -> Options) -> String {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("input");
@@ -34,12 +43,11 @@ fn with_file(bytes: &[u8], options: impl Fn(&Path) -> Options) -> String {
 fn trace(text: &str) -> String {
     with_file(text.as_bytes(), |path| Options {
         trace: Some(path.to_owned()),
-        ..Options::default()
+        ..small_ring()
     })
 }
 
 #[test]
-#[ignore = "slow"]
 fn an_invalid_trace_line_is_reported_with_its_line_number() {
     for (text, expected) in [
         (
@@ -84,18 +92,16 @@ fn an_invalid_trace_line_is_reported_with_its_line_number() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_line_above_the_length_limit_is_rejected() {
     let long = vec![b'x'; 70_000];
     let error = with_file(&long, |path| Options {
         keys: Some(path.to_owned()),
-        ..Options::default()
+        ..small_ring()
     });
     assert_eq!(error, ", line 1: more than 65536 bytes");
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_truncated_gzip_file_reports_the_last_complete_line() {
     let mut bytes = Vec::new();
     let mut encoder = flate2::write::GzEncoder::new(&mut bytes, flate2::Compression::none());
@@ -107,17 +113,16 @@ fn a_truncated_gzip_file_reports_the_last_complete_line() {
     bytes.truncate(bytes.len() / 2);
     let error = with_file(&bytes, |path| Options {
         trace: Some(path.to_owned()),
-        ..Options::default()
+        ..small_ring()
     });
     assert!(error.starts_with(", after line "), "{error}");
 }
 
 #[test]
-#[ignore = "slow"]
 fn the_error_for_a_missing_file_includes_its_path() {
     let error = refused(&Options {
         keys: Some("/nonexistent/keys".into()),
-        ..Options::default()
+        ..small_ring()
     });
     assert!(
         error.to_string().starts_with("/nonexistent/keys: "),
