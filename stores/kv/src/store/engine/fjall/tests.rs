@@ -35,19 +35,20 @@ fn snapshots_show_whole_commits_and_outlast_flushes_and_compactions() {
                 assert_eq!(rounds, [rounds[0]; KEYS as usize]);
             }
         });
-        (1..=100).for_each(|round| write_round(&*engine, round));
+        // 15 to 20 flushes, which is enough for one merge of level 0.
+        (1..=200).for_each(|round| write_round(&*engine, round));
         is_done.store(true, Relaxed);
     });
-    assert_eq!(rounds(&*first), [0; KEYS as usize]);
-    assert_eq!(first.get(&[0; 4]).unwrap().unwrap()[0], 0);
     // An old snapshot keeps none of the tables that were written and replaced since.
-    let tables = || crate::store::file_system::used_bytes(&dir.path().join("keyspaces"));
+    let tables = || dir.path().join(TABLES).read_dir().unwrap().count();
     let began = std::time::Instant::now();
     // Compaction runs in the background, and may be behind the writes.
-    while tables() >= 6_000_000 {
-        assert!(began.elapsed().as_secs() < 60, "{} bytes", tables());
+    while tables() >= shape::L0_TABLES.into() {
+        assert!(began.elapsed().as_secs() < 60, "{} tables", tables());
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
+    assert_eq!(rounds(&*first), [0; KEYS as usize]);
+    assert_eq!(first.get(&[0; 4]).unwrap().unwrap()[0], 0);
 }
 
 #[test]
