@@ -1,7 +1,7 @@
 //! The hot path: maps a key to its slot and replica set through one compiled, immutable table.
 //!
 //! The table shows the cost of each kind of access. To measure it on your machine, run `cargo run
-//! --release -p annulus-bench -- ring lookup`.
+//! --release -p annulus-bench --features peers -- ring lookup`.
 //!
 //! | access | cost |
 //! |---|---|
