@@ -13,7 +13,7 @@ use crate::{
         adopt::Adopter,
         hand_over::{self, HandOver},
         inbox::Inbox,
-        load, monitor, outage,
+        load, monitor, outage, revocations,
         stream::ControlStream,
         tasks::Tasks,
         witness,
@@ -83,6 +83,10 @@ impl Agent {
         let shared = Arc::new(Shared::new(
             config, identity, marks, store, guard, metrics, catch_ups,
         ));
+        // The caller may open its listener as soon as this function returns.
+        if let Err(error) = revocations::load(&shared) {
+            tracing::warn!(%error, "this node needs a leader before it serves");
+        }
         let (views, new_views) = watch::channel(None);
         let (directives, new_directives) = watch::channel(None);
         let (orders, new_orders) = mpsc::channel(4);

@@ -19,6 +19,8 @@ use tokio::sync::watch;
 
 use crate::{
     current::{Current, EpochRef, SnapshotRefused},
+    dial::Dial,
+    revocations::Saved,
     status::StatusCell,
 };
 
@@ -96,9 +98,25 @@ impl Cache {
         self.dir.join(format!("{}.snapshot.previous", self.ring))
     }
 
+    /// Loads the cached snapshot into `current`, and its cluster's revocations into `dial`. Loads neither
+    /// if the revocations are lost, because a relay would then serve revoked clients. Blocking.
+    pub(crate) fn load_into(&self, current: &Current, status_cell: &StatusCell, dial: &Dial) {
+        match Saved::read(&self.dir, dial) {
+            Ok(saved) => {
+                self.load_snapshot(current, status_cell);
+                saved.enforce(current.cluster_id(), dial);
+            }
+            Err(error) => {
+                tracing::warn!(ring = %self.ring, %error, "ignoring the cached snapshot");
+                status_cell.update(|status| status.damaged_file_count += 1);
+                status_cell.record_error(error);
+            }
+        }
+    }
+
     /// Loads the latest file into `current`, falling back to the previous file. A missing file is not an
     /// error. A corrupt file is counted and moved aside. Blocking.
-    pub(crate) fn load_into(&self, current: &Current, status_cell: &StatusCell) {
+    fn load_snapshot(&self, current: &Current, status_cell: &StatusCell) {
         self.remove_stale_temp_files();
         for path in [self.path(), self.previous()] {
             match load(&path, current) {

@@ -19,6 +19,7 @@ use crate::{
     metrics::Counters,
     placement::PlacedTable,
     random::Random,
+    revocations::Saver,
     route::{Reader, Route},
     stale,
     status::{Status, StatusCell},
@@ -79,7 +80,7 @@ impl Client {
 
         let keep = config.cache_dir.clone().map(|dir| {
             let cache = Cache::new(dir, config.ring.clone());
-            cache.load_into(&current, &status_cell);
+            cache.load_into(&current, &status_cell, &dial);
             let (keep, newest) = watch::channel(None);
             runtime.spawn(cache::keep(cache, Arc::clone(&status_cell), newest));
             keep
@@ -96,6 +97,7 @@ impl Client {
         } else {
             let watcher = Watcher {
                 endpoints: endpoints.clone(),
+                revocations: (config.cache_dir.as_ref()).map(|dir| Saver::start(dir, &dial)),
                 config,
                 current: Arc::clone(&current),
                 status_cell: Arc::clone(&status_cell),
@@ -155,7 +157,7 @@ impl Client {
         dial.inherit_tls(&self.shared.dial).for_nodes(self.ring())
     }
 
-    /// The newest list of revoked identities, once a server has sent one.
+    /// The newest list of revoked identities, from a server or the cache directory.
     #[must_use]
     pub fn revocations(&self) -> watch::Receiver<Option<annulus_proto::v1::Revocations>> {
         self.shared.dial.revocations()

@@ -18,7 +18,8 @@ pub struct Config {
     /// picks a working server at random.
     pub endpoints: Vec<Endpoint>,
     /// Directory in which to cache the latest snapshot, created if missing. Default none, in which case
-    /// the client needs a server to start. Programs may share a directory; the last writer wins.
+    /// the client needs a server to start. Programs may share a directory; the last writer wins. With TLS
+    /// it also holds the revocations, and the client needs a server to start if it cannot read them.
     pub cache_dir: Option<PathBuf>,
     /// A snapshot file to use instead of servers, from `annulus ring export` or another client's
     /// `cache_dir`. The client reloads it when it is replaced, and ignores older epochs. Default none.

@@ -67,6 +67,8 @@ pub mod config;
 pub mod dial;
 pub mod grpc;
 pub mod heat;
+#[doc(hidden)]
+pub mod revocations;
 pub mod router;
 pub mod testing;
 

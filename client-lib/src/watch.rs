@@ -25,6 +25,7 @@ use crate::{
     deadline::until,
     endpoints::Endpoints,
     random::Random,
+    revocations::{Saver, is_misordered},
     status::StatusCell,
 };
 
@@ -58,6 +59,8 @@ pub(crate) struct Watcher {
     pub(crate) requested: watch::Sender<Epoch>,
     /// Sends accepted snapshots to the disk cache writer.
     pub(crate) keep: Option<watch::Sender<Option<(EpochRef, v1::SnapshotBytes)>>>,
+    /// Saves revocations in the cache directory.
+    pub(crate) revocations: Option<Saver>,
 }
 
 /// Why a watch stream ended.
@@ -439,13 +442,21 @@ impl Watcher {
         if let Some(expected) = self.current.cluster_id().filter(|own| *own != found) {
             return Some(End::OtherCluster { found, expected });
         }
-        let found = Generation(list.generation);
+        let (cluster, found) = (found, Generation(list.generation));
         let held = self.current.held().map_or(found, |held| held.generation);
         if found < held {
             return Some(End::OlderHistory { found, held });
         }
         if let Some(revocations) = &list.revocations {
+            if is_misordered(&self.config.dial, revocations, list.generation) {
+                tracing::warn!(ring = %self.current.ring(),
+                    "ignoring revocations with a lower restore number than the known ones; if their sender \
+                     is current, delete any cached *.revocations file and restart this process");
+            }
             self.config.dial.learn_revocations(revocations);
+            if let Some(saver) = &self.revocations {
+                saver.save(cluster, revocations);
+            }
         }
         let version = (list.generation, list.log_index);
         if version >= state.servers_version {

@@ -10,6 +10,7 @@ pub(crate) mod monitor;
 mod orders;
 pub(crate) mod outage;
 mod problem;
+pub(crate) mod revocations;
 mod servers;
 mod slot_load;
 pub(crate) mod stream;

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_client::revocations::Saver;
 use annulus_proto::{
     MAX_MESSAGE_BYTES, convert,
     v1::{self, from_agent, link_client::LinkClient, to_agent},
@@ -30,7 +31,7 @@ use crate::{
     control::{
         adopt::{Order, StepError},
         inbox::Inbox,
-        orders, problem,
+        orders, problem, revocations,
         servers::Servers,
         slot_load, tls,
         wire::WireError,
@@ -84,6 +85,7 @@ pub(crate) struct ControlStream {
     /// A random ID for this process, which distinguishes two processes that use the same directory.
     boot: u128,
     servers: Servers,
+    revocations: Saver,
     /// The leader asked for this node's view in the next handshake.
     send_view: bool,
     /// The problem in the last report.
@@ -202,6 +204,7 @@ impl ControlStream {
         let cluster_id = shared.identity.get().cluster_id;
         Self {
             servers: Servers::open(&shared.config.dir, &shared.config.control, cluster_id),
+            revocations: Saver::start(&shared.config.dir, &shared.config.dial),
             shared,
             gate,
             inbox,
@@ -479,9 +482,7 @@ impl ControlStream {
         }
         let outdated = origin.history.max(origin.generation) < history;
         if !outdated {
-            if let Some(revocations) = &origin.revocations {
-                self.shared.config.dial.learn_revocations(revocations);
-            }
+            revocations::learn(&self.shared.config.dial, &self.revocations, found, origin);
             self.servers.learn(found, origin).await;
         }
         Ok(outdated)

@@ -2,12 +2,16 @@
 
 use std::{path::Path, sync::Arc};
 
+use annulus_client::revocations::Unreadable;
 use annulus_proto::{convert, snapshot::DecodeError, v1};
 use annulus_ring::{ClusterId, RingName, copies::live_slots};
 use bytes::Bytes;
 use tracing::warn;
 
-use super::wire::{self, View, Viewed, WireError};
+use super::{
+    revocations,
+    wire::{self, View, Viewed, WireError},
+};
 use crate::{context::Shared, identity::view_log::ViewLog, store::KeyHash};
 
 /// The hash of `ring` in the last view that an agent saved in its directory `dir`, if any. Blocks.
@@ -63,6 +67,8 @@ pub(super) enum Unusable {
     NeedsLeader,
     #[error("the node's address differs from the one that the ring publishes")]
     Moved,
+    #[error("{0}; copy that file from another node and restart this one")]
+    Revocations(Unreadable),
 }
 
 #[derive(Default)]
@@ -74,6 +80,8 @@ pub(super) struct Views {
     stored: Option<Viewed>,
     /// Whether the leader's view counts as new even if it has the epoch of `received`.
     awaits_leader: bool,
+    /// Set if serving from `stored` could admit revoked callers.
+    lost_revocations: Option<Unreadable>,
 }
 
 impl Views {
@@ -83,6 +91,7 @@ impl Views {
         let cluster = shared.identity.get().cluster_id;
         Self {
             stored: cluster.and_then(|cluster| replay(log, ring, Some(cluster))),
+            lost_revocations: revocations::load(shared).err(),
             ..Self::default()
         }
     }
@@ -198,6 +207,9 @@ impl Views {
         }
         if has_moved(shared, view) {
             return Err(Unusable::Moved);
+        }
+        if let Some(error) = &self.lost_revocations {
+            return Err(Unusable::Revocations(error.clone()));
         }
         let Some(saved) = self
             .stored

@@ -1,6 +1,9 @@
 //! Peer roles, inherited credentials and revocation lists.
 
-use std::path::Path;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use annulus_client::{Channels, Dial, explain};
 use annulus_proto::{convert::id128_bytes, v1};
@@ -111,4 +114,78 @@ async fn a_lagging_or_foreign_server_cannot_undo_a_revocation() {
         until("the client reconnects", || stub.requests().len() > 1).await;
         assert_eq!(tls.revoked(), ["node/new"]);
     }
+}
+
+/// A client with a cache directory, whose server has revoked `node/a`.
+struct Cached {
+    dir: tempfile::TempDir,
+    server: Stub,
+    _client: annulus_client::Client,
+}
+
+impl Cached {
+    async fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let server = serve(dir.path(), "server/s1").await;
+        let client = builder([&*server.endpoint()]).tls(credentials(dir.path(), "client/app"));
+        let client = client.cache_dir(dir.path()).connect_lazy().unwrap();
+        until("the snapshot is cached", || {
+            client.status().cached.is_some()
+        })
+        .await;
+        server.send(revoke(7, 1, "node/a"));
+        let cached = Self {
+            dir,
+            server,
+            _client: client,
+        };
+        until("the list is saved", || cached.file("revocations").exists()).await;
+        cached
+    }
+
+    fn file(&self, extension: &str) -> PathBuf {
+        self.dir.path().join(format!("{:032x}.{extension}", 7))
+    }
+
+    /// Starts another client from the directory, without a server. Returns whether it has a snapshot, and
+    /// the identities that it refuses.
+    fn restart(&self, cluster: Option<u128>) -> (bool, String) {
+        let (server, certs) = (closed_port(), tempfile::tempdir().unwrap());
+        let tls = credentials(certs.path(), "client/app");
+        let mut client = builder([server.endpoint()]).tls(tls.clone());
+        if let Some(cluster) = cluster {
+            client = client.cluster_id(annulus_ring::ClusterId(cluster));
+        }
+        let client = client.cache_dir(self.dir.path()).connect_lazy().unwrap();
+        (client.held().is_some(), tls.revoked().join(","))
+    }
+}
+
+#[tokio::test]
+async fn a_restarted_client_knows_the_revocations_of_its_own_cluster_only() {
+    let cached = Cached::start().await;
+    assert_eq!(cached.restart(None), (true, "node/a".to_owned()));
+    assert_eq!(cached.restart(Some(8)), (false, String::new()));
+}
+
+#[tokio::test]
+async fn a_cached_snapshot_is_used_without_a_revocation_file_but_not_with_a_damaged_one() {
+    let cached = Cached::start().await;
+    fs::write(cached.file("revocations"), [1; 64]).unwrap();
+    assert_eq!(cached.restart(None), (false, String::new()));
+    fs::remove_file(cached.file("revocations")).unwrap();
+    assert_eq!(cached.restart(None), (true, String::new()));
+}
+
+#[tokio::test]
+async fn an_unsaved_revocation_disables_the_cache_until_a_retry_saves_it() {
+    let cached = Cached::start().await;
+    let is_empty = || fs::read(cached.file("revocations")).unwrap().is_empty();
+    fs::create_dir(cached.file("tmp")).unwrap();
+    cached.server.send(revoke(7, 2, "node/b"));
+    until("the save fails", is_empty).await;
+    assert_eq!(cached.restart(None), (false, String::new()));
+    fs::remove_dir(cached.file("tmp")).unwrap();
+    until("the retry succeeds", || !is_empty()).await;
+    assert_eq!(cached.restart(None), (true, "node/b".to_owned()));
 }

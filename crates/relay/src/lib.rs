@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_client::{Client, ConfigError, Dial, EpochRef};
+use annulus_client::{Client, ConfigError, Dial, EpochRef, revocations::Saved};
 use annulus_daemon::{HEALTH_SERVICE, Health, Readiness};
 use annulus_proto::{
     convert::{self, grpc_timeout},
@@ -36,6 +36,8 @@ use prost::Message as _;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::{Code, Status, metadata::MetadataMap, service::Routes};
+
+mod cached;
 
 /// The limit on watched rings, which equals the control plane's limit on rings.
 const MAX_RINGS: usize = 256;
@@ -63,7 +65,7 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Rings to watch from startup. Other rings are added when a reader asks for them.
     pub rings: Vec<RingName>,
-    /// A directory that caches the last verified snapshots, which are served after a restart.
+    /// A directory that caches the last verified snapshots and the revocations, for use after a restart.
     pub cache_dir: Option<PathBuf>,
     /// The address on which to serve `/metrics`, `/livez` and `/readyz`.
     pub metrics_listen: Option<SocketAddr>,
@@ -189,6 +191,7 @@ impl Relay {
             publisher,
             rings: Mutex::default(),
         });
+        inner.load_revocations();
         for ring in &inner.config.rings {
             let _client = inner.watch_ring(ring)?;
         }
@@ -269,6 +272,24 @@ impl Relay {
 impl Inner {
     fn rings(&self) -> MutexGuard<'_, BTreeMap<RingName, Ring>> {
         self.rings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Enforces the saved revocations before the first request, by watching one cached ring. Its snapshot
+    /// selects the cluster's list, and its stream lifts a revocation even if no reader can connect.
+    fn load_revocations(self: &Arc<Self>) {
+        let Some(dir) = &self.config.cache_dir else {
+            return;
+        };
+        if Saved::read(dir, &self.dial).is_ok_and(|saved| !saved.is_empty()) {
+            for ring in cached::rings(dir, &self.config.rings) {
+                if self
+                    .watch_ring(&ring)
+                    .is_ok_and(|client| client.held().is_some())
+                {
+                    break;
+                }
+            }
+        }
     }
 
     /// Ready once every configured ring has a snapshot. An old one is enough, because a relay must keep

@@ -165,7 +165,16 @@ impl Deployment {
 
     /// Restarts `daemons[index]` in `mode`, and waits until it is ready.
     pub async fn restart(&mut self, index: usize, mode: Mode) {
-        let (pki, daemon) = (self.cluster.pki().clone(), &self.daemons[index]);
+        let (pki, daemon) = (self.cluster.pki().clone(), self.daemons[index].clone());
+        let process = self.process(index);
+        assert!(process.stop().await.success(), "{}", process.tail());
+        pki.configure(process, &daemon.identity, mode);
+        process.start();
+        daemon.ready().await;
+    }
+
+    /// The process of `daemons[index]`.
+    pub fn process(&mut self, index: usize) -> &mut Process {
         let nodes = self
             .cluster
             .nodes
@@ -177,11 +186,7 @@ impl Deployment {
             .iter_mut()
             .chain(nodes)
             .chain([&mut self.relay]);
-        let process = processes.nth(index).expect("a daemon");
-        assert!(process.stop().await.success(), "{}", process.tail());
-        pki.configure(process, &daemon.identity, mode);
-        process.start();
-        daemon.ready().await;
+        processes.nth(index).expect("a daemon")
     }
 
     /// A new connection to `daemon` as `identity`.

@@ -1,5 +1,7 @@
 //! Revocation at every kind of listener, and the caller's identity in the audit trail.
 
+use std::path::{Path, PathBuf};
+
 use annulus_proto::v1::{self, admin_client::AdminClient};
 use annulus_security::{CALLER_HEADER, CERT_VALIDITY, Mode};
 use annulus_tests::{
@@ -17,7 +19,7 @@ use tonic::{Request, body::Body};
 
 use super::{
     RING,
-    deployment::{Daemon, Deployment},
+    deployment::{Daemon, Deployment, logs},
     wire::{HEALTH, call, reason},
 };
 
@@ -172,4 +174,81 @@ async fn a_follower_forwards_the_callers_identity_and_no_other() {
             .ok_or(records.to_string())
     })
     .await;
+}
+
+/// Waits for a revocation file in `dir` that names [`RETIRED`].
+async fn saved_list(dir: &Path) -> PathBuf {
+    let is_saved = |path: &PathBuf| {
+        path.extension().is_some_and(|found| found == "revocations")
+            && std::fs::read(path)
+                .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(RETIRED))
+    };
+    until(STARTUP_TIMEOUT, "the saved revocations", || async {
+        let files = dir.read_dir().into_iter().flatten().flatten();
+        let found = files.map(|file| file.path()).find(is_saved);
+        found.ok_or_else(|| format!("none in {}", dir.display()))
+    })
+    .await
+}
+
+/// Waits until `daemons[index]` answers [`RETIRED`], and returns whether it refused that first call.
+async fn refuses(deployment: &Deployment, index: usize) -> bool {
+    let daemon = &deployment.daemons[index];
+    until(STARTUP_TIMEOUT, &daemon.identity, || async {
+        match call(&deployment.channel(RETIRED, daemon), HEALTH, &[]).await {
+            Ok(_) => Ok(false),
+            Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(true),
+            Err(status) => Err(status.to_string()),
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "restarts real processes"]
+async fn daemons_that_restart_without_a_quorum_refuse_a_revoked_identity() {
+    let mut deployment = Deployment::secure().await;
+    let (intact, damaged, relay) = (3, 4, 6);
+    let cache = deployment.cluster.dir().join("relay-cache");
+    deployment
+        .process(relay)
+        .set_option("--cache-dir", &cache.to_string_lossy());
+    deployment.restart(relay, Mode::Require).await;
+    until(STARTUP_TIMEOUT, "the cached snapshot", || async {
+        let found = cache.join(format!("{RING}.snapshot")).metadata();
+        found.map_err(|error| error.to_string())
+    })
+    .await;
+    let [n1, n2] = ["n1", "n2"].map(|name| deployment.cluster.nodes[name].data_dir.join("agent"));
+
+    let _ = deployment
+        .cluster
+        .annulus(&["access", "revoke", RETIRED])
+        .await
+        .done();
+    until(STARTUP_TIMEOUT, "the revocation on a server", || async {
+        let refused = refuses(&deployment, 0).await;
+        refused.then_some(()).ok_or_else(|| "admitted".to_owned())
+    })
+    .await;
+    deployment.process(0).kill().await;
+    saved_list(&cache).await;
+    saved_list(&n1).await;
+    let file = saved_list(&n2).await;
+    for index in 1..=relay {
+        deployment.process(index).kill().await;
+    }
+    std::fs::write(file, [1; 64]).expect("a writable file");
+    deployment.process(damaged).start();
+    for index in [intact, relay, 0] {
+        deployment.process(index).start();
+        assert!(refuses(&deployment, index).await, "daemon {index}");
+    }
+    let words = ["cannot serve from its saved view", "saved revocations"];
+    logs(deployment.process(damaged), &words).await;
+
+    // A leader replaces the damaged file.
+    deployment.process(1).start();
+    saved_list(&n2).await;
+    deployment.check_logs();
 }

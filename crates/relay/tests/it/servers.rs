@@ -79,16 +79,8 @@ async fn a_relay_survives_the_replacement_of_its_upstream() {
 }
 
 async fn wait_for_error(client: &Client, text: &str) {
-    let refused = async {
-        while !client
-            .status()
-            .last_error
-            .is_some_and(|error| error.contains(text))
-        {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, refused).await.unwrap();
+    let last_error = || client.status().last_error.unwrap_or_default();
+    until(text, || last_error().contains(text)).await;
 }
 
 #[tokio::test]
@@ -141,6 +133,60 @@ async fn a_revocation_and_its_reversal_propagate_through_a_chain_of_relays() {
     announce(3, Vec::new());
     source.offer(&ring("a", 5));
     client.wait_newer_than(Epoch(1), TIMEOUT).await.unwrap();
+}
+
+async fn until(what: &str, condition: impl Fn() -> bool) {
+    let met = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, met).await.expect(what);
+}
+
+#[tokio::test]
+async fn a_restarted_relay_enforces_and_lifts_a_revocation_before_any_reader_names_a_ring() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::create(dir.path(), CA_VALIDITY).unwrap();
+    let issued = authority.issue(&"relay/r".parse().unwrap(), &[], CERT_VALIDITY);
+    let files = issued.unwrap().write(dir.path(), "r").unwrap();
+    let start = async |rings, version, identities| {
+        let source = TestPublisher::open(&ring("a", 1)).await;
+        let hub = &source.publisher().hub;
+        hub.announce(CLUSTER, Vec::new(), 1);
+        hub.announce_revocations(v1::Revocations {
+            identities,
+            history: 0,
+            version,
+        });
+        let upstream = vec![source.endpoint.parse().unwrap()];
+        let config = Config {
+            rings,
+            cache_dir: Some(dir.path().to_owned()),
+            ..Config::new(upstream, "127.0.0.1:0".parse().unwrap())
+        };
+        let tls = Tls::load_with_mode(files.clone(), Mode::Accept).unwrap();
+        let relay = Relay::start_secure(config, tls.clone(), Limits::default());
+        (source, relay.await.unwrap(), tls)
+    };
+    let rings = vec![RingName::new("a").unwrap()];
+    let (_source, relay, _) = start(rings, 2, vec!["client/app".to_owned()]).await;
+    for file in [
+        "a.snapshot".to_owned(),
+        format!("{:032x}.revocations", CLUSTER.0),
+    ] {
+        until(&file, || dir.path().join(&file).exists()).await;
+    }
+    relay.shutdown().await;
+
+    let (lagging, _relay, tls) = start(Vec::new(), 1, Vec::new()).await;
+    assert_eq!(tls.revoked(), ["client/app"]);
+    let lifted = v1::Revocations {
+        version: 3,
+        ..v1::Revocations::default()
+    };
+    lagging.publisher().hub.announce_revocations(lifted);
+    until("the revocation is lifted", || tls.revoked().is_empty()).await;
 }
 
 async fn scrape(address: SocketAddr) -> String {
