@@ -48,7 +48,7 @@ LONG_BALANCE = (
 HEAVY = ("lifecycle", "balance/", "deploy/", "chat/")
 
 EXAMPLES = """examples:
-  tests/exclusive/run                               the cases that CI runs
+  tests/exclusive/run                               all but the slow cases
   tests/exclusive/run --full 'kill_*_at_release'    part of the fault matrix
   tests/exclusive/run balance/long                  one case of --full, by its name
   tests/exclusive/run conformance/go -k Lease       some tests of one case
@@ -158,6 +158,7 @@ def main() -> int:
     mode.add_argument("--probe", metavar="COMMAND", help="see test_connections.py")
     parser.add_argument("--list", action="store_true", help="print the cases' names")
     parser.add_argument("--jobs", type=int, default=3, help="cases at a time (3)")
+    parser.add_argument("--skip", action="append", default=[], help="a case's name")
     parser.add_argument("-k", metavar="TEST", help="only tests with this in the name")
     parser.add_argument("case", nargs="*", help="part of a name; * is a wildcard")
     arguments = parser.parse_args()
@@ -170,6 +171,7 @@ def main() -> int:
         if case.name in arguments.case
         or (case in offered and any(fnmatch(case.name, one) for one in patterns))
     ]
+    chosen = [case for case in chosen if case.name not in arguments.skip]
     if not chosen:
         parser.error("no case matches; see `tests/exclusive/run --full --list`")
     if arguments.jobs < 1:
