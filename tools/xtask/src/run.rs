@@ -119,6 +119,8 @@ impl Cargo {
 
 /// A command without the variables in which `cargo run` describes this package. The build script of `ring`
 /// depends on them, so a child Cargo would rebuild it and most of the workspace.
+///
+/// It finds the programs that `.ci/check` has installed.
 fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -127,7 +129,17 @@ fn command(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(&name);
         }
     }
+    if let Some(path) = path_with_tools() {
+        command.env("PATH", path);
+    }
     command
+}
+
+fn path_with_tools() -> Option<OsString> {
+    let this = std::env::current_exe().ok()?;
+    let tools = this.parent()?.with_file_name("tools/bin");
+    let path = std::env::var_os("PATH")?;
+    std::env::join_paths(std::iter::once(tools).chain(std::env::split_paths(&path))).ok()
 }
 
 /// Builds an optimized binary of the test suite and returns its path. It is built with the tests, because
