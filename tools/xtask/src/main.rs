@@ -247,26 +247,17 @@ fn judge(files: &[String]) -> Result<()> {
 }
 
 fn golden() -> Result<()> {
-    step("scenario tables", || {
-        Cargo::new([
-            "test",
-            "-p",
-            "annulus-membership",
-            "-p",
-            "annulus-ring",
-            "-p",
-            "annulus-proto",
-            "-p",
-            "annulus-simulate",
-        ])
-        .env("UPDATE_GOLDEN", "1")
-        .env("INSTA_UPDATE", "always")
-        .run()
-    })?;
-    step("failure and coverage tables", || {
+    step("scenario, failure and coverage tables", || {
         slow::heavy_test()
-            .args(["--test", "lifecycle", "--test", "model", "--", "--ignored"])
+            .args(["--test", "lifecycle", "--test", "model"])
+            .args(["--", "--include-ignored", "--skip", "nightly_"])
             .env("UPDATE_GOLDEN", "1")
+            .run()
+    })?;
+    step("simulator reports", || {
+        Cargo::new(["test", "--workspace", "--test", "it"])
+            .args(["--", "golden::", "the_report_shows_a_shift"])
+            .env("INSTA_UPDATE", "always")
             .run()
     })?;
     step("error reference", || {
