@@ -8,24 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-UNOPTIMIZED = ["annulus-balance", "annulus-membership", "annulus-ring"]
-UNOPTIMIZED += ["serde_json", "sha2"]
-APPLY = "let effect = self.state.apply(&entry);"
+AFTER_ENTRY = "fn after_entry(world: &mut World, entry: &Entry, effect: &Effect) {"
+AFTER_RING_ENTRY = "fn after_entry(world: &mut Ring, _: &Entry, effect: &Effect) {"
+CAPTURE = AFTER_ENTRY + "crate::export::capture(entry, &effect.outcome);"
+PRINT = 'eprintln!("{}", serde_json::to_string(entry).unwrap());'
+PRINT_RING_ENTRY = AFTER_RING_ENTRY.replace("_: ", "entry: ") + PRINT
 # A restore replaces the state without a log entry, so episodes lose their backups.
-CAPTURE = "crate::export::capture(&entry, &effect.outcome); self.backup = None;"
+DROP_BACKUP = "world.backup = None;"
 REPLACE = "self.state = state;"
-EXCLUSIVE_REPLACE = "world.state = restored;"
+EXCLUSIVE_REPLACE = "world.prepare(|state| state.clone_from(&restored));"
 STOP = "crate::export::stop();"
-EXCLUSIVE_APPLY = """let effect = self.state.apply(&Entry {
-            wall_ms: self.now_ms,
-            request_id: None,
-            command,
-        });"""
-EXCLUSIVE_CAPTURE = """
-let entry = Entry { wall_ms: self.now_ms, request_id: None, command };
-let effect = self.state.apply(&entry);
-crate::export::capture(&entry, &effect.outcome);
-"""
 EXCLUSIVE_PLAY = """
 pub fn play_one(episode: u64, balances: bool) {
     let mut world = World::new(1, episode);
@@ -40,11 +32,6 @@ pub fn play_one(episode: u64, balances: bool) {
     }
 }
 """
-LIFECYCLE_APPLY = "self.state.apply(&entry)"
-LIFECYCLE_CAPTURE = """self.state.apply({
-    eprintln!("{}", serde_json::to_string(&entry).unwrap());
-    &entry
-})"""
 # The release's model runs the balancer from the first number on. `model_export.rs`
 # maps the other two to the model of exclusive rings.
 BALANCED = 2_000_000_000
@@ -77,8 +64,9 @@ class Model:
 
     def lifecycle(self, test: str) -> list[list[dict[str, Any]]]:
         """Returns the entries of each cluster that a lifecycle test creates."""
+        options = ["--exact", test, "--include-ignored", "--nocapture"]
         result = subprocess.run(
-            [self.directory / "lifecycle-export", "--exact", test, "--nocapture"],
+            [self.directory / "lifecycle-export", *options],
             capture_output=True,
             check=True,
             timeout=300,
@@ -123,8 +111,6 @@ class Model:
         command = ["cargo", "test", "-j1", "--no-run", "--locked"]
         command += ["-p", "annulus-membership", "--test=model", "--test=lifecycle"]
         command += ["--message-format=json-render-diagnostics"]
-        for name in UNOPTIMIZED:
-            command += ["--config", f"profile.dev.package.{name}.opt-level=0"]
         output = subprocess.check_output(command, cwd=self.directory, timeout=900)
         for built in map(json.loads, output.splitlines()):
             if built.get("executable"):
@@ -150,12 +136,12 @@ def add_export(source: Path) -> None:
     for file, end in ("main.rs", "mod export;\n"), ("exclusive/mod.rs", EXCLUSIVE_PLAY):
         (tests / file).write_text((tests / file).read_text() + end)
     for file, old, new in (
-        ("world.rs", APPLY, APPLY + CAPTURE),
-        ("world.rs", REPLACE, REPLACE + STOP),
-        ("exclusive/world.rs", EXCLUSIVE_APPLY, EXCLUSIVE_CAPTURE),
+        ("suite.rs", AFTER_ENTRY, CAPTURE + DROP_BACKUP),
+        ("suite.rs", REPLACE, REPLACE + STOP),
+        ("exclusive/suite.rs", AFTER_ENTRY, CAPTURE),
         ("exclusive/recovery.rs", EXCLUSIVE_REPLACE, EXCLUSIVE_REPLACE + STOP),
-        ("../lifecycle/support/mod.rs", LIFECYCLE_APPLY, LIFECYCLE_CAPTURE),
-        ("../lifecycle/exclusive.rs", LIFECYCLE_APPLY, LIFECYCLE_CAPTURE),
+        ("../lifecycle/support/mod.rs", AFTER_ENTRY, AFTER_ENTRY + PRINT),
+        ("../lifecycle/exclusive.rs", AFTER_RING_ENTRY, PRINT_RING_ENTRY),
     ):
         text = (tests / file).read_text()
         if old not in text:
