@@ -1,4 +1,4 @@
-//! Crash-safe file replacement.
+//! Crash-safe file replacement, and recovery from a failed sync.
 
 use std::{
     fs::{self, File},
@@ -43,6 +43,32 @@ pub fn sync_directory(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// Makes later reads of `path` return only what a power loss would leave. Call it before recovering
+/// state from a file that was synced, and while no process writes or maps that file.
+///
+/// After a failed sync, Linux keeps the unwritten pages in its cache and marks them clean, so every
+/// later sync succeeds without them. This syncs the file and its name, and then drops its cached pages.
+/// It needs no disk space, and the file may be missing.
+///
+/// # Errors
+/// Any I/O error, except for one failed sync of the file.
+pub fn drop_unwritten(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, NotFound};
+    // A file system that cannot sync, such as a read-only image, has no unwritten pages.
+    let if_applicable = |result: io::Result<()>| match result {
+        Err(error) if matches!(error.kind(), NotFound | InvalidInput) => Ok(()),
+        other => other,
+    };
+    if_applicable(File::open(path).and_then(|file| {
+        // The first sync may report writes that an earlier process left. They are dropped too.
+        file.sync_all().or_else(|_| file.sync_all())?;
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        Ok(())
+    }))?;
+    if_applicable(sync_directory(path.parent().unwrap_or(Path::new(""))))
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::Write;
@@ -61,5 +87,17 @@ mod tests {
         assert_eq!(failed.unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert_eq!(fs::read(&path).unwrap(), b"old");
         assert!(!temporary.exists());
+    }
+
+    #[test]
+    fn dropping_unwritten_pages_keeps_writable_ones_and_accepts_a_missing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        drop_unwritten(&path.join("below")).unwrap();
+        drop_unwritten(&path).unwrap();
+        assert!(!path.exists());
+        fs::write(&path, b"unsynced").unwrap();
+        drop_unwritten(&path).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"unsynced");
     }
 }

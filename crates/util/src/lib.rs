@@ -10,7 +10,7 @@ mod text;
 
 pub use backoff::Backoff;
 pub use checksum::{fails_checksum, with_checksum};
-pub use file::{sync_directory, write_atomically};
+pub use file::{drop_unwritten, sync_directory, write_atomically};
 pub use limited::{read_file_limited, read_limited};
 pub use suggest::nearest_key;
 pub use text::{decode_text, read_toml_text, toml_text};

@@ -4,3 +4,4 @@ pub mod cluster_limit;
 pub mod layers;
 pub mod ports;
 pub mod rings;
+pub mod thin_volume;

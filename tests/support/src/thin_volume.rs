@@ -1,0 +1,87 @@
+//! A real file system whose syncs fail on demand: ext4 on a sparse image, in a pool that can fill up.
+//!
+//! It needs root, loop devices and e2fsprogs. A shell holds the mounts in its own namespace, and exits when
+//! the test closes its input, so that no mount outlives the test. Every method panics if a command fails.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+/// Trimming takes the free blocks out of the pool. The metadata stays in it, so only file contents fail.
+const CREATE: &str = "mount -t tmpfs -o size=65m pool \"$1\"; cd \"$1\"; mkdir mounted
+mkfs.ext4 -q -b 4096 -N 512 -E lazy_itable_init=0,lazy_journal_init=0 image 64m
+fallocate --length 64m image
+mount -o loop image mounted; fstrim mounted";
+
+/// A mounted volume of 64 MiB.
+#[derive(Debug)]
+pub struct ThinVolume {
+    shell: Child,
+}
+
+impl ThinVolume {
+    /// `dir` is an empty directory, and stays empty for other processes.
+    #[must_use]
+    pub fn new(dir: &Path) -> Self {
+        let shell = Command::new("unshare")
+            .args(["--mount", "sh", "-es"])
+            .arg(dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("this test needs unshare");
+        let mut volume = Self { shell };
+        volume.run(CREATE);
+        volume
+    }
+
+    /// The path by which this process reaches the file `name` on the volume.
+    #[must_use]
+    pub fn path(&self, name: &str) -> PathBuf {
+        format!("/proc/{}/cwd/mounted/{name}", self.shell.id()).into()
+    }
+
+    /// Makes the sync of every new block fail. The file system still reports free space.
+    pub fn fill_pool(&mut self) {
+        self.run("head -c 65M /dev/zero > filler 2> /dev/null || true");
+    }
+
+    /// Ends [`Self::fill_pool`].
+    pub fn free_pool(&mut self) {
+        self.run("rm filler");
+    }
+
+    /// Makes the blocks of zeros in the synced file `name` count as new, so that overwriting them can fail.
+    pub fn discard_zeros(&mut self, name: &str) {
+        self.run(&format!(
+            "filefrag -e mounted/{name} | tr .: '  ' | grep '^ *[0-9]' |
+             while read -r _ _ _ first _ blocks _; do
+                 fallocate --dig-holes -o $((first * 4096)) -l $((blocks * 4096)) image
+             done"
+        ));
+    }
+
+    /// Empties the page cache, as a reboot does. The volume's files must be closed.
+    pub fn remount(&mut self) {
+        // A process that another test is starting holds copies of the descriptors for a moment.
+        self.run("timeout 60 sh -c 'until umount mounted; do sleep 0.1; done'");
+        self.run("mount -o loop image mounted");
+    }
+
+    fn run(&mut self, script: &str) {
+        let input = self.shell.stdin.as_mut().expect("a pipe");
+        writeln!(input, "{{ {script}\n}} < /dev/null > /dev/null; echo").expect("the shell runs");
+        let output = self.shell.stdout.as_mut().expect("a pipe");
+        let read = BufReader::new(output).read_line(&mut String::new());
+        assert_eq!(read.ok(), Some(1), "failed: {script}");
+    }
+}
+
+impl Drop for ThinVolume {
+    fn drop(&mut self) {
+        // Closes the shell's input first.
+        drop(self.shell.wait());
+    }
+}
