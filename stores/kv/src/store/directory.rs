@@ -13,7 +13,7 @@ use std::{
 };
 
 use annulus_agent::store::KeyHash;
-use annulus_util::sync_directory;
+use annulus_util::{drop_unwritten, sync_directory};
 use redb::{Database, DatabaseError, ReadOnlyDatabase, ReadableDatabase, ReadableTable};
 use tracing::warn;
 
@@ -116,6 +116,7 @@ impl Directory {
     /// Reads `kv.redb`.
     pub fn contents(&self) -> Result<Contents, OpenError> {
         let file = self.path.join(FILE);
+        drop_unwritten(&file).map_err(|error| OpenError::io(&file, error))?;
         // An interrupted first start of a released version may have left an empty file.
         let length = match file.metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
@@ -235,6 +236,7 @@ impl Directory {
         let (dir, files, disk) = (self.path.clone(), path.clone(), self.disk.clone());
         let open = Box::new(move || {
             let Some(open_checked) = kind.open_checked else {
+                drop_unwritten_in(&files)?;
                 return (kind.open)(&files, memory_bytes);
             };
             let check = Check {
@@ -304,6 +306,19 @@ fn sync_tree(dir: &Path) -> io::Result<()> {
         }
     }
     sync_directory(dir)
+}
+
+/// Keeps an engine from recovering what a failed sync has left in the page cache, in any of its files.
+fn drop_unwritten_in(dir: &Path) -> io::Result<()> {
+    for entry in dir.read_dir()? {
+        let path = entry?.path();
+        if path.is_dir() {
+            drop_unwritten_in(&path)?;
+        } else if path.is_file() {
+            drop_unwritten(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// The file's format version and engine. Unless the file needs a repair, this writes nothing.

@@ -41,9 +41,12 @@ pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// Opens the engine in a directory of its own, or creates it if that is empty. The second argument is the
 /// memory, in bytes, that it may use for caches and buffers.
+///
+/// The store first drops the directory's files from the page cache, so the engine finds after a failed sync what
+/// it would find after a power loss.
 pub type Open = fn(&Path, u64) -> Result<Box<dyn Engine>>;
 
-/// As [`Open`], but changes no file unless the check passes.
+/// As [`Open`], but changes no file unless the check passes, and drops cached pages itself.
 type OpenChecked = fn(&Path, u64, &Check<'_>) -> Result<Box<dyn Engine>>;
 
 /// What the store verifies before an engine opens.

@@ -2,7 +2,7 @@
 //! cannot be expected to go on. Snapshots are therefore kept here, where they can be closed with it.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     fs::File,
     ops::{ControlFlow, Range},
     sync::{
@@ -15,7 +15,11 @@ use std::{
 use bytes::Bytes;
 use tracing::warn;
 
-use super::{commit_mark::CommitMark, disk::Disk};
+use super::{
+    commit_mark::CommitMark,
+    disk::Disk,
+    rows::{SUMMARY_KEY, Summary},
+};
 use crate::{
     engine::{Change, Engine, EngineError, Result, Snapshot, Upkeep},
     lock, read_lock, write_lock,
@@ -26,6 +30,8 @@ const SCAN_PIECE_BYTES: usize = 4 << 20;
 /// The assumed bytes on disk per commit, besides twice its rows.
 const COMMIT_BYTES: u64 = 64 << 10;
 const QUOTA_PROBE_BYTES: u64 = 1 << 20;
+/// Bounds the commits that are kept in memory until a sync.
+const MAX_UNSYNCED_COMMITS: usize = 64;
 /// How long an engine that wants to be reopened waits for the open snapshots, whose reads then fail.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(5);
 /// How long writes wait for those that were taken at the last moment.
@@ -56,8 +62,8 @@ struct Open {
 
 #[derive(Default)]
 struct Writing {
-    /// The changes since the last sync, which reopening may lose.
-    unsynced: BTreeMap<Bytes, Option<Bytes>>,
+    /// The commits since the last sync, with their numbers. A failed sync may lose them.
+    unsynced: Vec<(u64, Vec<Change>)>,
     last_stop: Option<Instant>,
     /// Since when the engine wants to be reopened.
     reopen_since: Option<Instant>,
@@ -97,13 +103,23 @@ impl Handle {
         call(read_lock(&self.open).as_ref().ok_or_else(closed)?)
     }
 
-    /// Reads wait meanwhile.
-    fn reopen(&self, files: &Files) -> Result<()> {
+    /// Opens the engine again, and repeats the unsynced commits that it has lost. Reads wait meanwhile.
+    fn reopen(&self, files: &Files, writing: &Writing) -> Result<()> {
         let mut open = write_lock(&self.open);
         self.reopenings.fetch_add(1, Relaxed);
         *open = None;
-        *open = Some(Open::new((files.open)()?));
-        Ok(())
+        let engine = &open.insert(Open::new((files.open)()?)).engine;
+        if writing.unsynced.is_empty() {
+            return Ok(());
+        }
+        let summary = engine
+            .get(SUMMARY_KEY)?
+            .and_then(|row| Summary::parse(&row));
+        let invalid = || EngineError::Damaged("the number of commits is invalid".into());
+        let kept = summary.ok_or_else(invalid)?.commits;
+        // One by one, because a start takes a gap in the numbers for damage.
+        let mut lost = writing.unsynced.iter().filter(|(number, _)| *number > kept);
+        lost.try_for_each(|(_, changes)| engine.commit(changes, false))
     }
 
     /// Rises whenever the open snapshots are closed.
@@ -131,11 +147,12 @@ impl Handle {
     }
 
     /// Commits `changes` as the store's commit `number`. On a full disk, it uses the ballast and then waits.
-    pub fn commit(&self, mut changes: Vec<Change>, number: u64, sync: bool) -> Result<()> {
+    pub fn commit(&self, changes: Vec<Change>, number: u64, sync: bool) -> Result<()> {
         let Some(files) = &self.files else {
             return self.with(|open| open.engine.commit(&changes, sync));
         };
         let mut writing = lock(&self.writing);
+        let sync = sync || writing.unsynced.len() >= MAX_UNSYNCED_COMMITS;
         let sizes = changes.iter();
         let sizes = sizes.map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
         let bytes = COMMIT_BYTES + 2 * sizes.sum::<usize>() as u64;
@@ -145,9 +162,7 @@ impl Handle {
             let mut attempt = |reopens: bool| {
                 if reopens {
                     warn!("reopening the storage engine after a failed write");
-                    self.reopen(files)?;
-                    writing.unsynced.extend(changes.drain(..));
-                    changes.extend(std::mem::take(&mut writing.unsynced));
+                    self.reopen(files, &writing)?;
                 }
                 match self.with(|open| open.engine.commit(&changes, sync)) {
                     Err(EngineError::Stopped) => writing.explain_stop(&files.disk).map(|()| false),
@@ -161,7 +176,7 @@ impl Handle {
             writing.unsynced.clear();
             files.mark.write(number);
         } else {
-            writing.unsynced.extend(changes);
+            writing.unsynced.push((number, changes));
         }
         Ok(())
     }
@@ -185,7 +200,7 @@ impl Handle {
     /// Call it right after a synced commit.
     pub fn discard_unreadable(&self) -> Result<()> {
         let discarded = self.with(|open| open.engine.discard_unreadable());
-        self.reopen_after(discarded)
+        self.reopen_after(discarded, &lock(&self.writing))
     }
 
     /// Reopens an engine that `wants` it, once no snapshot is open or that has taken too long.
@@ -206,11 +221,11 @@ impl Handle {
         while self.has_snapshots() && began.elapsed() < LAST_SNAPSHOT_GRACE {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.reopen_after(prepared)
+        self.reopen_after(prepared, &writing)
     }
 
     /// A new engine repeats the work that a passing shortage has interrupted.
-    fn reopen_after(&self, prepared: Result<()>) -> Result<()> {
+    fn reopen_after(&self, prepared: Result<()>, writing: &Writing) -> Result<()> {
         match prepared {
             Ok(()) => {}
             Err(
@@ -221,7 +236,9 @@ impl Handle {
             Err(error) => return Err(error),
         }
         let files = self.files.as_ref();
-        files.map_or(Ok(()), |files| files.disk.write(|| self.reopen(files)))
+        files.map_or(Ok(()), |files| {
+            files.disk.write(|| self.reopen(files, writing))
+        })
     }
 }
 

@@ -17,6 +17,7 @@ mod conversion;
 mod damage;
 mod directory;
 mod every_file;
+mod failed_sync;
 mod purge;
 mod splits;
 

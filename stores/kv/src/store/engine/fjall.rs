@@ -188,6 +188,11 @@ impl Fjall {
     /// Starts a flush of the memtable, if that is possible and none is running.
     fn start_flush(&self) -> Result<()> {
         if self.rows.sealed_memtable_count() == 0 && self.may_flush() {
+            // The flush syncs the journal on fjall's thread. If that fails, a commit can still succeed before
+            // fjall stops, so that sync must find nothing to lose.
+            self.database
+                .persist(PersistMode::SyncData)
+                .map_err(error)?;
             self.rows.rotate_memtable().map_err(error)?;
             lock(&self.writing).last_flush = Some(Instant::now());
             self.compactor.wake();
@@ -292,7 +297,8 @@ impl Engine for Fjall {
                 None => batch.remove(&self.rows, &key[..]),
             }
         }
-        let mode = match sync {
+        // See `start_flush`.
+        let mode = match sync || self.rows.sealed_memtable_count() > 0 {
             true => PersistMode::SyncData,
             false => PersistMode::Buffer,
         };

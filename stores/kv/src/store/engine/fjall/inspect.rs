@@ -21,6 +21,7 @@ use std::{
     sync::Arc,
 };
 
+use annulus_util::drop_unwritten;
 use bytes::Bytes;
 use fjall::{SeqNo, UserKey};
 use lsm_tree::{Cache, Checksum, InternalValue, Table, TableId};
@@ -61,6 +62,16 @@ pub(super) fn inspect(dir: &Path, range: Range<&[u8]>) -> Result<(Inspection, Jo
         return Err(damaged(&marker, "it is not that of fjall 3"));
     }
     let journals = journals_in(dir)?;
+    // Every other file is synced before a list or a later journal refers to it, and is not written again.
+    let current = dir.join("keyspaces/1/current");
+    for path in journals.last().into_iter().chain([&current]) {
+        drop_unwritten(path).map_err(|error| match EngineError::from(error) {
+            EngineError::Other(error) => {
+                EngineError::Other(format!("cannot sync {}: {error}", path.display()).into())
+            }
+            other => other,
+        })?;
+    }
     for (path, name) in entries(&dir.join("keyspaces"))? {
         if path.is_dir() && name != "0" && name != "1" {
             return Err(stray(&path));
@@ -146,14 +157,14 @@ fn journals_in(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// A table in a keyspace's list.
-struct Listed {
-    id: TableId,
+pub(super) struct Listed {
+    pub id: TableId,
     checksum: u128,
     /// Is added to the numbers of its rows.
     seqno: SeqNo,
 }
 
-fn list_tables(keyspace: &Path) -> Result<Vec<Listed>> {
+pub(super) fn list_tables(keyspace: &Path) -> Result<Vec<Listed>> {
     for (path, name) in entries(keyspace)? {
         match name.strip_prefix('v') {
             Some(version) => drop(numbered(&path, version)?),

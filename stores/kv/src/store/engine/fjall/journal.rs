@@ -1,8 +1,8 @@
 //! Reads fjall's journals before fjall does, which would cut a file at its first invalid byte, and whose
 //! checksum omits the header of a batch.
 //!
-//! An invalid end of the newest journal may be a write that a power loss tore. The store's commit counter
-//! notices if a batch that is cut off there had been acknowledged.
+//! An invalid end of the newest journal may be a write that a power loss or a failed sync tore. The store's
+//! commit counter notices if a batch that is cut off there had been acknowledged.
 
 use std::{
     fs::{self, File},
@@ -16,7 +16,10 @@ use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::inspect::{damaged, in_file};
-use crate::{engine::Result, store::file_system::data_end};
+use crate::{
+    engine::{EngineError, Result},
+    store::file_system::data_end,
+};
 
 const START: u8 = 1;
 /// The tag, the number of items and the sequence number.
@@ -96,7 +99,7 @@ impl Journals {
         (self.files.last().cloned()).unwrap_or_else(|| dir.join("0.jnl"))
     }
 
-    /// Moves an invalid end to a file of its own, and empties journals that the tables have made needless.
+    /// Moves an invalid end to a file of its own if it fits, and empties journals that the tables have made needless.
     pub fn prepare(self, dir: &Path) -> Result<()> {
         let path = self.newest(dir);
         // Without a journal, fjall would reuse the tables' sequence numbers.
@@ -106,9 +109,22 @@ impl Journals {
         if let Some(valid) = self.cut_at {
             let (saved, bytes) = (path.with_extension("cut"), data_after(&file, valid)?);
             file.seek(SeekFrom::Start(valid))?;
-            io::copy(&mut (&file).take(bytes), &mut File::create(&saved)?)?;
+            let copied = File::create(&saved)
+                .and_then(|mut copy| io::copy(&mut (&file).take(bytes), &mut copy));
+            match copied.map_err(EngineError::from) {
+                Ok(_) => {
+                    warn!(saved = %saved.display(), bytes, "cut off the invalid end of the journal")
+                }
+                Err(EngineError::NoSpace) => {
+                    drop(fs::remove_file(&saved));
+                    warn!(
+                        bytes,
+                        "cut off the invalid end of the journal, with no space to save it"
+                    );
+                }
+                Err(error) => return Err(error),
+            }
             file.set_len(valid)?;
-            warn!(saved = %saved.display(), bytes, "cut off the invalid end of the journal");
         }
         if self.is_flushed {
             let mut sealed = self.files.iter().filter(|sealed| **sealed != path);

@@ -1,4 +1,4 @@
-use std::{ops::ControlFlow, sync::atomic::AtomicBool};
+use std::{collections::BTreeSet, ops::ControlFlow, sync::atomic::AtomicBool};
 
 use super::*;
 
@@ -22,12 +22,42 @@ fn rounds(snapshot: &dyn Snapshot) -> Vec<u8> {
     scanned.map(|()| rounds).unwrap()
 }
 
+fn table_files(dir: &Path) -> BTreeSet<u64> {
+    let files = dir.join(TABLES).read_dir().unwrap();
+    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    names.map(|name| name.parse().unwrap()).collect()
+}
+
+/// Waits until level 0 was merged, and every table file is in the tree or among `held`.
+fn wait_for_merged_tables(dir: &Path, held: &BTreeSet<u64>) {
+    let began = Instant::now();
+    loop {
+        // Reading the list fails while a merge replaces it.
+        let listed = inspect::list_tables(&dir.join("keyspaces/1")).unwrap_or_default();
+        let listed = BTreeSet::from_iter(listed.iter().map(|table| table.id));
+        let is_merged = listed.len() < usize::from(shape::L0_TABLES)
+            && listed.last() >= Some(&u64::from(shape::L0_TABLES));
+        let files = table_files(dir);
+        if is_merged && files.is_subset(&(&listed | held)) {
+            return;
+        }
+        assert!(
+            began.elapsed().as_secs() < 60,
+            "files {files:?}, tree {listed:?}"
+        );
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 #[test]
 fn snapshots_show_whole_commits_and_outlast_flushes_and_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), 4 << 20).unwrap();
     write_round(&*engine, 0);
     let (first, is_done) = (engine.snapshot().unwrap(), AtomicBool::new(false));
+    (1..=30).for_each(|round| write_round(&*engine, round));
+    let (early, early_tables) = (engine.snapshot().unwrap(), table_files(dir.path()));
+    assert!(!early_tables.is_empty());
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Relaxed) {
@@ -35,18 +65,15 @@ fn snapshots_show_whole_commits_and_outlast_flushes_and_compactions() {
                 assert_eq!(rounds, [rounds[0]; KEYS as usize]);
             }
         });
-        // 15 to 20 flushes, which is enough for one merge of level 0.
-        (1..=200).for_each(|round| write_round(&*engine, round));
+        // 15 to 20 flushes in all, which is enough for one merge of level 0.
+        (31..=200).for_each(|round| write_round(&*engine, round));
         is_done.store(true, Relaxed);
     });
     // An old snapshot keeps none of the tables that were written and replaced since.
-    let tables = || dir.path().join(TABLES).read_dir().unwrap().count();
-    let began = std::time::Instant::now();
-    // Compaction runs in the background, and may be behind the writes.
-    while tables() >= shape::L0_TABLES.into() {
-        assert!(began.elapsed().as_secs() < 60, "{} tables", tables());
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    wait_for_merged_tables(dir.path(), &early_tables);
+    assert_eq!(rounds(&*early), [30; KEYS as usize]);
+    drop(early);
+    wait_for_merged_tables(dir.path(), &BTreeSet::new());
     assert_eq!(rounds(&*first), [0; KEYS as usize]);
     assert_eq!(first.get(&[0; 4]).unwrap().unwrap()[0], 0);
 }
