@@ -9,7 +9,7 @@ use std::{
 };
 
 use annulus_ring::{Epoch, SessionId, Slot};
-use annulus_util::{fails_checksum, with_checksum, write_atomically};
+use annulus_util::{drop_unwritten, fails_checksum, with_checksum, write_atomically};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -69,6 +69,7 @@ impl Catalog {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let path = dir.join(FILE);
+        drop_unwritten(&path)?;
         let rows = match fs::read(&path) {
             Ok(bytes) => decode(&bytes)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

@@ -14,11 +14,11 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
 };
 
-use annulus_util::write_atomically;
+use annulus_util::{drop_unwritten, write_atomically};
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 8] = b"annulus2";
@@ -33,6 +33,7 @@ const MIN_REGION_BYTES: u64 = 16 << 10;
 pub(super) struct Disk {
     path: PathBuf,
     file: File,
+    /// The size of a region. 0 if `path` names another file by now, so that the next record replaces it.
     region: u64,
     version: u64,
 }
@@ -54,6 +55,7 @@ impl Disk {
 
     /// Opens the file and reads its newest record. Returns `None` if no version is intact.
     pub(super) fn open(path: &Path) -> io::Result<Option<Found>> {
+        drop_unwritten(path)?;
         let bytes = fs::read(path)?;
         let region = bytes.len() as u64 / REGIONS;
         if region < MIN_REGION_BYTES || !(bytes.len() as u64).is_multiple_of(REGIONS) {
@@ -87,7 +89,12 @@ impl Disk {
         self.version = version + 1;
         let frame = frame(version, record)?;
         if frame.len() as u64 > self.region {
-            *self = Self::write_new_file(&self.path, version, record)?;
+            let written = Self::write_new_file(&self.path, version, record);
+            // The directory's sync can fail after the rename.
+            if written.is_err() && !self.is_at_path().unwrap_or(false) {
+                self.region = 0;
+            }
+            *self = written?;
             return Ok(());
         }
         for offset in offsets(version, self.region) {
@@ -96,10 +103,16 @@ impl Disk {
         // Simulations never lose unsynced writes to real files, and syncing would dominate their run
         // time.
         if !crate::types::simulated::is_simulated() {
-            self.file.sync_data()?;
+            // The retry must not rely on what the kernel remembers about the failed blocks.
+            let synced = self.file.sync_data();
+            synced.inspect_err(|_| drop(drop_unwritten(&self.path)))?;
         }
         self.version = version;
         Ok(())
+    }
+
+    fn is_at_path(&self) -> io::Result<bool> {
+        Ok(self.file.metadata()?.ino() == self.path.metadata()?.ino())
     }
 
     /// Atomically writes a new file whose regions are large enough for the record.
@@ -167,6 +180,8 @@ fn parse(region: &[u8]) -> Option<(u64, &[u8])> {
 
 #[cfg(test)]
 mod tests {
+    use annulus_test_support::thin_volume::ThinVolume;
+
     use super::*;
 
     struct Scratch(tempfile::TempDir);
@@ -299,5 +314,42 @@ mod tests {
             Disk::open(&scratch.path()).unwrap().unwrap().record,
             b"next"
         );
+    }
+
+    #[test]
+    fn a_record_is_not_written_to_a_file_that_a_failed_write_has_replaced() {
+        let scratch = Scratch::new();
+        let (path, large) = (scratch.path(), vec![7; 100_000]);
+        let mut disk = Disk::create(&path, b"first").unwrap();
+        // Together, these act as a write that fails after its rename.
+        Disk::create(&path, &large).unwrap();
+        fs::create_dir(temporary(&path)).unwrap();
+        disk.replace(&large).unwrap_err();
+        fs::remove_dir(temporary(&path)).unwrap();
+        disk.replace(b"small").unwrap();
+        assert!(Disk::open(&path).unwrap().unwrap().record == b"small");
+    }
+
+    #[test]
+    #[ignore = "needs root and loop devices"]
+    fn a_record_counts_only_once_its_sync_has_succeeded() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut volume = ThinVolume::new(dir.path());
+        let path = volume.path("record");
+        let record = || Disk::open(&path).unwrap().unwrap().record;
+        let mut disk = Disk::create(&path, b"first").unwrap();
+        volume.discard_zeros("record");
+        volume.fill_pool();
+        // A process is killed before its sync, and the next one starts.
+        disk.file
+            .write_all_at(&frame(2, b"lost").unwrap(), 0)
+            .unwrap();
+        assert_eq!(record(), b"first");
+        disk.replace(b"second").unwrap_err();
+        volume.free_pool();
+        disk.replace(b"second").unwrap();
+        drop(disk);
+        volume.remount();
+        assert_eq!(record(), b"second");
     }
 }

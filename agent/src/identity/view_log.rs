@@ -12,7 +12,7 @@ use std::{
 };
 
 use annulus_proto::v1;
-use annulus_util::write_atomically;
+use annulus_util::{drop_unwritten, write_atomically};
 use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -50,8 +50,9 @@ impl ViewLog {
         }
     }
 
-    /// The intact records, oldest first.
+    /// The intact records on the disk, oldest first.
     pub(crate) fn read(&self) -> io::Result<Vec<v1::View>> {
+        drop_unwritten(&self.path)?;
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             other => other?,
@@ -134,6 +135,8 @@ fn decode(bytes: &mut &[u8]) -> Option<v1::View> {
 
 #[cfg(test)]
 mod tests {
+    use annulus_test_support::thin_volume::ThinVolume;
+
     use super::*;
 
     fn stage(log: &ViewLog, number: u64) {
@@ -197,5 +200,29 @@ mod tests {
         stage(&log, 2);
         log.sync().unwrap();
         assert_eq!(numbers(&log), [1, 2]);
+    }
+
+    #[test]
+    #[ignore = "needs root and loop devices"]
+    fn a_restart_does_not_resume_from_a_view_whose_sync_failed() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut volume = ThinVolume::new(dir.path());
+        let log = ViewLog::new(&volume.path(""));
+        stage(&log, 1);
+        log.sync().unwrap();
+        volume.fill_pool();
+        let large = v1::View {
+            reigns: vec![2; 20_000],
+            ..v1::View::default()
+        };
+        log.stage(&large, &Bytes::new(), || large.clone());
+        log.sync().unwrap_err();
+        let restarted = ViewLog::new(&volume.path(""));
+        assert_eq!(numbers(&restarted), [1]);
+        volume.free_pool();
+        log.sync().unwrap();
+        drop(log);
+        volume.remount();
+        assert_eq!(numbers(&restarted), [1, 2]);
     }
 }

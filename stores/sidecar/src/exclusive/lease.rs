@@ -33,6 +33,8 @@ const FILE: &str = "lease-holder";
 struct Holder {
     path: PathBuf,
     instance: Option<String>,
+    /// Whether the file is known to name `instance`.
+    is_saved: bool,
     /// When its lease ends at the latest, by [`now`].
     until: Duration,
 }
@@ -49,6 +51,7 @@ impl Holder {
         let mut holder = Self {
             path,
             instance,
+            is_saved: true,
             until: Duration::ZERO,
         };
         if holder.instance.is_some() {
@@ -64,7 +67,7 @@ impl Holder {
 
     /// Makes `instance` the holder, or says why it must wait. A successor first needs `renew` to return true.
     async fn admit(&mut self, instance: &str, renew: impl FnOnce() -> bool) -> Result<(), String> {
-        if self.instance.as_deref() == Some(instance) {
+        if self.is_saved && self.instance.as_deref() == Some(instance) {
             return Ok(());
         }
         if now() < self.until {
@@ -82,8 +85,12 @@ impl Holder {
         let written = simulated::spawn_blocking(write)
             .await
             .map_err(io::Error::other);
-        let failed = |error| format!("cannot write {}: {error}", self.path.display());
-        written.flatten().map_err(failed)?;
+        if let Err(error) = written.flatten() {
+            // The file may name either instance now, so the former holder must write it again too.
+            self.is_saved = false;
+            return Err(format!("cannot write {}: {error}", self.path.display()));
+        }
+        self.is_saved = true;
         self.instance = Some(instance.to_owned());
         Ok(())
     }
@@ -259,5 +266,20 @@ mod tests {
         assert!(expired.admit("b", || false).await.is_err());
         expired.admit("b", || true).await.unwrap();
         assert_eq!(Holder::load(dir.path(), window).instance.unwrap(), "b");
+    }
+
+    #[tokio::test]
+    async fn the_file_names_the_holder_after_a_failed_change_of_holders() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut holder = Holder::load(dir.path(), Duration::ZERO);
+        holder.admit("a", || true).await.unwrap();
+        // Together, these act as a write that fails after its rename.
+        let temporary = holder.path.with_extension("new");
+        std::fs::write(&holder.path, "b").unwrap();
+        std::fs::create_dir(&temporary).unwrap();
+        assert!(holder.admit("b", || true).await.is_err());
+        std::fs::remove_dir(temporary).unwrap();
+        holder.admit("a", || true).await.unwrap();
+        assert_eq!(std::fs::read(&holder.path).unwrap(), b"a");
     }
 }
