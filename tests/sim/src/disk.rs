@@ -1,4 +1,4 @@
-//! A simulated disk for redb. After a power loss, unsynced writes may be kept, lost or torn.
+//! A simulated disk for redb. After a power loss or a failed sync, unsynced writes may be kept, lost or torn.
 
 use std::{
     io,
@@ -27,6 +27,8 @@ struct DiskState {
     opened: u64,
     /// The number of writes and syncs that will succeed before the disk fails.
     operations_until_failure: Option<u32>,
+    /// Set if the next sync fails. Chooses the sectors that it still writes.
+    failing_sync: Option<fastrand::Rng>,
     dead: bool,
     sync_takes: Duration,
     /// No sync ends before this simulated time.
@@ -38,6 +40,24 @@ struct DiskState {
     is_full: bool,
 }
 
+impl DiskState {
+    fn write_back(&mut self) {
+        let Self {
+            seen,
+            synced,
+            pending,
+            ..
+        } = self;
+        synced.resize(seen.len(), 0);
+        for (offset, bytes) in pending.drain(..) {
+            let end = (offset + bytes.len()).min(seen.len());
+            if offset < end {
+                synced[offset..end].copy_from_slice(&bytes[..end - offset]);
+            }
+        }
+    }
+}
+
 /// A disk that only pretends to sync still persists its data once in this many syncs.
 const LYING_SYNC_INTERVAL: u32 = 10;
 
@@ -46,13 +66,18 @@ impl Disk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens the disk for a new process, invalidating earlier handles.
+    /// Opens the disk for a new process, invalidating earlier handles. Like a store on real files, it syncs
+    /// and then drops what a failed sync has left in the cache.
     #[must_use]
     pub fn open(&self) -> Handle {
         let mut state = self.state();
         state.opened += 1;
         state.dead = false;
         state.operations_until_failure = None;
+        state.failing_sync = None;
+        state.write_back();
+        let DiskState { seen, synced, .. } = &mut *state;
+        seen.clone_from(synced);
         Handle {
             disk: self.clone(),
             opened: state.opened,
@@ -68,13 +93,7 @@ impl Disk {
             left.clone_from(old);
             state.pending.clear();
         }
-        for (offset, bytes) in std::mem::take(&mut state.pending) {
-            for (at, sector) in (offset..).step_by(SECTOR).zip(bytes.chunks(SECTOR)) {
-                if random.bool() {
-                    put(&mut left, at, sector);
-                }
-            }
-        }
+        tear(std::mem::take(&mut state.pending), &mut left, random);
         state.seen.clone_from(&left);
         state.synced = left;
     }
@@ -82,6 +101,16 @@ impl Disk {
     /// Makes every write and sync fail after this many more have succeeded.
     pub fn fail_after(&self, operations: u32) {
         self.state().operations_until_failure = Some(operations);
+    }
+
+    /// Makes the next sync fail as on Linux: its writes stay readable, but later syncs succeed without them.
+    pub fn fail_next_sync(&self, seed: u64) {
+        self.state().failing_sync = Some(fastrand::Rng::with_seed(seed));
+    }
+
+    /// Ends the process's access. The machine stays on, and keeps its cache.
+    pub fn close(&self) {
+        self.state().dead = true;
     }
 
     /// Makes the disk acknowledge syncs before the data is durable.
@@ -144,6 +173,17 @@ impl Disk {
     }
 }
 
+/// Applies a random half of the sectors of `writes`.
+fn tear(writes: Vec<(usize, Vec<u8>)>, image: &mut Vec<u8>, random: &mut fastrand::Rng) {
+    for (offset, bytes) in writes {
+        for (at, sector) in (offset..).step_by(SECTOR).zip(bytes.chunks(SECTOR)) {
+            if random.bool() {
+                put(image, at, sector);
+            }
+        }
+    }
+}
+
 fn put(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     let end = at + bytes.len();
     if image.len() < end {
@@ -203,21 +243,18 @@ impl StorageBackend for Handle {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.change()?;
-        let DiskState {
-            seen,
-            synced,
-            pending,
-            old,
-            syncs,
-            ..
-        } = &mut *state;
-        synced.resize(seen.len(), 0);
-        for (offset, bytes) in pending.drain(..) {
-            let end = (offset + bytes.len()).min(seen.len());
-            if offset < end {
-                synced[offset..end].copy_from_slice(&bytes[..end - offset]);
-            }
+        if let Some(mut random) = state.failing_sync.take() {
+            tear(
+                std::mem::take(&mut state.pending),
+                &mut state.synced,
+                &mut random,
+            );
+            return Err(io::Error::other("the sync failed"));
         }
+        state.write_back();
+        let DiskState {
+            synced, old, syncs, ..
+        } = &mut *state;
         *syncs += 1;
         if let Some(old) = old.as_mut().filter(|_| *syncs % LYING_SYNC_INTERVAL == 0) {
             old.clone_from(synced);

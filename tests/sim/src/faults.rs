@@ -32,6 +32,8 @@ pub enum Fault {
     /// The disk fails and the process exits. On a data node, this happens after the given number of disk
     /// operations, so usually in the middle of a commit.
     TornCommit(String, u32),
+    /// One sync of a node's store fails, and the node restarts without a reboot. The number selects the lost sectors.
+    FailedSync(String, u32),
     /// A server's disk is full, and the server restarts while it is still full.
     FullDisk(String),
     /// A node's disk has room only for deletes and metadata.
@@ -52,7 +54,7 @@ pub enum Fault {
 
 impl Fault {
     /// Every result of [`Self::kind`].
-    pub const KINDS: [&str; 20] = [
+    pub const KINDS: [&str; 21] = [
         "partition",
         "one-way partition",
         "isolated",
@@ -65,6 +67,7 @@ impl Fault {
         "slow disk",
         "long outage",
         "torn commit",
+        "failed sync",
         "full disk",
         "full disk of a node",
         "clock skew",
@@ -91,6 +94,7 @@ impl Fault {
             Self::SlowDisk(..) => "slow disk",
             Self::LongOutage(_) => "long outage",
             Self::TornCommit(..) => "torn commit",
+            Self::FailedSync(..) => "failed sync",
             Self::FullDisk(_) => "full disk",
             Self::FullNodeDisk(_) => "full disk of a node",
             Self::Clock(..) => "clock skew",
@@ -120,6 +124,7 @@ impl Fault {
             | Self::LongOutage(host)
             | Self::SlowDisk(host, _)
             | Self::TornCommit(host, _)
+            | Self::FailedSync(host, _)
             | Self::FullDisk(host)
             | Self::FullNodeDisk(host)
             | Self::Clock(host, _)
@@ -151,6 +156,7 @@ impl fmt::Display for Fault {
             | Self::Killed(_)
             | Self::Terminated(_)
             | Self::LongOutage(_)
+            | Self::FailedSync(..)
             | Self::FullDisk(_)
             | Self::FullNodeDisk(_)
             | Self::VotedOut(_)
@@ -357,6 +363,7 @@ impl Schedule {
             16 => Fault::SlowDisk(host, ms(random.u64(20..300))),
             17 => Fault::FullNodeDisk(node?),
             18..=19 => Fault::Terminated(node?),
+            20 if nodes.contains(&host) => Fault::FailedSync(host, random.u32(..)),
             _ => Fault::TornCommit(host, random.u32(1..40)),
         })
     }

@@ -488,6 +488,11 @@ impl World<'_> {
             }
             Fault::OldDirectory(host) => self.restore(host, random),
             Fault::SlowDisk(host, takes) => self.set_sync(host, *takes),
+            Fault::FailedSync(host, seed) => {
+                if let Some(node) = self.node(host) {
+                    node.disk.fail_next_sync((*seed).into());
+                }
+            }
             Fault::TornCommit(host, after) => {
                 if let Some(node) = self.node(host) {
                     node.disk.fail_after(*after);
@@ -536,6 +541,13 @@ impl World<'_> {
             Fault::SlowDisk(host, _) => self.set_sync(host, SYNC),
             // Restart even if no write has failed yet, which clears the pending disk failure.
             Fault::TornCommit(host, _) => self.start(host, random),
+            Fault::FailedSync(host, _) => {
+                if let Some(node) = self.node(host) {
+                    node.disk.close();
+                    node.supervisor.reset();
+                }
+                self.bounce(host);
+            }
         }
     }
 
