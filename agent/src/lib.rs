@@ -39,4 +39,6 @@ pub use store::{
     Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, Records, SlotLoad, SlotOf, Space,
     StoreError, Stray, Usage, Versions, WarmUp, Watermark, digest,
 };
+#[doc(hidden)]
+pub use types::blocking;
 pub use types::{config, metrics, simulated, status::AgentStatus};

@@ -26,8 +26,14 @@ use crate::{
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
     store::{Copy, Finish, RangeStore, Record, StoreError, Watermark},
     types::{
-        config::AgentConfig, directive::Directive, metrics::Metrics, simulated, slot_set::SlotSet,
-        status::AgentStatus, sync::lock,
+        blocking::{Panicked, Pool},
+        config::AgentConfig,
+        directive::Directive,
+        metrics::Metrics,
+        simulated,
+        slot_set::SlotSet,
+        status::AgentStatus,
+        sync::lock,
     },
 };
 
@@ -54,6 +60,8 @@ const UNSYNCED_BYTES: usize = 16 << 20;
 const TRANSFER_BYTES: usize = 16 << 10;
 /// The maximum number of replicas that are scanned for digests at once.
 const SCANS_AT_ONCE: usize = 2;
+/// The maximum number of store calls of one kind that run at once.
+const CALLS_AT_ONCE: usize = 16;
 
 /// The leader at the other end of the open control stream.
 #[derive(Clone, Debug)]
@@ -321,6 +329,9 @@ pub(crate) struct StoreHandle {
     calls: Arc<RwLock<()>>,
     /// One permit per byte that may wait for a sync.
     unsynced: Arc<Semaphore>,
+    pool: Arc<Pool>,
+    /// A store may throttle the writes of a copy, which must not hold up a failover's tail.
+    staging_pool: Arc<Pool>,
 }
 
 impl std::fmt::Debug for StoreHandle {
@@ -329,9 +340,7 @@ impl std::fmt::Debug for StoreHandle {
     }
 }
 
-fn answer<T>(
-    joined: Result<Result<T, StoreError>, tokio::task::JoinError>,
-) -> Result<T, StoreError> {
+fn answer<T>(joined: Result<Result<T, StoreError>, Panicked>) -> Result<T, StoreError> {
     joined.unwrap_or_else(|error| {
         Err(StoreError::Backend {
             doing: "run a store call",
@@ -346,20 +355,35 @@ impl StoreHandle {
             store,
             calls: Arc::default(),
             unsynced: Arc::new(Semaphore::new(UNSYNCED_BYTES)),
+            pool: Arc::new(Pool::new(CALLS_AT_ONCE)),
+            staging_pool: Arc::new(Pool::new(CALLS_AT_ONCE)),
         }
     }
 
-    /// Runs `call` with the store on a blocking thread.
+    /// Runs `call` with the store on a blocking thread; see [`Pool::run`].
     pub(crate) async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn RangeStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
+        self.call_for(Copy::Live, call).await
+    }
+
+    /// As [`Self::call`], for code that writes to both live and staging replicas.
+    pub(crate) async fn call_for<T: Send + 'static>(
+        &self,
+        copy: Copy,
+        call: impl FnOnce(&dyn RangeStore) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let pool = match copy {
+            Copy::Staging(_) => &self.staging_pool,
+            _ => &self.pool,
+        };
         let (store, running) = (self.store.clone(), self.calls.clone().read_owned().await);
         let call = move || {
             let _running = running;
             call(&*store)
         };
-        answer(simulated::blocking(call).await)
+        answer(pool.run(call).await)
     }
 
     pub(crate) async fn watermark(&self, slot: Slot, copy: Copy) -> Result<Watermark, StoreError> {
@@ -380,7 +404,7 @@ impl StoreHandle {
             .acquire_many_owned(bytes.clamp(TRANSFER_BYTES, UNSYNCED_BYTES) as u32)
             .await;
         let (sender, result) = tokio::sync::oneshot::channel();
-        self.call(move |store| {
+        self.call_for(finish.copy, move |store| {
             store.finish(
                 finish,
                 Box::new(move |result| drop((sender.send(result), room))),
@@ -405,7 +429,7 @@ impl StoreHandle {
             let _alone = alone;
             call(&*store)
         };
-        answer(simulated::blocking(call).await)
+        answer(self.pool.run(call).await)
     }
 
     /// The store without locking, for calls that are safe while slots are renumbered.

@@ -225,7 +225,7 @@ impl Merge<'_> {
             Purpose::Copy => self.shared.restore_permit().await,
             Purpose::Repair(_) | Purpose::Fenced(_) => None,
         };
-        let stored = self.shared.store.call(move |store| {
+        let stored = self.shared.store.call_for(copy, move |store| {
             // Moved here, because the call outlives a transfer that is canceled.
             let _held = (memory, claims, permit);
             match saved {

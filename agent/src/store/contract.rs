@@ -38,6 +38,8 @@ pub type WarmUp = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// Calls may block: the agent makes them on blocking threads, several at once. **Every `Ok` must be
 /// durable** across a power loss, except that of [`RangeStore::begin_reign`]. Every call must be
 /// idempotent, because the agent repeats calls after a restart.
+///
+/// The agent queues calls of one kind beyond 16, so a call must not wait for a later one to start.
 pub trait RangeStore: Send + Sync + 'static {
     /// Lists all replicas in the store, in any order.
     ///

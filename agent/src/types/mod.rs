@@ -1,5 +1,6 @@
 //! Settings, plain data and helpers that every other folder uses.
 
+pub mod blocking;
 pub mod config;
 pub(crate) mod directive;
 pub mod metrics;

@@ -47,7 +47,10 @@ use std::{
     time::Duration,
 };
 
-use annulus_agent::store::{Copy, KeyHash, Record, Space, StoreError};
+use annulus_agent::{
+    blocking::Pool,
+    store::{Copy, KeyHash, Record, Space, StoreError},
+};
 use annulus_ring::{Epoch, Position, Slot};
 use bytes::Bytes;
 use prometheus_client::metrics::{
@@ -81,6 +84,8 @@ use crate::{
 pub const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 /// A lower [`StoreOptions::memory_bytes`] is raised to this.
 pub const MIN_MEMORY_BYTES: u64 = 16 << 20;
+/// The maximum number of reads of one kind that wait for the disk at once.
+const READS_AT_ONCE: usize = 32;
 /// The path shown in errors for a simulated disk.
 const SIMULATED: &str = "simulated";
 
@@ -258,6 +263,7 @@ pub struct Store {
 
 struct Inner {
     writer: Writer,
+    readers: Pool,
     shared: Arc<Shared>,
     /// Keeps other processes out of the directory.
     _lock: Option<File>,
@@ -350,6 +356,7 @@ impl Store {
         let writer = start(Committer::new(catalog, shared.clone()))?;
         let inner = Inner {
             writer,
+            readers: Pool::new(READS_AT_ONCE),
             shared,
             _lock: lock,
         };
@@ -465,7 +472,7 @@ impl Store {
         read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = self.clone();
-        let result = annulus_agent::simulated::spawn_blocking(move || read(&store)).await;
+        let result = self.inner.readers.run(move || read(&store)).await;
         result.map_err(|error| StoreFault::engine("read", &error))?
     }
 
