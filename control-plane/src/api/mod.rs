@@ -27,15 +27,18 @@ pub(crate) use show::{Progress, adopted, liveness, progress};
 
 use annulus_membership::RingState;
 use annulus_ring::{RingName, Slot};
+use tokio::sync::Semaphore;
 
 use self::status::ApiError;
 use crate::{context::Context, raft};
 
-/// Runs CPU-heavy work on a blocking thread.
+/// Runs a request's CPU-heavy work on a blocking thread. Only a few run at once, so that a burst of requests
+/// leaves threads for applying entries and writing snapshots.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let done = raft::spawn_blocking(work).await;
+    static LIMIT: Semaphore = Semaphore::const_new(8);
+    let done = raft::run_limited(&LIMIT, work).await;
     done.map_err(|error| ApiError::Stopping(error.to_string()))
 }
 

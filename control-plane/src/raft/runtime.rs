@@ -13,6 +13,7 @@ use openraft::rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use tokio::sync::Semaphore;
 use tokio::task::{JoinError, JoinHandle};
 
 thread_local! {
@@ -42,6 +43,23 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
     } else {
         tokio::task::spawn_blocking(work)
     }
+}
+
+/// Runs `work` through [`spawn_blocking`] under a permit of `limit`, which it keeps even if the caller
+/// gives up. A seeded thread takes none, because the simulations of one process must not affect each other.
+pub(crate) async fn run_limited<T: Send + 'static>(
+    limit: &'static Semaphore,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let permit = match SEEDED.with(|cell| cell.borrow().is_some()) {
+        true => None,
+        false => limit.acquire().await.ok(),
+    };
+    let work = move || {
+        let _permit = permit;
+        work()
+    };
+    spawn_blocking(work).await
 }
 
 /// Messages above this size are decoded off the async threads, which must keep answering heartbeats. On a
@@ -133,5 +151,26 @@ impl AsyncRuntime for SeededTokio {
         T: Send + 'static,
     {
         TokioRuntime::spawn_blocking(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn abandoned_work_counts_against_the_limit_until_it_ends() {
+        static LIMIT: Semaphore = Semaphore::const_new(1);
+        let (resume, stalled) = std::sync::mpsc::channel::<()>();
+        assert!(
+            run_limited(&LIMIT, move || stalled.recv())
+                .now_or_never()
+                .is_none()
+        );
+        assert_eq!(LIMIT.available_permits(), 0);
+        drop(resume);
+        assert_eq!(run_limited(&LIMIT, || 7).await.unwrap(), 7);
     }
 }

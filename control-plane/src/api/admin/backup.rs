@@ -4,6 +4,7 @@ use annulus_membership::audit::Verdict;
 use annulus_proto::v1;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::{Admin, audit};
@@ -14,6 +15,9 @@ use crate::{
 
 /// Below gRPC's default message limit of 4 MiB.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// Limits the threads that encode backups.
+static ENCODERS: Semaphore = Semaphore::const_new(2);
 
 pub(super) type Chunks = BoxStream<'static, Result<v1::BackupChunk, Status>>;
 
@@ -34,7 +38,7 @@ pub(super) async fn save(
     // meanwhile.
     let encoded = stream::once(async move {
         audit::record(&context, &call, Verdict::DONE).await;
-        raft::spawn_blocking(move || Bytes::from(backup.encode())).await
+        raft::run_limited(&ENCODERS, move || Bytes::from(backup.encode())).await
     });
     let chunks = encoded
         .map_err(|error| Status::internal(error.to_string()))
