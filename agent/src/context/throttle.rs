@@ -200,6 +200,10 @@ impl Throttles {
     pub(crate) async fn stream_permit_in(&self, source: &NodeId) -> StreamPermit {
         let from_it = {
             let mut sources = lock(&self.sources);
+            if !sources.contains_key(source) {
+                // Nodes come and go. Every permit and waiter holds a reference to its semaphore.
+                sources.retain(|_, limit| Arc::strong_count(limit) > 1);
+            }
             let fresh = || at_once(Some(self.limits.streams_per_source));
             sources.entry(source.clone()).or_insert_with(fresh).clone()
         };
@@ -375,6 +379,18 @@ mod tests {
         assert!(throttles.stream_permit_out().now_or_never().is_none());
         drop(out);
         assert!(throttles.stream_permit_out().now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn only_sources_without_streams_are_forgotten() {
+        let throttles = Throttles::new(CopyLimits::default());
+        let node = |n: u32| NodeId::new(format!("n{n}")).unwrap();
+        let _open = throttles.stream_permit_in(&node(0)).await;
+        for n in 1..=9 {
+            drop(throttles.stream_permit_in(&node(n)).await);
+        }
+        let known = Vec::from_iter(lock(&throttles.sources).keys().cloned());
+        assert_eq!(known, [node(0), node(9)]);
     }
 
     #[tokio::test]

@@ -37,6 +37,7 @@ impl Reports {
         let session = ring.transition.as_ref().map(|one| one.session());
         let live = SessionId(0);
         self.forget_sessions(|other| other == live || Some(other) == session);
+        self.forget_former_members(ring);
         self.watched
             .retain(|node, _| ring.members.contains_key(node));
         self.excused
@@ -133,6 +134,19 @@ impl Reports {
             ),
             by_load: self.loads.replaces_counts(ring),
         }
+    }
+
+    /// Drops the digests that owners computed for removed members. Those of live replicas belong to no
+    /// session that ends. The scan is too long for every refresh, so it runs only after a removal.
+    fn forget_former_members(&mut self, ring: &RingState) {
+        if ring.members.len() < self.member_count {
+            for report in self.nodes.values_mut() {
+                for digests in report.source_digests.values_mut() {
+                    digests.retain(|(_, node), _| ring.members.contains_key(node));
+                }
+            }
+        }
+        self.member_count = ring.members.len();
     }
 
     /// Drops what belongs to sessions that have ended, so that memory stays bounded.

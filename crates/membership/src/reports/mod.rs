@@ -83,6 +83,8 @@ pub struct Reports {
     pub(crate) refusals: BTreeMap<NodeId, refusals::Refusal>,
     /// When this leader first saw each registered non-member disconnected.
     pub(crate) departed: BTreeMap<NodeId, u64>,
+    /// The number of members at the last refresh.
+    pub(crate) member_count: usize,
     /// The lowest epoch that any member had adopted at the last refresh.
     pub(crate) everyone_adopted: Epoch,
     pub(crate) assignments: Assignments,

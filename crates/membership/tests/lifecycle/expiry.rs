@@ -1,7 +1,7 @@
 //! The leader forgets nodes that registered, never became members and went away.
 
-use annulus_membership::{Change, Rejection, RingCommand, steps::FORGET_AFTER_MS};
-use annulus_ring::{FeatureLevel, Incarnation, NodeId};
+use annulus_membership::{Change, Rejection, RingCommand, SlotReport, steps::FORGET_AFTER_MS};
+use annulus_ring::{Epoch, FeatureLevel, Incarnation, NodeId, Position, SessionId, Slot};
 
 use crate::support::{NEWEST, World};
 
@@ -119,4 +119,26 @@ fn a_removed_members_directory_stays_refused_although_its_name_was_used_again() 
     world.nodes.insert(id("d"), removed);
     let refused = world.link(&id("d"));
     assert!(matches!(refused, Err(Rejection::RemovedIncarnation { .. })));
+}
+
+#[test]
+fn the_digests_that_an_owner_computed_for_a_removed_member_are_dropped() {
+    let mut world = cluster(NEWEST);
+    // No other report names this slot, so none restores a digest that was wrongly dropped.
+    let (slot, peers) = (Slot(99), ["b", "d"].map(id));
+    let mut report = world.node_report(&id("a"));
+    report.slots.extend(peers.clone().map(|peer| SlotReport {
+        slot,
+        digest: Some((Position::new(Epoch(1), 0), [0; 32], 0)),
+        for_gainer: Some(peer),
+        ..SlotReport::default()
+    }));
+    let now_ms = world.now_ms;
+    world.reports.take(&id("a"), report, now_ms);
+    world.drain("d").unwrap();
+    world.run_to_rest();
+    world.leader_acts();
+    let owner = world.reports.node(&id("a")).unwrap();
+    let kept = peers.map(|peer| owner.source_digest(SessionId(0), slot, &peer).is_some());
+    assert_eq!(kept, [true, false]);
 }

@@ -1,7 +1,7 @@
 //! The state shared by a data node's services and background tasks.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     future::Future,
     panic::AssertUnwindSafe,
     sync::{
@@ -144,6 +144,26 @@ impl Node {
         self.spawn(self.clone().replicate(queues.clone()));
         self.spawn(self.clone().run_confirmations(queues.clone()));
         queues
+    }
+
+    /// Drops the queues, tasks and connections for nodes that are no longer members.
+    pub fn forget_former_peers(&self) {
+        let mut peers = write_lock(&self.peers);
+        // Read the view under the lock, so that it is no older than the one that any queue was created for.
+        let view = self.guard.view();
+        let Some(lookup) = &view.lookup else { return };
+        peers.retain(|peer, queues| {
+            let is_member = view.endpoint(peer).is_some();
+            if !is_member {
+                queues.close();
+            }
+            is_member
+        });
+        drop(peers);
+        let members = lookup.snapshot().members.iter();
+        let endpoints = BTreeSet::from_iter(members.map(|member| &member.endpoint));
+        self.channels
+            .retain(|endpoint| endpoints.contains(endpoint));
     }
 
     /// Waits for `work` until the deadline, or until the node stops.

@@ -12,7 +12,10 @@
 
 use std::{
     collections::{HashSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -59,6 +62,7 @@ pub(crate) struct PeerQueues {
     queued: Notify,
     confirmations: Mutex<Vec<ConfirmRequest>>,
     confirmation_queued: Notify,
+    closed: AtomicBool,
 }
 
 /// A request that a peer confirm this node's ownership term, and the channel for its response.
@@ -174,7 +178,19 @@ impl PeerQueues {
             queued: Notify::new(),
             confirmations: Mutex::default(),
             confirmation_queued: Notify::new(),
+            closed: AtomicBool::new(false),
         })
+    }
+
+    /// Ends the sending tasks once they have emptied their queues.
+    pub fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.queued.notify_one();
+        self.confirmation_queued.notify_one();
+    }
+
+    fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
     }
 
     fn writes(&self) -> MutexGuard<'_, Queue> {
@@ -234,7 +250,7 @@ impl Node {
         answered
     }
 
-    /// Sends one peer's queued writes until the node stops.
+    /// Sends one peer's queued writes until its queues close.
     pub(crate) async fn replicate(self: Arc<Self>, queues: Arc<PeerQueues>) {
         let mut broken = false;
         let mut backoff = Backoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
@@ -251,6 +267,7 @@ impl Node {
                         // Wake for the next retry, or when a new write is queued.
                         let _ = tokio::time::timeout_at(at, queues.queued.notified()).await;
                     }
+                    None if queues.is_closed() => return,
                     None => queues.queued.notified().await,
                 }
                 continue;
@@ -417,7 +434,7 @@ impl Node {
         endpoint.map_or_else(String::new, ToString::to_string)
     }
 
-    /// Sends one peer's ownership confirmations until the node stops. One message is in flight at a time.
+    /// Sends one peer's ownership confirmations until its queues close. One message is in flight at a time.
     /// Reads that arrive meanwhile share the next one, so each is confirmed after it arrived.
     pub(crate) async fn run_confirmations(self: Arc<Self>, queues: Arc<PeerQueues>) {
         loop {
@@ -429,6 +446,9 @@ impl Node {
                 confirmations.drain(..count).collect::<Vec<_>>()
             };
             if confirmations.is_empty() {
+                if queues.is_closed() {
+                    return;
+                }
                 queues.confirmation_queued.notified().await;
                 continue;
             }

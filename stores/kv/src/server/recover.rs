@@ -98,6 +98,7 @@ impl Node {
         let mut unopened = BTreeSet::new();
         loop {
             let view = changes.borrow_and_update().clone();
+            self.forget_former_peers();
             let changed = previous
                 .replace(view.clone())
                 .and_then(|previous| changed_slots(&previous, &view));

@@ -4,6 +4,7 @@ mod addresses;
 mod backup;
 pub(crate) mod cluster;
 mod fencing;
+mod former_peers;
 mod full_disk;
 mod generations;
 mod overload;
