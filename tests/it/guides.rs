@@ -3,6 +3,6 @@
 pub mod documentation;
 mod examples;
 mod grpcurl;
-mod redis;
+pub mod redis;
 mod relay;
-mod sidecar;
+pub mod sidecar;

@@ -1,5 +1,6 @@
 //! Tests of real processes, mostly on loopback, grouped by topic like the manual.
 
+mod aging;
 mod cli;
 mod failures;
 mod guides;

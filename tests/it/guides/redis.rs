@@ -16,18 +16,18 @@ use annulus_tests::{
 };
 use tokio::process::{Child, Command};
 
-const RING: &str = "cache";
+pub const RING: &str = "cache";
 const KEYS: usize = 200;
 
 /// A `redis-server` without persistence, and its agent.
-struct RedisNode {
+pub struct RedisNode {
     address: String,
-    agent: Process,
+    pub agent: Process,
     _server: Child,
 }
 
 /// Sends one inline Redis command and returns the reply, without the length header of a bulk string.
-fn ask(address: &str, command: &str) -> Result<String, std::io::Error> {
+pub fn ask(address: &str, command: &str) -> Result<String, std::io::Error> {
     let mut stream = TcpStream::connect(address)?;
     stream.write_all(format!("{command}\r\n").as_bytes())?;
     let mut lines = BufReader::new(stream).lines();
@@ -41,7 +41,7 @@ fn ask(address: &str, command: &str) -> Result<String, std::io::Error> {
 }
 
 /// Starts a Redis server and its agent.
-async fn start(cluster: &Cluster, node: &str) -> RedisNode {
+pub async fn start(cluster: &Cluster, node: &str) -> RedisNode {
     let port = ports::free().to_string();
     let server = Command::new("redis-server")
         .args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])

@@ -1,6 +1,6 @@
 //! `annulus agent` and `annulus haproxy`, with the example Python service.
 
-mod fleet;
+pub mod fleet;
 
 use std::{sync::mpsc, thread, time::Duration};
 

@@ -29,7 +29,7 @@ pub async fn run(cluster: &Cluster, line: &str) -> CommandOutput {
         .await
 }
 
-fn daemon(cluster: &Cluster, name: &str, line: &str) -> Process {
+pub fn daemon(cluster: &Cluster, name: &str, line: &str) -> Process {
     let args = line.split_whitespace().map(str::to_owned).collect();
     let mut process = Process::new(name, cluster.binary(), cluster.dir(), args);
     process.set_option("--endpoints", &cluster.endpoints.join(","));
