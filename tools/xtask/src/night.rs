@@ -52,8 +52,12 @@ enum Part {
     Deploy,
     /// The API documentation, with warnings denied
     Rustdoc,
-    /// The Redis gateway under the Java clients, and under the tests of redis-py and django-redis
+    /// The Redis gateway under third-party clients, and under the tests of redis-py and django-redis
     Gateway,
+    /// Redis and Valkey fleets
+    Redis,
+    /// Exclusive rings, with the long cases and every fault
+    Exclusive,
     /// The snapshot decoder's fuzz target
     Fuzz,
     /// The randomized model test of the state machine
@@ -201,6 +205,8 @@ impl Part {
             Self::Deploy => "deployment",
             Self::Rustdoc => "rustdoc",
             Self::Gateway => "Redis gateway",
+            Self::Redis => "Redis fleets",
+            Self::Exclusive => "exclusive rings",
             Self::Fuzz => "fuzzing",
             Self::Model => "model",
             Self::Seeds => "simulated clusters",
@@ -222,9 +228,12 @@ impl Part {
             Self::Install => check("install"),
             Self::Deploy => check("deploy"),
             Self::Rustdoc => check("rustdoc"),
-            Self::Gateway => check("gateway_java")
+            Self::Gateway => check("gateway_clients")
+                .and(check("gateway_java"))
                 .and(check("gateway_suites"))
                 .and(check("gateway_settings")),
+            Self::Redis => check("redis"),
+            Self::Exclusive => check("exclusive_full"),
             Self::Fuzz => check("fuzz"),
             Self::Model => {
                 let seed = night.model_seed.map_or_else(days, Ok)?;
