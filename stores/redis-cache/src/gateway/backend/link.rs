@@ -14,7 +14,7 @@ use redis::InfoDict;
 use super::{
     Target,
     admission::{Fence, UNFENCED},
-    unit::{Command, Job, Kind, Outcome, Unit},
+    unit::{Access, Command, FENCE_CHANGED, Job, Kind, Outcome, Unit, interrupted},
     wire::{Wire, replica},
 };
 use crate::{
@@ -204,15 +204,15 @@ impl Link {
             .ok_or_else(replica)
     }
 
-    /// Buffers the pending commands, after the script that they need. Returns whether they need it.
-    fn put_commands(&mut self, jobs: &mut [Job], in_transaction: bool) -> bool {
+    /// Buffers the pending commands, after the script if they need it loaded. Returns whether they do.
+    fn put_commands(&mut self, jobs: &mut [Job], in_transaction: bool, is_loaded: bool) -> bool {
         let Ok(Fence { token, .. }) = &self.fence else {
             return false;
         };
         // Outside a transaction, only the script can make a write depend on the fence.
         let is_wrapped = |command: &Command| command.writes() && !in_transaction;
         let is_scripted = |command: &mut Command| command.kind == Kind::Step || is_wrapped(command);
-        let loads_script = pending(jobs).any(|unit| unit.live().any(is_scripted));
+        let loads_script = !is_loaded && pending(jobs).any(|unit| unit.live().any(is_scripted));
         let out = &mut self.wire.out;
         if loads_script {
             out.extend_from_slice(&steps::LOAD);
@@ -254,7 +254,13 @@ impl Link {
     }
 
     /// Ends a batch that has run, with the server's replies to [`TRY_WRITE`] and [`READ_TOKEN`].
-    fn conclude(&mut self, jobs: &mut [Job], tried: &[u8], token: &[u8]) -> io::Result<()> {
+    fn conclude(
+        &mut self,
+        jobs: &mut [Job],
+        tried: &[u8],
+        token: &[u8],
+        in_transaction: bool,
+    ) -> io::Result<()> {
         if resp::error_code(tried) == b"READONLY" {
             return Err(replica());
         }
@@ -267,7 +273,8 @@ impl Link {
             // The agent of a server that refuses writes cannot record a failover.
             let is_suspect = || self.fence.as_ref().is_ok_and(|it| it.shares(unit.slot));
             unit.outcome = match (is_valid, unit.writes()) {
-                (false, true) => Outcome::Unknown("it has lost or changed its fence".into()),
+                (false, true) if in_transaction => Outcome::Unknown(FENCE_CHANGED.into()),
+                (false, true) => interrupted(&mut unit.commands),
                 (false, false) => Outcome::Pending,
                 (true, false) if resp::is_error(tried) && is_suspect() => {
                     self.refuse(unit, &resp::error_text(tried))
@@ -280,8 +287,16 @@ impl Link {
 
     /// A token never returns, so the fence was the same throughout if it is the same afterward.
     async fn run_in_sequence(&mut self, jobs: &mut [Job]) -> io::Result<()> {
+        // Redis reads about 16 KiB and runs it without interruption. The script would take most of that,
+        // and a new fence could then separate a write from its stamp even in a small batch.
+        let stamps = pending(jobs).any(|unit| matches!(unit.access, Access::Stamp { .. }));
+        if stamps {
+            self.wire.out.extend_from_slice(&steps::LOAD);
+            self.wire.flush().await?;
+            self.wire.reply().await?;
+        }
         let reports = self.target.put_reports(&mut self.wire, pending(jobs));
-        let loads_script = self.put_commands(jobs, false);
+        let loads_script = self.put_commands(jobs, false, stamps);
         self.wire.out.extend_from_slice(&TRY_WRITE);
         self.wire.out.extend_from_slice(&READ_TOKEN);
         let checks_role = self.flush().await?;
@@ -292,7 +307,7 @@ impl Link {
         self.read_replies(jobs).await?;
         let (tried, token) = (self.wire.reply().await?, self.wire.reply().await?);
         self.read_role(checks_role).await?;
-        self.conclude(jobs, &tried, &token)
+        self.conclude(jobs, &tried, &token, false)
     }
 
     /// Returns the server's error if it refuses all transactions. Counts a changed fence in `retries`.
@@ -304,7 +319,7 @@ impl Link {
         let reports = self.target.put_reports(&mut self.wire, pending(jobs));
         self.wire.out.extend_from_slice(b"*1\r\n$5\r\nMULTI\r\n");
         self.wire.out.extend_from_slice(&TRY_WRITE);
-        let loads_script = self.put_commands(jobs, true);
+        let loads_script = self.put_commands(jobs, true, false);
         // Last, so that it also proves that each command got its own reply.
         self.wire.out.extend_from_slice(&READ_TOKEN);
         self.wire.out.extend_from_slice(b"*1\r\n$4\r\nEXEC\r\n");
@@ -340,7 +355,7 @@ impl Link {
                 self.read_watch().await?;
                 self.read_role(checks_role).await?;
                 *retries += 1;
-                return self.conclude(jobs, &tried, &token).map(|()| None);
+                return self.conclude(jobs, &tried, &token, true).map(|()| None);
             }
             Err(reply) if reply == self.protocol.null() || reply == b"*-1\r\n"[..] => None,
             Err(reply) if resp::error_code(&reply) == b"EXECABORT" => Some(reply),

@@ -6,7 +6,9 @@ use annulus_ring::{Handle, Lookup, Slot};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::gateway::{budget::Lease, failure::Failure};
+use crate::gateway::{budget::Lease, failure::Failure, resp};
+
+pub(super) const FENCE_CHANGED: &str = "it has lost or changed its fence";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -140,10 +142,87 @@ impl Unit {
     }
 }
 
+/// The outcome of a unit's commands that were sent outside a transaction while the fence changed.
+///
+/// Each write and step has checked the token itself, and a token never returns. So the fence held up to the
+/// last one that succeeded, and those that failed had no effect.
+pub(super) fn interrupted(commands: &mut [Command]) -> Outcome {
+    let mut sent = Vec::from_iter(commands.iter_mut().filter(|it| !it.is_rejected));
+    let (mut valid, mut unknown) = (0, 0);
+    for (at, command) in sent.iter().enumerate() {
+        match &command.reply {
+            _ if command.kind == Kind::Read => {}
+            Some(Ok(reply)) if resp::is_error(reply) => {}
+            Some(Ok(_)) => valid = at + 1,
+            // The reply was skipped.
+            _ => unknown = at + 1,
+        }
+    }
+    let (ran, rest) = sent.split_at_mut(valid);
+    if unknown > valid {
+        Outcome::Unknown(FENCE_CHANGED.into())
+    } else if !rest.is_empty() && !ran.iter().any(|it| it.writes()) {
+        // Steps can be repeated.
+        Outcome::Pending
+    } else if rest.iter().any(|it| it.kind == Kind::Step) {
+        // A write without a version may never reach the slot's next owner.
+        Outcome::Unknown(FENCE_CHANGED.into())
+    } else {
+        for command in rest {
+            command.reject(Err(Failure::Unavailable(
+                "its server's fence has changed".into(),
+            )));
+        }
+        Outcome::Done
+    }
+}
+
 /// One client's units for one server.
 #[derive(Debug)]
 pub(crate) struct Job {
     pub units: Vec<Unit>,
     /// Pays for the replies.
     pub lease: Lease,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A Read, Write or Step that succeeded, in lower case one that failed, or `?` for a write without a reply.
+    fn command(letter: char) -> Command {
+        let kind = match letter {
+            'R' => Kind::Read,
+            'S' | 's' => Kind::Step,
+            _ => Kind::Write,
+        };
+        let mut command = Command::new(Bytes::new(), kind);
+        command.reply = match letter {
+            '?' => None,
+            'w' | 's' => Some(Ok("-TRYAGAIN\r\n".into())),
+            _ => Some(Ok(":1\r\n".into())),
+        };
+        command
+    }
+
+    #[test]
+    fn a_unit_that_a_new_fence_interrupts_is_repeated_only_if_no_write_ran() {
+        let unknown = || Outcome::Unknown(FENCE_CHANGED.into());
+        for (letters, outcome, rejected) in [
+            ("Rw", Outcome::Pending, 0),
+            ("sws", Outcome::Pending, 0),
+            ("Sws", Outcome::Pending, 0),
+            ("S", Outcome::Done, 0),
+            ("SwWRS", Outcome::Done, 0),
+            ("?S", Outcome::Done, 0),
+            ("RWRw", Outcome::Done, 2),
+            ("Ws", unknown(), 0),
+            ("?s", unknown(), 0),
+        ] {
+            let mut commands = Vec::from_iter(letters.chars().map(command));
+            assert_eq!(interrupted(&mut commands), outcome, "{letters}");
+            let last = commands.iter().rev().take_while(|it| it.is_rejected);
+            assert_eq!(last.count(), rejected, "{letters}");
+        }
+    }
 }
