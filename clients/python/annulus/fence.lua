@@ -24,6 +24,15 @@ local function written_field(key)
   return 'w' .. string.sub(redis.sha1hex(key), 1, 12)
 end
 
+-- A move may take a full server above its limit by a tenth, or by 16 MiB.
+local function has_reserve()
+  local info = redis.call('INFO', 'memory')
+  local limit = tonumber(string.match(info, '\nmaxmemory:(%d+)') or 0)
+  local used = tonumber(string.match(info, '\nused_memory:(%d+)') or math.huge)
+  local uncounted = tonumber(string.match(info, '\nmem_not_counted_for_evict:(%d+)') or 0)
+  return used - uncounted <= limit + math.max(limit / 10, 16 * 1048576)
+end
+
 -- A key of another type counts as absent, as it does for MGET.
 local function value_of(key)
   local value = redis.pcall('GET', key)
@@ -114,19 +123,25 @@ if op == 'set' or op == 'del' or conditional then
   end
 
   -- Redis enforces maxmemory only until a script's first write, so deletions come last.
-  local unmarked = redis.call('HEXISTS', copy, slot) == 1
-    and failed(redis.pcall('HSET', copy, written_field(key), 1))
+  local role, is_dropped = redis.call('HGET', copy, slot), false
+  local is_full = role and failed(redis.pcall('HSET', copy, written_field(key), 1))
+  -- A rollback needs the key.
+  if is_full and role == 'source' and not is_owner and has_reserve() then redis.call('HDEL', fence, '') end
   if store then
     local result = ttl == '0' and redis.pcall('SET', key, value) or redis.pcall('SET', key, value, 'PX', ttl)
     if failed(result) and is_owner then return result end
-    store = not failed(result)
+    is_dropped = failed(result)
   end
-  if not store then redis.call('UNLINK', key) end
-  if unmarked and redis.call('HGET', copy, slot) == 'source' then
-    -- If a source stopped tracking writes, gateways would drop the slot's other keys.
+  if is_dropped or not store then redis.call('UNLINK', key) end
+  if is_full then
     redis.call('HSET', copy, written_field(key), 1)
-  elseif unmarked then
-    redis.call('HDEL', copy, slot)
+    -- The agent reports these counts.
+    if is_dropped and redis.call('HSET', copy, 'd' .. written_field(key), 1) == 1 then
+      redis.pcall('HINCRBY', copy, role == 'source' and 'out:full' or 'in:full', 1)
+      if role == 'source' then redis.call('HSET', copy, 'out:slot', slot) end
+    end
+    -- Gateways can drop other keys of a slot that tracks no writes, so this is the last resort.
+    if is_dropped and not has_reserve() then redis.call('HDEL', copy, slot) end
   end
   reply[3] = string.format('%.0f', version)
   if order ~= 'only' then redis.call('HSET', fence, 'v' .. slot, ARGV[3] .. ' ' .. reply[3]) end

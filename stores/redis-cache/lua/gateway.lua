@@ -51,10 +51,7 @@ end
 local function mark(key, version)
   if not marks then return end
   local field, prefix = mark_of(key)
-  if failed(try('HSET', copy, field, version and prefix .. string.format('%.0f', version) or 1)) then
-    call('HDEL', copy, slot)
-    marks, tracks = false, false
-  end
+  call('HSET', copy, field, version and prefix .. string.format('%.0f', version) or 1)
 end
 
 local function raise(version)
@@ -160,16 +157,38 @@ if op == 'offer' then
   return take_turn('receive', tonumber(ARGV[8]), UNTIL_DELIVERY) and 'N' or 'W'
 end
 
+-- A move may take a full server above its limit by a tenth, or by 16 MiB. fence.lua has the same rule.
+local function has_reserve()
+  local info = call('INFO', 'memory')
+  local limit = tonumber(string.match(info, '\nmaxmemory:(%d+)') or 0)
+  local used = tonumber(string.match(info, '\nused_memory:(%d+)') or math.huge)
+  local uncounted = tonumber(string.match(info, '\nmem_not_counted_for_evict:(%d+)') or 0)
+  return used - uncounted <= limit + math.max(limit / 10, 16 * 1048576)
+end
+
+-- The agent reports these counts. A key counts once while the slot tracks writes. A gateway's ACL lacks HINCRBY.
+local function count_drop(key, is_source, reason)
+  if marks and call('HSET', copy, 'd' .. mark_of(key), 1) == 0 then return end
+  local field = (is_source and 'out:' or 'in:') .. reason
+  call('HSET', copy, field, (tonumber(call('HGET', copy, field)) or 0) + 1)
+  if is_source then call('HSET', copy, 'out:slot', slot) end
+end
+
 -- `store` applies the owner's images. `merge` applies the former owner's, before commands on the new one.
 -- `deliver` applies a fetched image, if the key has a version of its own. It precedes one of the other two,
 -- which drop the key unless their LARGE image is superseded by then.
--- Arguments: an image of each entry. Result: a letter for each: Stored or superseded, Dropped or Refused.
+-- Arguments: an image of each entry, then the phase of a move between two servers: soak, rollback or empty.
+-- Result: a letter for each: Stored or superseded, Dropped or Refused.
 local floor = tonumber(string.match(call('HGET', fence, slot), '%d+'))
 local outcomes, highest = {}, nil
--- A rollback needs the source's keys, so a full source keeps them current, but takes no new ones.
--- This write changes nothing, and fails if memory is full.
-local is_full_source = call('HGET', copy, slot) == 'source' and failed(try('HSET', copy, slot, 'source'))
-if is_full_source then ignore_memory_limit() end
+local phase, is_moving = ARGV[#ARGV - 1], ARGV[4] ~= '0' and ARGV[4] == head[3]
+-- This write changes nothing, and fails if memory is full. From here on, the script enforces the limit.
+local is_full = failed(try('HSET', fence, 'token', head[1]))
+if is_full then ignore_memory_limit() end
+local is_exhausted = is_full and not ((marks or is_moving) and has_reserve())
+-- After the switch, an image is needed for a rollback, or by a command that is about to run.
+local has_room = not is_full or (phase ~= '' and not is_exhausted)
+local stops_tracking = false
 for i = 1, count do
   local key, rule, version = KEYS[2 + i], ARGV[4 * i + 1], tonumber(ARGV[4 * i + 2])
   local ttl, dump = tonumber(ARGV[4 * i + 3]), ARGV[4 * i + 4]
@@ -188,14 +207,27 @@ for i = 1, count do
     mark(key, held and version)
     -- RESTORE takes 0 to mean no TTL.
     local lifetime = ttl == -1 and '0' or string.format('%.0f', math.max(ttl, 1))
-    local has_room = not is_full_source or call('EXISTS', key) == 1
-    if ttl < -1 or not has_room or failed(try('RESTORE', key, lifetime, dump, 'REPLACE')) then
-      outcomes[i] = ttl == ABSENT and 'S' or 'D'
+    local problem
+    if ttl < -1 then
+      problem = ttl ~= ABSENT and 'unordered'
+    elseif not has_room and #dump > #(call('DUMP', key) or '') then
+      problem, stops_tracking = 'full', is_exhausted
+    elseif failed(try('RESTORE', key, lifetime, dump, 'REPLACE')) then
+      problem = 'unreadable'
     end
-    if ttl == ABSENT or outcomes[i] == 'D' then call('UNLINK', key) end
+    if ttl == ABSENT or problem then call('UNLINK', key) end
+    if problem then
+      outcomes[i] = 'D'
+      -- With several replicas, unordered images are dropped outside moves too.
+      if is_moving or (marks and problem ~= 'unordered') then
+        count_drop(key, (op == 'store' and phase == 'soak') or call('HGET', copy, slot) == 'source', problem)
+      end
+    end
     highest = math.max(highest or 0, version)
   end
 end
+-- The versions of dropped keys would take memory without bound.
+if stops_tracking then call('HDEL', copy, slot) end
 if highest then raise(highest) end
 if op == 'deliver' and tracks then delay_turn('receive', memory_of(KEYS[3]), AFTER_DELIVERY) end
 return table.concat(outcomes)

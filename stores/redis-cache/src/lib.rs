@@ -26,6 +26,7 @@ pub mod gateway;
 pub mod node;
 pub mod store;
 
+mod drops;
 mod entry;
 mod fence;
 mod load;

@@ -9,10 +9,10 @@ use annulus_agent::{Health, NodeView};
 use annulus_ring::{Availability, Slot, Step};
 use tracing::{info, warn};
 
-use crate::server::Inspection;
+use crate::{drops::Drops, server::Inspection};
 
 /// How long skipped entries are reported, unless another transition starts.
-const SKIP_REPORT_DURATION: Duration = Duration::from_secs(3_600);
+pub(crate) const SKIP_REPORT_DURATION: Duration = Duration::from_secs(3_600);
 /// How long a write that Redis refused for lack of memory is reported.
 const OOM_REPORT_DURATION: Duration = Duration::from_secs(60);
 
@@ -49,6 +49,7 @@ pub(crate) struct Problems {
     pub has_spoiled_copy: bool,
     /// Whether the outgoing slots of the soaking transition were purged.
     pub has_spoiled_rollback: bool,
+    pub drops: Drops,
     /// Why new clients cannot connect.
     unreachable: Option<String>,
     last: Option<Inspection>,
@@ -177,6 +178,7 @@ impl Problems {
             let warning = "its outgoing slots were purged, so a rollback would lose their entries";
             warnings.push(warning.to_owned());
         }
+        warnings.extend(self.drops.warnings());
         warnings.extend(self.last.as_ref().and_then(policy_warning));
         if self
             .full

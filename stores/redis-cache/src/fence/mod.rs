@@ -17,7 +17,10 @@ pub(crate) use self::{
     head::{Head, Refusal},
     state::{Fields, Open, State, moves_alone},
 };
-use crate::server::{Inspection, Server, ServerError};
+use crate::{
+    drops::{self, Counts},
+    server::{Inspection, Server, ServerError},
+};
 
 mod head;
 mod marker;
@@ -28,7 +31,7 @@ pub(crate) const FENCE_KEY: &str = "annulus:fence";
 /// The key of the Redis hash that lists the slots being copied to this server, and the keys that
 /// clients wrote meanwhile, which the copy must not overwrite.
 pub(crate) const COPY_KEY: &str = "annulus:copy";
-/// The values of a slot's field in [`COPY_KEY`]. A source keeps tracking writes when its memory is full.
+/// The values of a slot's field in [`COPY_KEY`].
 const SOURCE: &str = "source";
 const INCOMING: &str = "1";
 /// The key that gateways `WATCH`. Each edit of the fence creates and deletes it, so it never exists.
@@ -116,6 +119,8 @@ pub(crate) struct Fence {
     has_spoiled_copy: bool,
     /// How often slots were purged.
     pub purges: u64,
+    /// The dropped keys that the last check found, before it changed the fence.
+    pub drops: Option<Counts>,
 }
 
 impl Fence {
@@ -129,6 +134,7 @@ impl Fence {
             synced: None,
             has_spoiled_copy: false,
             purges: 0,
+            drops: None,
         }
     }
 
@@ -136,6 +142,10 @@ impl Fence {
     pub(crate) fn adopt(&mut self, view: &NodeView, down_epoch: Option<Epoch>) {
         self.down_epoch = down_epoch;
         (self.view, self.synced) = (Some(view.clone()), None);
+    }
+
+    pub(crate) fn view(&self) -> Option<&NodeView> {
+        self.view.as_ref()
     }
 
     /// The view, once, if its incoming slots were purged too late to be copied again.
@@ -175,18 +185,21 @@ impl Fence {
     /// Rewrites the list of served slots in Redis if it is outdated or lost, or if the server has
     /// restarted or changed its role. Fails if the server refuses writes.
     pub(crate) fn check(&mut self, server: &Server, now: &Inspection) -> Result<(), FenceError> {
-        let revision: Option<String> = server.with_session("write to it", |session| {
+        type Field = Option<String>;
+        let (revision, dropped) = server.with_session("write to it", |session| {
             // Reading both keys also keeps them away from LRU and LFU eviction. The deletion changes
             // nothing, but fails wherever writes do.
             let replies = session.pipeline(&[
-                cmd("HGET").arg((FENCE_KEY, REVISION)).take(),
-                cmd("HGET").arg((COPY_KEY, "hits")).take(),
+                cmd("HMGET").arg((FENCE_KEY, REVISION, "session")).take(),
+                cmd("HMGET").arg(COPY_KEY).arg(&drops::FIELDS[..]).take(),
                 cmd("HDEL").arg((FENCE_KEY, "")).take(),
             ])?;
             let replies = Value::Array(replies).extract_error()?;
-            let (revision, _, _): (_, Value, Value) = <_>::from_redis_value(replies)?;
-            Ok(revision)
+            let ((revision, transition), counts, _): ((Field, Field), Vec<Field>, Value) =
+                <_>::from_redis_value(replies)?;
+            Ok((revision, Counts::parse(transition.as_deref(), &counts)))
         })?;
+        self.drops = dropped;
         let mut same_role = None;
         if let Some((last, at)) = &self.checked {
             if last.identity.run != now.identity.run {

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use annulus_ring::{Lookup, Slot};
+use annulus_ring::{Lookup, Slot, Step};
 use bytes::Bytes;
 
 use super::{
@@ -124,13 +124,19 @@ impl Steps<'_> {
     }
 
     fn restore(&self, operation: &str, images: &[Image]) -> Command {
-        let mut out = self.start(operation, &self.keys[..images.len()], 4 * images.len());
+        let mut out = self.start(operation, &self.keys[..images.len()], 4 * images.len() + 1);
         for image in images {
             put_string(&mut out, &image.rule);
             put_string(&mut out, &image.version);
             put_string(&mut out, image.ttl.to_string());
             put_string(&mut out, &image.dump);
         }
+        let phase = match self.lookup.sets(self.slot).step.filter(|_| self.is_exact) {
+            Some(Step::Switched) => "soak",
+            Some(Step::FlippingBack) => "rollback",
+            _ => "",
+        };
+        put_string(&mut out, phase);
         Command::new(out.into(), Kind::Step)
     }
 

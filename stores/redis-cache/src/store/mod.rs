@@ -17,6 +17,7 @@ use tracing::{info, warn};
 
 use self::{dump::Scan, pace::Paced};
 use crate::{
+    drops::Counts,
     entry::Entry,
     fence::{self, Fence, FenceError},
     load::Collector,
@@ -174,12 +175,30 @@ impl RedisStore {
         if let Some(view) = fence.spoiled_rollback() {
             self.catalog().report_purged(view);
         }
+        let reading = fence.drops.take();
+        if let Some(view) = fence.view() {
+            self.report_drops(view, reading);
+        }
         if preflight && result.is_ok() {
             result = self.preflight().map_err(FenceError::from);
         }
         self.problems()
             .set_down(result.as_ref().err().map(ToString::to_string));
         result.map_err(failed)
+    }
+
+    fn report_drops(&self, view: &NodeView, reading: Option<Counts>) {
+        let mut problems = self.problems();
+        problems.drops.update(view, reading);
+        if problems.drops.spoil_rollback(view) {
+            self.catalog().report_purged(view);
+        }
+        // The catalog discards reports until it has a guard.
+        if self.catalog().guard().is_some() {
+            for _ in 0..problems.drops.take_unreported(view) {
+                self.catalog().report_skipped(view);
+            }
+        }
     }
 
     pub(crate) fn server(&self) -> &Server {

@@ -255,6 +255,11 @@ fn redis_at_its_memory_limit_still_invalidates_keys_and_accepts_new_epochs() {
     to.redis.run("CONFIG SET maxmemory 1");
     let version = from.write(&ring, "k", "new", "first").unwrap();
     to.write(&ring, "k", "new", &version).unwrap();
+    let outcome = to.restore(&ring, entry.clone()).unwrap();
+    assert_eq!(outcome, Restored::Superseded);
+    to.redis.exhaust_reserve();
+    let version = from.write(&ring, "k", "newer", "first").unwrap();
+    to.write(&ring, "k", "newer", &version).unwrap();
     assert_eq!(to.restore(&ring, entry).unwrap(), Restored::Closed);
     let switched = ring.step(Step::Switched);
     to.adopt(&switched);

@@ -1,6 +1,6 @@
 //! A model of gateways on a changing ring. It runs the real protocol steps, scripts and agents' fences on real
 //! servers, and a seeded scheduler delays every message. Gateways lag, stall and crash, while helpers write
-//! and the bulk copy runs.
+//! and the bulk copy runs. Servers reach their memory limit and recover.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,8 +24,10 @@ use crate::{
         flight::{Clock, Flight, Op},
         resp::{self, Protocol},
     },
+    request::Restored,
 };
 
+mod full;
 mod history;
 mod scripted;
 
@@ -42,6 +44,8 @@ fn index(handle: Handle) -> usize {
 
 struct Call {
     began: usize,
+    /// The element that the command removes from its list.
+    removes: Option<usize>,
     ops: [Op; 1],
     flight: Flight,
     /// Sent, and not yet at their servers.
@@ -68,6 +72,9 @@ struct World {
     tick: usize,
     rf: usize,
     nodes: [Node; 2],
+    /// Whether the scheduler puts servers over their memory limit.
+    fills: bool,
+    is_full: [bool; 2],
     backends: [Backend; 2],
     lease: Lease,
     rings: Vec<Ring>,
@@ -99,6 +106,8 @@ impl World {
             rf,
             backends: HANDLES.map(backend),
             nodes,
+            fills: false,
+            is_full: [false; 2],
             lease: Lease::new(context.budget.clone()),
             rings: vec![ring],
             adopted: [0, 0],
@@ -153,7 +162,12 @@ impl World {
             let at = self.random.usize(..self.dumps.len());
             let (held, entry) = self.dumps[at].clone();
             let to = &self.nodes[1 - index(self.rings[held].owner())];
-            if to.restore(&self.rings[held], entry.clone()).is_ok() && held == newest {
+            let outcome = to.restore(&self.rings[held], entry.clone());
+            if matches!(outcome, Ok(Restored::Full)) {
+                self.history
+                    .excuse(&entry.0.escape_ascii().to_string(), self.tick);
+            }
+            if outcome.is_ok() && held == newest {
                 (self.uncopied.iter_mut()).for_each(|keys| keys.retain(|key| *key != entry.0));
             }
             if self.random.usize(..4) > 0 {
@@ -210,8 +224,14 @@ impl World {
             4..6 => format!("list{}", self.random.usize(1..8)),
             _ => format!("value{}", self.random.usize(..2)),
         };
-        let value = self.tick.to_string();
+        // A full owner still runs a removal.
+        let removes = match self.fills && key.starts_with("list") && self.random.usize(..6) == 0 {
+            true => self.history.begin_removal(&key),
+            false => None,
+        };
+        let value = removes.unwrap_or(self.tick).to_string();
         let (words, kind) = match (key.starts_with("list"), self.random.bool()) {
+            _ if removes.is_some() => (vec!["LREM", &key, "1", &value], Kind::Write),
             (true, true) => (vec!["RPUSH", &key, &value], Kind::Write),
             (true, false) => (vec!["LRANGE", &key, "0", "-1"], Kind::Read),
             (false, true) => (vec!["SET", &key, &value], Kind::Write),
@@ -219,6 +239,7 @@ impl World {
         };
         let command = Command::new(resp::strings(&words), kind);
         let mut call = self.call(held, command, &[key.into()]);
+        call.removes = removes;
         // Every key is then large, without the cost of its size.
         if self.rf == 1 && self.random.usize(..3) == 0 {
             call.flight.max_image_bytes = 1;
@@ -242,6 +263,7 @@ impl World {
         );
         Call {
             began: self.tick,
+            removes: None,
             ops,
             flight: flights.remove(0),
             units: Vec::new(),
@@ -263,7 +285,11 @@ impl World {
         }
         let (units, lease) = (vec![unit], self.lease.sibling());
         let job = self.backends[node].submit(Job { units, lease }, Protocol::Resp2);
-        job.await.unwrap().units.remove(0)
+        let unit = job.await.unwrap().units.remove(0);
+        if self.fills {
+            self.check_drops(&unit);
+        }
+        unit
     }
 
     async fn step(&mut self, gateway: &mut Gateway) {
@@ -301,8 +327,17 @@ impl World {
         let ([op], began) = (call.ops, call.began);
         let key = op.keys[0].escape_ascii().to_string();
         match (op.command.reply.unwrap(), op.command.kind) {
+            (Ok(reply), Kind::Write)
+                if self.fills && call.removes.is_none() && reply.starts_with(b"-OOM") =>
+            {
+                self.note("out of memory")
+            }
             (Ok(reply), Kind::Write) => {
                 assert!(!resp::is_error(&reply), "{reply:?}");
+                if let Some(value) = call.removes {
+                    self.history.acknowledge_removal(&key, value, self.tick);
+                    return self.note("removal");
+                }
                 self.history.acknowledge(&key, began, self.tick);
                 self.note("write");
             }
@@ -315,7 +350,8 @@ impl World {
         }
     }
 
-    async fn run(mut self, ticks: usize) -> BTreeMap<&'static str, usize> {
+    async fn run(mut self, ticks: usize, fills: bool) -> BTreeMap<&'static str, usize> {
+        self.fills = fills;
         let mut gateways: [Gateway; GATEWAYS] = Default::default();
         for tick in 1..ticks {
             self.tick = tick;
@@ -333,6 +369,10 @@ impl World {
                         .orphans
                         .swap_remove(self.random.usize(..self.orphans.len()));
                     self.deliver(unit).await;
+                }
+                19 if fills => {
+                    let (node, is_full) = (self.random.usize(..2), self.random.usize(..3) == 0);
+                    self.set_full(node, is_full);
                 }
                 18..45 => self.copy(),
                 _ => {
@@ -354,10 +394,10 @@ fn run_locally<T>(test: impl Future<Output = T>) -> T {
 }
 
 /// Runs `ANNULUS_SIM_SEEDS` seeds, by default one, and requires that each saw `expected` events.
-fn sweep(rf: usize, ticks: usize, expected: &[(&str, usize)]) {
+fn sweep(rf: usize, ticks: usize, fills: bool, expected: &[(&str, usize)]) {
     let seeds = std::env::var("ANNULUS_SIM_SEEDS").map_or(1, |text| text.parse().unwrap());
     for seed in 0..seeds {
-        let seen = run_locally(async { World::new(seed, rf).run(ticks).await });
+        let seen = run_locally(async { World::new(seed, rf).run(ticks, fills).await });
         println!("seed {seed}: {seen:?}");
         for (event, least) in expected {
             assert!(seen.get(event) >= Some(least), "{event}: {seen:?}");
@@ -377,7 +417,7 @@ fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
         ("late fetch", 100),
         ("resumed write", 10),
     ];
-    sweep(1, 40_000, &expected);
+    sweep(1, 40_000, false, &expected);
 }
 
 #[test]
@@ -386,6 +426,7 @@ fn with_two_replicas_no_handover_repeats_a_command_or_revives_a_value() {
     sweep(
         2,
         15_000,
+        false,
         &[
             ("epoch", 100),
             ("write", 300),

@@ -105,6 +105,13 @@ impl Redis {
         self.query(line)
     }
 
+    /// Puts the server further above its memory limit than a move may take it.
+    fn exhaust_reserve(&self) {
+        self.run("CONFIG SET maxmemory 0");
+        self.run(&format!("SETRANGE annulus:ballast {} x", 17 << 20));
+        self.run("CONFIG SET maxmemory 1");
+    }
+
     /// The keys that are not reserved.
     fn keys(&self) -> Vec<bytes::Bytes> {
         let keys = self.query::<Vec<Vec<u8>>>("KEYS *").into_iter();

@@ -1049,8 +1049,9 @@ pub enum Rejection {
     },
     /// Aborting the change would give slots back to a cache node that has lost their entries.
     #[error(
-        "node {node} has been emptied, and aborting change {change} would give {ranges} slot(s) back to \
-         it without their entries; to keep them, let the change finish and then make the opposite one"
+        "node {node} has been emptied or has dropped keys, and aborting change {change} would give {ranges} \
+         slot(s) back to it without those entries; to keep them, let the change finish and then make the \
+         opposite one"
     )]
     RestoresEmptiedNode {
         /// The emptied node.

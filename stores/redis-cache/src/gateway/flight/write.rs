@@ -370,6 +370,13 @@ impl Flight {
             .commands
             .into_iter()
             .partition(|it| it.kind == Kind::Step);
+        if matches!(shared.attempt.stage, Stage::Peeked(_)) {
+            let merged = steps
+                .first()
+                .and_then(|it| it.reply.as_ref()?.as_ref().ok());
+            let letters = merged.and_then(resp::decode::<String>).unwrap_or_default();
+            self.dropped += letters.matches('D').count() as u64;
+        }
         if let Stage::Peeked(images) = &shared.attempt.stage
             && shared.has_more(images)
         {

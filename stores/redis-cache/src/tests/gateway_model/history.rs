@@ -8,6 +8,8 @@ struct Writes {
     acknowledged: BTreeMap<usize, usize>,
     /// From when each value is known to be replaced.
     replaced: BTreeMap<usize, usize>,
+    /// A list's elements up to this one may be missing.
+    excused: usize,
 }
 
 impl Writes {
@@ -41,6 +43,20 @@ impl History {
         writes.acknowledged.insert(value, now);
     }
 
+    /// Records that a server has dropped the list `key`, and has said so.
+    pub(super) fn excuse(&mut self, key: &str, now: usize) {
+        self.keys.entry(key.to_owned()).or_default().excused = now;
+    }
+
+    /// Picks an acknowledged element of the list `key`, which may be missing from now on.
+    pub(super) fn begin_removal(&mut self, key: &str) -> Option<usize> {
+        Some(self.keys.get_mut(key)?.acknowledged.pop_last()?.0)
+    }
+
+    pub(super) fn acknowledge_removal(&mut self, key: &str, value: usize, now: usize) {
+        self.keys.get_mut(key).unwrap().replaced.insert(value, now);
+    }
+
     /// Checks a read that ran from `began` to `now`.
     pub(super) fn check(&mut self, key: &str, values: &[usize], began: usize, now: usize) {
         let writes = self.keys.entry(key.to_owned()).or_default();
@@ -51,7 +67,12 @@ impl History {
                 values.len(),
                 "tick {now}: {key} repeats a command"
             );
-            let mut earlier = writes.acknowledged.iter().filter(|(_, at)| **at < began);
+            let is_removed =
+                |value: &&usize| writes.replaced.get(*value).is_some_and(|at| *at < began);
+            let revived = values.iter().find(is_removed);
+            assert_eq!(revived, None, "tick {now}: {key} has a removed element");
+            let required = writes.acknowledged.range(writes.excused + 1..);
+            let mut earlier = required.filter(|(_, at)| **at < began);
             let lost = earlier.find(|(value, _)| self.is_exact && !distinct.contains(value));
             assert_eq!(lost, None, "tick {now}: {key} lost an acknowledged command");
         } else if let [value] = *values {

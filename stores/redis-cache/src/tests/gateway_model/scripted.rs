@@ -3,13 +3,13 @@
 use super::*;
 use crate::gateway::failure::Failure;
 
-fn script(rf: usize, test: impl AsyncFnOnce(World)) {
+pub(super) fn script(rf: usize, test: impl AsyncFnOnce(World)) {
     run_locally(async { test(World::new(0, rf)).await });
 }
 
 impl World {
     /// Takes the ring and its agents to `step` of a move to the other node, or to its end.
-    fn move_to(&mut self, step: Option<Step>) {
+    pub(super) fn move_to(&mut self, step: Option<Step>) {
         while self.rings[self.newest()].lookup.sets(Slot(0)).step != step {
             let (next, _) = advance(&self.rings[self.newest()], false);
             self.nodes.iter().for_each(|node| node.adopt(&next));
@@ -18,14 +18,14 @@ impl World {
     }
 
     /// Runs a write until it has sent its first images, which have yet to arrive.
-    async fn write(&mut self, words: &[impl AsRef<[u8]>], keys: &[Bytes]) -> Call {
+    pub(super) async fn write(&mut self, words: &[impl AsRef<[u8]>], keys: &[Bytes]) -> Call {
         let command = Command::new(resp::strings(words), Kind::Write);
         let mut call = self.call(self.newest(), command, keys);
         self.drive(&mut call, Some(Access::Store)).await;
         call
     }
 
-    async fn finish_write(&mut self, mut call: Call) -> Result<Bytes, Failure> {
+    pub(super) async fn finish_write(&mut self, mut call: Call) -> Result<Bytes, Failure> {
         self.drive(&mut call, None).await;
         call.ops[0].command.reply.take().unwrap()
     }
@@ -249,7 +249,7 @@ fn a_helpers_deletion_on_a_full_source_loses_no_other_key() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_full_source_keeps_its_keys_for_a_rollback_and_takes_no_new_ones() {
+fn a_full_source_keeps_old_and_new_keys_for_a_rollback() {
     script(1, async |mut world| {
         let other = world.with_full_source().await;
         world.move_to(Some(Step::Switched));
@@ -257,7 +257,7 @@ fn a_full_source_keeps_its_keys_for_a_rollback_and_takes_no_new_ones() {
         let call = world.write(&["INCR", other.as_str()], &keys).await;
         world.finish_write(call).await.unwrap();
         let exists = |node: &Node| node.redis.query::<u8>(&format!("EXISTS {other}"));
-        assert_eq!(world.nodes.each_ref().map(exists), [0, 1]);
+        assert_eq!(world.nodes.each_ref().map(exists), [1, 1]);
         assert_eq!(world.pop().await, [7, 7]);
         assert_eq!(world.pop().await, [6, 6]);
 
@@ -265,6 +265,10 @@ fn a_full_source_keeps_its_keys_for_a_rollback_and_takes_no_new_ones() {
         world.nodes.iter().for_each(|node| node.adopt(&rollback));
         world.rings.push(rollback);
         assert_eq!(world.pop().await, [5, 5]);
+        assert_eq!(
+            world.nodes[0].get(&world.rings[world.newest()], &other),
+            "1"
+        );
     });
 }
 
