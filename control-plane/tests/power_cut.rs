@@ -398,6 +398,92 @@ async fn after_a_failed_sync_nothing_is_acknowledged() {
     disk::stop();
 }
 
+/// Linux reports a write error once per descriptor, and sled does not check all of its own syncs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_error_that_sled_has_consumed_still_fails_the_append() {
+    let _serial = SERIAL.lock().await;
+    let root = tempfile::tempdir().unwrap();
+    let mut log = open(root.path()).await;
+    log.vote(1, 1).await.unwrap();
+    disk::watch(root.path());
+    disk::hide_errors_from_sled();
+    disk::fail_sync(1);
+    let appended = append(&mut log, 0, 10).await;
+    log.close().await;
+    disk::stop();
+    appended.unwrap_err();
+}
+
+async fn append(log: &mut Log, index: u64, bytes: usize) -> std::io::Result<()> {
+    let pending = log.append(1, index, 0, &[bytes]).await?;
+    pending.acknowledged().await
+}
+
+/// Opens the log, votes and appends two entries, unless an error comes first. Returns the length of the log
+/// at the last acknowledged append.
+async fn extend(root: &Path) -> Option<usize> {
+    let data = root.join("data");
+    let mut log = tokio::task::block_in_place(|| Log::open(&data, 1)).ok()?;
+    let first = log.held().await.unwrap().entries.len();
+    let mut acknowledged = None;
+    if log.vote(1, 1).await.is_ok() {
+        for (index, bytes) in (first..).zip([10, 10_000]) {
+            if append(&mut log, index as u64, bytes).await.is_ok() {
+                acknowledged = Some(index + 1);
+            }
+        }
+    }
+    log.close().await;
+    acknowledged
+}
+
+/// Fails each sync of a store's creation, use and restart in turn. The server then restarts with the lost
+/// writes still in the page cache, acknowledges more entries, and loses power.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_after_a_failed_sync_builds_only_on_what_reached_the_disk() {
+    let _serial = SERIAL.lock().await;
+    for nth in 1.. {
+        let root = tempfile::tempdir().unwrap();
+        let is_failure = |op: &Op| matches!(op, Op::FailedSync { .. });
+        disk::watch(root.path());
+        disk::fail_sync(nth);
+        let mut before = extend(root.path()).await;
+        if !disk::ops().iter().any(is_failure) {
+            before = before.max(extend(root.path()).await);
+        }
+        disk::fail_sync(-1);
+        let acknowledged = extend(root.path()).await;
+        let ops = disk::stop();
+        let Some(failure) = ops.iter().find(|op| is_failure(op)) else {
+            assert!(nth > 20, "only {nth} syncs");
+            return;
+        };
+        let least = before.unwrap_or(0) + 2;
+        assert!(acknowledged >= Some(least), "sync {nth}: {failure:?}");
+
+        let (mut disk, image) = (Disk::default(), tempfile::tempdir().unwrap());
+        ops.iter().for_each(|op| disk.take(op));
+        disk.cut(&mut fastrand::Rng::with_seed(1), root.path(), image.path());
+        let held = hold(image.path()).await.map_err(|error| error.to_string());
+        let length = held.map(|held| Some(held.entries.len()));
+        assert_eq!(length, Ok(acknowledged), "sync {nth}: {failure:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_sync_that_no_caller_awaits_stops_the_server() {
+    let _serial = SERIAL.lock().await;
+    let root = tempfile::tempdir().unwrap();
+    let mut log = open(root.path()).await;
+    log.vote(1, 1).await.unwrap();
+    disk::watch(root.path());
+    disk::fail_sync(1);
+    log.commit(1, 0).await.unwrap();
+    let reason = tokio::time::timeout(Duration::from_secs(60), log.fatal()).await;
+    disk::stop();
+    assert!(reason.unwrap().contains("could not be written"));
+}
+
 /// The store must sync its log between an append and its acknowledgement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_append_is_acknowledged_only_after_a_sync() {

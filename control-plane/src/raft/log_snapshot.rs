@@ -149,6 +149,9 @@ impl LogSnapshots {
                 fs::remove_file(&file).map_err(failed)?;
             }
         }
+        // The last process may have renamed a log snapshot without making that durable, and the log is about
+        // to be purged up to it.
+        sync_directory(&path).map_err(failed)?;
         Ok(Self::Directory(path))
     }
 

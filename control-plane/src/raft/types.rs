@@ -55,6 +55,12 @@ impl LogEntry {
     pub(super) fn json(&self) -> &Bytes {
         &self.json
     }
+
+    /// Replaces the JSON with an equal `copy`, and so releases the buffer that it was a part of.
+    pub(super) fn move_json_to(&mut self, copy: Bytes) {
+        debug_assert_eq!(self.json, copy);
+        self.json = copy;
+    }
 }
 
 impl fmt::Display for LogEntry {

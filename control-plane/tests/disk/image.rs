@@ -3,6 +3,8 @@
 //! A file keeps its synced data. Each later write survives completely, not at all, or in any subset of
 //! its sectors. A directory keeps its entries as of the last directory sync, plus a prefix of the later
 //! changes, as on a journaling file system. Syncing a file does not make its name durable.
+//!
+//! A failed sync discards the file's unsynced writes, so no later sync makes them durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -156,12 +158,30 @@ impl Disk {
                     }
                 }
             }
+            Op::FailedSync { path } => {
+                if let Some(inode) = self.names.get(path) {
+                    let length = self.uncached(path).len() as u64;
+                    let since = &mut self.files[*inode].since;
+                    since.retain(|change| matches!(change, Change::Truncate(_)));
+                    since.push(Change::Truncate(length));
+                }
+            }
             Op::Rename { from, to } => {
                 self.name(NameChange::Renamed(from.clone(), to.clone()));
             }
             Op::Remove { path } => self.name(NameChange::Removed(path.clone())),
             Op::Begun(_) | Op::Acknowledged(_) => {}
         }
+    }
+
+    /// What a file holds once its clean pages have left the cache.
+    pub fn uncached(&self, path: &Path) -> Vec<u8> {
+        let content = &self.files[self.names[path]];
+        let mut bytes = content.durable.clone();
+        for change in &content.since {
+            apply(&mut bytes, change, |_| true);
+        }
+        bytes
     }
 
     /// Simulates a power failure, and writes the files that survive under `root` to the directory `to`.

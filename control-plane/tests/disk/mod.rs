@@ -3,13 +3,16 @@
 //!
 //! This module overrides the C symbols that `std` calls. Each override records the call and then makes
 //! it, so the store under test runs unchanged, in this process, on a real file system.
+//!
+//! The real files act as the page cache. Writes that a failed sync lost stay readable in them until the store
+//! drops its cached pages.
 
 #![allow(unsafe_code)]
 
 pub mod image;
 
 use std::ffi::CStr;
-use std::os::fd::RawFd;
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -32,6 +35,9 @@ pub enum Op {
     Sync {
         path: PathBuf,
     },
+    FailedSync {
+        path: PathBuf,
+    },
     Rename {
         from: PathBuf,
         to: PathBuf,
@@ -48,6 +54,8 @@ pub enum Op {
 static ON: AtomicBool = AtomicBool::new(false);
 /// The number of syncs until one fails. Negative means that none fails.
 static FAIL_IN: AtomicI64 = AtomicI64::new(-1);
+/// Set by [`hide_errors_from_sled`].
+static HIDDEN: AtomicBool = AtomicBool::new(false);
 static RECORDING: Mutex<Option<Recording>> = Mutex::new(None);
 
 struct Recording {
@@ -71,6 +79,7 @@ pub fn watch(root: &Path) {
 /// Stops recording and returns the operations.
 pub fn stop() -> Vec<Op> {
     ON.store(false, Ordering::SeqCst);
+    HIDDEN.store(false, Ordering::SeqCst);
     notes().take().map(|notes| notes.ops).unwrap_or_default()
 }
 
@@ -84,6 +93,18 @@ pub fn note(op: Op) {
 /// Makes the n-th sync from now under the watched directory fail with EIO. 1 is the next sync.
 pub fn fail_sync(n: i64) {
     FAIL_IN.store(n, Ordering::SeqCst);
+}
+
+/// Until [`stop`], a failed sync of sled's own descriptor reports success, as if another of sled's threads had
+/// already consumed the error. No other descriptor of that file is open for both reading and writing.
+pub fn hide_errors_from_sled() {
+    HIDDEN.store(true, Ordering::SeqCst);
+}
+
+/// The operations that are recorded so far.
+pub fn ops() -> Vec<Op> {
+    let ops = notes().as_ref().map(|notes| notes.ops.clone());
+    ops.unwrap_or_default()
 }
 
 fn path_of(fd: RawFd) -> Option<PathBuf> {
@@ -209,7 +230,15 @@ fn sync(call: libc::c_long, fd: c_int) -> c_int {
     let mut notes = notes();
     let path = notes.as_ref().and_then(|notes| file_under(&notes.root, fd));
     let last = || FAIL_IN.load(Ordering::SeqCst) > 0 && FAIL_IN.fetch_sub(1, Ordering::SeqCst) == 1;
-    if path.is_some() && last() {
+    if let (Some(notes), Some(path)) = (notes.as_mut(), &path)
+        && last()
+    {
+        notes.ops.push(Op::FailedSync { path: path.clone() });
+        // SAFETY: this `fcntl` only reads the descriptor's flags.
+        let mode = unsafe { libc::fcntl(fd, libc::F_GETFL) } & libc::O_ACCMODE;
+        if HIDDEN.load(Ordering::SeqCst) && path.ends_with("db") && mode == libc::O_RDWR {
+            return 0;
+        }
         // SAFETY: __errno_location gives a valid pointer to this thread's errno.
         unsafe { *libc::__errno_location() = libc::EIO };
         return -1;
@@ -221,6 +250,28 @@ fn sync(call: libc::c_long, fd: c_int) -> c_int {
     }
     // SAFETY: forwards the caller's arguments to the system call.
     small(unsafe { libc::syscall(call, fd) })
+}
+
+/// Removes the writes that a failed sync lost from the real file. The recording must cover the file's life.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn posix_fadvise(fd: c_int, from: off64_t, length: off64_t, how: c_int) -> c_int {
+    let notes = notes();
+    if let (Some(notes), Some(file)) = (notes.as_ref(), path_of(fd))
+        && (from, length, how) == (0, 0, libc::POSIX_FADV_DONTNEED)
+        && (notes.ops.iter()).any(|op| matches!(op, Op::FailedSync { path } if *path == file))
+    {
+        let mut disk = image::Disk::default();
+        notes.ops.iter().for_each(|op| disk.take(op));
+        let bytes = disk.uncached(&file);
+        let file = std::fs::File::options().write(true).open(file).unwrap();
+        let fd = file.as_raw_fd();
+        // SAFETY: `bytes` is readable. The direct system call keeps the write out of the recording.
+        let written = unsafe { libc::syscall(libc::SYS_write, fd, bytes.as_ptr(), bytes.len()) };
+        if usize::try_from(written) != Ok(bytes.len()) {
+            return libc::EIO;
+        }
+    }
+    0
 }
 
 #[unsafe(no_mangle)]

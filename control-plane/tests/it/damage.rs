@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use annulus_control_plane::raft::StartError;
 use annulus_control_plane::raft::testing::{Held, Log};
+use annulus_test_support::thin_volume::ThinVolume;
 
 struct Store {
     dir: tempfile::TempDir,
@@ -234,6 +235,41 @@ async fn a_damaged_identity_file_is_named_in_the_startup_error() {
         let error = open(&store.data()).await.unwrap_err();
         assert!(error.to_string().contains(part), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_log_survives_a_briefly_full_thin_pool_and_a_later_reboot() {
+    async fn append(log: &mut Log) -> std::io::Result<()> {
+        let index = log.held().await?.entries.len() as u64;
+        let pending = log.append(1, index, 0, &[50_000]).await?;
+        pending.acknowledged().await
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut volume = ThinVolume::new(dir.path());
+    let data = volume.path("data");
+    let mut log = open(&data).await.unwrap();
+    log.vote(1, 1).await.unwrap();
+    append(&mut log).await.unwrap();
+    volume.discard_zeros("data/store/db");
+    volume.fill_pool();
+    let mut acknowledged = 1;
+    while append(&mut log).await.is_ok() {
+        acknowledged += 1;
+    }
+    log.close().await;
+    volume.free_pool();
+
+    let mut log = open(&data).await.unwrap();
+    append(&mut log).await.unwrap();
+    let held = log.held().await.unwrap();
+    assert!(held.entries.len() > acknowledged);
+    log.close().await;
+    volume.remount();
+    let mut log = open(&data).await.unwrap();
+    assert_eq!(log.held().await.unwrap(), held);
+    log.close().await;
 }
 
 /// Older openraft versions can lose committed entries (openraft #1802, #1808, #1810).

@@ -26,8 +26,21 @@ pub extern "C" fn sync_file_range(
     _bytes: libc::off64_t,
     _flags: libc::c_uint,
 ) -> libc::c_int {
-    // SAFETY: the call takes only an integer, and fails if that is not an open descriptor.
-    unsafe { libc::fdatasync(fd) }
+    use std::{fs::File, mem::ManuallyDrop, os::fd::FromRawFd as _};
+
+    let code = if fd < 0 {
+        libc::EBADF
+    } else {
+        // SAFETY: the caller keeps the descriptor open during the call, and this never closes it.
+        let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd) });
+        match super::sync_guard::sync(&file) {
+            Ok(()) => return 0,
+            Err(error) => error.raw_os_error().unwrap_or(libc::EIO),
+        }
+    };
+    // SAFETY: the pointer is to this thread's `errno`.
+    unsafe { *libc::__errno_location() = code };
+    -1
 }
 
 /// Calls `sync_file_range` on a scratch file with a negative offset, which only the override accepts.

@@ -3,7 +3,7 @@
 //! Writes that await their sync are lost when the server is dropped, as in a real crash.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use super::MemoryStorage;
 use super::store::{Change, Store};
@@ -12,6 +12,8 @@ use super::writer::Done;
 pub(in crate::raft) struct InPlace {
     storage: MemoryStorage,
     waiting: Mutex<Waiting>,
+    /// The first error, after which the storage is not used again.
+    failure: OnceLock<String>,
 }
 
 #[derive(Default)]
@@ -26,6 +28,7 @@ impl InPlace {
         Self {
             storage,
             waiting: Mutex::default(),
+            failure: OnceLock::new(),
         }
     }
 
@@ -61,9 +64,12 @@ impl InPlace {
         let operations = std::mem::take(&mut self.waiting().operations);
         let mut storage = self.storage.clone();
         for (changes, done) in operations {
-            let result = storage.write(&changes).and_then(|()| storage.sync());
-            let result = result.map_err(|error| error.to_string());
-            done.complete(result.as_ref().copied().map_err(String::as_str));
+            if self.failure.get().is_none()
+                && let Err(error) = storage.write(&changes).and_then(|()| storage.sync())
+            {
+                self.failure.get_or_init(|| error.to_string());
+            }
+            done.complete(self.failure.get().map(String::as_str).map_or(Ok(()), Err));
         }
     }
 }

@@ -28,8 +28,10 @@ struct Held {
     attestation: Option<Attestation>,
     /// The newest log snapshot, encoded as in a file.
     snapshot: Option<Bytes>,
+    snapshot_reads: usize,
     sync_takes: Duration,
     fails: bool,
+    fails_next_sync: bool,
 }
 
 impl MemoryStorage {
@@ -46,13 +48,29 @@ impl MemoryStorage {
         self.held().sync_takes
     }
 
-    /// Makes all later writes fail, or succeed again.
+    /// Makes all later writes fail, or succeed again. Cancels [`Self::fail_next_sync`].
     pub fn set_failing(&self, fails: bool) {
-        self.held().fails = fails;
+        let mut held = self.held();
+        held.fails = fails;
+        held.fails_next_sync = false;
+    }
+
+    /// Makes one sync fail although its write reached the disk, where a restarted server finds it.
+    /// [`Self::set_failing`] simulates the other outcome, in which the write is lost.
+    pub fn fail_next_sync(&self) {
+        self.held().fails_next_sync = true;
+    }
+
+    /// How often the log snapshot has been read.
+    #[must_use]
+    pub fn snapshot_reads(&self) -> usize {
+        self.held().snapshot_reads
     }
 
     pub(in crate::raft) fn snapshot(&self) -> Option<Bytes> {
-        self.held().snapshot.clone()
+        let mut held = self.held();
+        held.snapshot_reads += 1;
+        held.snapshot.clone()
     }
 
     pub(in crate::raft) fn keep_snapshot(&self, bytes: Bytes) {
@@ -82,14 +100,18 @@ impl MemoryStorage {
     }
 }
 
+fn injected_failure() -> StoreError {
+    StoreError {
+        path: PathBuf::from("memory"),
+        reason: "injected disk failure".to_owned(),
+    }
+}
+
 impl Store for MemoryStorage {
     fn write(&mut self, changes: &[Change]) -> Result<(), StoreError> {
         let mut held = self.held();
         if held.fails {
-            return Err(StoreError {
-                path: PathBuf::from("memory"),
-                reason: "injected disk failure".to_owned(),
-            });
+            return Err(injected_failure());
         }
         for change in changes {
             match change {
@@ -117,6 +139,9 @@ impl Store for MemoryStorage {
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
+        if std::mem::take(&mut self.held().fails_next_sync) {
+            return Err(injected_failure());
+        }
         Ok(())
     }
 

@@ -19,6 +19,7 @@ mod padding;
 mod record;
 mod sled_store;
 mod store;
+mod sync_guard;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -30,6 +31,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use annulus_membership::Command;
 use annulus_proto::convert;
 use annulus_ring::{ClusterId, FeatureLevel};
 use bytes::Bytes;
@@ -96,6 +98,36 @@ struct Cache {
     purged: Option<LogId>,
     /// Entries by index, each with the size of its encoded payload in bytes.
     entries: BTreeMap<u64, (RaftEntry, usize)>,
+    /// The sum of those sizes.
+    bytes: usize,
+}
+
+fn total_bytes<'a>(entries: impl Iterator<Item = &'a (RaftEntry, usize)>) -> usize {
+    entries.map(|(_, size)| size).sum()
+}
+
+impl Cache {
+    /// The entries that follow `after`, up to and including `last`.
+    fn between(
+        &self,
+        after: Option<LogId>,
+        last: Option<LogId>,
+    ) -> impl Iterator<Item = &(RaftEntry, usize)> {
+        let [start, end] = [after, last].map(|id| id.map_or(0, |id| id.index + 1));
+        let entries = self.entries.range(start..end.max(start));
+        entries.map(|(_, entry)| entry)
+    }
+}
+
+/// Whether the entry revokes or restores an identity.
+fn changes_access(entry: &RaftEntry) -> bool {
+    let Payload::Normal(logged) = &entry.payload else {
+        return false;
+    };
+    matches!(
+        logged.entry().command.inner(),
+        Command::RevokeIdentity { .. } | Command::RestoreIdentity { .. }
+    )
 }
 
 impl LogStore {
@@ -104,6 +136,7 @@ impl LogStore {
             vote: loaded.vote,
             committed: loaded.committed,
             purged: loaded.purged,
+            bytes: total_bytes(loaded.entries.values()),
             entries: loaded.entries,
         };
         Self {
@@ -133,6 +166,26 @@ impl LogStore {
         let cache = self.cache();
         let last = cache.entries.values().next_back();
         last.map(|(entry, _)| entry.log_id).or(cache.purged)
+    }
+
+    /// The encoded size of all entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.cache().bytes
+    }
+
+    /// The encoded size of the entries that follow `after`, up to and including `last`.
+    pub(super) fn bytes_between(&self, after: Option<LogId>, last: Option<LogId>) -> usize {
+        total_bytes(self.cache().between(after, last))
+    }
+
+    /// The index up to which the log must be purged to leave at most `bytes`, if it is larger.
+    pub(super) fn purge_point(&self, bytes: usize) -> Option<u64> {
+        let mut kept = 0;
+        let cache = self.cache();
+        cache.entries.iter().rev().find_map(|(index, (_, size))| {
+            kept += size;
+            (kept > bytes).then_some(*index)
+        })
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
@@ -265,9 +318,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     /// Does not sync, because openraft waits for this at every commit. If the value is lost, a few
     /// entries are applied after the next leader's first heartbeat instead of at startup.
+    ///
+    /// A change of access is the exception: a server that restarts without a quorum must still enforce it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.cache().committed = committed;
-        self.writer.lazy(vec![Change::Committed(committed)]).await
+        let needs_sync = {
+            let mut cache = self.cache();
+            let previous = std::mem::replace(&mut cache.committed, committed);
+            let mut entries = cache.between(previous, committed);
+            entries.any(|(entry, _)| changes_access(entry))
+        };
+        let changes = vec![Change::Committed(committed)];
+        if needs_sync {
+            self.writer.durable(changes).await
+        } else {
+            self.writer.lazy(changes).await
+        }
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -282,13 +347,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut changes = Vec::new();
         {
             let mut cache = self.cache();
-            for entry in entries {
+            for mut entry in entries {
                 let payload = codec::encode_payload(&entry.payload)?;
                 let log_id = entry.log_id;
-                if let Payload::Normal(logged) = &entry.payload {
+                if let Payload::Normal(logged) = &mut entry.payload {
+                    // A small entry would otherwise keep a whole receive buffer in memory.
+                    logged.move_json_to(payload.slice(payload.len() - logged.json().len()..));
                     changes.push(Change::Level(logged.entry().command.level()));
                 }
-                cache.entries.insert(log_id.index, (entry, payload.len()));
+                let replaced = cache.entries.insert(log_id.index, (entry, payload.len()));
+                cache.bytes = cache.bytes + payload.len() - total_bytes(replaced.iter());
                 changes.push(Change::Put { log_id, payload });
             }
         }
@@ -308,7 +376,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             )));
         }
         let from = last.map_or(0, |id| id.index + 1);
-        self.cache().entries.split_off(&from);
+        {
+            let mut cache = self.cache();
+            let removed = cache.entries.split_off(&from);
+            cache.bytes -= total_bytes(removed.values());
+        }
         self.writer.durable(vec![Change::TruncateFrom(from)]).await
     }
 
@@ -318,6 +390,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut cache = self.cache();
             cache.entries = cache.entries.split_off(&(upto.index + 1));
+            cache.bytes = total_bytes(cache.entries.values());
             cache.purged = cache.purged.max(Some(upto));
         }
         self.writer.lazy(vec![Change::Purged(upto)]).await

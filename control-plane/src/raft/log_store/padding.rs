@@ -11,17 +11,30 @@ use std::path::Path;
 const SEGMENT_BYTES: u64 = 512 << 10;
 
 /// sled's log file, opened for appending. An append cannot overwrite what sled writes at the same time.
-pub(super) struct Padding(File);
+pub(super) struct Padding {
+    file: File,
+    /// The number of the segment that sled was filling at the last call of [`Self::extend`].
+    segment: Option<u64>,
+}
 
 impl Padding {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        OpenOptions::new().append(true).open(path).map(Self)
+        Ok(Self {
+            file: OpenOptions::new().append(true).open(path)?,
+            segment: None,
+        })
     }
 
     /// Extends the file to the end of its last segment. The next sync of the log includes the zeros.
-    pub(super) fn extend(&mut self) -> io::Result<()> {
-        let length = self.0.metadata()?.len();
+    ///
+    /// `position` counts all bytes that sled has ever logged. The file grows only when that enters a segment.
+    pub(super) fn extend(&mut self, position: u64) -> io::Result<()> {
+        let segment = position / SEGMENT_BYTES;
+        if self.segment.replace(segment) == Some(segment) {
+            return Ok(());
+        }
+        let length = self.file.metadata()?.len();
         let missing = length.next_multiple_of(SEGMENT_BYTES) - length;
-        self.0.write_all(&vec![0; missing as usize])
+        self.file.write_all(&vec![0; missing as usize])
     }
 }

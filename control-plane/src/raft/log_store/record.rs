@@ -141,6 +141,8 @@ impl Assembler {
                     bytes.len()
                 ));
             }
+            // The entry stays in memory, so drop the spare capacity.
+            let bytes = bytes.into_boxed_slice();
             self.entries.insert(id.index, (id, bytes.into()));
         }
         Ok(())

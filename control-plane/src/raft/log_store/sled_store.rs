@@ -11,9 +11,10 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use annulus_ring::FeatureLevel;
-use annulus_util::sync_directory;
+use annulus_util::{drop_unwritten, sync_directory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -24,6 +25,7 @@ use super::mark::{self, Mark};
 use super::padding::Padding;
 use super::record::{self, Assembler};
 use super::store::{Change, Loaded, Store, StoreError};
+use super::sync_guard::SyncGuard;
 use super::writer::panic_text;
 use crate::raft::codec::{self, CodecError};
 use crate::raft::types::LogId;
@@ -48,7 +50,7 @@ const BATCH: usize = 1_000;
 type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 pub(in crate::raft) struct SledStore {
-    db: sled::Db,
+    db: Arc<sled::Db>,
     log: sled::Tree,
     meta: sled::Tree,
     identity: Identity,
@@ -62,6 +64,7 @@ pub(in crate::raft) struct SledStore {
     /// The part count of every entry in the tree, including purged entries that are not deleted yet.
     parts: BTreeMap<u64, u16>,
     purged: Option<u64>,
+    _sync_guard: Arc<SyncGuard>,
     /// Declared last, so that the lock is released after the database is closed.
     _lock: DirectoryLock,
 }
@@ -85,15 +88,11 @@ pub(in crate::raft) fn open(dir: &Path, server_id: u64) -> Result<(SledStore, Lo
 }
 
 fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartError> {
-    if !dir.exists() {
-        // If another process creates it first, the lock below reports that.
-        if let Err(error) = fs::create_dir(dir)
-            && !dir.is_dir()
-        {
-            return Err(StartError::io(dir, error));
-        }
-        let parent = dir.parent().unwrap_or(Path::new("."));
-        sync_directory(parent).map_err(|error| StartError::io(parent, error))?;
+    // If another process creates it first, the lock below reports that.
+    if let Err(error) = fs::create_dir(dir)
+        && !dir.exists()
+    {
+        return Err(StartError::io(dir, error));
     }
     let lock = DirectoryLock::take(dir)?;
     durable::verify(&dir.join("lock"))?;
@@ -114,9 +113,16 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         None => make(dir, &store, &mark_path, server_id)?,
     }
 
+    // Only these files are written in place. The others get their names after a successful sync, and this
+    // also makes those names durable.
+    let db_path = store.join("db");
+    for path in [&db_path, &mark_path] {
+        drop_unwritten(path).map_err(|error| StartError::io(path, error))?;
+    }
     let found = mark::open(&mark_path).map_err(|error| StartError::damaged(&mark_path, error))?;
     let marked = found.counter;
     remove_partial_snapshots(&store)?;
+    let sync_guard = SyncGuard::open(&db_path).map_err(|error| StartError::io(&db_path, error))?;
     let db = open_sled(&store)?;
     // sled has just renamed one of its own snapshot files, and does not sync the directory.
     sync_directory(&store).map_err(|error| StartError::io(&store, error))?;
@@ -157,12 +163,11 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
     }
     let mark =
         Mark::start(found, mark::SYNC_DELAY).map_err(|error| StartError::io(&mark_path, error))?;
-    let padding =
-        Padding::open(&store.join("db")).map_err(|error| StartError::io(&store, error))?;
+    let padding = Padding::open(&db_path).map_err(|error| StartError::io(&store, error))?;
     let purged = loaded.purged.map(|id| id.index);
     let dir = dir.to_owned();
     let store = SledStore {
-        db,
+        db: Arc::new(db),
         log,
         meta,
         identity: identity.unwrap_or(inside),
@@ -174,6 +179,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         dir,
         parts,
         purged,
+        _sync_guard: sync_guard,
         _lock: lock,
     };
     Ok((store, loaded))
@@ -200,7 +206,9 @@ fn config(path: &Path) -> sled::Config {
         .path(path)
         .mode(sled::Mode::HighThroughput)
         .cache_capacity(64 << 20)
-        .flush_every_ms(Some(500))
+        // sled's timer thread ignores a failed sync. The writer thread syncs instead, and sled reclaims
+        // segments as it writes.
+        .flush_every_ms(None)
         .use_compression(false)
 }
 
@@ -234,6 +242,7 @@ fn make(dir: &Path, store: &Path, mark_path: &Path, server_id: u64) -> Result<()
     if store.exists() {
         return Ok(());
     }
+    sync_parent(dir)?;
     let unfinished = dir.join("store.new");
     if unfinished.exists() {
         fs::remove_dir_all(&unfinished).map_err(|error| StartError::io(&unfinished, error))?;
@@ -259,6 +268,18 @@ fn make(dir: &Path, store: &Path, mark_path: &Path, server_id: u64) -> Result<()
         sync_directory(dir)
     };
     make().map_err(|error| StartError::io(dir, error))
+}
+
+/// Makes the name of the data directory durable, even if an earlier start created it and then failed.
+fn sync_parent(dir: &Path) -> Result<(), StartError> {
+    use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+
+    let parent = dir.parent().unwrap_or(Path::new("."));
+    sync_directory(parent).or_else(|error| match error.kind() {
+        // The directory may be a mount point in a parent that this process cannot sync.
+        InvalidInput | PermissionDenied | ReadOnlyFilesystem => Ok(()),
+        _ => Err(StartError::io(parent, error)),
+    })
 }
 
 type Parts = BTreeMap<u64, u16>;
@@ -520,7 +541,8 @@ impl Store for SledStore {
             marked = marked.and_then(|()| self.mark.sync());
         }
         // Padding only saves time. If the disk is full, the log may still fit.
-        if let Err(error) = self.padding.extend() {
+        let position = self.db.context.pagecache.log.stable_offset();
+        if let Err(error) = self.padding.extend(position.unsigned_abs()) {
             tracing::debug!(%error, "cannot pad the log file");
         }
         marked.map_err(|error| StoreError {
@@ -544,6 +566,17 @@ impl Store for SledStore {
         }
         self.apply(&self.log, removals)?;
         Ok(self.parts.range(..=purged).next().is_some())
+    }
+
+    /// If the first write of a batch fails, sled records the error but wakes no waiting thread. Another flush
+    /// wakes them.
+    fn unblocker(&self) -> Box<dyn Fn() + Send> {
+        let db = Arc::downgrade(&self.db);
+        Box::new(move || {
+            if let Some(db) = db.upgrade().filter(|db| db.context.global_error().is_err()) {
+                drop(db.flush());
+            }
+        })
     }
 }
 

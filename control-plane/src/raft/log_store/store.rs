@@ -70,4 +70,10 @@ pub(in crate::raft) trait Store: Send + 'static {
     /// Deletes about `most` keys of purged entries, and returns whether more remain. The `Purged` change
     /// must already be durable.
     fn delete_purged(&mut self, most: usize) -> Result<bool, StoreError>;
+
+    /// Returns a function that another thread runs when a call is slow. If the store has failed, the function
+    /// makes that call return.
+    fn unblocker(&self) -> Box<dyn Fn() + Send> {
+        Box::new(|| {})
+    }
 }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use annulus_membership::{Command, Entry};
 use openraft::StorageError;
+use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::{Change, LogStore, MemoryStorage, Writer, open_directory};
@@ -11,7 +13,7 @@ use crate::raft::fatal::FatalSignal;
 use crate::raft::log_snapshot::LogSnapshots;
 use crate::raft::machine::Machine;
 use crate::raft::testing::Log;
-use crate::raft::types::{TypeConfig, log_id};
+use crate::raft::types::{LogEntry, Payload, RaftEntry, TypeConfig, log_id};
 use crate::raft::{Shared, StartError};
 
 struct InDirectory;
@@ -221,4 +223,60 @@ async fn closing_the_log_writes_the_newest_lazy_change() {
     }
     writer.close().await;
     assert_eq!(disk.load().unwrap().committed, Some(log_id(1, 3)));
+}
+
+fn entry(index: u64, command: Command) -> RaftEntry {
+    let entry = LogEntry::new(Entry {
+        wall_ms: 0,
+        request_id: None,
+        command,
+    });
+    RaftEntry {
+        log_id: log_id(1, index),
+        payload: Payload::Normal(entry.unwrap()),
+    }
+}
+
+fn reopen(disk: &MemoryStorage) -> LogStore {
+    let writer = Writer::spawn(disk.clone(), FatalSignal::new(), Default::default()).unwrap();
+    LogStore::new(disk.load().unwrap(), writer)
+}
+
+#[tokio::test]
+async fn the_size_of_the_log_follows_appends_purges_truncations_and_restarts() {
+    let disk = MemoryStorage::default();
+    let mut log = reopen(&disk);
+    let entries = (0..10).map(|index| entry(index, Command::Checkpoint));
+    log.blocking_append(entries).await.unwrap();
+    let size = disk.load().unwrap().entries[&0].1;
+    assert_eq!(log.bytes(), 10 * size);
+    assert_eq!(log.purge_point(10 * size), None);
+    assert_eq!(log.purge_point(3 * size), Some(6));
+    log.purge(log_id(1, 1)).await.unwrap();
+    log.truncate_after(Some(log_id(1, 6))).await.unwrap();
+    assert_eq!([log.bytes(), reopen(&disk).bytes()], [5 * size; 2]);
+    assert_eq!(log.bytes_between(None, Some(log_id(1, 3))), 2 * size);
+    assert_eq!(log.bytes_between(Some(log_id(1, 3)), None), 0);
+}
+
+#[tokio::test]
+async fn the_commit_of_a_change_of_access_is_stored_before_it_is_applied() {
+    let disk = MemoryStorage::default();
+    let mut log = reopen(&disk);
+    let identity = "client/app".to_owned();
+    let restore = Command::RestoreIdentity { identity };
+    let entries = [entry(0, restore), entry(1, Command::Checkpoint)];
+    log.blocking_append(entries).await.unwrap();
+    log.save_committed(Some(log_id(1, 1))).await.unwrap();
+    assert_eq!(disk.load().unwrap().committed, Some(log_id(1, 1)));
+}
+
+#[tokio::test]
+async fn the_simulated_log_stays_failed_after_one_failed_sync() {
+    let disk = MemoryStorage::default();
+    let writer = Writer::inline(disk.clone());
+    disk.fail_next_sync();
+    writer.lazy(vec![Change::History(1)]).await.unwrap();
+    writer.durable(vec![Change::History(2)]).await.unwrap_err();
+    assert_eq!(disk.load().unwrap().history, Some(1));
 }

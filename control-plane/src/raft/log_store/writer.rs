@@ -78,7 +78,9 @@ impl Writer {
         metrics: Metrics,
     ) -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let watchdog = Watchdog::spawn(|waited| {
+        let unblock = store.unblocker();
+        let watchdog = Watchdog::spawn(move |waited| {
+            unblock();
             tracing::warn!(
                 ?waited,
                 "this server's disk is slow or stalled: a Raft log write has not finished"
@@ -134,7 +136,7 @@ impl Writer {
         self.send(changes, Done::Flushed(callback)).await
     }
 
-    /// Queues the changes without requesting a sync. The writer applies them within a few [`LAZY_INTERVAL`]s.
+    /// Queues the changes without waiting. The writer makes them durable within a few [`LAZY_INTERVAL`]s.
     pub(super) async fn lazy(&self, changes: Vec<Change>) -> io::Result<()> {
         self.send(changes, Done::Lazy).await
     }
@@ -167,10 +169,14 @@ fn run(
     // Start by deleting purged entries, in case the last shutdown interrupted that work.
     let mut deleting = true;
     let mut deferred = Deferred::default();
+    // The time of the oldest write that is not synced. Until a sync, sled keeps it in this process's memory.
+    let mut unsynced_since: Option<Instant> = None;
     loop {
+        let is_sync_due = unsynced_since.is_some_and(|at| at.elapsed() >= LAZY_INTERVAL);
+        let has_work = deleting || is_sync_due || deferred.is_due();
         let first = match queue.try_recv() {
             Ok(op) => Some(op),
-            Err(mpsc::error::TryRecvError::Empty) if deleting || deferred.is_due() => None,
+            Err(mpsc::error::TryRecvError::Empty) if has_work => None,
             Err(mpsc::error::TryRecvError::Empty) => {
                 thread::park_timeout(LAZY_INTERVAL);
                 continue;
@@ -178,8 +184,14 @@ fn run(
             Err(mpsc::error::TryRecvError::Disconnected) => return,
         };
         let group = first.map_or_else(Group::default, |first| gather(first, &mut queue));
-        let changes = deferred.filter(group.changes, group.stop.is_some());
-        let result = watchdog.watch(|| commit(&mut store, changes, group.done, metrics));
+        let (sync, writes_all) = (is_sync_due || group.needs_sync(), group.writes_all());
+        let changes = deferred.filter(group.changes, writes_all);
+        if sync {
+            unsynced_since = None;
+        } else if !changes.is_empty() {
+            unsynced_since.get_or_insert_with(Instant::now);
+        }
+        let result = watchdog.watch(|| commit(&mut store, &changes, sync, group.done, metrics));
         if let Err(error) = result {
             fatal_signal.raise(format!("the log could not be written: {error}"));
             return;
@@ -218,7 +230,7 @@ impl Deferred {
     }
 
     /// Returns the changes to write now. Only appends overtake a deferred change.
-    fn filter(&mut self, changes: Vec<Change>, is_last: bool) -> Vec<Change> {
+    fn filter(&mut self, changes: Vec<Change>, writes_all: bool) -> Vec<Change> {
         let mut now = Vec::with_capacity(changes.len());
         for change in changes {
             let slot = match change {
@@ -236,7 +248,7 @@ impl Deferred {
             *slot = Some(change);
             self.since.get_or_insert_with(Instant::now);
         }
-        if is_last || self.is_due() {
+        if writes_all || self.is_due() {
             now.extend(self.take());
         }
         now
@@ -254,6 +266,19 @@ struct Group {
     done: Vec<Done>,
     purges: bool,
     stop: Option<oneshot::Sender<()>>,
+}
+
+impl Group {
+    fn needs_sync(&self) -> bool {
+        // A purge must be durable before the purged entries are deleted.
+        self.purges || self.done.iter().any(|done| !matches!(done, Done::Lazy))
+    }
+
+    /// Whether no change may be deferred beyond this group.
+    fn writes_all(&self) -> bool {
+        let is_durable = |done: &Done| matches!(done, Done::Durable(_));
+        self.stop.is_some() || self.done.iter().any(is_durable)
+    }
 }
 
 fn gather(first: Op, queue: &mut mpsc::Receiver<Op>) -> Group {
@@ -286,19 +311,12 @@ fn gather(first: Op, queue: &mut mpsc::Receiver<Op>) -> Group {
 
 fn commit(
     store: &mut impl Store,
-    changes: Vec<Change>,
+    changes: &[Change],
+    sync: bool,
     done: Vec<Done>,
     metrics: &Metrics,
 ) -> Result<(), StoreError> {
-    if changes.is_empty() {
-        return Ok(());
-    }
-    // A purge must be durable before the purged entries are deleted.
-    let sync = changes
-        .iter()
-        .any(|change| matches!(change, Change::Purged(_)))
-        || done.iter().any(|done| !matches!(done, Done::Lazy));
-    let result = store.write(&changes).and_then(|()| {
+    let result = store.write(changes).and_then(|()| {
         if sync {
             let start = Instant::now();
             store.sync()?;
