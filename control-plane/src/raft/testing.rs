@@ -326,3 +326,8 @@ pub fn oversized_request() -> annulus_membership::Request {
 pub fn alter_state(node: &Node, alter: impl FnOnce(&mut annulus_membership::State)) {
     node.shared().write(|inner| alter(&mut inner.state));
 }
+
+/// Keeps the server from hashing its state until the result is dropped.
+pub async fn block_hashing(node: &Node) -> impl Send + use<> {
+    node.shared().hashes.known.clone().lock_owned().await
+}

@@ -209,6 +209,72 @@ async fn a_follower_that_needs_purged_entries_gets_the_log_snapshot() {
     cluster.stop_all().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_of_few_large_entries_is_compacted_on_every_server() {
+    const ENTRY_BYTES: usize = 10_000;
+    /// Writes 30 entries, and returns an index that at least 15 of them follow.
+    async fn fill(cluster: &Cluster) -> u64 {
+        let mut indexes = Vec::new();
+        while indexes.len() < 30 {
+            let leader = cluster.node(cluster.leader().await);
+            if testing::write_bytes(&leader, ENTRY_BYTES).await.is_ok() {
+                indexes.push(leader.applied().borrow().index);
+            }
+        }
+        indexes[14]
+    }
+    async fn purged_everywhere(cluster: &Cluster, index: u64) {
+        for running in cluster.running.values() {
+            let purged = || running.node.log_range().2.filter(|at| *at >= index);
+            eventually("a purge", purged).await;
+        }
+    }
+
+    let mut cluster = Cluster::new(3).await;
+    cluster.found().await;
+    let index = fill(&cluster).await;
+    cluster.all_equal().await;
+    assert_eq!(cluster.node(1).log_range().2, None);
+    cluster.stop_all().await;
+
+    // A log that is already too large shrinks after a restart, and a dead follower holds nothing up.
+    cluster.max_log_bytes = 10 * ENTRY_BYTES;
+    cluster.start(1).await;
+    cluster.start(2).await;
+    purged_everywhere(&cluster, index).await;
+    let index = fill(&cluster).await;
+    purged_everywhere(&cluster, index).await;
+    cluster.start(3).await;
+    cluster.all_equal().await;
+    purged_everywhere(&cluster, index).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_always_lags_does_not_keep_the_leader_from_purging() {
+    let mut cluster = Cluster::new(3).await;
+    let disks = BTreeMap::from([1, 2, 3].map(|id| (id, MemoryStorage::default())));
+    for (id, disk) in &disks {
+        cluster.storage.insert(*id, Storage::Memory(disk.clone()));
+    }
+    cluster.max_log_bytes = 1_000;
+    cluster.found().await;
+    cluster.all_equal().await;
+    let slow = &disks[&cluster.follower().await];
+    slow.set_sync(Duration::from_secs(1));
+    let leader = cluster.node(cluster.leader().await);
+    let goal = leader.applied().borrow().index + 10;
+    let writing = async {
+        while leader.log_range().2 < Some(goal) {
+            write_ticks(&leader, 1).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, writing).await.unwrap();
+    slow.set_sync(Duration::ZERO);
+    cluster.all_equal().await;
+    cluster.stop_all().await;
+}
+
 /// Stops all servers at a random moment, ten times by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]

@@ -64,6 +64,9 @@ pub struct NodeConfig {
     /// Entries kept from before the newest log snapshot; default 10,000, which is also the minimum in
     /// production. A follower that lags further receives the log snapshot.
     pub keep_log: u64,
+    /// The encoded size above which the log is compacted, whatever its number of entries; default 32 MiB.
+    /// The newest half of this size is kept.
+    pub max_log_bytes: usize,
     /// Heartbeat interval and election timeout.
     pub timing: Timing,
 }
@@ -79,6 +82,7 @@ impl NodeConfig {
             wall_clock: WallClock::system(),
             snapshot_every: 5_000,
             keep_log: 10_000,
+            max_log_bytes: 32 << 20,
             timing: Timing::DEFAULT,
         }
     }

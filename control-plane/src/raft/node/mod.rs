@@ -1,5 +1,6 @@
 //! The handle through which the rest of the server uses Raft.
 
+mod compaction;
 mod config;
 mod monitor;
 mod start;
@@ -19,6 +20,7 @@ use openraft::rt::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 pub use self::config::{NodeConfig, Storage, WallClock};
 use super::contact::Contact;
@@ -59,6 +61,8 @@ struct Inner {
     standing: watch::Sender<Standing>,
     fatal_signal: FatalSignal,
     stopping: AtomicBool,
+    /// Ends the streams of appends that this server receives.
+    close_streams: CancellationToken,
     /// Whether the server's runtime has stopped running tasks (`stall`).
     stalled: AtomicBool,
     metrics: Metrics,
@@ -271,8 +275,8 @@ impl Node {
     }
 
     /// Subscribes to [`Self::standing`]. A change caused only by time, such as losing contact with the
-    /// leader, may be reported up to half a second late. A change of only log indexes is visible at once,
-    /// but may wake subscribers up to 20 ms late.
+    /// leader, may be reported up to half a second late. A change of only log indexes may be reported
+    /// 10 ms late.
     #[must_use]
     pub fn standings(&self) -> watch::Receiver<Standing> {
         self.inner.standing.subscribe()
@@ -362,10 +366,20 @@ impl Node {
         self.inner.fatal_signal.wait().await
     }
 
+    /// Ends the leader's streams of appends. A listener that waits for its open calls would otherwise never stop.
+    pub(crate) fn close_streams(&self) {
+        self.inner.close_streams.cancel();
+    }
+
+    pub(super) fn streams_closed(&self) -> WaitForCancellationFutureOwned {
+        self.inner.close_streams.clone().cancelled_owned()
+    }
+
     /// Stops Raft and closes the storage. On completion, the data directory is unlocked.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         let shutdown = async move {
             self.inner.stopping.store(true, Ordering::Relaxed);
+            self.close_streams();
             if let Err(error) = self.inner.raft.shutdown().await {
                 tracing::warn!(%error, "Raft did not shut down cleanly");
             }

@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex, atomic::AtomicBool};
 
 use openraft::{RaftMetrics, rt::WatchReceiver as _};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-use super::{Inner, Node, NodeConfig, Storage, monitor};
+use super::{Inner, Node, NodeConfig, Storage, compaction, monitor};
 use crate::raft::fatal::FatalSignal;
 use crate::raft::log_snapshot::{self, LogSnapshots};
 use crate::raft::log_store::{Loaded, LogStore, Writer, open_directory};
@@ -62,6 +63,7 @@ impl Node {
                 standing: watch::Sender::new(Standing::default()),
                 fatal_signal,
                 stopping: AtomicBool::new(false),
+                close_streams: CancellationToken::new(),
                 stalled: AtomicBool::new(false),
                 metrics,
                 runtimes,
@@ -73,6 +75,8 @@ impl Node {
         }
         node.inner.standing.send_replace(node.standing());
         monitor::spawn(&node, is_in_memory);
+        let compacting = compaction::run(Arc::downgrade(&node.inner), config.max_log_bytes);
+        node.runtimes().raft.spawn(compacting);
         Ok(node)
     }
 }

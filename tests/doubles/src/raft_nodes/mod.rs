@@ -33,6 +33,9 @@ pub struct Cluster {
     pub running: BTreeMap<u64, Running>,
     pub snapshot_every: u64,
     pub keep_log: u64,
+    pub max_log_bytes: usize,
+    /// Replaces the directories of these servers.
+    pub storage: BTreeMap<u64, Storage>,
     /// Set by tests that partition the network.
     pub cables: Option<Arc<Cables>>,
 }
@@ -77,6 +80,8 @@ impl Cluster {
             running: BTreeMap::new(),
             snapshot_every: 5_000,
             keep_log: 10_000,
+            max_log_bytes: 32 << 20,
+            storage: BTreeMap::new(),
             cables: None,
         }
     }
@@ -89,6 +94,10 @@ impl Cluster {
         let mut config = NodeConfig::new(id, Storage::Directory(self.directory(id)));
         config.snapshot_every = self.snapshot_every;
         config.keep_log = self.keep_log;
+        config.max_log_bytes = self.max_log_bytes;
+        if let Some(storage) = self.storage.get(&id) {
+            config.storage = storage.clone();
+        }
         if let Some(cables) = &self.cables {
             config.dial = cables.dial(id, &self.addresses);
         }
