@@ -41,9 +41,13 @@ pub(crate) fn decide(
     check_given_up_slots(ring, change)?;
     let mut notes = fold::price(ring, &before, change);
     if !ring.founded {
-        notes.push(
-            "join recorded: the node becomes a member when the ring is bootstrapped".to_owned(),
-        );
+        let note = match change {
+            Change::Join { .. } => {
+                "join recorded: the node becomes a member when the ring is bootstrapped"
+            }
+            _ => "change recorded: it runs after the ring is bootstrapped",
+        };
+        notes.push(note.to_owned());
     } else if ring.config.exclusive && change.forced_removal().is_some() {
         notes.push(
             "its slots start empty on other nodes once its safety window has expired".to_owned(),

@@ -60,7 +60,10 @@ pub fn change_waits(
         ChangePhase::Running(_) => waiting_for(state, ring, reports, now_ms),
         ChangePhase::Queued => {
             if !ring.founded {
-                return vec!["join recorded, waiting for `annulus ring bootstrap RING`".to_owned()];
+                let what = record.change.joiner().map_or("change", |_| "join");
+                return vec![format!(
+                    "{what} recorded, waiting for `annulus ring bootstrap RING`"
+                )];
             }
             let mut sentences = Vec::new();
             if let Some(transition) = &ring.transition {
