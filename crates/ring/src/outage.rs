@@ -13,7 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    Availability, Checksum, Endpoint, Epoch, Handle, Incarnation, Member, NodeId, Slot, Snapshot,
+    Availability, Checksum, Endpoint, Epoch, Handle, Incarnation, Member, MemberState, NodeId,
+    Slot, Snapshot,
     admission::{NodeView, Stamp},
 };
 
@@ -137,8 +138,9 @@ impl NodeView {
     /// snapshot has `checksum`. Check [`Self::may_resume`] first. O(members + slots x rf).
     ///
     /// Every other member of the slot's write set must vouch under the same view, because any of them
-    /// could succeed the owner. If all replicas were declared stopped, any member could restart the slot
-    /// empty. So a replica that stays must already take part in the slot, or all members must vouch.
+    /// could succeed the owner. If all replicas were declared stopped, any member that is not [drained](is_drained)
+    /// could restart the slot empty. So a replica that stays must already take part in the slot, or all
+    /// of those members must vouch.
     #[must_use]
     pub fn resumable(
         &self,
@@ -158,7 +160,8 @@ impl NodeView {
             .filter_map(|peer| Some((peer.handle, statements.get(&peer.node_id)?)))
             .filter(|(_, one)| one.confirms(self.stamp(), checksum))
             .collect();
-        let all_vouch = vouching.len() == peers().count();
+        let mut absent = peers().filter(|peer| !vouching.contains_key(&peer.handle));
+        let all_vouch = absent.all(|peer| is_drained(lookup.snapshot(), peer));
         let may_resume = |slot: &Slot| {
             let sets = self.sets(*slot);
             let takes_part = |peer: &Handle| {
@@ -180,6 +183,14 @@ impl Statement {
     pub fn confirms(&self, stamp: Stamp, checksum: Checksum) -> bool {
         self.vouches && (self.stamp, self.checksum) == (stamp, checksum)
     }
+}
+
+/// Whether `snapshot` shows that the member's drain has ended, so that this incarnation never gets a slot
+/// again. During a transition it cannot show that: an abort may make a draining member active, even one
+/// that holds no slot.
+#[must_use]
+pub fn is_drained(snapshot: &Snapshot, member: &Member) -> bool {
+    member.state == MemberState::Draining && snapshot.transition.is_none()
 }
 
 /// Whether a restarted `node` of a cache ring may adopt `snapshot`, which has `checksum`. A cache cannot

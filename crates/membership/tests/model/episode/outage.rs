@@ -1,6 +1,8 @@
 //! Episodes in which nodes lose the leader, restart and serve on their own, while the leader may go on
 //! without them.
 
+use annulus_ring::NodeId;
+
 use super::Episode;
 
 /// Episodes from this number on have outages.
@@ -25,6 +27,9 @@ impl Episode {
         (0..NODES).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at % 3 + 1)));
         self.run_line("found accept n0 n1 n2 n3 n4");
         self.run_line("everybody");
+        if number.is_multiple_of(4) {
+            self.restarts_without_a_drained_member();
+        }
         for _ in 0..4 {
             self.run_line("saves-backup");
             let moves = self.rng.usize(..30);
@@ -42,6 +47,30 @@ impl Episode {
             self.run_line("confirms-stopped");
         }
         self.run_line("rests");
+    }
+
+    /// All other nodes resume without n4, and some are declared stopped by a leader that only n4 reaches.
+    fn restarts_without_a_drained_member(&mut self) {
+        let drained = NodeId::new("n4").unwrap();
+        self.run_line("drain n4");
+        for _ in 0..self.rng.u8(..60) {
+            if !self.world.is_drained(&drained) {
+                self.run_line("clock 200");
+                self.run_line("goes");
+            }
+        }
+        self.run_line("everybody");
+        (0..4).for_each(|at| self.run_line(&format!("dies n{at}")));
+        self.run_line("waits");
+        self.draw_only("abort", 1);
+        for node in self.some_nodes() {
+            self.run_line(&format!("gives-up {node}"));
+        }
+        (0..6).for_each(|_| self.run_line("goes"));
+        self.run_line("reboots n0 n1 n2 n3");
+        self.run_line("confer n0 n1 n2 n3");
+        self.run_line("follows n0");
+        self.run_line("follows n4");
     }
 
     /// Between two and four nodes, in random order.

@@ -121,6 +121,60 @@ fn replicas_restart_in_turn_although_another_member_is_dead() {
     }
 }
 
+/// Drains `node`, and stops it while it is still a member.
+fn drain_and_stop(world: &mut World, node: &NodeId) {
+    play(world, &format!("drain {node}"));
+    let has_ended = (0..200).any(|_| {
+        play(world, "clock 100\ngoes");
+        world.is_drained(node)
+    });
+    assert!(has_ended, "the drain did not end");
+    play(world, &format!("dies {node}\neverybody"));
+}
+
+#[test]
+fn all_nodes_resume_without_a_member_that_was_drained() {
+    let world = &mut ring(4, "rf=3");
+    drain_and_stop(world, &NodeId::new("n3").unwrap());
+    play(world, "cuts-off\nreboots n0 n1 n2\nconfer\nfollows n0");
+    assert_eq!(served_keys(world), 100);
+}
+
+#[test]
+fn a_drained_member_restarts_no_slot_of_the_nodes_that_resumed_without_it() {
+    let world = &mut ring(4, "rf=3");
+    let drained = NodeId::new("n3").unwrap();
+    drain_and_stop(world, &drained);
+    play(
+        world,
+        "dies n0\ndies n1\ndies n2\nreboots n3\nlink n3\nwaits\nleads",
+    );
+    play(
+        world,
+        "join n3\nweight n3 200\ngives-up n0\ngives-up n1\ngives-up n2",
+    );
+    play(
+        world,
+        &format!("{TIME_PASSES}\nreboots n0 n1 n2\nconfer n0 n1 n2\nfollows n0"),
+    );
+    assert!(world.ring_state().unwrap().begun_empty.is_empty());
+    assert_eq!(served_keys(world), 100);
+}
+
+#[test]
+fn a_member_whose_drain_can_still_be_aborted_must_vouch() {
+    let world = &mut ring(6, "rf=3 bits=1");
+    let (slot, set) = replicas(world);
+    let mut members = (0..6).map(|at| NodeId::new(format!("n{at}")).unwrap());
+    let leaver = members.find(|id| !set.contains(id)).unwrap();
+    play(world, &format!("drain {leaver}\ngoes\neverybody"));
+    assert!(world.ring_state().unwrap().transition.is_some());
+    play(world, &format!("cuts-off\nreboots\ndies {leaver}\nconfer"));
+    assert!(!has_resumed(world, &set[0], slot));
+    play(world, &format!("reboots {leaver}\nconfer"));
+    assert!(has_resumed(world, &set[0], slot));
+}
+
 #[test]
 fn a_single_replica_does_not_resume() {
     let world = &mut ring(3, "rf=1 w=1 r=1");

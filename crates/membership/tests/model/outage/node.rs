@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{Directive, RingState};
 use annulus_ring::{
-    Availability, Epoch, NodeId, Slot,
+    Availability, Epoch, MemberState, NodeId, Slot,
     admission::Stamp,
     copies::{Retained, Told},
     outage::{Statement, Vouch},
@@ -151,6 +151,13 @@ impl World {
     /// Whether the model can use `view`. It renumbers every node's slots as soon as a conversion commits.
     fn has_numbering_of(&self, view: &RingState) -> bool {
         (self.ring_state()).is_some_and(|ring| ring.converted == view.converted)
+    }
+
+    /// Whether the node is a member whose drain has ended, and no transition runs.
+    pub fn is_drained(&self, id: &NodeId) -> bool {
+        let ring = self.ring_state().filter(|ring| ring.transition.is_none());
+        let member = ring.and_then(|ring| ring.members.get(id));
+        member.is_some_and(|member| member.state == MemberState::Draining)
     }
 
     /// A running process without a view starts from its saved one.
