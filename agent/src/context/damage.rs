@@ -179,13 +179,7 @@ impl Shared {
             if owns && view.confirmations(slot) <= 1 {
                 record.lost.insert((view.converted, slot));
             } else {
-                self.change_old(|old| {
-                    if old.slots.is_empty() {
-                        *old = SlotSet::of(view, [slot]);
-                    } else if !old.contains(view, slot) {
-                        old.slots.insert(slot);
-                    }
-                });
+                self.change_old(|old| old.add(view, [slot]));
             }
         }
         self.marks.get().damage = record;

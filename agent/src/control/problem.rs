@@ -23,8 +23,8 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
     let damaged = &damage.unrepaired.slots;
     if !old.is_subset(damaged) {
         failure = Some(format!(
-            "its data directory was restored from an older copy or replaced; {} replica(s) wait to be \
-             verified",
+            "its data directory was restored from an older copy or replaced, or has lost files; {} \
+             replica(s) wait to be verified",
             shared.untrusted().len()
         ));
     }
@@ -42,10 +42,13 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
         integrity::repair(&damage, &waiting, now),
         integrity::scrub(&scrub, now),
     ];
-    let owns_old = || shared_slots(&view).any(|slot| view.owns(slot) && trust.is_old(&view, slot));
-    if !old.is_empty() && shared.identity.get().format < FAILS_OVER_BY_SLOT && owns_old() {
+    let is_untrusted = |slot| trust.is_old(&view, slot) || view.unheld.contains(&slot);
+    let owns_old = || shared_slots(&view).any(|slot| view.owns(slot) && is_untrusted(slot));
+    let has_any = !old.is_empty() || !view.unheld.is_empty();
+    if has_any && shared.identity.get().format < FAILS_OVER_BY_SLOT && owns_old() {
         let text = failure.take();
-        health = Health::Down(text.unwrap_or_else(|| "it owns a damaged replica".to_owned()));
+        health =
+            Health::Down(text.unwrap_or_else(|| "it owns a damaged or missing replica".to_owned()));
     }
     if let Some(age) = shared.stalled_for() {
         let (dir, seconds) = (shared.config.dir.display(), age.as_secs());

@@ -29,6 +29,15 @@ impl SlotSet {
         }
     }
 
+    /// Adds slots that are numbered as in `view`.
+    pub(crate) fn add(&mut self, view: &NodeView, slots: impl IntoIterator<Item = Slot>) {
+        if self.slots.is_empty() {
+            *self = Self::of(view, slots);
+        } else if self.converted == view.converted {
+            self.slots.extend(slots);
+        }
+    }
+
     /// After a renumbering, a nonempty set contains every slot, because any may hold keys of the former
     /// ones.
     pub(crate) fn contains(&self, view: &NodeView, slot: Slot) -> bool {

@@ -22,6 +22,7 @@ mod large_slots;
 mod layers;
 mod leader;
 mod load;
+mod lost_store;
 mod node;
 mod outage;
 mod pause;

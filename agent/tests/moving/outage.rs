@@ -81,6 +81,8 @@ async fn a_store_that_lost_its_data_is_never_served_as_an_empty_one() {
     } = ring;
     let (dir, store) = Arc::into_inner(nodes.remove(1)).unwrap().stop().await;
     store.forget_everything();
+    // Without its owner, slot 0 cannot be refilled.
+    let _owner = Arc::into_inner(nodes.remove(0)).unwrap().close().await;
     let again = Node::start_on("b", &leader, &control, dir, store, None).await;
     let moved = leader.publish(|_| {});
     leader.adopted(&["b"], moved).await;
@@ -96,7 +98,7 @@ async fn a_store_that_lost_its_data_is_never_served_as_an_empty_one() {
             .unwrap_err();
         assert_eq!(refused.kind(), "no_copy");
     }
-    assert_eq!(again.store.copies(), vec![]);
+    assert!(!again.store.copies().contains(&(OTHER, Copy::Live)));
     task.abort();
 }
 

@@ -1,6 +1,7 @@
 //! Each remedy that removes, rebuilds, aborts or accepts a loss works as printed, on each kind of ring that it is
 //! printed for. The finding then clears, and no acknowledged write is lost unless the remedy says so.
 
+mod lost_store;
 mod ring;
 
 use annulus_tests::{cluster::CHANGE_TIMEOUT, files::copy_dir, records, wait::until};
@@ -297,4 +298,22 @@ async fn nightly_the_nodes_that_suspend_automatic_removal_are_removed_by_hand() 
     }
     ring.becomes_healthy().await;
     assert_eq!(suspension(&ring).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn nightly_a_drained_node_that_is_stopped_during_a_transition_is_removed() {
+    let mut ring = Ring::start(Kind::Durable, 4).await;
+    ring.must("ring set r --grace 1h").await;
+    ring.must("node drain r n4").await;
+    ring.kill("n4").await;
+    ring.must("ring set r --soak 1h").await;
+    ring.add("n5").await;
+    ring.cluster.registered("r", &["n5"]).await;
+    ring.must("node join r n5 --detach").await;
+    ring.finding("node_down", &["n4"]).await;
+    let advice = ring.finding("drained_node_down", &["n4"]).await;
+    ring.follow(&advice, "node remove").await;
+    let report = ring.run("check").await.stdout;
+    assert!(!report.contains("drained_node_down"), "{report}");
 }

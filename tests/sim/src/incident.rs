@@ -36,7 +36,7 @@ pub enum Incident {
     StalledDisk,
     /// A slot's replicas are told to stop in turn, each once the previous one is ready again.
     RollingRestart,
-    /// An owner dies, and is rebuilt on an empty disk.
+    /// An owner dies, and is rebuilt on an empty disk. Later it loses its store, but not its agent directory.
     LostDisk,
 }
 
@@ -60,6 +60,7 @@ const SLOW_PEER: &str = "old directory with a peer that answers late";
 const STILL_CATCHING_UP: &str = "survivors that are still catching up";
 const LAST_REPLICA: &str = "last replica that restarts beside a dead one";
 const FULL_OWNER: &str = "owner with a full disk";
+const LOST_STORE: &str = "lost store beside an intact agent directory";
 const PAST_THE_BOUND: &str = "fault that outlasts the allowed outage";
 /// Peers may not detect a restored backup that was taken in the node's last 3 s, so use an older one.
 const MIN_BACKUP_AGE: Duration = Duration::from_secs(4);
@@ -116,6 +117,7 @@ impl Incident {
             STILL_CATCHING_UP,
             LAST_REPLICA,
             FULL_OWNER,
+            LOST_STORE,
             PAST_THE_BOUND,
         ];
         ROTATION.into_iter().map(Self::kind).chain(variations)
@@ -168,6 +170,9 @@ impl Incident {
             runner.hold(runner.monitor.bound() + TWO_ROUNDS)?;
         } else {
             runner.hold(down + DETECTION)?;
+        }
+        if let Some(node) = runner.restored.clone().filter(|_| self == Self::LostDisk) {
+            runner.lose_store(&node)?;
         }
         runner.world.shared.with(|state| state.stop_changes = true);
         runner.restored = None;
@@ -359,6 +364,27 @@ impl Runner<'_, '_> {
             self.step()?;
         }
         Ok(())
+    }
+
+    fn lose_store(&mut self, node: &str) -> Result<(), String> {
+        self.note(LOST_STORE);
+        self.kill(node);
+        if let Some(plan) = self
+            .world
+            .nodes
+            .iter()
+            .find(|one| one.name.as_str() == node)
+        {
+            plan.copies.lost();
+            plan.disk.wipe();
+        }
+        self.heal();
+        if self.random.bool() {
+            self.pause(1_000)?;
+            self.kill(node);
+            self.heal();
+        }
+        self.hold(self.down + DETECTION)
     }
 
     fn restore(&mut self, replicas: &[String]) -> Result<(), String> {

@@ -111,6 +111,8 @@ impl Adopter {
             .target
             .iter()
             .map(|change| change.slot)
+            // A missing replica has no position, and must not hold up the ack that a failover needs.
+            .filter(|slot| !self.unheld.contains(slot))
             .filter(|slot| {
                 let sets = snapshot.sets(*slot);
                 // Report the position only if some replica must catch up to it.

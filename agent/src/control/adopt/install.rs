@@ -32,6 +32,9 @@ impl Adopter {
             return done;
         }
         self.failed_view = None;
+        if !view.is_provisional {
+            self.distrust_missing();
+        }
         self.reconcile().await?;
         self.direct().await
     }

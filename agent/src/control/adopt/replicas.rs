@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Epoch, Handle, SessionId, Slot, Step};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::{Adopter, StepError};
-use crate::control::wire::View;
+use crate::{control::wire::View, guard::trust::shared_slots, types::simulated};
 
 impl Adopter {
     /// Makes the replica changes that must precede `view`. Returns the slots that cannot be served.
@@ -23,8 +23,8 @@ impl Adopter {
         }
         let acked = self.acked();
         let mut plan = view.slot_facts().before(own, &held, ever_held, acked);
-        // A directory restored from a backup may predate the transition that gave it a slot. The empty
-        // replica stays untrusted until it has been filled from the owner.
+        // The store may have lost its files, or be a backup from before the transition that gave it a slot.
+        // The empty replica stays untrusted until it has been filled from the owner.
         let (next, trust) = (self.node_view(view, Some(own)), self.shared.guard.trust());
         let can_recreate = |slot: &Slot| {
             trust.is_old(&next, *slot)
@@ -33,6 +33,11 @@ impl Adopter {
                 && !held.live.contains_key(slot)
         };
         let recreated = BTreeSet::from_iter(plan.unheld.iter().copied().filter(can_recreate));
+        if !recreated.is_empty() {
+            // After a crash, only the marks show that these replicas are incomplete.
+            let shared = self.shared.clone();
+            simulated::blocking(move || shared.marks.advance()).await??;
+        }
         // After the switch, a leftover staging replica would be mistaken for a newer copy than the
         // recreated one, so it is dropped below.
         let running = (view.lookup.snapshot().transition.as_ref())
@@ -89,6 +94,23 @@ impl Adopter {
             self.remember(|known| known.held = true).await?;
         }
         Ok(plan.unheld)
+    }
+
+    /// Records the missing replicas that an owner can refill as old, so that they are recreated. A slot that this
+    /// node owns is left alone until it has failed over. If it cannot, putting the store's files back restores it.
+    pub(super) fn distrust_missing(&self) {
+        if self.unheld.is_empty() {
+            return;
+        }
+        let (view, trust) = (self.shared.guard.view(), self.shared.guard.trust());
+        let lost = Vec::from_iter(shared_slots(&view).filter(|slot| {
+            self.unheld.contains(slot) && !view.owns(*slot) && !trust.is_old(&view, *slot)
+        }));
+        if !lost.is_empty() {
+            warn!(epoch = %view.epoch(), count = lost.len(), "the store has lost replicas, refilling them from their owners");
+            self.shared.change_old(|old| old.add(&view, lost));
+            self.shared.found_old.notify_one();
+        }
     }
 
     /// Retains the replicas that `view` took away, and returns how many of the others lag.

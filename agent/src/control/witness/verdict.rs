@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use annulus_ring::Slot;
+use annulus_ring::{Slot, Step};
 use tracing::{error, info, warn};
 
 use crate::{
@@ -98,7 +98,7 @@ pub(super) async fn accept_if_asked(shared: &Arc<Shared>) {
     match accept_old_data(shared).await {
         Ok(true) => {}
         Ok(false) => {
-            warn!("deleted {ACCEPT_FILE} without effect, because no replica is old or damaged")
+            warn!("deleted {ACCEPT_FILE} without effect, because no replica can be accepted")
         }
         Err(error) => warn!(%error, "cannot accept the old replicas; create {ACCEPT_FILE} again"),
     }
@@ -106,7 +106,8 @@ pub(super) async fn accept_if_asked(shared: &Arc<Shared>) {
 
 /// Lets the replicas of a restored directory take part in failovers again, and returns whether any was old.
 /// Owned slots must still fail over, which merges what the replicas hold, unless no failover can happen:
-/// w is 1, or all other replicas are declared dead.
+/// w is 1, or all other replicas are declared dead. An owned replica that is missing starts empty, but only if
+/// it is the last one, because the others would drop their records to match it.
 pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String> {
     let (view, trust) = (&shared.guard.view(), shared.guard.trust());
     if shared.guard.is_cache() {
@@ -115,15 +116,28 @@ pub(crate) async fn accept_old_data(shared: &Arc<Shared>) -> Result<bool, String
     if view.own.is_none() || awaits_verdict(shared) {
         return Err("it has not compared its directory with its peers yet; retry".to_owned());
     }
-    if trust.old.slots.is_empty() {
+    let directive = shared.directive.borrow().clone();
+    let is_last = |slot: Slot| directive.living_peers(view, slot).next().is_none();
+    let missing = view.unheld.iter().copied();
+    let missing = Vec::from_iter(missing.filter(|slot| view.owns(*slot) && is_last(*slot)));
+    if trust.old.slots.is_empty() && missing.is_empty() {
         return Ok(false);
     }
-    let directive = shared.directive.borrow().clone();
+    let has_former_owner = |slot: &&Slot| {
+        let sets = view.sets(**slot);
+        sets.replaces_all()
+            && sets.step == Some(Step::Switched)
+            && !directive.dead.contains(&sets.old[0])
+    };
+    if let Some(slot) = missing.iter().find(has_former_owner) {
+        return Err(format!(
+            "the former owner of slot {slot} still has its data; abort the change that `annulus status {}` shows",
+            view.ring
+        ));
+    }
     let owned = shared_slots(view).filter(|slot| trust.is_old(view, *slot) && view.owns(*slot));
-    let (stays, mut missing): (Vec<Slot>, Vec<Slot>) = owned.partition(|slot| {
-        view.confirmations(*slot) > 1 && directive.living_peers(view, *slot).next().is_some()
-    });
-    missing.retain(|slot| view.unheld.contains(slot));
+    let stays =
+        Vec::from_iter(owned.filter(|slot| view.confirmations(*slot) > 1 && !is_last(*slot)));
     if !missing.is_empty() {
         let opened = shared.store.call(move |store| store.open_live(&missing));
         (opened.await).map_err(|error| format!("cannot open the missing replicas: {error}"))?;

@@ -21,6 +21,10 @@ pub(super) enum Detail {
         /// The slots' replicas whose disks are full.
         full: Vec<NodeId>,
     },
+    /// The owner has lost replicas, and its write quorum of 1 rules out a failover.
+    OwnerLostData {
+        others: OtherCopies,
+    },
     DiskStalled {
         problem: Option<String>,
     },
@@ -195,6 +199,15 @@ pub(super) enum HandoverDelay {
     },
 }
 
+/// Where else the data that an owner has lost may be.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OtherCopies {
+    Nowhere,
+    Replicas,
+    /// On the outgoing replicas of this change, which has switched.
+    FormerOwners(Option<ChangeId>),
+}
+
 impl Detail {
     pub(super) fn code(&self) -> Code {
         match self {
@@ -206,6 +219,7 @@ impl Detail {
                 OutageCause::OwnerCutOff => Code::OwnerCutOff,
                 OutageCause::NoWriteQuorum => Code::NoWriteQuorum,
             },
+            Self::OwnerLostData { .. } => Code::OwnerDataOld,
             Self::DiskStalled { .. } => Code::DiskStalled,
             Self::DiskFull { .. } => Code::DiskFull,
             Self::DiskLow { .. } => Code::DiskLow,

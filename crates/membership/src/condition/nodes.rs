@@ -1,11 +1,11 @@
 //! Conditions of single members, and the outages that they cause.
 
-use annulus_ring::NodeId;
+use annulus_ring::{NodeId, Step};
 
-use super::{Condition, Detail, Observed, Since};
+use super::{Condition, Detail, Observed, Since, detail::OtherCopies};
 use crate::{
-    health::{Purpose, fleet::OutageCause},
-    reconcile::outages::outages,
+    health::{Fault, Purpose, fleet::OutageCause},
+    reconcile::outages::{Outage, outages},
     reports::current,
     rules::removal,
 };
@@ -117,16 +117,35 @@ impl Observed<'_> {
                     .chain(full.iter().filter_map(|node| self.full_since(node)))
                     .min(),
             };
-            let detail = Detail::Outage {
-                cause: outage.cause,
-                recoverable: outage.recoverable,
-                stopped,
-                old,
-                full,
-            };
+            let detail = self
+                .lost_data(&outage, &replicas)
+                .unwrap_or(Detail::Outage {
+                    cause: outage.cause,
+                    recoverable: outage.recoverable,
+                    stopped,
+                    old,
+                    full,
+                });
             let condition = Condition::at(&outage.node, detail);
             found.push(condition.with_slots(outage.slots).with_since(since));
         }
+    }
+
+    /// Describes an outage whose owner has lost data that it alone had to acknowledge.
+    fn lost_data(self, outage: &Outage, replicas: &[NodeId]) -> Option<Detail> {
+        let ring = self.ring;
+        let applies = outage.cause == OutageCause::OwnerDataOld
+            && !outage.recoverable
+            && ring.replication().w == 1
+            && self.health(&outage.node)?.has(Fault::MissingData);
+        let is_peer = |node: &NodeId| *node != outage.node && !ring.is_force_removed(node);
+        let others = match ring.transition_at(Step::Switched) {
+            _ if !replicas.iter().any(is_peer) => OtherCopies::Nowhere,
+            _ if ring.replication().rf > 1 => OtherCopies::Replicas,
+            Some(switched) => OtherCopies::FormerOwners(switched.changes.first().copied()),
+            None => OtherCopies::Nowhere,
+        };
+        applies.then_some(Detail::OwnerLostData { others })
     }
 
     pub(super) fn drained(self, found: &mut Vec<Condition>) {

@@ -4,7 +4,10 @@ use std::fmt::{self, Display, Formatter};
 
 use annulus_ring::NodeId;
 
-use super::{Condition, Detail, Heartbeat, detail::HandoverDelay};
+use super::{
+    Condition, Detail, Heartbeat,
+    detail::{HandoverDelay, OtherCopies},
+};
 use crate::{
     health::{fleet::OutageCause, space::Size},
     model::{CONVERSION_BUDGET_MS, ChangeId},
@@ -29,6 +32,7 @@ impl Display for Condition {
                 }
                 Ok(())
             }
+            Detail::OwnerLostData { others } => lost_data(f, node, slots, *others),
             Detail::DiskStalled { problem } => {
                 write!(f, "{node} has a stalled disk")?;
                 problem.iter().try_for_each(|problem| write!(f, ": {problem}"))
@@ -47,8 +51,8 @@ impl Display for Condition {
             ),
             Detail::ReplicaLost => write!(
                 f,
-                "{node} lost the data of {slots} assigned slot(s) and does not serve them; restore \
-                 its disk or check its log"
+                "{node} lost the data of {slots} assigned slot(s) and does not serve them; check \
+                 its disk and its log"
             ),
             Detail::ReplicaUntrusted => write!(
                 f,
@@ -348,6 +352,32 @@ fn outage(
         )?;
     }
     Ok(())
+}
+
+fn lost_data(f: &mut Formatter<'_>, node: &str, slots: usize, others: OtherCopies) -> fmt::Result {
+    write!(
+        f,
+        "{slots} slot(s) reject writes: their owner {node} has lost data, and a write quorum of 1 allows no \
+         failover. Stop {node}, put its store's files back and start it. If they are gone, "
+    )?;
+    match others {
+        OtherCopies::Nowhere => write!(
+            f,
+            "run `annulus node accept-old-data RING {node}`, which restarts the lost slots empty"
+        ),
+        OtherCopies::Replicas => write!(
+            f,
+            "kill {node} and start a new node in its zone. Once {node} is down, run `annulus node replace \
+             RING {node} NEW --dead --detach`, which keeps what the other replicas hold"
+        ),
+        OtherCopies::FormerOwners(change) => {
+            write!(
+                f,
+                "run {}, which returns the moved slots to their former owners",
+                abort(change)
+            )
+        }
+    }
 }
 
 fn abandoned(

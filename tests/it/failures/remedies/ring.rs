@@ -31,6 +31,8 @@ pub enum Kind {
     Durable,
     /// A durable ring with one replica.
     Single,
+    /// A durable ring with three replicas and a write quorum of 1.
+    QuorumOfOne,
     /// `kv` nodes on a cache ring with one replica.
     Cache,
     Redis,
@@ -70,6 +72,7 @@ impl Ring {
         let flags = match kind {
             Kind::Durable => "",
             Kind::Single => "--rf 1",
+            Kind::QuorumOfOne => "--w 1 --r 3 --safety-window 10s --accept",
             Kind::Cache | Kind::Redis | Kind::Sidecar => "--kind cache --rf 1 --warm-up 2s",
             Kind::Exclusive => "--exclusive --safety-window 5s",
         };
@@ -88,7 +91,7 @@ impl Ring {
             .await;
         ring.must("ring liveness r --down-after 4s").await;
         ring.becomes_healthy().await;
-        if matches!(kind, Kind::Durable | Kind::Single) {
+        if matches!(kind, Kind::Durable | Kind::Single | Kind::QuorumOfOne) {
             ring.written = records::fill(&ring.kv().await, 0..100, 16).await;
         }
         ring
@@ -112,7 +115,7 @@ impl Ring {
         let sidecar = format!("agent --service 127.0.0.1:{port} --hooks /annulus");
         let counter = Path::new(crate::BINARY).with_file_name("examples/counter");
         let beside = match self.kind {
-            Kind::Durable | Kind::Single | Kind::Cache => None,
+            Kind::Durable | Kind::Single | Kind::QuorumOfOne | Kind::Cache => None,
             Kind::Redis => Some((
                 format!("redis serve --server 127.0.0.1:{port}"),
                 vec![

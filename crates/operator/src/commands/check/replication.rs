@@ -15,6 +15,8 @@ pub const NAME: &str = "replication";
 /// The most nodes that a remedy names.
 const NAMED: usize = 5;
 const MAKE_ROOM: &str = "free up space on the node or grow its disk; it then resumes by itself";
+const AWAIT_REFILL: &str = "the node refills each slot from its owner. If the count does not fall, as with an \
+    agent of 0.3.0 or earlier, stop the node and see `annulus node rebuild --help`";
 
 pub fn check(cluster: &ClusterView) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
@@ -94,6 +96,11 @@ fn restore_replicas(ring: &RingView) -> String {
         )
     } else if down().next().is_some() && down().all(|node| node.recovering_left_ms.is_some()) {
         "wait for the recovering nodes in `annulus node list RING`; do not restart them".to_owned()
+    } else if is_repair_blocked(ring) && conditions(ring).any(|(code, _)| code == Code::ReplicaLost)
+    {
+        "stop each node that has lost data, put its store's files back and start it; if they are gone, \
+         follow the steps in `annulus status RING`"
+            .to_owned()
     } else if is_repair_blocked(ring) {
         "start the nodes with old data on their newest directories, then accept that data as \
          `annulus status RING` describes; damaged replicas can only be accepted"
@@ -125,6 +132,28 @@ fn is_failing_over(ring: &RingView) -> bool {
         .filter(|(code, _)| code.is_outage())
         .peekable();
     outages.peek().is_some() && outages.all(|(_, outage)| outage.recoverable)
+}
+
+/// Warns of stopped, drained members while restarted nodes would need them to vouch.
+fn drained_nodes(check: &mut Check, ring: &RingView) {
+    let can_resume = ring.mode() == "durable"
+        && ring.rf > 1
+        && ring.serve_when_isolated
+        && ring.safety_window_ms.is_none();
+    if !can_resume || ring.transition.is_none() {
+        return;
+    }
+    let drained = conditions(ring).filter(|(code, _)| *code == Code::DrainedNodeDown);
+    for node in drained.filter_map(|(_, one)| one.node.as_ref()) {
+        let message = format!(
+            "{node} was drained and is stopped. Until the running transition ends, the ring would serve \
+             nothing after a restart of all nodes without the servers"
+        );
+        let remedy = format!(
+            "start {node}, or once it is down, run `annulus node remove RING {node} --dead`"
+        );
+        check.warn("drained_node_down", Some(&ring.ring), message, remedy);
+    }
 }
 
 fn slots(check: &mut Check, ring: &RingView) {
@@ -161,6 +190,7 @@ fn slots(check: &mut Check, ring: &RingView) {
             "wait until it is back; `annulus node ok-to-restart RING` shows what else can stop";
         check.warn("replica_away", name, message, remedy);
     }
+    drained_nodes(check, ring);
     super::services::findings(check, ring);
     let restore = restore_replicas(ring);
     let outage_remedy = if is_failing_over(ring) {
@@ -209,11 +239,10 @@ fn slots(check: &mut Check, ring: &RingView) {
     }
     for (code, condition) in conditions(ring) {
         let (severity, finding, remedy) = match code {
-            Code::ReplicaLost => (
-                Critical,
-                "replica_lost",
-                "if the data is gone, see `annulus node replace --help`",
-            ),
+            Code::ReplicaLost if is_repair_blocked(ring) => {
+                (Critical, "replica_lost", restore.as_str())
+            }
+            Code::ReplicaLost => (Critical, "replica_lost", AWAIT_REFILL),
             Code::ReplicaUntrusted if is_repair_blocked(ring) => {
                 (Warning, "replica_repairing", restore.as_str())
             }

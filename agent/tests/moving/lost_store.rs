@@ -1,0 +1,103 @@
+//! A node that has lost its store, but not its agent directory, is refilled from the owners.
+
+use std::sync::Arc;
+
+use annulus_agent::{Copy, Intent};
+use annulus_ring::Step;
+
+use crate::{
+    OTHER, SLOT,
+    node::{Closed, Node, live},
+    ring::{Ring, eventually, stamp},
+};
+
+async fn filled() -> Ring {
+    let ring = Ring::of_three().await;
+    for (owner, slot) in [("a", SLOT), ("b", OTHER)] {
+        ring.nodes.write(owner, slot, "k", Some("x")).await.unwrap();
+    }
+    ring
+}
+
+async fn close(ring: &mut Ring, name: &str) -> Closed {
+    let at = ring.nodes.0.iter().position(|node| node.name == name);
+    let node = Arc::into_inner(ring.nodes.0.remove(at.unwrap()));
+    node.unwrap().close().await
+}
+
+/// Starts the node, and waits until it has acknowledged a new epoch.
+async fn start(ring: &mut Ring, closed: Closed) {
+    let node = Node::start_again(closed, &ring.leader, &ring.control);
+    let epoch = ring.leader.publish(|_| {});
+    ring.leader.adopted(&[node.name], epoch).await;
+    ring.nodes.0.push(Arc::new(node));
+}
+
+async fn lose_store(ring: &mut Ring, name: &str) {
+    let closed = close(ring, name).await;
+    closed.store.forget_everything();
+    start(ring, closed).await;
+}
+
+fn has_replica(node: &Node, slot: annulus_ring::Slot) -> bool {
+    node.store.copies().contains(&(slot, Copy::Live))
+}
+
+async fn is_refilled(node: &Node, slot: annulus_ring::Slot) {
+    eventually("a trusted replica", || {
+        has_replica(node, slot) && node.guard.is_trusted(slot)
+    })
+    .await;
+    assert!(live(node, slot).keys().eq(["k"]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_replica_is_refilled_at_once_and_an_owned_one_after_its_failover() {
+    let mut ring = filled().await;
+    lose_store(&mut ring, "a").await;
+    is_refilled(ring.node("a"), OTHER).await;
+    assert!(!has_replica(ring.node("a"), SLOT));
+    ring.fail_over(1, "b", "c").await;
+    is_refilled(ring.node("a"), SLOT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recreated_replica_is_not_served_after_a_restart_until_it_is_refilled() {
+    let mut ring = filled().await;
+    let owner = close(&mut ring, "a").await;
+    lose_store(&mut ring, "c").await;
+    eventually("an empty replica", || has_replica(ring.node("c"), SLOT)).await;
+    let closed = close(&mut ring, "c").await;
+    start(&mut ring, closed).await;
+    let node = ring.node("c");
+    let read = node
+        .guard
+        .admit(crate::placed(SLOT), stamp(node), Intent::ReadAny)
+        .await;
+    assert_eq!(read.unwrap_err().kind(), "no_copy");
+    start(&mut ring, owner).await;
+    is_refilled(ring.node("c"), SLOT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_accepted_owner_does_not_start_empty_beside_another_replica() {
+    let mut ring = filled().await;
+    lose_store(&mut ring, "a").await;
+    let file = ring.node("a").dir.path().join("accept-old-data");
+    // The second file is taken only after the first has had its effect.
+    for _ in 0..2 {
+        std::fs::write(&file, "").unwrap();
+        eventually("the file to be taken", || !file.exists()).await;
+    }
+    assert!(!has_replica(ring.node("a"), SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_without_its_replica_acknowledges_the_joint_step_but_reports_no_position() {
+    let mut ring = filled().await;
+    ring.advance_to(1, "g", Step::Verified).await;
+    lose_store(&mut ring, "a").await;
+    ring.enter(1, "g", Step::Joint).await;
+    let reported = ring.leader.reported("a").slots;
+    assert!(reported.values().all(|slot| slot.joint.is_none()));
+}
