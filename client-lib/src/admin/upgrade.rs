@@ -66,7 +66,12 @@ impl AdminClient {
     /// [`AdminError::Refused`] with the name `FeatureLevelTooLow` at level 1; otherwise as
     /// [`Self::cluster_status`].
     pub async fn verify_state(&self) -> Result<v1::VerifyStateResponse, AdminError> {
-        self.read(v1::VerifyStateRequest {}, wire::verify_state)
+        // Each attempt makes every server hash its whole state again, so the first gets all of the time.
+        let mut patient = self.clone();
+        patient.config.try_timeout = self.config.deadline;
+        patient.config.patience = self.config.patience.max(self.config.deadline / 4);
+        patient
+            .read(v1::VerifyStateRequest {}, wire::verify_state)
             .await
     }
 }

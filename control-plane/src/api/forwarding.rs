@@ -31,6 +31,8 @@ use crate::{
 
 /// Metadata that marks a forwarded call, which must not be forwarded again.
 const FORWARDED: &str = "annulus-passed-on";
+/// The limit of [`Call::caller_deadline`].
+const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
 /// One call's originator and deadline, and whether it came from another server.
 #[derive(Debug)]
@@ -41,6 +43,7 @@ pub(crate) struct Call {
     /// What the audit trail records, if the call is audited.
     pub(crate) action: Option<Action>,
     deadline: Instant,
+    caller_deadline: Instant,
     forwarded: bool,
     /// This server's cluster. The leader's address may have passed to a server of another one.
     cluster_id: Option<ClusterId>,
@@ -74,18 +77,25 @@ impl Call {
         let own = ms(context.config.limits.call_ms);
         let asked = metadata.get("grpc-timeout");
         let asked = asked.and_then(|asked| convert::grpc_timeout(asked.to_str().ok()?));
-        let time = asked.map_or(own, |asked| grpc::working_time(asked).min(own));
+        let time = asked.map_or(own, grpc::working_time);
+        let now = Instant::now();
         Self {
             caller: Caller::default(),
             action: None,
             reason: metadata.get_bin(grpc::REASON_METADATA).cloned(),
-            deadline: Instant::now() + time,
+            deadline: now + time.min(own),
+            caller_deadline: now + time.min(MAX_WAIT),
             forwarded: metadata.contains_key(FORWARDED),
             cluster_id: context.node.cluster_id(),
             probe: probe_timeout(context),
             election: context.node.timing().leader_wait(),
             standings: context.node.standings(),
         }
+    }
+
+    /// The deadline without the limit of `limits.call_ms`, for work that grows with the size of the state.
+    pub(crate) fn caller_deadline(&self) -> Instant {
+        self.caller_deadline
     }
 
     /// The time left until the deadline.
@@ -466,6 +476,7 @@ mod tests {
             reason: None,
             action: None,
             deadline: Instant::now() + 10 * second,
+            caller_deadline: Instant::now(),
             forwarded: false,
             cluster_id: None,
             probe: second,

@@ -27,9 +27,21 @@ pub(crate) fn hash_at(report: &v1::InspectResponse, index: u64) -> Option<&bytes
 impl Node {
     /// Asks every server of the group, including this one, concurrently.
     pub(crate) async fn inspect_all(&self) -> Reports {
+        self.inspect_all_within(TIMEOUT).await
+    }
+
+    /// As [`Self::inspect_all`], and gives the other servers `timeout` to hash their state.
+    pub(crate) async fn inspect_all_within(&self, timeout: Duration) -> Reports {
         let servers = self.standing().servers;
         let calls = servers.iter().map(|(id, server)| async {
-            Some((*id, self.inspect(*id, &server.endpoint).await.ok()?))
+            let report = if *id == self.server_id() {
+                self.report().await
+            } else {
+                self.request_report(*id, &server.endpoint, timeout)
+                    .await
+                    .ok()?
+            };
+            Some((*id, report))
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
@@ -52,12 +64,21 @@ impl Node {
         id: u64,
         endpoint: &str,
     ) -> Result<v1::InspectResponse, String> {
+        self.request_report(id, endpoint, TIMEOUT).await
+    }
+
+    async fn request_report(
+        &self,
+        id: u64,
+        endpoint: &str,
+        timeout: Duration,
+    ) -> Result<v1::InspectResponse, String> {
         let mut client = self
             .peers()
             .client(endpoint, Lane::Request)
             .map_err(|error| error.to_string())?;
-        let request = self.peers().addressed(id, TIMEOUT, v1::InspectRequest {});
-        match tokio::time::timeout(TIMEOUT, client.inspect(request)).await {
+        let request = self.peers().addressed(id, timeout, v1::InspectRequest {});
+        match tokio::time::timeout(timeout, client.inspect(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(v1::InspectResponse {
                 build: Some(v1::Build::unreported()),

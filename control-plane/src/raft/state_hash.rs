@@ -1,7 +1,7 @@
 //! Hashes of the replicated state at recent log indexes, computed off the apply path.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use annulus_membership::{HashCache, State};
@@ -34,7 +34,7 @@ pub(super) fn is_checkpoint(index: u64, responses: usize) -> bool {
 pub(super) struct StateHashes {
     pending: Mutex<VecDeque<(u64, State)>>,
     /// Locked while hashing, so that concurrent callers share the work.
-    known: tokio::sync::Mutex<BTreeMap<u64, Bytes>>,
+    pub(super) known: Arc<tokio::sync::Mutex<BTreeMap<u64, Bytes>>>,
     /// When the whole state was last read. `None` if the next hashes must read it.
     refreshed: Mutex<Option<Instant>>,
 }
@@ -66,7 +66,7 @@ impl StateHashes {
 
     /// Hashes the queued states and the current one. Returns all kept hashes, oldest first.
     pub(super) async fn recent(&self, shared: &Shared) -> Vec<v1::StateHash> {
-        let mut known = self.known.lock().await;
+        let mut known = self.known.clone().lock_owned().await;
         let mut states: BTreeMap<u64, State> = lock(&self.pending).drain(..).collect();
         shared.read_indexed(|index, state| {
             if !known.contains_key(&index) {
@@ -78,11 +78,16 @@ impl StateHashes {
             let hash = move |(index, state): (u64, State)| {
                 (index, Bytes::copy_from_slice(&state.hash(cache)))
             };
-            // One task for all states, so that a caller that gives up cannot interrupt a refresh.
-            let hashes = spawn_blocking(move || states.into_iter().map(hash).collect::<Vec<_>>());
-            // The task fails only when the runtime shuts down.
-            let hashes = hashes.await.unwrap_or_default();
-            known.extend(hashes);
+            // The task stores the hashes itself, so that a caller that gives up loses none of the work.
+            let hashing = spawn_blocking(move || {
+                known.extend(states.into_iter().map(hash));
+                known
+            });
+            known = match hashing.await {
+                Ok(known) => known,
+                // The runtime is shutting down.
+                Err(_) => return Vec::new(),
+            };
         }
         while known.len() > KEPT {
             known.pop_first();
@@ -107,6 +112,17 @@ mod tests {
             let first = (1..=4_096).find(|index| is_checkpoint(*index, responses));
             assert_eq!(first, Some(interval));
         }
+    }
+
+    #[tokio::test]
+    async fn a_checkpoint_keeps_its_hash_when_the_caller_gives_up() {
+        // Hashing then runs on this thread, after the first caller has gone.
+        crate::raft::seed_this_thread(1);
+        let shared = Shared::new();
+        shared.hashes.checkpoint(64, State::default());
+        assert!(futures::FutureExt::now_or_never(shared.hashes.recent(&shared)).is_none());
+        let hashes = shared.hashes.recent(&shared).await;
+        assert_eq!(hashes.last().unwrap().index, 64);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! A server whose state is wrong or falls behind notices it and stops serving.
 
+use std::time::Duration;
+
 use annulus_control_plane::raft::{Divergence, Node, testing};
 use annulus_control_plane::{Config, Server};
 use annulus_proto::v1::{self, raft_client::RaftClient, watch_event::Event};
@@ -180,4 +182,23 @@ async fn a_server_that_receives_an_unknown_field_or_variant_refuses_it_and_stops
             Divergence::Newer { .. }
         ));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn verification_waits_for_a_slow_server_as_long_as_its_caller_does() {
+    let cluster = Cluster::three().await;
+    cluster.create(1).await;
+    let blocked = testing::block_hashing(cluster.server(2).node()).await;
+    let mut request = Request::new(v1::VerifyStateRequest {});
+    request.set_timeout(Duration::from_secs(120));
+    let mut admin = v1::admin_client::AdminClient::new(channel(&cluster.endpoint(1)));
+    let (response, ()) = tokio::join!(admin.verify_state(request), async {
+        // Longer than `limits.call_ms`.
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        drop(blocked);
+    });
+    let servers = response.unwrap().into_inner().servers;
+    let lengths = servers.iter().map(|server| server.state_hash.len());
+    assert_eq!(Vec::from_iter(lengths), [32; 3]);
 }

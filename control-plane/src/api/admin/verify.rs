@@ -9,11 +9,9 @@ use tokio::time::Instant;
 use super::{Admin, upgrade::commit};
 use crate::{
     api::{forwarding::Call, status::ApiError},
-    raft::inspect::hash_at,
+    raft::inspect::{Reports, hash_at},
 };
 
-/// How long followers get to apply the checkpoint: the log entry at which every server hashes its state.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Commits a checkpoint and collects the servers' hashes at one index that is newer than the call.
@@ -25,9 +23,14 @@ pub(super) async fn verify(
     let context = &admin.context;
     let before = call.linearize(context).await?;
     commit(context, call, "checkpoint", Command::Checkpoint).await?;
-    let deadline = Instant::now() + call.work_timeout().min(CATCH_UP_TIMEOUT);
+    let deadline = call.caller_deadline();
+    let mut reports = Reports::new();
     loop {
-        let reports = context.node.inspect_all().await;
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let responses = context.node.inspect_all_within(time_left).await;
+        let responsive = Vec::from_iter(responses.keys().copied());
+        // The last round may be too short for a response, so earlier ones still count.
+        reports.extend(responses);
         let index = reports
             .values()
             .flat_map(|report| &report.hashes)
@@ -41,7 +44,7 @@ pub(super) async fn verify(
             })
             .unwrap_or(before + 1);
         let hash_of = |id| hash_at(reports.get(&id)?, index).cloned();
-        if reports.keys().all(|id| hash_of(*id).is_some()) || Instant::now() >= deadline {
+        if responsive.iter().all(|id| hash_of(*id).is_some()) || Instant::now() + POLL >= deadline {
             let ids = context.node.standing().servers.into_keys();
             let servers = ids
                 .map(|id| Server {
