@@ -1,7 +1,7 @@
-//! Saves a round trip per commit during a burst of writes.
+//! Saves a message per commit during a burst of writes.
 //!
-//! openraft announces each commit in an append without entries, and the next entry waits behind
-//! that call. In a burst, the next entry can carry the commit index instead. An isolated commit is
+//! openraft announces each commit in an append without entries, which wakes the follower.
+//! In a burst, the next entry can carry the commit index instead. An isolated commit is
 //! announced at once, so followers publish its epoch without delay.
 
 use std::time::Duration;

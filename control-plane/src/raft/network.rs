@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,13 +11,11 @@ use annulus_proto::v1::raft_client::RaftClient;
 use annulus_ring::FeatureLevel;
 use annulus_security::KeptChannel;
 use bytes::Bytes;
-use futures::{Stream, future::BoxFuture, stream::BoxStream};
+use futures::{Stream, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::BoxStream};
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{
-    RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
-};
+use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -30,6 +29,7 @@ use super::coalesce::coalesce;
 use super::dial::{Dial, DialError};
 use super::log_store::ClusterIdentity;
 use super::outages::Outages;
+use super::pipeline::{self, Transport, malformed};
 use super::runtime::{LARGE_MESSAGE_BYTES, offload_if};
 use super::types::{Snapshot, TypeConfig, Vote};
 use super::{Shared, Timing, Voter, lock, stored, wire};
@@ -56,6 +56,10 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Appends and log snapshots get extra time for their size, at this rate.
 const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(30);
+/// How often the leader probes an unresponsive server that needs a log snapshot.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest wait between log snapshots for a server that responds but does not accept them.
+const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 /// A timer that fires this late shows that this process was not running.
 const LOCAL_STALL: Duration = Duration::from_millis(500);
 
@@ -76,6 +80,8 @@ pub(super) struct Peers {
     cluster: ClusterIdentity,
     shared: Arc<Shared>,
     pub(super) timing: Timing,
+    /// Entries below this index are no longer sent, so that a slow follower cannot hold up their purge.
+    pub(super) send_floor: Arc<AtomicU64>,
     outages: Arc<Outages>,
     channels: Arc<Mutex<BTreeMap<(String, Lane), KeptChannel>>>,
     /// The current address of each server.
@@ -94,6 +100,7 @@ impl Peers {
             cluster,
             shared,
             timing,
+            send_floor: Arc::default(),
             outages: Arc::default(),
             channels: Arc::default(),
             addresses: Arc::default(),
@@ -113,9 +120,15 @@ impl Peers {
         }
     }
 
-    /// Builds a request for server `to`, with the deadline and this server's cluster and level in its
-    /// metadata.
+    /// As [`Self::request`], with a deadline.
     pub(super) fn addressed<T>(&self, to: u64, deadline: Duration, message: T) -> Request<T> {
+        let mut request = self.request(to, message);
+        request.set_timeout(deadline);
+        request
+    }
+
+    /// Builds a request for server `to`, with this server's cluster and level in its metadata.
+    fn request<T>(&self, to: u64, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         let level = self.shared.level();
@@ -129,7 +142,6 @@ impl Peers {
         if let Some(history) = self.cluster.history() {
             metadata.insert(HISTORY, history.into());
         }
-        request.set_timeout(deadline);
         request
     }
 
@@ -168,6 +180,10 @@ pub(super) struct Peer {
     endpoint: String,
     lane: Lane,
     peers: Peers,
+    /// The feature level in the metadata of the last stream of appends.
+    stream_level: FeatureLevel,
+    /// The wait after the next failed transfer of a log snapshot.
+    snapshot_delay: Duration,
 }
 
 impl Network {
@@ -178,6 +194,8 @@ impl Network {
             endpoint: node.addr.clone(),
             lane,
             peers: self.peers.clone(),
+            stream_level: FeatureLevel::FIRST,
+            snapshot_delay: Duration::ZERO,
         }
     }
 }
@@ -239,17 +257,28 @@ impl Peer {
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,
     ) -> Result<T, RpcError> {
         let started = Instant::now();
-        let result = tokio::time::timeout(deadline, call).await;
+        let result = tokio::time::timeout(deadline, call.map_ok(tonic::Response::into_inner)).await;
+        self.report(action, started, deadline, result.ok())
+    }
+
+    /// Logs a failure or recovery of the peer, and converts the result for openraft. `None` stands for a timeout.
+    fn report<T>(
+        &self,
+        action: RPCTypes,
+        started: Instant,
+        deadline: Duration,
+        result: Option<Result<T, Status>>,
+    ) -> Result<T, RpcError> {
         let (outages, waited) = (&self.peers.outages, started.elapsed());
         let warn =
             |problem, cause: &str| outages.failed(self.target, &self.endpoint, problem, cause);
         match &result {
-            Ok(Ok(_)) => outages.succeeded(self.target, &self.endpoint),
+            Some(Ok(_)) => outages.succeeded(self.target, &self.endpoint),
             _ if waited > deadline + LOCAL_STALL => warn(
                 "this server was paused or short of CPU during a Raft call",
                 &format!("a {deadline:?} timer fired after {waited:.1?}"),
             ),
-            Ok(Err(status)) if waited < deadline => {
+            Some(Err(status)) if waited < deadline => {
                 // Only statuses that tonic makes from a failed connection have a source.
                 let problem = match std::error::Error::source(status) {
                     Some(_) => "Raft peer is unreachable",
@@ -257,15 +286,15 @@ impl Peer {
                 };
                 warn(problem, &root_cause(status));
             }
-            Ok(Err(_)) | Err(_) => warn(
+            Some(Err(_)) | None => warn(
                 "Raft peer is unreachable or slow",
                 &format!("no response to {action} within {deadline:?}"),
             ),
         }
         match result {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(failed(&status)),
-            Err(_elapsed) => Err(RPCError::Timeout(Timeout {
+            Some(Ok(response)) => Ok(response),
+            Some(Err(status)) => Err(failed(&status)),
+            None => Err(RPCError::Timeout(Timeout {
                 action,
                 id: self.server_id,
                 target: self.target,
@@ -292,8 +321,68 @@ impl Peer {
             }
         };
         let response = self.call(RPCTypes::Vote, deadline, call).await?;
-        wire::vote_response_in(response)
-            .map_err(|error| RPCError::Network(NetworkError::new(&error)))
+        wire::vote_response_in(response).map_err(malformed)
+    }
+
+    /// Waits until another transfer of the log snapshot may succeed. openraft retries as soon as one has failed,
+    /// and reads the whole file for each attempt.
+    async fn await_snapshot_retry(&mut self, vote: Vote) {
+        tokio::time::sleep(self.snapshot_delay).await;
+        self.snapshot_delay = (2 * self.snapshot_delay).clamp(PROBE_INTERVAL, MAX_SNAPSHOT_DELAY);
+        // A pre-vote has no effect, and passes the same checks as a transfer.
+        while self.ask(VoteRequest::new(vote, None), true).await.is_err() {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+}
+
+impl Transport for Peer {
+    async fn unary(&mut self, append: v1::AppendRequest) -> Result<v1::AppendResponse, RpcError> {
+        let mut client = self.client(self.lane)?;
+        let deadline = self.timeout(append.encoded_len());
+        let request = self.peers.addressed(self.target, deadline, append);
+        let call = async move { client.append(request).await };
+        self.call(RPCTypes::AppendEntries, deadline, call).await
+    }
+
+    fn open(&mut self, requests: pipeline::Requests) -> Result<pipeline::Responses, RpcError> {
+        let mut client = self.client(self.lane)?;
+        self.stream_level = self.peers.shared.level();
+        let request = self.peers.request(self.target, requests);
+        let call = async move { client.stream_append(request).await };
+        Ok(call
+            .map_ok(tonic::Response::into_inner)
+            .try_flatten_stream()
+            .boxed())
+    }
+
+    fn is_outdated(&self) -> bool {
+        let has_moved = lock(&self.peers.addresses)
+            .get(&self.target)
+            .is_some_and(|current| *current != self.endpoint);
+        has_moved || self.stream_level != self.peers.shared.level()
+    }
+
+    fn floor(&self) -> u64 {
+        self.peers.send_floor.load(Ordering::Relaxed)
+    }
+
+    fn timeout(&self, bytes: usize) -> Duration {
+        match self.lane {
+            Lane::Heartbeat => self.peers.timing.heartbeat_timeout(),
+            Lane::Log | Lane::Snapshot | Lane::Request => {
+                APPEND_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND)
+            }
+        }
+    }
+
+    fn conclude(
+        &self,
+        started: Instant,
+        timeout: Duration,
+        result: Option<Result<v1::AppendResponse, Status>>,
+    ) -> Result<v1::AppendResponse, RpcError> {
+        self.report(RPCTypes::AppendEntries, started, timeout, result)
     }
 }
 
@@ -305,33 +394,23 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        let mut client = self.client(self.lane)?;
         let range = wire::AppendRange::of(&request);
-        let message = wire::append_out(request)
-            .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        let deadline = match self.lane {
-            Lane::Heartbeat => self.peers.timing.heartbeat_timeout(),
-            Lane::Log | Lane::Snapshot | Lane::Request => {
-                APPEND_TIMEOUT
-                    + Duration::from_secs(message.encoded_len() as u64 / MIN_BYTES_PER_SECOND)
-            }
-        };
-        let request = self.peers.addressed(self.target, deadline, message);
-        let call = async move { client.append(request).await };
-        let response = self.call(RPCTypes::AppendEntries, deadline, call).await?;
-        wire::append_response_in(response, range)
-            .map_err(|error| RPCError::Network(NetworkError::new(&error)))
+        let response = self
+            .unary(wire::append_out(request).map_err(malformed)?)
+            .await?;
+        wire::append_response_in(response, range).map_err(malformed)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        stream_append_sequential(self, Box::pin(coalesce(input)), option)
+        let results = pipeline::send(self, coalesce(input).boxed()).boxed();
+        Box::pin(std::future::ready(Ok(results)))
     }
 
     async fn vote(
@@ -380,7 +459,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let stream = futures::stream::iter(chunks(head, bytes));
         let request = self.peers.addressed(self.target, deadline, stream);
         let call = async move { client.install_snapshot(request).await };
-        let sending = self.call(RPCTypes::InstallSnapshot, deadline, call);
+        let sending = async {
+            let response = self.call(RPCTypes::InstallSnapshot, deadline, call).await;
+            if response.is_err() {
+                self.await_snapshot_retry(vote).await;
+            }
+            response
+        };
         let response = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),

@@ -8,9 +8,11 @@ use annulus_proto::v1::raft_server::Raft as Service;
 use annulus_publish::ConnectionRuntime;
 use annulus_ring::{ClusterId, FeatureLevel};
 use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use prost::Message;
 use sha2::{Digest, Sha256};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::codec::CodecError;
@@ -19,9 +21,9 @@ use super::node::Node;
 use super::propose::{self, Attempt};
 use super::runtime::{LARGE_MESSAGE_BYTES, offload_if};
 use super::snapshot_stream::gather;
-use super::types::Snapshot;
-use super::wire::WireError;
-use super::{Divergence, ProposeError, codec, early_election, stored, wire};
+use super::types::{Snapshot, TypeConfig};
+use super::wire::{AppendRange, WireError};
+use super::{Divergence, ProposeError, codec, early_election, pipeline, stored, wire};
 
 /// Log snapshots held in memory at once: the leader's, and one from a deposed leader.
 const MAX_SNAPSHOT_STREAMS: usize = 2;
@@ -144,6 +146,33 @@ fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("Raft has stopped on this server: {error}"))
 }
 
+async fn decode(
+    node: &Node,
+    request: v1::AppendRequest,
+) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+    let is_large = request.encoded_len() > LARGE_MESSAGE_BYTES;
+    let read = offload_if(is_large, move || wire::append_in(request)).await;
+    read.map_err(stopped)?.map_err(|error| match error {
+        WireError::Entry {
+            reason: CodecError::Newer(_),
+            ..
+        } => newer(node, &error),
+        error => error.into(),
+    })
+}
+
+/// Encodes the result of an append, and records the contact unless the sender is a deposed leader.
+fn respond(
+    node: &Node,
+    result: &AppendResult<TypeConfig>,
+    range: AppendRange,
+) -> v1::AppendResponse {
+    if !matches!(result, Err(AppendError::HigherVote(_))) {
+        node.heard_leader();
+    }
+    wire::append_response_out(result, range)
+}
+
 #[tonic::async_trait]
 impl Service for RaftService {
     async fn append(
@@ -154,29 +183,58 @@ impl Service for RaftService {
         let is_large = request.encoded_len() > LARGE_MESSAGE_BYTES;
         let node = self.node.clone();
         let append = async move {
-            let read = offload_if(is_large, move || wire::append_in(request)).await;
-            let request = read.map_err(stopped)?.map_err(|error| match error {
-                WireError::Entry {
-                    reason: CodecError::Newer(_),
-                    ..
-                } => newer(&node, &error),
-                error => error.into(),
-            })?;
-            let range = wire::AppendRange::of(&request);
+            let request = decode(&node, request).await?;
+            let range = AppendRange::of(&request);
             let result = node.raft().append_entries(request).await.map_err(stopped)?;
-            Ok::<_, Status>(wire::append_response_out(&result, range))
+            Ok::<_, Status>((result, range))
         };
-        let answer = if is_large {
+        let (result, range) = if is_large {
             // Spawn, so that the append finishes even if the leader's call times out. Otherwise every
             // retry could time out while decoding the same large entry.
             tokio::spawn(append).await.map_err(stopped)?
         } else {
             append.await
         }?;
-        if answer.outcome() != v1::append_response::Outcome::HigherVote {
-            self.node.heard_leader();
-        }
-        Ok(Response::new(answer))
+        Ok(Response::new(respond(&self.node, &result, range)))
+    }
+
+    type StreamAppendStream = pipeline::Responses;
+
+    async fn stream_append(
+        &self,
+        request: Request<Streaming<v1::AppendRequest>>,
+    ) -> Result<Response<pipeline::Responses>, Status> {
+        let requests = self.validated_urgent(request)?;
+        // The range of each append that openraft has taken, and last any error that ended the requests.
+        let (taken, ranges) = mpsc::unbounded_channel();
+        let appends = stream::unfold(
+            (requests, self.node.clone(), taken),
+            |(mut requests, node, taken)| async move {
+                let append = match requests.next().await? {
+                    Ok(request) => decode(&node, request).await,
+                    Err(status) => Err(status),
+                };
+                let range = append.as_ref().map(AppendRange::of).map_err(Status::clone);
+                taken.send(range).ok()?;
+                Some((append.ok()?, (requests, node, taken)))
+            },
+        );
+        let results = self.node.raft().stream_append(appends).fuse().boxed();
+        let responses = stream::unfold(
+            (results, self.node.clone(), ranges),
+            |(mut results, node, mut ranges)| async move {
+                let response = match (results.next().await, ranges.try_recv().ok()?) {
+                    (Some(Ok(result)), Ok(range)) => Ok(respond(&node, &result, range)),
+                    (Some(Err(error)), _) => Err(stopped(error)),
+                    (_, Err(status)) => Err(status),
+                    (None, Ok(_)) => return None,
+                };
+                Some((response, (results, node, ranges)))
+            },
+        );
+        Ok(Response::new(
+            responses.take_until(self.node.streams_closed()).boxed(),
+        ))
     }
 
     async fn vote(

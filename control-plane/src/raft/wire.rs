@@ -46,6 +46,11 @@ impl AppendRange {
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         Self { prev, last }
     }
+
+    /// Whether `result` acknowledges the whole append.
+    pub(super) fn is_acknowledged_by(self, result: &AppendResult<TypeConfig>) -> bool {
+        result.as_ref().is_ok_and(|matched| *matched == self.last)
+    }
 }
 
 impl From<WireError> for tonic::Status {
@@ -166,7 +171,10 @@ pub(super) fn append_response_out(
     range: AppendRange,
 ) -> v1::AppendResponse {
     use v1::append_response::Outcome;
-    let mut wire = v1::AppendResponse::default();
+    let mut wire = v1::AppendResponse {
+        accepts_stream: true,
+        ..v1::AppendResponse::default()
+    };
     let outcome = match result {
         Ok(matched) if *matched == range.last => Outcome::Success,
         Ok(matched) => {

@@ -430,6 +430,7 @@ async fn supervise(context: Arc<Context>, health: Health, ending: Ending) {
         }
     }
     health.begin_stop();
+    context.node.close_streams();
 }
 
 fn fail(context: &Context, ending: &Ending, reason: String) {

@@ -88,7 +88,7 @@ pub fn lookup(path: &str) -> Option<Policy> {
         (
             "annulus.v1.Raft",
             "Append" | "Vote" | "PreVote" | "InstallSnapshot" | "TransferLeader" | "Propose"
-            | "Enlist" | "ReadIndex" | "Inspect",
+            | "Enlist" | "ReadIndex" | "Inspect" | "StreamAppend",
         ) => unbuffered(&[Server], Scope::Cluster),
         (
             "annulus.v1.Peer",

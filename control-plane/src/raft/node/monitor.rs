@@ -3,16 +3,19 @@
 use std::sync::{Arc, Weak, atomic::Ordering};
 use std::time::Duration;
 
-use openraft::rt::WatchReceiver as _;
+use openraft::{ServerState, metrics::RaftServerMetrics, rt::WatchReceiver as _};
 
 use super::{Inner, Node};
 use crate::raft::metrics::Elections;
-use crate::raft::standing_feed::{PROGRESS_INTERVAL, StandingFeed};
 use crate::raft::thread::run_on;
+use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::raft::{early_election, stall};
 
 /// How often the standing is refreshed if Raft's metrics do not change.
 const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest time between two updates of the standing that report only log progress. One commit changes the
+/// log indexes several times, and each update runs the reconciler, the publisher and the health check.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Starts the tasks on Raft's runtime. If the server shares that runtime, it cannot stall on its own.
 pub(super) fn spawn(node: &Node, shares_runtime: bool) {
@@ -43,21 +46,38 @@ async fn monitor_server(node: Weak<Inner>) {
     }
 }
 
+/// The metrics whose changes are published at once.
+fn role(
+    metrics: &RaftServerMetrics<TypeConfig>,
+) -> (ServerState, Vote, Option<u64>, Option<LogId>) {
+    (
+        metrics.state,
+        metrics.vote,
+        metrics.current_leader,
+        *metrics.membership_config.log_id(),
+    )
+}
+
 /// Runs until the node stops. Publishes changes of its standing, raises the fatal signal if Raft stops
 /// unexpectedly, and stores the cluster ID once it is known.
 async fn observe(node: Weak<Inner>) {
-    let Some(mut metrics) = node.upgrade().map(|inner| inner.raft.metrics()) else {
+    let subscribe = |inner: Arc<Inner>| (inner.raft.metrics(), inner.raft.server_metrics());
+    let Some((mut metrics, mut roles)) = node.upgrade().map(subscribe) else {
         return;
     };
     let mut elections = Elections::default();
-    let mut feed = StandingFeed::default();
     loop {
+        let seen = role(&roles.borrow_watched());
+        let has_leader;
         {
             let Some(inner) = node.upgrade() else { return };
             let standing = inner.current_standing();
             elections.observe(&standing, &inner.metrics);
             inner.peers.set_addresses(&standing.servers);
-            feed.publish(&inner.standing, standing);
+            has_leader = standing.leader.is_some();
+            inner
+                .standing
+                .send_if_modified(|known| std::mem::replace(known, standing) != *known);
             let running = metrics.borrow_watched().running_state.clone();
             if let Err(fatal) = running {
                 if !inner.stopping.load(Ordering::Relaxed) {
@@ -75,11 +95,12 @@ async fn observe(node: Weak<Inner>) {
                 }
             }
         }
-        let refresh = if feed.is_pending() {
-            PROGRESS_INTERVAL
-        } else {
-            STATUS_REFRESH_INTERVAL
-        };
+        if has_leader {
+            // A new role, vote, leader or membership ends the wait, and so does the end of Raft.
+            let _ =
+                tokio::time::timeout(PROGRESS_INTERVAL, roles.wait_until(|now| role(now) != seen))
+                    .await;
+        }
         tokio::select! {
             biased;
             changed = metrics.changed() => {
@@ -94,7 +115,7 @@ async fn observe(node: Weak<Inner>) {
                     return;
                 }
             }
-            () = tokio::time::sleep(refresh) => {}
+            () = tokio::time::sleep(STATUS_REFRESH_INTERVAL) => {}
         }
     }
 }

@@ -28,6 +28,7 @@ fn endpoint(id: u64) -> String {
 struct Cluster {
     sim: turmoil::Sim<'static>,
     jobs: BTreeMap<u64, mpsc::Sender<Job>>,
+    disks: BTreeMap<u64, MemoryStorage>,
 }
 
 impl Cluster {
@@ -53,10 +54,11 @@ impl Cluster {
             .tcp_capacity(4_096)
             .rng_seed(seed)
             .build();
-        let mut jobs = BTreeMap::new();
+        let (mut jobs, mut disks) = (BTreeMap::new(), BTreeMap::new());
         for &id in ids {
             let disk = MemoryStorage::default();
             disk.set_sync(Duration::from_millis(5));
+            disks.insert(id, disk.clone());
             let config = NodeConfig {
                 dial: raft::Dial::new(|address| Ok(net::connect(&raft::dial::endpoint(address)?))),
                 snapshot_every: 20,
@@ -83,7 +85,7 @@ impl Cluster {
                 }
             });
         }
-        Self { sim, jobs }
+        Self { sim, jobs, disks }
     }
 
     fn init(&mut self, voters: [u64; 3], level: FeatureLevel) -> ClusterId {
@@ -325,4 +327,37 @@ fn a_follower_partitioned_from_the_leader_cannot_depose_it() {
     cluster.idle(leader, 10);
     cluster.sim.repair(host(leader), host(follower));
     assert_eq!(cluster.read(follower), (leader, term));
+}
+
+#[test]
+fn a_write_does_not_wait_for_the_round_trip_of_the_previous_one() {
+    let mut cluster = Cluster::start(1, 150, Timing::DEFAULT);
+    let (leader, _) = cluster.read(1);
+    let slowest = cluster.on(leader, async |node| {
+        testing::write_ticks(&node, 1).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let write = async |delay_ms| {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+            let start = tokio::time::Instant::now();
+            testing::write_ticks(&node, 1).await.unwrap();
+            start.elapsed()
+        };
+        let (first, second) = tokio::join!(write(0), write(20));
+        first.max(second)
+    });
+    assert!(slowest < Duration::from_millis(225), "{slowest:?}");
+}
+
+#[test]
+fn the_leader_does_not_keep_reading_its_log_snapshot_for_a_dead_server() {
+    for stop in [Cluster::kill_process, Cluster::power_off] {
+        let mut cluster = Cluster::start(1, 2, Timing::DEFAULT);
+        let (leader, _) = cluster.read(1);
+        stop(&mut cluster, leader % 3 + 1);
+        let before = cluster.disks[&leader].snapshot_reads();
+        let write = async |node| testing::write_ticks(&node, 80).await;
+        cluster.on(leader, write).unwrap();
+        cluster.idle(leader, 30);
+        assert_eq!(cluster.disks[&leader].snapshot_reads() - before, 1);
+    }
 }
