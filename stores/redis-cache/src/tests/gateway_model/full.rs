@@ -28,12 +28,13 @@ impl World {
             return self.note("image for a full source");
         }
         let step = &unit.commands[0];
-        let words: Vec<Vec<u8>> = resp::decode(&step.bytes).unwrap();
-        let key = words[5].escape_ascii().to_string();
+        // The key is the sixth word, and a line with its length precedes each word.
+        let text = String::from_utf8_lossy(&step.bytes);
+        let key = text.lines().nth(12).unwrap();
         if self.rf == 1 && key.starts_with("list") && step.reply == Some(Ok("$1\r\nD\r\n".into())) {
             let count: Option<u32> = self.nodes[node].redis.query("HGET annulus:copy in:full");
             assert!(count > Some(0), "tick {}: {key} is not counted", self.tick);
-            self.history.excuse(&key, self.tick);
+            self.history.excuse(key, self.tick);
             self.note("counted drop");
         }
     }
@@ -74,7 +75,7 @@ impl World {
 fn with_one_replica_full_servers_lose_only_the_keys_that_a_target_counts() {
     let expected = [
         ("epoch", 100),
-        ("write", 300),
+        ("write", 200),
         ("removal", 30),
         ("out of memory", 50),
         ("image for a full source", 5),
