@@ -63,22 +63,10 @@ pub fn drop_unwritten(path: &Path) -> io::Result<()> {
         // The first sync may report writes that an earlier process left. They are dropped too.
         file.sync_all().or_else(|_| file.sync_all())?;
         #[cfg(target_os = "linux")]
-        drop_cached_pages(&file)?;
+        crate::page_cache::forget(&file, path)?;
         Ok(())
     }))?;
     if_applicable(sync_directory(path.parent().unwrap_or(Path::new(""))))
-}
-
-/// Goes through the C library, so that a simulated disk can intercept the call.
-#[cfg(target_os = "linux")]
-#[allow(unsafe_code)]
-fn drop_cached_pages(file: &File) -> io::Result<()> {
-    use std::os::fd::AsRawFd;
-    // SAFETY: the descriptor is open, and the call takes no pointer.
-    match unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) } {
-        0 => Ok(()),
-        code => Err(io::Error::from_raw_os_error(code)),
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@ mod checksum;
 pub mod clock;
 mod file;
 mod limited;
+#[cfg(target_os = "linux")]
+mod page_cache;
 mod suggest;
 mod text;
 
