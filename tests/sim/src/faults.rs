@@ -32,7 +32,7 @@ pub enum Fault {
     /// The disk fails and the process exits. On a data node, this happens after the given number of disk
     /// operations, so usually in the middle of a commit.
     TornCommit(String, u32),
-    /// One sync of a node's store fails, and the node restarts without a reboot. The number selects the lost sectors.
+    /// One sync fails, and the process restarts without a reboot. The number selects the sectors that a node loses.
     FailedSync(String, u32),
     /// A server's disk is full, and the server restarts while it is still full.
     FullDisk(String),
@@ -363,7 +363,7 @@ impl Schedule {
             16 => Fault::SlowDisk(host, ms(random.u64(20..300))),
             17 => Fault::FullNodeDisk(node?),
             18..=19 => Fault::Terminated(node?),
-            20 if nodes.contains(&host) => Fault::FailedSync(host, random.u32(..)),
+            20 => Fault::FailedSync(host, random.u32(..)),
             _ => Fault::TornCommit(host, random.u32(1..40)),
         })
     }

@@ -492,6 +492,9 @@ impl World<'_> {
                 if let Some(node) = self.node(host) {
                     node.disk.fail_next_sync((*seed).into());
                 }
+                if let Some(server) = self.server(host) {
+                    server.log.fail_next_sync();
+                }
             }
             Fault::TornCommit(host, after) => {
                 if let Some(node) = self.node(host) {
@@ -545,6 +548,9 @@ impl World<'_> {
                 if let Some(node) = self.node(host) {
                     node.disk.close();
                     node.supervisor.reset();
+                }
+                if let Some(server) = self.server(host) {
+                    server.log.set_failing(false);
                 }
                 self.bounce(host);
             }
