@@ -21,6 +21,7 @@ use super::{
     disk::Disk,
     integrity::{DamageRecord, ScrubProgress},
     io_error,
+    positions::StorePositions,
     resume::ResumeRecord,
 };
 use crate::types::{simulated, slot_set::SlotSet, sync::lock};
@@ -47,6 +48,8 @@ pub(crate) struct Marks {
     pub scrub: ScrubProgress,
     #[serde(default)]
     pub resume: ResumeRecord,
+    #[serde(default)]
+    pub store: StorePositions,
 }
 
 impl Marks {

@@ -4,6 +4,7 @@
 mod disk;
 pub(crate) mod integrity;
 pub(crate) mod marks;
+pub(crate) mod positions;
 pub(crate) mod resume;
 pub(crate) mod view_log;
 

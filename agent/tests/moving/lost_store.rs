@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_agent::{Copy, Intent};
+use annulus_agent::{Copy, Intent, RangeStore};
 use annulus_ring::Step;
 
 use crate::{
@@ -100,4 +100,34 @@ async fn an_owner_without_its_replica_acknowledges_the_joint_step_but_reports_no
     ring.enter(1, "g", Step::Joint).await;
     let reported = ring.leader.reported("a").slots;
     assert!(reported.values().all(|slot| slot.joint.is_none()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_copy_of_the_store_is_not_served_until_it_is_repaired() {
+    let mut ring = filled().await;
+    let old = ring.node("c").store.image();
+    ring.nodes.write("a", SLOT, "k", Some("y")).await.unwrap();
+    let latest = ring.node("a").store.last_position(SLOT).unwrap();
+    let entry = serde_json::to_string(&(SLOT, latest)).unwrap();
+    let marks = ring.node("c").dir.path().join("marks");
+    eventually("the position to be saved", || {
+        String::from_utf8_lossy(&std::fs::read(&marks).unwrap_or_default()).contains(&entry)
+    })
+    .await;
+    let owner = close(&mut ring, "a").await;
+    let closed = close(&mut ring, "c").await;
+    start(&mut ring, closed).await;
+    eventually("trust in the current store", || {
+        ring.node("c").guard.is_trusted(SLOT)
+    })
+    .await;
+
+    let mut closed = close(&mut ring, "c").await;
+    closed.store = Arc::new(old);
+    start(&mut ring, closed).await;
+    is_refilled(ring.node("c"), OTHER).await;
+    assert!(!ring.node("c").guard.is_trusted(SLOT));
+    start(&mut ring, owner).await;
+    is_refilled(ring.node("c"), SLOT).await;
+    assert_eq!(live(ring.node("c"), SLOT), live(ring.node("a"), SLOT));
 }

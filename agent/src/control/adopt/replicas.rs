@@ -6,7 +6,11 @@ use annulus_ring::{Epoch, Handle, SessionId, Slot, Step};
 use tracing::{error, info, warn};
 
 use super::{Adopter, StepError};
-use crate::{control::wire::View, guard::trust::shared_slots, types::simulated};
+use crate::{
+    control::{wire::View, witness::distrust_old_store},
+    guard::trust::shared_slots,
+    types::simulated,
+};
 
 impl Adopter {
     /// Makes the replica changes that must precede `view`. Returns the slots that cannot be served.
@@ -21,11 +25,17 @@ impl Adopter {
             // The process stopped after opening its first replicas, but before recording that.
             self.remember(|known| known.held = true).await?;
         }
+        // This must precede the start of any term, which would raise an old store's watermarks.
+        let (shared, next) = (self.shared.clone(), self.node_view(view, Some(own)));
+        if distrust_old_store(&shared, &next).await? {
+            simulated::blocking(move || shared.marks.advance()).await??;
+        }
+        self.shared.marks.get().store.is_checked = true;
         let acked = self.acked();
         let mut plan = view.slot_facts().before(own, &held, ever_held, acked);
         // The store may have lost its files, or be a backup from before the transition that gave it a slot.
         // The empty replica stays untrusted until it has been filled from the owner.
-        let (next, trust) = (self.node_view(view, Some(own)), self.shared.guard.trust());
+        let trust = self.shared.guard.trust();
         let can_recreate = |slot: &Slot| {
             trust.is_old(&next, *slot)
                 && !next.owns(*slot)

@@ -12,7 +12,7 @@ use std::{
 };
 
 use annulus_ring::{Availability, Endpoint, Member, NodeId, Slot};
-use futures::{StreamExt, future::join3, stream::FuturesUnordered};
+use futures::{StreamExt, future::join4, stream::FuturesUnordered};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -27,9 +27,11 @@ use crate::{
 };
 
 mod ask;
+mod old_store;
 mod rotation;
 mod verdict;
 
+pub(crate) use old_store::distrust_old_store;
 use rotation::{PeerState, Rotation};
 pub(crate) use verdict::{accept_old_data, record_as_empty};
 
@@ -51,9 +53,10 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             Round::new(&shared, round, &view).run(&marks).await;
         }
     };
-    let work = join3(
+    let work = join4(
         advance(&shared, durable),
         exchange,
+        old_store::record_positions(&shared),
         verdict::watch_store_signal(&shared),
     );
     shared.stop.run_until_cancelled(work).await;

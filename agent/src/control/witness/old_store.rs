@@ -1,0 +1,87 @@
+//! Records the store's [positions](crate::identity::positions), and compares it with them after a start.
+
+use std::sync::Arc;
+
+use annulus_ring::{Position, Slot};
+use tracing::{debug, error};
+
+use crate::{
+    context::Shared,
+    guard::{NodeView, trust::shared_slots},
+    identity::positions::Watermarks,
+    store::{Copy, RangeStore, StoreError},
+};
+
+/// Keeps the positions current. They are saved with the next mark.
+pub(super) async fn record_positions(shared: &Arc<Shared>) {
+    let mut before = Watermarks::new();
+    loop {
+        // Read before the store, so that old slot numbers are never recorded under a new numbering.
+        let converted = super::membership(shared).await.converted;
+        let is_checked = shared.marks.get().store.is_checked;
+        if is_checked {
+            match shared.store.call(watermarks).await {
+                Ok(now) => {
+                    let positions = &mut shared.marks.get().store;
+                    if std::mem::replace(&mut positions.converted, converted) != converted {
+                        positions.recent.clear();
+                        before.clear();
+                    }
+                    positions.update(&before, &now);
+                    before = now;
+                }
+                Err(error) => debug!(%error, "cannot read the store's positions"),
+            }
+        }
+        tokio::time::sleep(super::MARK_INTERVAL).await;
+    }
+}
+
+fn watermarks(store: &dyn RangeStore) -> Result<Watermarks, StoreError> {
+    let live = (store.holdings()?.into_iter()).filter(|one| one.copy == Copy::Live);
+    let held = live.filter_map(|one| Some((one.slot, one.watermark?)));
+    Ok(held.collect())
+}
+
+/// Returns whether the store is an old copy, and if so records the replicas of other owners' slots as old.
+/// Owned slots are compared with their peers instead: they are intact if the store was only absent for a while.
+pub(crate) async fn distrust_old_store(
+    shared: &Arc<Shared>,
+    view: &NodeView,
+) -> Result<bool, StoreError> {
+    let positions = shared.marks.get().store.clone();
+    if positions.is_checked || positions.recent.is_empty() || positions.converted != view.converted
+    {
+        return Ok(false);
+    }
+    let find = move |store: &dyn RangeStore| find_lost(store, &positions.recent);
+    let Some((slot, position)) = shared.store.call(find).await? else {
+        return Ok(false);
+    };
+    let node = &view.node;
+    error!(epoch = %view.epoch(), %slot, %position,
+        "the store of {node} is older than what {node} acknowledged; its replicas are repaired from their owners");
+    let followed = shared_slots(view).filter(|slot| !view.owns(*slot));
+    shared.change_old(|old| old.add(view, followed));
+    Ok(true)
+}
+
+/// The first recorded position that a live replica no longer holds.
+fn find_lost(
+    store: &dyn RangeStore,
+    recorded: &[(Slot, Position)],
+) -> Result<Option<(Slot, Position)>, StoreError> {
+    let now = watermarks(store)?;
+    for &(slot, at) in recorded {
+        let Some(held) = now.get(&slot).filter(|held| **held < at) else {
+            continue;
+        };
+        // A power loss can undo the start of a term, which leaves the term's records above the watermark.
+        let versions = store.versions(slot, Copy::Live, Some(*held));
+        let mut versions = versions.into_iter().flatten().map_while(Result::ok);
+        if !versions.any(|(_, version)| version >= at) {
+            return Ok(Some((slot, at)));
+        }
+    }
+    Ok(None)
+}
