@@ -179,7 +179,7 @@ impl Shared {
             if owns && view.confirmations(slot) <= 1 {
                 record.lost.insert((view.converted, slot));
             } else {
-                self.change_old(|old| old.add(view, [slot]));
+                self.add_old(view, [slot]);
             }
         }
         self.marks.get().damage = record;

@@ -24,8 +24,8 @@ pub(crate) struct State {
     pub writing_since: Option<Instant>,
     /// Peers whose last `Witness` call failed.
     pub unanswered: BTreeSet<NodeId>,
-    /// Whether some peer has not said yet, since this process started, if its directory is old.
-    pub lacks_a_witness: bool,
+    /// Whether this process began to use a replica before every peer had said if its directory is old.
+    pub lacked_a_witness: bool,
     /// Peers to which the store's last replication failed.
     pub unreplicated: BTreeSet<NodeId>,
 }

@@ -22,7 +22,7 @@ use crate::{
         outage::Outage, reachability::Detours, read_back::ReadBacks, restart::Restart,
         space::DiskSpace, suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
-    guard::{EpochGuard, trust::shared_slots},
+    guard::{EpochGuard, NodeView, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
     store::{Copy, Finish, RangeStore, Record, StoreError, Watermark},
     types::{
@@ -211,6 +211,16 @@ impl Shared {
                 .change_trust(|trust| trust.old = marks.old.clone());
             self.board.touch();
         }
+    }
+
+    /// Records single replicas as old. The peers may still find that the whole directory is.
+    pub(crate) fn add_old(&self, view: &NodeView, slots: impl IntoIterator<Item = Slot>) {
+        {
+            let mut marks = self.marks.get();
+            let is_first = marks.old.slots.is_empty();
+            marks.is_old_in_part |= is_first;
+        }
+        self.change_old(|old| old.add(view, slots));
     }
 
     /// Advances and syncs this directory's mark, and returns it.

@@ -42,6 +42,9 @@ pub(crate) struct Marks {
     pub peers: BTreeMap<NodeId, (Incarnation, u64)>,
     /// Replicas that are damaged or were restored from an older copy, and are not yet repaired.
     pub old: SlotSet,
+    /// Whether `old` holds only replicas that this node found faulty itself, and so is no verdict on the directory.
+    #[serde(default)]
+    pub is_old_in_part: bool,
     #[serde(default)]
     pub damage: DamageRecord,
     #[serde(default)]

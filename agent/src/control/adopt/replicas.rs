@@ -118,7 +118,7 @@ impl Adopter {
         }));
         if !lost.is_empty() {
             warn!(epoch = %view.epoch(), count = lost.len(), "the store has lost replicas, refilling them from their owners");
-            self.shared.change_old(|old| old.add(&view, lost));
+            self.shared.add_old(&view, lost);
             self.shared.found_old.notify_one();
         }
     }

@@ -140,7 +140,6 @@ impl<'a> Round<'a> {
         let mut next = Instant::now();
         while shared.guard.trust().round == self.number {
             let view = shared.guard.view();
-            shared.faults.get().lacks_a_witness = !self.unresponsive.is_empty();
             if Instant::now() >= next {
                 for peer in self.next_peers(&view) {
                     let mark =
@@ -302,6 +301,8 @@ impl<'a> Round<'a> {
         let unproven = (slots.iter().copied()).filter(|slot| trust.is_unproven(view, *slot));
         let unproven = SlotSet::of(view, unproven.filter(lacks_answers));
         let left = !unproven.slots.is_empty();
+        self.shared.faults.get().lacked_a_witness |=
+            !self.unresponsive.is_empty() && unproven.slots.len() < slots.len();
         if trust.unasked || trust.unproven != unproven {
             self.shared.guard.change_trust(|trust| {
                 if trust.round == self.number {

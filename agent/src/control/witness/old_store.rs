@@ -62,7 +62,7 @@ pub(crate) async fn distrust_old_store(
     error!(epoch = %view.epoch(), %slot, %position,
         "the store of {node} is older than what {node} acknowledged; its replicas are repaired from their owners");
     let followed = shared_slots(view).filter(|slot| !view.owns(*slot));
-    shared.change_old(|old| old.add(view, followed));
+    shared.add_old(view, followed);
     Ok(true)
 }
 

@@ -26,10 +26,11 @@ pub(super) struct Evidence {
 pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> bool {
     let view = super::membership(shared).await;
     let trust = shared.guard.trust();
-    let is_news = trust.old.slots.is_empty();
-    // Without a mark, the evidence comes from a write that a replica rejected. A peer that has just returned
-    // may do that before it sends its mark, and other replicas may have taken this node's writes meanwhile.
-    let is_late = evidence.mark > 0 || shared.faults.get().lacks_a_witness;
+    let was_old_in_part = std::mem::take(&mut shared.marks.get().is_old_in_part);
+    let is_news = trust.old.slots.is_empty() || was_old_in_part;
+    // Without a mark, the evidence comes from a write that a replica rejected. A peer that was away may do that
+    // before it sends its mark, or may hold no later mark. Other replicas may have taken this node's writes meanwhile.
+    let is_late = evidence.mark > 0 || shared.faults.get().lacked_a_witness;
     if is_news && is_late && shared_slots(&view).any(|slot| trust.is_in_use(&view, slot)) {
         shared.marks.get().damage.was_used_while_old = true;
     }
@@ -81,7 +82,11 @@ pub(super) async fn watch_store_signal(shared: &Arc<Shared>) {
 /// Whether the peers have yet to say if this directory is old.
 fn awaits_verdict(shared: &Shared) -> bool {
     let trust = shared.guard.trust();
-    trust.old.slots.is_empty() && (trust.unasked || !trust.unproven.slots.is_empty())
+    if trust.old.slots.is_empty() {
+        trust.unasked || !trust.unproven.slots.is_empty()
+    } else {
+        trust.unasked && shared.marks.get().is_old_in_part
+    }
 }
 
 /// Calls [`accept_old_data`] if [`ACCEPT_FILE`] exists.
