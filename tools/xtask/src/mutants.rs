@@ -179,6 +179,11 @@ impl Test {
             "lib" => cargo.arg("--lib"),
             target => cargo.args(["--test", target]),
         };
+        // A sweep of whole clusters is too slow without optimization.
+        let cargo = match self.package.as_str() {
+            "annulus-sim" => cargo.args(["--profile", "heavy"]),
+            _ => cargo,
+        };
         let output = cargo
             .args(["--", "--include-ignored", "--exact", &self.name])
             .with_seeded_tokio()
