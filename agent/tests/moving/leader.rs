@@ -67,6 +67,8 @@ pub struct Script {
     pub rejects: Option<&'static str>,
     /// The only node to which `rejects` applies, if not all.
     pub rejects_only: Option<&'static str>,
+    /// Whether each welcome says that the node replaces a lost directory.
+    pub rebuilds: bool,
     /// The members that are marked down.
     pub down: Vec<&'static str>,
     pub permits: bool,
@@ -137,6 +139,7 @@ impl Leader {
             elsewhere: None,
             rejects: None,
             rejects_only: None,
+            rebuilds: false,
             down: Vec::new(),
             permits: true,
             permits_late: false,
@@ -491,7 +494,7 @@ impl link_server::Link for Service {
             return Ok(Response::new(Box::pin(stream)));
         }
         let welcome = to_agent::Message::Welcome(v1::Welcome {
-            rebuild: false,
+            rebuild: leader.script().rebuilds,
             feature_level: annulus_ring::FeatureLevel::NEWEST.0,
             cluster_id: Bytes::copy_from_slice(&CLUSTER.to_be_bytes()),
             incarnation,

@@ -131,3 +131,14 @@ async fn an_old_copy_of_the_store_is_not_served_until_it_is_repaired() {
     is_refilled(ring.node("c"), SLOT).await;
     assert_eq!(live(ring.node("c"), SLOT), live(ring.node("a"), SLOT));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_rebuilt_does_not_trust_what_its_store_holds() {
+    let mut ring = filled().await;
+    let closed = close(&mut ring, "a").await;
+    ring.leader.script().rebuilds = true;
+    start(&mut ring, closed).await;
+    ring.leader.script().rebuilds = false;
+    is_refilled(ring.node("a"), OTHER).await;
+    assert!(!ring.node("a").guard.is_trusted(SLOT));
+}
