@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import os
 
 from fleet import RING, wait_until
 from gateway_case import GatewayCase
@@ -29,7 +30,7 @@ class FullServerTest(GatewayCase):
         wait_for_warning("a move dropped 3 written keys")
         move.resume()
         move.wait_for_soak()
-        keys = [key.decode() for key in source.keys("ballast:*")] + early
+        keys = [os.fsdecode(key) for key in source.keys("ballast:*")] + early
         misses = client.call("MGET", *keys).count(None)
 
         kept, dropped = itertools.islice(moving, 2)
