@@ -12,7 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The result of a comparison, with its log index.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     Agrees(u64),
     Differs(u64),
 }
@@ -41,7 +41,7 @@ pub(crate) async fn run(node: Node) {
     }
 }
 
-async fn record(node: &Node, verdict: Verdict) {
+pub(super) async fn record(node: &Node, verdict: Verdict) {
     let shared = node.shared();
     match (verdict, shared.wrong_at()) {
         (Verdict::Differs(index), None) => {

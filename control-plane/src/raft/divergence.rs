@@ -4,7 +4,7 @@ use annulus_membership::State;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// A diverged server still stores the log and votes, but serves nothing from its state.
+/// A diverged server still votes and stores the log, up to a limit, but serves nothing from its state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Divergence {
     /// Replay at startup contradicted what the server had published.

@@ -150,6 +150,12 @@ async fn decode(
     node: &Node,
     request: v1::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+    if !request.entries.is_empty() && node.is_log_full() {
+        return Err(Status::failed_precondition(format!(
+            "server {} has diverged and its log is full; `annulus cluster status` gives the remedy",
+            node.server_id()
+        )));
+    }
     let is_large = request.encoded_len() > LARGE_MESSAGE_BYTES;
     let read = offload_if(is_large, move || wire::append_in(request)).await;
     read.map_err(stopped)?.map_err(|error| match error {

@@ -327,6 +327,13 @@ pub fn alter_state(node: &Node, alter: impl FnOnce(&mut annulus_membership::Stat
     node.shared().write(|inner| alter(&mut inner.state));
 }
 
+/// Marks the server as diverged, as a failed comparison of state hashes does.
+pub async fn diverge(node: &Node) {
+    let index = node.applied().borrow().index;
+    super::compare::record(node, super::compare::Verdict::Differs(index)).await;
+    node.update_candidacy();
+}
+
 /// Keeps the server from hashing its state until the result is dropped.
 pub async fn block_hashing(node: &Node) -> impl Send + use<> {
     node.shared().hashes.known.clone().lock_owned().await

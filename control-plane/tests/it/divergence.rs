@@ -5,7 +5,8 @@ use std::time::Duration;
 use annulus_control_plane::raft::{Divergence, Node, testing};
 use annulus_control_plane::{Config, Server};
 use annulus_proto::v1::{self, raft_client::RaftClient, watch_event::Event};
-use annulus_test_doubles::raft_nodes::write_ticks;
+use annulus_ring::FeatureLevel;
+use annulus_test_doubles::raft_nodes::{self, write_ticks};
 use annulus_test_doubles::servers::{Cluster, cause, channel, next, next_full, until, within};
 use tonic::{Code, Request};
 use tonic_health::pb::{
@@ -23,7 +24,7 @@ async fn add_phantom_epochs(node: &Node) {
     write_ticks(node, 1).await;
 }
 
-async fn restart(cluster: &mut Cluster, id: usize) {
+pub(crate) async fn restart(cluster: &mut Cluster, id: usize) {
     let address = cluster.server(id).local_addr();
     cluster.stop(id).await;
     let dir = cluster.dirs.path().join(id.to_string());
@@ -201,4 +202,90 @@ async fn verification_waits_for_a_slow_server_as_long_as_its_caller_does() {
     let servers = response.unwrap().into_inner().servers;
     let lengths = servers.iter().map(|server| server.state_hash.len());
     assert_eq!(Vec::from_iter(lengths), [32; 3]);
+}
+
+const SMALL_LOG_BYTES: usize = 4_000;
+
+/// Offers the server a malformed entry, which it never stores, to see why it refuses.
+async fn is_log_full(cluster: &raft_nodes::Cluster, id: u64) -> bool {
+    let mut request = Request::new(v1::AppendRequest {
+        entries: vec![v1::RaftEntry::default()],
+        ..Default::default()
+    });
+    request.metadata_mut().insert("annulus-to", id.into());
+    let mut client = RaftClient::new(channel(&cluster.servers()[&id]));
+    client
+        .append(request)
+        .await
+        .unwrap_err()
+        .message()
+        .contains("log is full")
+}
+
+/// A cluster whose server 3 has a wrong state and a full log. The others have purged nothing.
+async fn with_full_diverged_log() -> raft_nodes::Cluster {
+    let mut cluster = raft_nodes::Cluster::new(3).await;
+    cluster.start(1).await;
+    cluster.start(2).await;
+    cluster.max_log_bytes = SMALL_LOG_BYTES;
+    cluster.start(3).await;
+    let healthy = cluster.node(1);
+    let level = Some(FeatureLevel::FIRST);
+    healthy
+        .init_at(cluster.servers(), level, raft_nodes::TIMEOUT)
+        .await
+        .unwrap();
+    cluster.all_equal().await;
+    // Another server must lead.
+    cluster.stop(3).await;
+    cluster.leader().await;
+    cluster.start(3).await;
+    cluster.all_equal().await;
+    let diverged = cluster.node(3);
+    testing::diverge(&diverged).await;
+    testing::alter_state(&diverged, |state| state.ring_time_ms += 1);
+    while !is_log_full(&cluster, 3).await {
+        assert!(
+            diverged.log_range().1 < Some(1_000),
+            "the log keeps growing"
+        );
+        write_ticks(&healthy, 10).await;
+        until("the entries to be stored or refused", || async {
+            let has_all = diverged.log_range().1 >= healthy.log_range().1;
+            (has_all || is_log_full(&cluster, 3).await).then_some(())
+        })
+        .await;
+    }
+    write_ticks(&healthy, 10).await;
+    assert!(diverged.log_range().1 < cluster.node(cluster.leader().await).log_range().1);
+    assert_eq!(diverged.standing().snapshot_index, None);
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_diverged_server_bounds_its_log_and_still_recovers_by_replay() {
+    let mut cluster = with_full_diverged_log().await;
+    cluster.stop(3).await;
+    cluster.start(3).await;
+    assert!(cluster.node(3).shared().divergence().is_some());
+    cluster.all_equal().await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_diverged_server_with_a_full_log_recovers_from_the_leaders_log_snapshot() {
+    let mut cluster = with_full_diverged_log().await;
+    // The others restart with the small limit, so they purge what server 3 lacks.
+    for id in [1, 2] {
+        cluster.stop(id).await;
+        cluster.start(id).await;
+    }
+    write_ticks(&cluster.node(1), 200).await;
+    let reason = within("the server to stop", cluster.node(3).fatal()).await;
+    assert!(reason.contains("restart the server"), "{reason}");
+    cluster.stop(3).await;
+    cluster.start(3).await;
+    cluster.all_equal().await;
+    assert!(cluster.node(3).log_range().2.is_some());
+    cluster.stop_all().await;
 }

@@ -6,10 +6,25 @@ use std::time::Duration;
 use openraft::errors::Fatal;
 use openraft::rt::WatchReceiver as _;
 
-use super::Inner;
+use super::{Inner, Node};
 use crate::raft::types::TypeConfig;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The log size above which a diverged server, which cannot compact, takes no more entries.
+///
+/// It counts from the size at startup. A server that was restarted with the right version stays diverged
+/// until it has caught up, so it needs room for the leader's whole log.
+pub(super) fn diverged_limit(bytes_at_start: usize, max_bytes: usize) -> usize {
+    bytes_at_start.saturating_add(max_bytes.saturating_mul(4))
+}
+
+impl Node {
+    /// Whether this server has diverged and its log has passed [`diverged_limit`].
+    pub(in crate::raft) fn is_log_full(&self) -> bool {
+        self.shared().wrong_at().is_some() && self.inner.log.bytes() > self.inner.diverged_log_limit
+    }
+}
 
 /// Until the node stops, halves the log whenever it exceeds `max_bytes`.
 pub(super) async fn run(node: Weak<Inner>, max_bytes: usize) {

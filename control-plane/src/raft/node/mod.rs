@@ -50,6 +50,8 @@ struct Inner {
     server_id: u64,
     raft: Raft,
     log: LogStore,
+    /// See [`compaction::diverged_limit`].
+    diverged_log_limit: usize,
     shared: Arc<Shared>,
     peers: Peers,
     wall_clock: WallClock,

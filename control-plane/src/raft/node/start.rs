@@ -53,6 +53,7 @@ impl Node {
             inner: Arc::new(Inner {
                 server_id,
                 raft,
+                diverged_log_limit: compaction::diverged_limit(log.bytes(), config.max_log_bytes),
                 log,
                 shared,
                 peers,
