@@ -45,11 +45,11 @@ async fn perform(
         ),
         NodeTask::Unspecified => return Err("it does not know this task; upgrade it".to_owned()),
     };
-    if changed {
-        let saved = shared.save_marks().await;
-        saved.map_err(|error| format!("it has acted, but cannot save that yet: {error}"))?;
+    let mut message = if changed { if_changed } else { otherwise }.to_owned();
+    // An error would reach the operator as a refusal, which means that nothing happened.
+    if changed && let Err(error) = shared.save_marks().await {
+        message = format!("has acted, but cannot save that yet, so a restart may undo it: {error}");
     }
-    let message = if changed { if_changed } else { otherwise }.to_owned();
     Ok(NodeTaskResponse { changed, message })
 }
 

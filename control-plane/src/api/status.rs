@@ -179,6 +179,11 @@ pub(crate) enum ApiError {
         "node {0} is not connected to the leader; start it, wait until `annulus node list RING` shows it as connected, and retry"
     )]
     NodeNotConnected(NodeId),
+    /// A new leader is still waiting for the nodes' reports.
+    #[error(
+        "the leader is new, and node {0} has not reported to it yet; nothing was changed, try again"
+    )]
+    NodesReconnecting(NodeId),
     /// A task's node predates tasks.
     #[error(
         "node {0} runs a version before 0.3.0; upgrade it, or create the command's marker file in \
@@ -293,6 +298,7 @@ impl ApiError {
             Self::NoQuorum { .. }
             | Self::NoLeader { .. }
             | Self::LeaderMoved
+            | Self::NodesReconnecting(_)
             | Self::LeaderSilent { .. }
             | Self::NotInitialised
             | Self::Diverged(_)
@@ -343,6 +349,7 @@ impl ApiError {
             Self::AgentTooOld { .. } => "AgentTooOld",
             Self::NodeUnreachable(_) => "NodeUnreachable",
             Self::NodeNotConnected(_) => "NodeNotConnected",
+            Self::NodesReconnecting(_) => "NodesReconnecting",
             Self::TasksUnsupported(_) => "TasksUnsupported",
             Self::TaskFailed { .. } => "TaskFailed",
             Self::NotEnoughSpace(_) => "NotEnoughSpace",

@@ -9,6 +9,7 @@ pub(crate) mod manifests;
 mod migration;
 pub(crate) mod recovery;
 pub(crate) mod streams;
+pub(crate) mod task_requests;
 pub(crate) mod tasks;
 
 use std::{sync::Arc, time::Duration};

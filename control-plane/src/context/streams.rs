@@ -6,16 +6,21 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use annulus_membership::{Boot, Report, Reports, RingState, reports::Problem};
 use annulus_proto::v1::{Build, Load, TaskOrder, TaskResult, TlsStatus};
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     migration::{Activity, Migration},
+    task_requests::TaskRequests,
     tasks::Tasks,
 };
 
@@ -23,6 +28,7 @@ use super::{
 #[derive(Debug)]
 pub(crate) struct ControlStreams {
     inner: Mutex<Inner>,
+    pub(crate) task_requests: TaskRequests,
     /// Wakes the reconciler when a node connects, reports or disconnects.
     pub(crate) wake_reconciler: Notify,
     /// Counts reconcile passes, after which each stream checks whether its directive changed.
@@ -35,6 +41,8 @@ pub(crate) struct ControlStreams {
 struct Inner {
     /// The Raft term that this server leads, or `None` if it is not the leader.
     term: Option<u64>,
+    /// When `term` last changed.
+    since: Option<Instant>,
     next: u64,
     rings: BTreeMap<RingName, RingStreams>,
 }
@@ -108,6 +116,7 @@ impl ControlStreams {
     pub(crate) fn new(fresh_ms: u64) -> Self {
         Self {
             inner: Mutex::default(),
+            task_requests: TaskRequests::default(),
             wake_reconciler: Notify::new(),
             pass_count: watch::Sender::default(),
             fresh_ms,
@@ -126,10 +135,18 @@ impl ControlStreams {
             return false;
         }
         inner.term = term;
+        inner.since = Some(Instant::now());
         for streams in std::mem::take(&mut inner.rings).into_values() {
             streams.close();
         }
         true
+    }
+
+    /// How long this server has accepted streams as the leader of `term`.
+    pub(crate) fn led_for(&self, term: u64) -> Duration {
+        let inner = self.lock();
+        let since = inner.since.filter(|_| inner.term == Some(term));
+        since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Closes a ring's streams and drops what its nodes reported.

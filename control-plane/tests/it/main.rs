@@ -27,6 +27,7 @@ mod plans;
 mod reconfigure;
 mod renewals;
 mod services;
+mod tasks;
 mod tls;
 mod upgrade;
 mod watching;

@@ -82,6 +82,9 @@ pub struct Heard {
     pub confirmed: u64,
     /// The load that the agent sends with every heartbeat.
     pub load: Option<v1::Load>,
+    pub tasks: Vec<v1::TaskOrder>,
+    /// The results that the next heartbeat carries.
+    pub task_results: Vec<v1::TaskResult>,
 }
 
 /// A report from the test, and the signal that the leader has read it.
@@ -172,6 +175,11 @@ impl Agent {
         self.heard.send_modify(|heard| heard.load = Some(load));
     }
 
+    pub fn finish_task(&self, result: v1::TaskResult) {
+        self.heard
+            .send_modify(|heard| heard.task_results.push(result));
+    }
+
     /// Waits until `ready` returns true.
     pub async fn wait(&self, what: &str, ready: impl Fn(&Heard) -> bool) -> Heard {
         let mut heard = self.heard.subscribe();
@@ -255,9 +263,13 @@ impl<R: Reporter> ControlStream<R> {
                 message = incoming.message() => message.ok()??.message?,
                 _ = heartbeat.tick() => {
                     seq += 1;
-                    self.heard.send_modify(|heard| heard.renewed = seq);
+                    let mut task_results = Vec::new();
+                    self.heard.send_modify(|heard| {
+                        heard.renewed = seq;
+                        task_results.append(&mut heard.task_results);
+                    });
                     let load = self.heard.borrow().load.clone();
-                    send(Out::Renew(v1::Renew { seq, load, ..Default::default() }))?;
+                    send(Out::Renew(v1::Renew { seq, load, task_results, ..Default::default() }))?;
                     self.reporter.on_heartbeat();
                     continue;
                 }
@@ -315,6 +327,7 @@ impl<R: Reporter> ControlStream<R> {
                     }
                     self.heard.send_modify(|heard| {
                         heard.acks += 1;
+                        heard.tasks.extend(&ack.tasks);
                         heard.confirmed = heard.confirmed.max(ack.confirmed_seq);
                     });
                 }

@@ -6,7 +6,7 @@ use annulus_membership::{ChangeId, Rejection, RingCommand, State, check_abort};
 use annulus_proto::{convert, v1};
 use tokio::time::{Instant, sleep};
 
-use super::{Admin, request_id_of, unknown_ring};
+use super::{Admin, reconnect::await_members, request_id_of, unknown_ring};
 use crate::api::{
     forwarding::{Call, Place, forward},
     show,
@@ -15,7 +15,7 @@ use crate::api::{
 
 /// While [`wait`] sees no new log entry, it checks this often that the server still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long [`abort`] waits for a node that seems dead. After an election, every node must connect and report again.
+/// How long [`abort`] waits for a node that seems dead, but may only be reconnecting.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) async fn list(
@@ -113,6 +113,7 @@ pub(super) async fn abort(
         loop {
             match context.read_state(check) {
                 Err(Rejection::RestoresDeadNode { .. }) if Instant::now() < deadline => {
+                    await_members(context, call, |ring, _| *ring == name).await?;
                     sleep(RECONNECT_GRACE / 20).await;
                 }
                 checked => break checked?,

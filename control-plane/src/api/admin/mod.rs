@@ -13,6 +13,7 @@ mod explain;
 mod foreign_keys;
 mod node;
 mod plan;
+mod reconnect;
 mod recovery;
 mod repartition;
 mod ring;

@@ -6,7 +6,9 @@ use annulus_membership::{Blocked, Change, ForcedRemoval, Restart, RingCommand, r
 use annulus_proto::{convert, v1};
 use annulus_ring::{FeatureLevel, NodeId};
 
-use super::{Admin, Decoded, change_command, request_id_of, unknown_ring};
+use super::{
+    Admin, Decoded, change_command, reconnect::await_members, request_id_of, unknown_ring,
+};
 use crate::api::{
     changes, count,
     forwarding::{Call, Place, forward},
@@ -156,6 +158,7 @@ pub(super) async fn ok_to_restart(
     if let Place::Leader(leader) = call.place(&admin.context).await? {
         return forward!(admin, call, leader.ok_to_restart(request), Read);
     }
+    await_members(&admin.context, call, |ring, _| *ring == name).await?;
     let now_ms = admin.context.clock.now_ms();
     let answer = admin.context.read_state(|state| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;

@@ -8,7 +8,7 @@ use annulus_proto::{convert, v1};
 use annulus_ring::{HashName, RingName};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Admin, Decoded, unknown_ring};
+use super::{Admin, Decoded, reconnect::await_members, unknown_ring};
 use crate::api::{
     forwarding::{Call, Place, forward},
     status::ApiError,
@@ -32,7 +32,7 @@ struct Preview {
 }
 
 impl Preview {
-    /// Builds the preview. On a newly elected leader, first waits briefly for the members' reports.
+    /// Builds the preview. First waits briefly for the reports of members that are reconnecting.
     async fn of(
         admin: &Admin,
         call: &Call,
@@ -41,6 +41,7 @@ impl Preview {
         seed: Option<u64>,
     ) -> Result<Self, ApiError> {
         let deadline = Instant::now() + call.leader_timeout() / 2;
+        await_members(&admin.context, call, |ring, _| ring == name).await?;
         let mut passes = admin.context.streams.passes();
         loop {
             passes.mark_unchanged();

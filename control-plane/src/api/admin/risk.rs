@@ -9,15 +9,16 @@ use annulus_membership::{
 use annulus_proto::{convert, grpc, v1};
 use annulus_ring::{NodeId, RingName};
 use tokio::time::{Instant, sleep};
+use tonic::Code;
 
-use super::{Admin, unknown_ring};
+use super::{Admin, reconnect::await_members, unknown_ring};
 use crate::api::{
     changes,
     forwarding::{Access, Call, Place, admin_of, await_leader, forward},
     status::ApiError,
 };
 
-/// How long a rebuild waits for the other replicas to connect, as after a change of leader.
+/// How long a rebuild waits for the other replicas to reconnect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn slots_at_risk(
@@ -38,8 +39,23 @@ pub(super) async fn slots_at_risk(
             }
             answer => return answer,
         }
+    } else {
+        await_peers(admin, call, &name, &node).await?;
     }
     assess(admin, &name, &node)
+}
+
+/// On a new leader, waits for the other members' reports, which show whose replicas are old.
+async fn await_peers(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+    node: &NodeId,
+) -> Result<(), ApiError> {
+    await_members(&admin.context, call, |ring, one| {
+        ring == name && one != node
+    })
+    .await
 }
 
 /// The risk according to this server's state and reports.
@@ -142,7 +158,10 @@ async fn check_rebuild(
     let deadline = Instant::now() + RECONNECT_TIMEOUT.min(call.work_timeout() / 2);
     loop {
         match context.read_state(check) {
-            Err(_) if Instant::now() < deadline => sleep(RECONNECT_TIMEOUT / 10).await,
+            Err(_) if Instant::now() < deadline => {
+                await_peers(admin, call, name, node).await?;
+                sleep(RECONNECT_TIMEOUT / 10).await;
+            }
             checked => return Ok(checked?),
         }
     }
@@ -191,7 +210,10 @@ async fn lost_slots(
 ) -> Result<Spans, ApiError> {
     let standing = admin.context.node.standing();
     let risk = match standing.leader.as_ref().filter(|_| !standing.is_leader()) {
-        None => assess(admin, name, node),
+        None => {
+            await_peers(admin, call, name, node).await?;
+            assess(admin, name, node)
+        }
         Some(leader) => {
             let request = v1::SlotsAtRiskRequest {
                 ring: name.to_string(),
@@ -210,6 +232,7 @@ async fn lost_slots(
     };
     match risk {
         Ok(risk) => Ok(changes::spans(&risk.lost)),
+        Err(error) if error.code() == Code::Unavailable => Err(error),
         // A leader that is too old gets no reports of old replicas, and one that refuses will refuse the
         // proposal too.
         Err(ApiError::LeaderTooOld(_) | ApiError::Passed(_)) => Ok(Spans::default()),

@@ -1,10 +1,17 @@
 //! Tasks that the leader passes on to one node. They change no replicated state except the audit trail.
+//!
+//! Clients hedge and retry, so the attempts of one request run in turn, and the first answer holds for all.
+//! A task is sent again only if its answer was lost. From then on the request can succeed, but cannot be
+//! refused, because a refusal means that nothing happened.
 
 use annulus_membership::{Rejection, audit::Verdict};
 use annulus_proto::{convert, v1};
 use annulus_ring::{NodeId, RingName};
+use prost::Message as _;
+use tokio::time::timeout;
+use tonic::{Code, Status};
 
-use super::{Admin, audit, unknown_ring};
+use super::{Admin, audit, earlier, reconnect::await_members, request_id_of, unknown_ring};
 use crate::{
     api::{
         check_not_recovering,
@@ -12,7 +19,7 @@ use crate::{
         reports::printable,
         status::ApiError,
     },
-    context::{Context, tasks::Tasks},
+    context::{Context, task_requests::Progress, tasks::Tasks},
 };
 
 pub(super) async fn run(
@@ -21,6 +28,8 @@ pub(super) async fn run(
     request: v1::NodeTaskRequest,
 ) -> Result<v1::NodeTaskResponse, ApiError> {
     let context = &admin.context;
+    // The audit trail could not match the attempts of a request with a malformed ID.
+    request_id_of(&request.request_id)?;
     let ring = convert::ring_name("ring", &request.ring)?;
     let node = convert::node_id("node", &request.node)?;
     let task = request.task();
@@ -31,28 +40,115 @@ pub(super) async fn run(
     if let Place::Leader(leader) = call.place(context).await? {
         return forward!(admin, call, leader.run_node_task(request), Write);
     }
-    check_not_recovering(context, &ring)?;
+    let term = context.node.standing().term;
+    let progress = context.streams.task_requests.progress(term, &request);
+    let Ok(mut progress) = timeout(call.work_timeout(), progress.lock()).await else {
+        return Err(unanswered(&node));
+    };
+    if progress.answer.is_none() {
+        recall(context, call, &mut progress);
+    }
+    if let Some(answer) = progress.answer.clone() {
+        return answer.map_err(ApiError::Passed);
+    }
+    let is_repeat = progress.is_started;
+    match attempt(context, call, &ring, &node, task, &mut progress).await {
+        Ok(mut response) => {
+            if is_repeat && !response.changed {
+                response.message += "; an earlier attempt of this request may have done the work";
+            }
+            progress.answer = Some(Ok(response.clone()));
+            audit::record(context, call, Verdict::DONE).await;
+            Ok(response)
+        }
+        Err(error @ ApiError::Unknown(_)) => Err(error),
+        Err(ApiError::NodesReconnecting(_) | ApiError::LeaderMoved) if is_repeat => {
+            Err(unanswered(&node))
+        }
+        Err(error) if is_repeat => Err(ApiError::Unknown(format!(
+            "node {node} may have acted on an earlier attempt, and this one failed ({error})"
+        ))),
+        Err(error) if error.code() == Code::Unavailable => Err(error),
+        Err(refusal) => {
+            // A deposed leader must not refuse, because its successor may be running another attempt.
+            call.linearize(context).await?;
+            let standing = context.node.standing();
+            if !standing.is_leader() || standing.term != term {
+                return Err(ApiError::LeaderMoved);
+            }
+            let status = Box::new(earlier::failed(context, call, refusal).await);
+            progress.answer = Some(Err(status.clone()));
+            Err(ApiError::Passed(status))
+        }
+    }
+}
+
+/// Adds what the audit trail says about the request, which includes its attempts under other leaders.
+fn recall(context: &Context, call: &Call, progress: &mut Progress) {
+    let verdicts = audit::verdicts(context, call);
+    progress.is_started |= verdicts.contains(&Verdict::Started);
+    if verdicts.contains(&Verdict::DONE) {
+        progress.answer = Some(Ok(v1::NodeTaskResponse {
+            changed: false,
+            message: "has already completed this request".to_owned(),
+        }));
+    } else if let Some(Verdict::Rejected { name, message }) = verdicts.first() {
+        // Other refusals follow from the replicated state. After a start, only the node's own is reliable.
+        let is_final = match name.as_str() {
+            "TaskFailed" => true,
+            "NodeNotConnected" | "TasksUnsupported" => !progress.is_started,
+            _ => false,
+        };
+        if is_final {
+            let refused = v1::Refused {
+                name: name.clone(),
+                message: message.clone(),
+            };
+            let details = refused.encode_to_vec().into();
+            let status = Status::with_details(Code::FailedPrecondition, message, details);
+            progress.answer = Some(Err(Box::new(status)));
+        }
+    }
+}
+
+/// Sends the task to the node once, and awaits its answer.
+async fn attempt(
+    context: &Context,
+    call: &Call,
+    ring: &RingName,
+    node: &NodeId,
+    task: v1::NodeTask,
+    progress: &mut Progress,
+) -> Result<v1::NodeTaskResponse, ApiError> {
+    check_not_recovering(context, ring)?;
     context.read_state(|state| {
-        let known = state.rings.get(&ring).ok_or_else(|| unknown_ring(&ring))?;
-        match known.members.contains_key(&node) {
+        let known = state.rings.get(ring).ok_or_else(|| unknown_ring(ring))?;
+        match known.members.contains_key(node) {
             true => Ok(()),
             false => Err(ApiError::from(Rejection::NotMember { node: node.clone() })),
         }
     })?;
-    with_tasks(context, &ring, &node, |_| ())?;
-    // The record is committed first, so that no node acts without one.
-    audit::start(context, call).await?;
-    let result = with_tasks(context, &ring, &node, |tasks| tasks.add(task))?;
-    let Ok(Ok(result)) = tokio::time::timeout(call.work_timeout(), result).await else {
-        return Err(ApiError::Unknown(format!("node {node} has not answered")));
+    await_members(context, call, |name, one| name == ring && one == node).await?;
+    with_tasks(context, ring, node, |_| ())?;
+    if !progress.is_started {
+        // The record is committed first, so that no node acts without one.
+        audit::start(context, call).await?;
+        progress.is_started = true;
+    }
+    let result = with_tasks(context, ring, node, |tasks| tasks.add(task))?;
+    let Ok(Ok(result)) = timeout(call.work_timeout(), result).await else {
+        return Err(unanswered(node));
     };
     let Some(mut response) = result.done else {
-        let reason = printable(&result.error);
+        let (node, reason) = (node.clone(), printable(&result.error));
         return Err(ApiError::TaskFailed { node, reason });
     };
-    audit::record(context, call, Verdict::DONE).await;
     response.message = printable(&response.message);
     Ok(response)
+}
+
+fn unanswered(node: &NodeId) -> ApiError {
+    ApiError::Unknown(format!("node {node} has not answered"))
 }
 
 fn with_tasks<T>(

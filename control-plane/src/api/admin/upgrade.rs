@@ -8,7 +8,7 @@ use annulus_proto::v1::{
 use annulus_ring::FeatureLevel;
 use annulus_security::Caller;
 
-use super::{Admin, audit};
+use super::{Admin, audit, reconnect::await_members};
 use crate::{
     api::{
         forwarding::{Call, Place, explain, forward},
@@ -84,10 +84,23 @@ fn agent_blocker(agent: &Agent, problem: &str) -> String {
 pub(super) async fn finalize(
     admin: &Admin,
     call: &Call,
-    _: v1::FinalizeUpgradeRequest,
+    request: v1::FinalizeUpgradeRequest,
 ) -> Result<v1::FinalizeUpgradeResponse, ApiError> {
     let context = &admin.context;
-    let status = status(admin, call, v1::UpgradeStatusRequest {}).await?;
+    let mut status = status(admin, call, v1::UpgradeStatusRequest {}).await?;
+    let lacks_agents = status.agents.iter().any(|agent| agent.build.is_none());
+    if lacks_agents && status.target_level > status.feature_level {
+        // Only the leader knows whether they have had time to connect.
+        if let Place::Leader(leader) = call.place(context).await? {
+            match forward!(admin, call, leader.finalize_upgrade(request), Write) {
+                Err(ApiError::LeaderTooOld(_)) => {}
+                answer => return answer,
+            }
+        } else {
+            await_members(context, call, |_, _| true).await?;
+            status = visible_to(&call.caller, survey(context).await);
+        }
+    }
     let raises = status.target_level > status.feature_level;
     if raises && !status.blockers.is_empty() {
         let (quoted, rest) = status

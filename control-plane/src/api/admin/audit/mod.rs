@@ -118,6 +118,24 @@ pub(super) async fn start(context: &Context, call: &Call) -> Result<(), ApiError
     commit(context, call, "audit", Command::Record { action, verdict }).await
 }
 
+/// The recorded verdicts of the call's earlier attempts, newest first. Empty without a request ID.
+pub(super) fn verdicts(context: &Context, call: &Call) -> Vec<Verdict> {
+    let Some(own) = call.action.as_ref().filter(|own| own.request_id.is_some()) else {
+        return Vec::new();
+    };
+    let is_same = |other: &Action| {
+        other.request_id == own.request_id
+            && (&other.name, &other.ring, &other.details) == (&own.name, &own.ring, &own.details)
+    };
+    context.read_state(|state| {
+        let records = state
+            .audit
+            .newest_first()
+            .filter(|record| is_same(&record.action));
+        records.map(|record| record.verdict.clone()).collect()
+    })
+}
+
 /// Records the final result of an action. Without a quorum, the record appears only in this server's log
 /// output.
 pub(super) async fn record(context: &Context, call: &Call, verdict: Verdict) {
