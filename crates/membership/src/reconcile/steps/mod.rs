@@ -17,6 +17,7 @@ mod overtaken;
 mod proven;
 mod restart;
 mod salvage;
+mod slotless;
 mod start;
 mod tidy;
 mod warm_up;
@@ -201,7 +202,8 @@ fn priority_work(
         return ControlFlow::Break(Some(command));
     }
     if let Some(transition) = &ring.transition {
-        let step = next_transition_step(state, ring, transition, reports, now_ms);
+        let step = slotless::requeue(ring, transition, reports)
+            .or_else(|| next_transition_step(state, ring, transition, reports, now_ms));
         return ControlFlow::Break(step);
     }
     ControlFlow::Continue(())

@@ -301,6 +301,62 @@ fn a_member_that_vouched_for_all_replicas_does_not_restart_their_slot_while_they
     assert!(world.nodes[&holder].view.owns(slot));
 }
 
+/// Starts the join of three nodes that are too light to get a slot, and tells no member.
+fn join_without_slots(world: &mut World) {
+    for at in 0..3 {
+        play(world, &format!("agent x{at} z{at} 1\njoin x{at} accept"));
+    }
+    play(world, "leads");
+    let transition = world.ring_state().unwrap().transition.as_ref().unwrap();
+    assert_eq!((transition.joining.len(), transition.target.len()), (3, 0));
+}
+
+#[test]
+fn a_joiner_that_no_member_knows_restarts_no_slot() {
+    let world = &mut ring(3, "rf=3");
+    play(world, "dies n0\ndies n1\ndies n2");
+    join_without_slots(world);
+    play(world, &format!("{TIME_PASSES}\n").repeat(3));
+    play(world, "gives-up n0\ngives-up n1\ngives-up n2");
+    play(world, &format!("{TIME_PASSES}\nfollows x0"));
+    play(world, "reboots n0 n1 n2\nconfer n0 n1 n2\nfollows n0");
+    assert!(world.ring_state().unwrap().begun_empty.is_empty());
+    assert_eq!(served_keys(world), 100);
+}
+
+#[test]
+fn a_join_without_slots_needs_only_one_member() {
+    let world = &mut ring(3, "rf=3");
+    play(world, "dies n0\ndies n1");
+    join_without_slots(world);
+    play(world, &format!("{TIME_PASSES}\n").repeat(3));
+    let ring = world.ring_state().unwrap();
+    assert!(ring.transition.is_none());
+    assert_eq!(ring.members.values().count(), 6);
+}
+
+#[test]
+fn a_joiner_restarts_no_slot_that_was_given_up_before_a_member_knew_of_it() {
+    let world = &mut ring(3, "rf=3");
+    play(world, "agent y z0 1\njoin y accept");
+    play(world, &format!("{TIME_PASSES}\n").repeat(3));
+    play(world, "dies n0\ndies n1\ndies n2");
+    // `y` still counts as up when the replicas are marked down, but has seen neither that nor the join.
+    play(world, &"clock 1000\neverybody\n".repeat(12));
+    play(world, "leads\nleads");
+    join_without_slots(world);
+    play(world, "leads");
+    play(world, "gives-up n0\ngives-up n1\ngives-up n2\ncuts-off y");
+    assert_eq!(world.ring_state().unwrap().forced_removals().count(), 3);
+    play(
+        world,
+        "reboots n0 n1 n2\nconfer n0 n1 n2 y\nlink y\ngoes\ngoes\ndies y",
+    );
+    play(world, &format!("{TIME_PASSES}\n").repeat(3));
+    play(world, "follows x0\nfollows n0");
+    assert_eq!(served_keys(world), 100);
+}
+
 #[test]
 fn a_node_that_reported_for_a_recovery_passes_on_no_view() {
     let world = &mut ring(3, "rf=3");

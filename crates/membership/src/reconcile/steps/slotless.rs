@@ -1,0 +1,57 @@
+//! Joins that move no slot, and whose steps therefore need no member's ack.
+//!
+//! Without a leader, a slot's restarted replicas resume once all members in their saved view vouch. If none of
+//! those knew of a joiner, the slot could have restarted empty on it, and two replica sets would serve.
+
+use annulus_ring::{MemberState, Step};
+
+use super::{Gap, Missing, current};
+use crate::{
+    model::{RingCommand, RingState, TransitionState},
+    reports::Reports,
+    rules::removal,
+};
+
+/// Whether such a join is at the step in which other joins wait for the owners.
+fn needs_ack(ring: &RingState, transition: &TransitionState) -> bool {
+    transition.step == Step::Writing
+        && !ring.config.is_cache()
+        && !transition.joining.is_empty()
+        && (transition.target.keys()).all(|slot| ring.sets(*slot).gainers().next().is_none())
+}
+
+/// The ack that such a join lacks. Any active member can supply it; the gap names one that is up, if possible.
+pub(super) fn gap(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+) -> Option<Gap> {
+    let epoch = transition.step_epoch;
+    let active = || {
+        let members = ring.members.values();
+        members
+            .filter(|member| member.state == MemberState::Active)
+            .map(|member| &member.node_id)
+    };
+    let has_acked = |node| current(ring, reports, node).is_some_and(|one| one.adopted >= epoch);
+    if !needs_ack(ring, transition) || active().any(has_acked) {
+        return None;
+    }
+    Some(Gap {
+        node: active().min_by_key(|node| ring.is_down(node))?.clone(),
+        what: Missing::Ack(epoch),
+        from: Vec::new(),
+    })
+}
+
+/// Returns such a join to the queue until abandoned slots have restarted. An ack would come too late, because the
+/// member may have vouched for their replicas since they were declared stopped.
+pub(super) fn requeue(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+) -> Option<RingCommand> {
+    let is_late = needs_ack(ring, transition) && !removal::given_up(ring).is_empty();
+    let transition = transition.id;
+    (is_late && reports.by_slot).then_some(RingCommand::Requeue { transition })
+}
