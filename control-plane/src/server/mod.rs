@@ -63,6 +63,8 @@ pub struct Wiring {
     pub storage: Option<Storage>,
     /// The clock that timestamps log entries.
     pub wall_clock: WallClock,
+    /// See [`NodeConfig::max_log_bytes`].
+    pub max_log_bytes: usize,
 }
 
 impl Default for Wiring {
@@ -71,6 +73,7 @@ impl Default for Wiring {
             dial: Dial::tcp(),
             storage: None,
             wall_clock: WallClock::system(),
+            max_log_bytes: NodeConfig::DEFAULT_MAX_LOG_BYTES,
         }
     }
 }
@@ -201,6 +204,7 @@ impl Server {
         let node = Node::start(NodeConfig {
             dial: wiring.dial.clone(),
             wall_clock: wiring.wall_clock,
+            max_log_bytes: wiring.max_log_bytes,
             snapshot_every: config.log.snapshot_every.get(),
             keep_log: config.log.keep_entries.get(),
             timing: config.raft.timing(),

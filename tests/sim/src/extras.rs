@@ -1,4 +1,4 @@
-//! Which of small pages, damaged records and exports a seed adds to its run.
+//! Which of small pages, a small Raft log, damaged records and exports a seed adds to its run.
 
 use annulus_agent::simulated;
 
@@ -12,6 +12,8 @@ const RECORDS: usize = 64;
 pub struct Extras {
     /// The number of records in a page of a copy or export, if not the default.
     pub page_records: Option<usize>,
+    /// The bound on each server's Raft log, if not the default.
+    pub max_log_bytes: Option<usize>,
     /// Whether records are damaged on one node's disk.
     pub damages: bool,
     /// Whether a client exports the ring.
@@ -19,19 +21,20 @@ pub struct Extras {
 }
 
 impl Extras {
-    /// Chooses a seed's extras. They repeat every seven seeds, so they meet every ring and incident.
+    /// Chooses a seed's extras. They repeat every three or seven seeds, so they meet every ring and incident.
     #[must_use]
     pub fn of(seed: u64, layouts: Layouts, incident: Incident) -> Self {
         let kind = seed % 7;
         let survives_damage = !layouts.single && !layouts.is_cache() && !incident.loses_data();
         Self {
             page_records: matches!(kind, 1 | 2 | 5).then_some(1 + (seed / 7 % 2) as usize),
+            max_log_bytes: seed.is_multiple_of(3).then_some(1_024 << (seed / 3 % 5)),
             damages: matches!(kind, 2..=4) && survives_damage,
             exports: matches!(kind, 1 | 3 | 6) && !layouts.is_cache(),
         }
     }
 
-    /// Adds the extras to a cluster that has all its other hosts.
+    /// Adds the extras, except the bound on the log, to a cluster that has all its other hosts.
     pub fn install(self, world: &mut World<'_>, seed: u64, layouts: Layouts) {
         if let Some(records) = self.page_records {
             simulated::shrink_pages(records);

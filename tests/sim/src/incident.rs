@@ -28,7 +28,7 @@ pub enum Incident {
     QuorumLoss,
     /// Two replicas restart in turn and miss writes, then the third dies.
     Restarts,
-    /// An owner starts on an old copy of its directory.
+    /// An owner starts on an old copy of its directory. Later it starts on an old copy of its store alone.
     OldDirectory,
     /// An owner cannot call its peers, but they can call it.
     NoOutbound,
@@ -61,6 +61,7 @@ const STILL_CATCHING_UP: &str = "survivors that are still catching up";
 const LAST_REPLICA: &str = "last replica that restarts beside a dead one";
 const FULL_OWNER: &str = "owner with a full disk";
 const LOST_STORE: &str = "lost store beside an intact agent directory";
+const OLD_STORE: &str = "old store beside a current agent directory";
 const PAST_THE_BOUND: &str = "fault that outlasts the allowed outage";
 /// Peers may not detect a restored backup that was taken in the node's last 3 s, so use an older one.
 const MIN_BACKUP_AGE: Duration = Duration::from_secs(4);
@@ -118,6 +119,7 @@ impl Incident {
             LAST_REPLICA,
             FULL_OWNER,
             LOST_STORE,
+            OLD_STORE,
             PAST_THE_BOUND,
         ];
         ROTATION.into_iter().map(Self::kind).chain(variations)
@@ -175,6 +177,13 @@ impl Incident {
             runner.lose_store(&node)?;
         }
         runner.world.shared.with(|state| state.stop_changes = true);
+        if let Some(node) = runner
+            .restored
+            .clone()
+            .filter(|_| self == Self::OldDirectory)
+        {
+            runner.restore_store(&node)?;
+        }
         runner.restored = None;
         runner.heal();
         runner.hold(Duration::ZERO)?;
@@ -369,15 +378,37 @@ impl Runner<'_, '_> {
     fn lose_store(&mut self, node: &str) -> Result<(), String> {
         self.note(LOST_STORE);
         self.kill(node);
-        if let Some(plan) = self
-            .world
-            .nodes
-            .iter()
-            .find(|one| one.name.as_str() == node)
-        {
+        if let Some(plan) = self.world.node(node) {
             plan.copies.lost();
             plan.disk.wipe();
         }
+        self.start_once_or_twice(node)
+    }
+
+    /// Puts back an old copy of the store alone. The ring rests first, because detection is not guaranteed
+    /// for replicas that move or are renumbered.
+    fn restore_store(&mut self, node: &str) -> Result<(), String> {
+        self.wait_for_rest()?;
+        self.wait_until_ready(node)?;
+        let holds_slot = self.snapshot.as_ref().is_some_and(|snapshot| {
+            let slots = snapshot.layout.slots.slots();
+            let mut replicas =
+                slots.flat_map(|slot| names(snapshot, snapshot.sets(slot).read_set()));
+            replicas.any(|name| name == node)
+        });
+        let Some(plan) = self.world.node(node).filter(|_| holds_slot) else {
+            return Ok(());
+        };
+        let (disk, image) = (plan.disk.clone(), plan.disk.image());
+        self.hold(TWO_ROUNDS + MIN_BACKUP_AGE)?;
+        self.note(OLD_STORE);
+        self.kill(node);
+        disk.set_image(&image);
+        self.start_once_or_twice(node)
+    }
+
+    /// Starts a killed node. After a second start, it must remember what the first one found.
+    fn start_once_or_twice(&mut self, node: &str) -> Result<(), String> {
         self.heal();
         if self.random.bool() {
             self.pause(1_000)?;

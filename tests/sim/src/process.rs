@@ -30,6 +30,8 @@ pub struct ServerPlan {
     pub host: String,
     /// The server's Raft log, which survives restarts.
     pub log: MemoryStorage,
+    /// The size above which the server compacts its log.
+    pub max_log_bytes: usize,
     /// The host's wall clock.
     pub clock: Clock,
     /// The desired set of Raft voters.
@@ -66,6 +68,7 @@ impl ServerPlan {
         let clock = self.clock.clone();
         let wiring = Wiring {
             dial: net::server_dial(),
+            max_log_bytes: self.max_log_bytes,
             storage: Some(Storage::Memory(self.log.clone())),
             wall_clock: WallClock::new(move || {
                 let since = turmoil::since_epoch().unwrap_or_default();

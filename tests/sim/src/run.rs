@@ -79,6 +79,8 @@ pub struct Run {
     pub collections: usize,
     /// The copies that took several pages.
     pub paged: PagedCopies,
+    /// Whether a server purged its log. No run has enough entries for that, unless their size is bounded.
+    pub compacted: bool,
     /// The items of [`everything`] that occurred in this run.
     pub drawn: BTreeSet<&'static str>,
     /// The run's long failure scenario, if any.
@@ -147,7 +149,8 @@ impl fmt::Display for Run {
 type Occurred = fn(&Run) -> bool;
 
 /// The outcomes that must each occur at least once in a long series of runs.
-const OUTCOMES: [(&str, Occurred); 10] = [
+const OUTCOMES: [(&str, Occurred); 11] = [
+    ("log compacted by size", |run| run.compacted),
     ("copy of several pages", |run| run.paged.later_pages > 0),
     ("resumed copy", |run| run.paged.resumed > 0),
     ("cutover", |run| run.cutovers > 0),
@@ -209,6 +212,10 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     } else {
         (random.usize(5..=7), random.usize(3..=4))
     };
+    let extras = incident.map_or_else(Extras::default, |incident| {
+        Extras::of(seed, layouts, incident)
+    });
+    world.max_log_bytes = extras.max_log_bytes.unwrap_or(world.max_log_bytes);
     for _ in 0..servers {
         world.add_server();
     }
@@ -225,9 +232,6 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     world.add_watcher();
     world.add_prober();
     world.add_canary();
-    let extras = incident.map_or_else(Extras::default, |incident| {
-        Extras::of(seed, layouts, incident)
-    });
     extras.install(&mut world, seed, layouts);
     let balances = blackout.is_none() && balance::balances(seed);
     let mut balancing = balances.then(|| Balancing::new(&world, seed));
@@ -298,6 +302,7 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
             .map(|node| node.copies.collections())
             .sum(),
         paged: simulated::paged_copies(),
+        compacted: world.servers.iter().any(|server| server.log.has_purged()),
         faults,
         faults_inside: schedule.inside(),
         schedule: schedule

@@ -10,7 +10,7 @@ use std::{
 
 use crate::judge::Recorder;
 use annulus_client::AdminConfig;
-use annulus_control_plane::raft::MemoryStorage;
+use annulus_control_plane::raft::{MemoryStorage, NodeConfig};
 use annulus_ring::{Endpoint, Epoch, NodeId, RingName, Zone};
 use tempfile::TempDir;
 
@@ -46,6 +46,8 @@ pub struct World<'a> {
     pub record: Record,
     /// The current servers, in the order of their installation.
     pub servers: Vec<ServerPlan>,
+    /// The bound on the Raft log of the servers that are installed from now on.
+    pub max_log_bytes: usize,
     /// All data nodes, including those that are not ring members.
     pub nodes: Vec<NodePlan>,
     /// Hosts that read raw watch streams.
@@ -103,6 +105,7 @@ impl World<'_> {
             seen: Recorder::of(format!("cargo x sim {seed}")),
             record,
             servers: Vec::new(),
+            max_log_bytes: NodeConfig::DEFAULT_MAX_LOG_BYTES,
             nodes: Vec::new(),
             readers: Vec::new(),
             backups: BTreeMap::new(),
@@ -141,6 +144,7 @@ impl World<'_> {
             id,
             host: host.to_owned(),
             log,
+            max_log_bytes: self.max_log_bytes,
             clock: Clock::default(),
             voters: self.voters.clone(),
             record: self.record.clone(),
@@ -557,7 +561,7 @@ impl World<'_> {
         }
     }
 
-    fn node(&self, host: &str) -> Option<&NodePlan> {
+    pub(crate) fn node(&self, host: &str) -> Option<&NodePlan> {
         self.nodes.iter().find(|node| node.name.to_string() == host)
     }
 

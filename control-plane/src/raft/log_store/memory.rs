@@ -61,6 +61,12 @@ impl MemoryStorage {
         self.held().fails_next_sync = true;
     }
 
+    /// Whether any entry has been purged.
+    #[must_use]
+    pub fn has_purged(&self) -> bool {
+        self.held().purged.is_some()
+    }
+
     /// How often the log snapshot has been read.
     #[must_use]
     pub fn snapshot_reads(&self) -> usize {

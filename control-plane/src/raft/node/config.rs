@@ -72,6 +72,9 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// The default of [`Self::max_log_bytes`].
+    pub const DEFAULT_MAX_LOG_BYTES: usize = 32 << 20;
+
     /// Default settings for the given server ID and storage.
     #[must_use]
     pub fn new(server_id: u64, storage: Storage) -> Self {
@@ -82,7 +85,7 @@ impl NodeConfig {
             wall_clock: WallClock::system(),
             snapshot_every: 5_000,
             keep_log: 10_000,
-            max_log_bytes: 32 << 20,
+            max_log_bytes: Self::DEFAULT_MAX_LOG_BYTES,
             timing: Timing::DEFAULT,
         }
     }
