@@ -6,6 +6,7 @@
 mod compactor;
 mod inspect;
 mod journal;
+mod manifest;
 mod purge;
 mod replacement;
 mod room;
@@ -73,11 +74,13 @@ pub(super) fn open_checked(
     check: &Check<'_>,
 ) -> Result<Box<dyn Engine>> {
     if dir.read_dir()?.next().is_some() {
-        let (inspection, journals) = inspect::inspect(dir, check.range.clone())?;
-        (check.judge)(&inspection)?;
+        let (journals, unfinished) = inspect::inspect(dir, check)?;
         let lock = dir.join("lock");
         let created = File::options().append(true).create(true).open(&lock);
         created.map_err(|error| inspect::in_file(&lock, error))?;
+        if let Some(switch) = unfinished {
+            switch.roll_back()?;
+        }
         replacement::install(dir)?;
         journals.prepare(dir)?;
     }

@@ -83,6 +83,76 @@ fn the_unsynced_commits_that_a_failed_sync_loses_are_repeated() {
     }
 }
 
+/// Leaves the files of a flush whose last sync failed: `current` names the new manifest, and the previous
+/// manifest and the journal are still there. Returns the new manifest and the records.
+fn unfinished_flush(dir: &Path) -> (PathBuf, Vec<Record>) {
+    let keyspace = dir.join("fjall/keyspaces/1");
+    let manifest = || {
+        let current = fs::read(keyspace.join("current")).unwrap();
+        let version = u64::from_le_bytes(*current.first_chunk().unwrap());
+        keyspace.join(format!("v{version}"))
+    };
+    let store = open_on(FJALL, dir);
+    store.open_live(&[SLOT]).unwrap();
+    store.begin_reign(&[(SLOT, Epoch(1))]).unwrap();
+    let mut records = fill(&store, SLOT, keys(5), 100);
+    store.shared().engine.reopen_if_quiet(true).unwrap();
+    records.extend(fill(&store, SLOT, keys(10).skip(5), 100));
+    drop(store);
+    let kept = [manifest(), dir.join("fjall/0.jnl")].map(|path| (fs::read(&path).unwrap(), path));
+    let engine = (FJALL.open)(&dir.join("fjall"), 0).unwrap();
+    engine.prepare_reopening().unwrap();
+    drop(engine);
+    for (bytes, path) in kept {
+        assert_ne!(path, manifest());
+        fs::write(path, bytes).unwrap();
+    }
+    (manifest(), records)
+}
+
+#[test]
+fn an_interrupted_rewrite_of_the_manifest_loses_nothing() {
+    let rewrites: [fn(&mut Vec<u8>); 4] = [
+        |_| {},
+        Vec::clear,
+        |bytes| bytes.truncate(bytes.len() / 2),
+        |bytes| bytes.fill(0),
+    ];
+    for rewrite in rewrites {
+        let dir = scratch();
+        let (manifest, mut records) = unfinished_flush(dir.path());
+        let mut bytes = fs::read(&manifest).unwrap();
+        rewrite(&mut bytes);
+        fs::write(manifest, bytes).unwrap();
+        assert_holds(&open_on(FJALL, dir.path()), &records);
+
+        let store = open_on(FJALL, dir.path());
+        records.extend(fill(&store, SLOT, keys(15).skip(10), 100));
+        store.shared().engine.reopen_if_quiet(true).unwrap();
+        assert_holds(&store, &records);
+    }
+}
+
+#[test]
+fn the_previous_manifest_is_not_used_once_its_journal_or_a_table_is_gone() {
+    for is_table in [false, true] {
+        let dir = scratch();
+        let (manifest, _) = unfinished_flush(dir.path());
+        fs::write(&manifest, b"").unwrap();
+        let tables = manifest.with_file_name("tables").read_dir().unwrap();
+        let gone = match is_table {
+            true => tables.map(|table| table.unwrap().path()).min().unwrap(),
+            false => dir.path().join("fjall/0.jnl"),
+        };
+        fs::remove_file(gone).unwrap();
+        let current = || fs::read(manifest.with_file_name("current")).unwrap();
+        let before = current();
+        let error = Store::open(dir.path()).map(drop).unwrap_err().to_string();
+        assert!(error.contains(manifest.to_str().unwrap()), "{error}");
+        assert_eq!(current(), before);
+    }
+}
+
 /// A store on the volume, with five records.
 fn store_on(engine: EngineKind, volume: &ThinVolume) -> (Store, Vec<Record>) {
     let store = open_on(engine, &volume.path("kv"));

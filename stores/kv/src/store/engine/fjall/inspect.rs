@@ -30,9 +30,10 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::{
     KEYSPACE, TABLES,
     journal::{Journals, number},
+    manifest::Switch,
     read_error, replacement,
 };
-use crate::engine::{EngineError, Inspection, Result, successor};
+use crate::engine::{Check, EngineError, Inspection, Result, successor};
 
 const VERSION: &[u8] = b"FJL\x03";
 /// The key under which the list of keyspaces names keyspace 1.
@@ -55,22 +56,22 @@ pub(super) fn in_file(path: &Path, error: impl Into<fjall::Error>) -> EngineErro
     }
 }
 
-/// Returns the rows of `range`, and what must be done to the journals before fjall reads them.
-pub(super) fn inspect(dir: &Path, range: Range<&[u8]>) -> Result<(Inspection, Journals)> {
+/// Runs `check`. Returns the journals to prepare, and any switch to roll back, before fjall reads them.
+pub(super) fn inspect(dir: &Path, check: &Check<'_>) -> Result<(Journals, Option<Switch>)> {
     let marker = dir.join("version");
     if !read(&marker)?.starts_with(VERSION) {
         return Err(damaged(&marker, "it is not that of fjall 3"));
     }
     let journals = journals_in(dir)?;
     // Every other file is synced before a list or a later journal refers to it, and is not written again.
-    let current = dir.join("keyspaces/1/current");
+    let keyspace = dir.join("keyspaces/1");
+    let current = keyspace.join("current");
     for path in journals.last().into_iter().chain([&current]) {
-        drop_unwritten(path).map_err(|error| match EngineError::from(error) {
-            EngineError::Other(error) => {
-                EngineError::Other(format!("cannot sync {}: {error}", path.display()).into())
-            }
-            other => other,
-        })?;
+        drop_cached(path)?;
+    }
+    let switch = Switch::find(&keyspace)?;
+    if let Some(switch) = &switch {
+        drop_cached(&switch.newest)?;
     }
     for (path, name) in entries(&dir.join("keyspaces"))? {
         if path.is_dir() && name != "0" && name != "1" {
@@ -78,8 +79,39 @@ pub(super) fn inspect(dir: &Path, range: Range<&[u8]>) -> Result<(Inspection, Jo
         }
     }
     check_keyspace_list(&dir.join("keyspaces/0"))?;
+    match (list_tables(&keyspace), switch) {
+        // If the switch did finish and the file was damaged later, tables or commits may be missing.
+        (Err(damage @ EngineError::Damaged(_)), Some(switch)) => {
+            let tables = parse_list(&switch.previous);
+            match tables.map(|tables| check_rows(dir, tables, journals, check)) {
+                None | Some(Err(EngineError::Damaged(_))) => Err(damage),
+                Some(journals) => Ok((journals?, Some(switch))),
+            }
+        }
+        (tables, _) => Ok((check_rows(dir, tables?, journals, check)?, None)),
+    }
+}
+
+/// As [`drop_unwritten`], with the file's name in an error.
+fn drop_cached(path: &Path) -> Result<()> {
+    drop_unwritten(path).map_err(|error| match EngineError::from(error) {
+        EngineError::Other(error) => {
+            EngineError::Other(format!("cannot sync {}: {error}", path.display()).into())
+        }
+        other => other,
+    })
+}
+
+/// Runs `check` on the rows of these tables and journals.
+fn check_rows(
+    dir: &Path,
+    tables: Vec<Listed>,
+    journals: Vec<PathBuf>,
+    check: &Check<'_>,
+) -> Result<Journals> {
+    let range = check.range.clone();
     let (mut stored, mut persisted) = (Rows::default(), None);
-    for listed in list_tables(&dir.join("keyspaces/1"))? {
+    for listed in tables {
         let copy = replacement::accepted(dir, listed.id);
         let path = match copy.exists() {
             true => copy,
@@ -108,10 +140,11 @@ pub(super) fn inspect(dir: &Path, range: Range<&[u8]>) -> Result<(Inspection, Jo
         first_row,
         journal,
     };
-    Ok((inspection, journals))
+    (check.judge)(&inspection)?;
+    Ok(journals)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).map_err(|error| in_file(path, error))
 }
 
