@@ -77,23 +77,33 @@ impl Saved {
 
 /// Saves lists in the background, so that a slow disk never delays their enforcement.
 #[derive(Debug)]
-pub struct Saver(watch::Sender<Option<(ClusterId, v1::Revocations)>>);
+pub struct Saver {
+    queued: watch::Sender<Option<(ClusterId, v1::Revocations)>>,
+    failure: watch::Receiver<Option<String>>,
+}
 
 impl Saver {
     /// Starts a task on the current runtime, unless `dial` has no TLS. When the saver is dropped, the
     /// task writes the last list and ends.
     #[must_use]
     pub fn start(dir: &Path, dial: &Dial) -> Self {
-        let (sender, newest) = watch::channel(None);
+        let (queued, newest) = watch::channel(None);
+        let (outcome, failure) = watch::channel(None);
         if dial.credentials().is_some() {
-            tokio::spawn(save_changes(dir.to_owned(), newest));
+            tokio::spawn(save_changes(dir.to_owned(), newest, outcome));
         }
-        Self(sender)
+        Self { queued, failure }
+    }
+
+    /// Why the last attempt to save a list failed. `None` once a retry succeeds.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
     }
 
     /// Queues `list`, unless it is no newer than the last one of `cluster`.
     pub fn save(&self, cluster: ClusterId, list: &v1::Revocations) {
-        self.0.send_if_modified(|last| {
+        self.queued.send_if_modified(|last| {
             let is_new = last
                 .as_ref()
                 .is_none_or(|last| !covers(last, cluster, list));
@@ -129,9 +139,10 @@ fn covers(
 async fn save_changes(
     dir: PathBuf,
     mut newest: watch::Receiver<Option<(ClusterId, v1::Revocations)>>,
+    failure: watch::Sender<Option<String>>,
 ) {
-    let mut is_failing = false;
     loop {
+        let is_failing = failure.borrow().is_some();
         let changed = if is_failing {
             timeout(SAVE_RETRY_DELAY, newest.changed())
                 .await
@@ -152,7 +163,7 @@ async fn save_changes(
             (None, true) => tracing::info!(dir = %dir.display(), "saved the revocations"),
             (Some(_), true) | (None, false) => {}
         }
-        is_failing = error.is_some();
+        failure.send_replace(error.map(|error| error.to_string()));
     }
 }
 

@@ -1,5 +1,6 @@
 //! The problem that this node reports to the leader.
 
+use annulus_client::revocations::Saver;
 use annulus_proto::v1::{Problem, problem::Severity};
 
 use super::{integrity, outage::doubts};
@@ -11,8 +12,8 @@ use crate::{
 const FAILS_OVER_BY_SLOT: u32 = 3;
 
 /// Combines the store's health with a stalled disk, damaged records, a restored directory, a failure to
-/// adopt an epoch or an overdue scrub.
-pub(super) fn current(shared: &Shared) -> Option<Problem> {
+/// adopt an epoch or save the revocations, or an overdue scrub.
+pub(super) fn current(shared: &Shared, revocations: &Saver) -> Option<Problem> {
     let mut health = shared.store.inner().health();
     let mut failure = shared.adoption_error.borrow().clone();
     let (view, trust) = (shared.guard.view(), shared.guard.trust());
@@ -36,8 +37,16 @@ pub(super) fn current(shared: &Shared) -> Option<Problem> {
         view.ring.as_str(),
         view.node.as_str(),
     );
+    let unsaved = revocations.failure().map(|error| {
+        format!(
+            "cannot save the revocations in {}: {error}; check the disk, and do not restart it \
+             while the servers are down",
+            shared.config.dir.display()
+        )
+    });
     let notes = [
         doubts::problem(shared),
+        unsaved,
         data_loss.clone(),
         integrity::repair(&damage, &waiting, now),
         integrity::scrub(&scrub, now),

@@ -401,7 +401,7 @@ impl ControlStream {
             service: service.map(String::from).unwrap_or_default(),
             supports_exclusive: self.shared.store.inner().supports_exclusive(),
             runs_tasks: true,
-            problem: problem::current(&self.shared),
+            problem: problem::current(&self.shared, &self.revocations),
             tls: tls::status(&config.dial, &self.gate),
             ..hello.into()
         })
@@ -650,7 +650,7 @@ impl ControlStream {
                     let task_results = std::mem::take(&mut results);
                     let heartbeat = v1::Renew { seq, tls, load, slot_load, task_results };
                     send(out, from_agent::Message::Renew(heartbeat)).await?;
-                    if problem::current(&shared) != self.problem
+                    if problem::current(&shared, &self.revocations) != self.problem
                         || shared.faults.failing() != self.failing
                     {
                         self.report(out, false).await?;
@@ -702,7 +702,7 @@ impl ControlStream {
         self.shared.review_damage();
         // Read the problem after the progress, so that the leader never sees progress without a problem
         // that occurred before it.
-        self.problem = problem::current(&self.shared);
+        self.problem = problem::current(&self.shared, &self.revocations);
         self.failing = self.shared.faults.failing();
         let stalled = self.shared.stalled_for();
         let should_warn = self

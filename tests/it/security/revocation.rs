@@ -252,3 +252,32 @@ async fn daemons_that_restart_without_a_quorum_refuse_a_revoked_identity() {
     saved_list(&n2).await;
     deployment.check_logs();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts real processes"]
+async fn check_warns_while_a_node_cannot_save_its_revocations() {
+    const WARNING: &str = "n1 reports: cannot save the revocations";
+    let deployment = Deployment::secure().await;
+    let cluster = &deployment.cluster;
+    let check_warns = |expected: bool| {
+        until(STARTUP_TIMEOUT, "the finding", move || async move {
+            let report = cluster.annulus(&["check", "-o", "json"]).await.stdout;
+            (report.contains(WARNING) == expected)
+                .then_some(())
+                .ok_or(report)
+        })
+    };
+    let dir = cluster.nodes["n1"].data_dir.join("agent");
+    let _ = cluster.annulus(&["access", "revoke", RETIRED]).await.done();
+    let obstacle = saved_list(&dir).await.with_extension("tmp");
+    std::fs::create_dir(&obstacle).expect("a writable directory");
+    let _ = cluster
+        .annulus(&["access", "revoke", "client/lost"])
+        .await
+        .done();
+    check_warns(true).await;
+
+    std::fs::remove_dir(obstacle).expect("an empty directory");
+    saved_list(&dir).await;
+    check_warns(false).await;
+}
