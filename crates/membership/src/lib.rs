@@ -77,4 +77,8 @@ pub use reports::{
     Digest, Held, MoveProgress, NodeReport, ReplicaProgress, Report, Reports, ServiceReport,
     SlotReport,
 };
-pub use rules::{balancing, conversion, evidence, expected, fold, removal, view};
+pub use rules::{
+    balancing, conversion, evidence, expected,
+    external::{SlotGroup, Wait},
+    fold, removal, view,
+};

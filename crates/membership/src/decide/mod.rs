@@ -11,6 +11,7 @@ mod begin;
 mod change;
 mod convert;
 mod expiry;
+mod external;
 mod failover;
 mod found;
 mod hand_over;
@@ -40,6 +41,7 @@ use crate::{
     model::{
         Command, Decision, Effect, Entry, Event, MAX_RINGS, MAX_TICK_MS, Outcome, Rejection,
         Request, RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State,
+        external::ExternalCommand,
     },
     rules::{exclusive, window},
 };
@@ -177,6 +179,7 @@ impl State {
                 found: config.slot_bits,
             });
         }
+        crate::rules::external::check(config)?;
         exclusive::check(config)?;
         crate::rules::cache::check(config)?;
         crate::rules::strategy::check(config, std::iter::empty())?;
@@ -196,9 +199,13 @@ fn decide_ring(
     ring: &RingState,
     command: &RingCommand,
 ) -> Result<Decision, Rejection> {
-    let now_ms = state.ring_time_ms;
     if ring.recovery.is_some()
-        && !matches!(command, RingCommand::Adopt(_) | RingCommand::Delete { .. })
+        && !matches!(
+            command,
+            RingCommand::Adopt(_)
+                | RingCommand::Delete { .. }
+                | RingCommand::External(ExternalCommand::Recover { .. })
+        )
     {
         return Err(Rejection::Recovering { ring: name.clone() });
     }
@@ -206,6 +213,19 @@ fn decide_ring(
         return Err(Rejection::Converting);
     }
     exclusive::check_command(state, ring, command)?;
+    match ring.config.external {
+        true => external::decide(state, name, ring, command),
+        false => decide_shared(state, name, ring, command),
+    }
+}
+
+fn decide_shared(
+    state: &State,
+    name: &RingName,
+    ring: &RingState,
+    command: &RingCommand,
+) -> Result<Decision, Rejection> {
+    let now_ms = state.ring_time_ms;
     match command {
         // `State::decide` handles these, since they need no existing ring.
         RingCommand::Create { .. } | RingCommand::BeginRecovery { .. } => {
@@ -374,6 +394,7 @@ fn decide_ring(
         RingCommand::Forget { node } => housekeeping::forget(ring, node),
         RingCommand::Delete { force } => housekeeping::delete(name, ring, *force),
         RingCommand::Adopt(part) => recovery::adopt(state, name, ring, part),
+        RingCommand::External(_) => Err(Rejection::NotExternal { ring: name.clone() }),
     }
 }
 
@@ -423,6 +444,7 @@ fn uses_slot_numbers(command: &RingCommand) -> bool {
         | RingCommand::Delete { .. }
         | RingCommand::BeginRecovery { .. }
         | RingCommand::Adopt(_)
+        | RingCommand::External(_)
         | RingCommand::SetLiveness { .. }
         | RingCommand::Availability { .. }
         | RingCommand::Maintain { .. }

@@ -56,11 +56,14 @@ pub(crate) fn begin(
     match state.rings.get(name) {
         Some(ring) if ring.recovery.is_some() => Ok(Decision::default()),
         None if state.rings.len() >= MAX_RINGS => Err(Rejection::TooManyRings { limit: MAX_RINGS }),
-        _ => Ok(vec![Event::RecoveryBegun {
-            reason: prefix(reason, MAX_REASON).to_owned(),
-            generation: generation.min(Generation(MAX_COUNTER / 2)),
-        }]
-        .into()),
+        _ => Ok(vec![begun(reason, generation)].into()),
+    }
+}
+
+pub(super) fn begun(reason: &str, generation: Generation) -> Event {
+    Event::RecoveryBegun {
+        reason: prefix(reason, MAX_REASON).to_owned(),
+        generation: generation.min(Generation(MAX_COUNTER / 2)),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Applies events to the state. This cannot fail, because `decide` has already rejected invalid commands.
 
 mod changes;
+mod external;
 mod nodes;
 mod retained;
 mod ring;

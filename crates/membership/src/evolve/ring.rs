@@ -170,6 +170,7 @@ impl RingState {
             Event::PlanDropped { id } => {
                 self.plans.remove(id);
             }
+            Event::External(event) => self.evolve_external(event, now_ms, wall_ms),
             Event::MemberRemoved { node } => self.remove_member(node),
         }
     }

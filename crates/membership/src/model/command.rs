@@ -541,6 +541,8 @@ pub enum RingCommand {
     },
     /// Ends a recovery; see [`crate::recovery::Assessment::adopt`].
     Adopt(Part),
+    /// A command that only an external ring accepts.
+    External(super::external::ExternalCommand),
 }
 
 /// An initial member of a ring, as the leader observed it.

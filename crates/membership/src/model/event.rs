@@ -386,6 +386,8 @@ pub enum Event {
         /// The new state.
         ring: Box<RingState>,
     },
+    /// The moves of an external ring changed.
+    External(super::external::ExternalEvent),
 }
 
 impl Event {
@@ -419,6 +421,7 @@ impl Event {
             | Self::RollbackBegun
             | Self::MemberRebuilt { .. }
             | Self::MemberRemoved { .. } => true,
+            Self::External(event) => event.publishes(),
             Self::EndpointChanged { node, .. } | Self::ServiceChanged { node, .. } => member(node),
             Self::Initialised { .. }
             | Self::Ticked { .. }

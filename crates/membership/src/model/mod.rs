@@ -10,6 +10,7 @@ pub mod command;
 mod decision;
 pub(crate) mod deleted;
 pub mod event;
+pub mod external;
 pub(crate) mod hash;
 pub mod json;
 pub(crate) mod limits;

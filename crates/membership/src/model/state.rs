@@ -17,7 +17,7 @@ use crate::model::{
     Answers, BatchId, Birth, Chain, Change, ChangeId, Conversion, CopySet, Cutover, DeletedRings,
     ForcedRemoval, Members, Pins, Plan, PlanId, Recovery, Registration, Rejection, Repartition,
     Requester, RingConfig, Rings, RunningBatches, Sidecars, access::Revocations, audit::Trail,
-    balance::Balance,
+    balance::Balance, external::External,
 };
 
 /// Everything the control plane has decided.
@@ -169,6 +169,9 @@ pub struct RingState {
     /// Plain cache rings: the epoch that marked each member down, while it is. Writers skipped it in no earlier one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub down_epochs: BTreeMap<NodeId, Epoch>,
+    /// External rings: the moves and their tokens.
+    #[serde(default, skip_serializing_if = "External::is_unused")]
+    pub external: External,
 }
 
 /// A period in which a member is expected to be stopped.
@@ -544,6 +547,7 @@ impl RingState {
             balance: Balance::default(),
             sidecars: Sidecars::default(),
             down_epochs: BTreeMap::new(),
+            external: External::default(),
         }
     }
 

@@ -14,6 +14,9 @@ impl Reports {
     /// itself.
     pub fn see(&mut self, state: &State, ring: &RingState, now_ms: u64) {
         self.refreshed_ms = now_ms;
+        if ring.config.external {
+            return self.movers.see(ring, now_ms);
+        }
         self.liveness = ring.config.liveness;
         self.probes.liveness = self.liveness;
         self.batches.see(ring, now_ms);

@@ -191,6 +191,7 @@ impl HeldView {
         };
         // Every field is named, so that a new one does not compile until its recovery is decided.
         let mut ring = RingState {
+            external: Default::default(),
             config: manifest.config,
             generation: snapshot.generation,
             epoch: snapshot.epoch,

@@ -9,6 +9,7 @@ mod foreign_keys;
 pub(crate) mod history;
 mod intake;
 pub(crate) mod loads;
+mod movers;
 mod node;
 mod pace;
 mod probes;
@@ -28,6 +29,7 @@ use self::{
     history::{DownRecord, Restarts},
 };
 pub use self::{
+    movers::{MOVER_TIMEOUT_MS, Movers},
     node::{
         Digest, Held, MoveProgress, NodeReport, Progress, ReplicaProgress, Report, ServiceReport,
         SlotReport,
@@ -42,6 +44,8 @@ use crate::model::{ChangeId, Liveness, RingState};
 /// registered nodes and by slots x rf.
 #[derive(Clone, Debug, Default)]
 pub struct Reports {
+    /// The clocks of an external ring, which has no other reports.
+    pub movers: Movers,
     pub(crate) nodes: BTreeMap<NodeId, NodeReport>,
     /// The time of the last refresh.
     pub(crate) refreshed_ms: u64,

@@ -109,7 +109,11 @@ const LEVEL_4: Rules = Rules {
     recovers_caches: true,
     ..LEVEL_3
 };
-const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4];
+/// Adds external rings.
+const LEVEL_5: Rules = LEVEL_4;
+
+const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] =
+    [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5];
 
 const _: () = assert!(
     RULES[RULES.len() - 1].placement_version == ASSIGNER_VERSION,
@@ -167,6 +171,8 @@ impl RingCommand {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
+            Self::External(_) => FeatureLevel(5),
+            Self::Create { config, .. } if config.external => FeatureLevel(5),
             Self::Create { config, .. } if config.exclusive => FeatureLevel(3),
             Self::Create { config, .. } if !config.strategy.is_slots() => FeatureLevel(2),
             Self::Create { config, .. } if !config.liveness.is_default() => FeatureLevel(2),

@@ -7,6 +7,7 @@ pub mod conversion;
 pub mod evidence;
 pub(crate) mod exclusive;
 pub mod expected;
+pub(crate) mod external;
 pub mod fold;
 pub(crate) mod levels;
 pub(crate) mod planning;

@@ -61,6 +61,9 @@ pub(crate) fn check_removal(
     member: &Member,
     removal: &ForcedRemoval,
 ) -> Result<(), Rejection> {
+    if ring.config.external {
+        return super::external::check_removal(ring, member, removal);
+    }
     let node = &member.node_id;
     check_down(ring, member)?;
     if let Some(confirmation) = &removal.stopped {

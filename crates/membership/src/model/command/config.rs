@@ -48,6 +48,9 @@ pub struct RingConfig {
     /// For cache rings: whether at most one service serves a slot at a time, and moves lose nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exclusive: bool,
+    /// For durable rings: whether the members run no agent, and a mover performs their moves. Never changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub external: bool,
 }
 
 fn yes() -> bool {
@@ -79,6 +82,7 @@ impl Default for RingConfig {
             liveness: Liveness::default(),
             hash_tags: false,
             exclusive: false,
+            external: false,
         }
     }
 }

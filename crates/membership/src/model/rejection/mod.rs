@@ -13,7 +13,10 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::model::{BatchId, ChangeId, PlanId, SAFETY_WINDOW_MS, Spans};
+use crate::model::{
+    BatchId, ChangeId, PlanId, SAFETY_WINDOW_MS, Spans,
+    external::{MoveId, Token},
+};
 
 pub use fault::{BatchFault, EvidenceFault, PermitFault, TargetFault};
 pub use layout::LayoutFault;
@@ -1192,5 +1195,105 @@ pub enum Rejection {
     ExclusiveUnsupported {
         /// The node.
         node: NodeId,
+    },
+    /// An external ring does not support this setting or operation.
+    #[error("an external ring does not support {what}")]
+    NotForExternal {
+        /// What was requested, and why it is not supported.
+        what: String,
+    },
+    /// The operation needs an external ring.
+    #[error("ring {ring} is not external: its agents register their nodes and move the data")]
+    NotExternal {
+        /// The ring.
+        ring: RingName,
+    },
+    /// The node is declared with another address.
+    #[error("node {node} has the address {declared}, not {asked}")]
+    AddressDiffers {
+        /// The node.
+        node: NodeId,
+        /// Its address.
+        declared: Endpoint,
+        /// The address in the request.
+        asked: Endpoint,
+    },
+    /// A member cannot be declared again with another zone or weight.
+    #[error(
+        "node {node} is a current or joining member with another zone or weight; use `annulus node zone` or `annulus node weight`"
+    )]
+    AlreadyDeclared {
+        /// The node.
+        node: NodeId,
+    },
+    /// The operator has not confirmed that the store of an external member is stopped.
+    #[error(
+        "the store of {node} may still serve, and the servers cannot fence it; stop it, and confirm that"
+    )]
+    StopUnconfirmed {
+        /// The node.
+        node: NodeId,
+    },
+    /// A member of an external ring cannot be removed as dead while it owns slots.
+    #[error(
+        "node {node} owns slots {slots}; record their new owners, give the node its standby's address, or recover the ring without it"
+    )]
+    StillOwner {
+        /// The node.
+        node: NodeId,
+        /// The slots that it owns.
+        slots: Spans,
+    },
+    /// Only a current replica can become the owner of a slot.
+    #[error("node {node} is not a replica of slot {slot}")]
+    NotReplica {
+        /// The node.
+        node: NodeId,
+        /// The slot.
+        slot: Slot,
+    },
+    /// The slot's owner has changed since the epoch that the caller saw, or the ring has no such epoch.
+    #[error(
+        "the current term of slot {slot} began in epoch {found}, and does not include epoch {expected}; read the ring again"
+    )]
+    StaleTerm {
+        /// The slot.
+        slot: Slot,
+        /// The epoch in the request.
+        expected: Epoch,
+        /// The slot's ownership term.
+        found: Epoch,
+    },
+    /// The ring has no such move.
+    #[error("move {id} has ended or never existed; see `annulus move list RING`")]
+    UnknownMove {
+        /// The move.
+        id: MoveId,
+    },
+    /// The move's task cannot be claimed now.
+    #[error("cannot claim move {id}: {reason}")]
+    TaskUnavailable {
+        /// The move.
+        id: MoveId,
+        /// What it waits for.
+        reason: String,
+    },
+    /// The claim has expired, was canceled or is already finished.
+    #[error("token {token} holds no claim; stop its work, and claim a task again")]
+    StaleToken {
+        /// The token in the request.
+        token: Token,
+    },
+    /// A mover's name, lease, cursor or error is out of bounds.
+    #[error("invalid task request: {reason}")]
+    BadTask {
+        /// What was expected.
+        reason: String,
+    },
+    /// The slot map of an import is incomplete or inconsistent.
+    #[error("invalid map: {reason}")]
+    BadMap {
+        /// What is wrong, and where.
+        reason: String,
     },
 }

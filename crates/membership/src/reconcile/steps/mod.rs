@@ -9,6 +9,7 @@ mod delete;
 pub(crate) mod exclusive;
 mod exits;
 mod expire;
+mod external;
 pub(crate) mod failover;
 mod finish;
 mod foreign_keys;
@@ -88,6 +89,9 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         .get(name)
         .filter(|ring| ring.recovery.is_none())?;
     reports.see(state, ring, now_ms);
+    if ring.config.external {
+        return external::next(ring, reports, now_ms);
+    }
     ordered_work(state, ring, reports, now_ms)
         .or_else(|| meanwhile::rebalance(state, ring, reports, now_ms).map(Next::Propose))
 }
@@ -282,7 +286,8 @@ pub fn tick_due(state: &State, since_ms: u64) -> Option<Command> {
     })
 }
 
-/// The initial members for a bootstrap. If `nodes` is empty, these are all nodes with a queued join.
+/// The initial members for a bootstrap. If `nodes` is empty, these are all nodes with a queued join, or else
+/// all that an external ring has declared.
 ///
 /// # Errors
 /// The rejection that `decide` would return, or one for a node that is disconnected or has data.
@@ -308,6 +313,9 @@ pub fn founders(
     } else {
         nodes.to_vec()
     };
+    if nodes.is_empty() && ring.config.external {
+        nodes.extend(ring.roster.keys().cloned());
+    }
     let mut seen = BTreeSet::new();
     nodes.retain(|node| seen.insert(node.clone()));
     // A jump ring numbers its buckets in this order.
@@ -318,14 +326,16 @@ pub fn founders(
     for node in &nodes {
         let not_registered = || Rejection::NotRegistered { node: node.clone() };
         let registered = ring.registered(node).ok_or_else(not_registered)?;
-        let report = reports.node(node);
-        let linked = report.filter(|report| report.linked);
-        let linked = linked.ok_or_else(|| Rejection::NotLinked {
-            node: node.clone(),
-            silent_ms: report.map(|report| now_ms.saturating_sub(report.heard_ms)),
-        })?;
-        if !linked.empty || linked.incarnation != registered.incarnation {
-            return Err(not_registered());
+        if !ring.config.external {
+            let report = reports.node(node);
+            let linked = report.filter(|report| report.linked);
+            let linked = linked.ok_or_else(|| Rejection::NotLinked {
+                node: node.clone(),
+                silent_ms: report.map(|report| now_ms.saturating_sub(report.heard_ms)),
+            })?;
+            if !linked.empty || linked.incarnation != registered.incarnation {
+                return Err(not_registered());
+            }
         }
         founders.push(Founder {
             node: node.clone(),

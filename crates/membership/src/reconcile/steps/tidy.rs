@@ -33,7 +33,7 @@ pub(super) fn tidy(
 /// Starts a transition that fixes replica sets which break the placement rules, once all target nodes are
 /// up. Such sets arise when a slot was recreated with fewer than rf nodes, or a pin was left unsatisfied.
 /// O(slots x rf) if no set needs fixing.
-fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
+pub(super) fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
     if ring.config.is_cache() || ring.chain.is_some() {
         return None;
     }

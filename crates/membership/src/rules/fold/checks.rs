@@ -5,7 +5,7 @@ use annulus_ring::{NodeId, Weight, Zone};
 use super::{projection::apply, slot_held_only_by};
 use crate::{
     model::{Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState},
-    rules::{exclusive, expected::Expected, preflight as rules, removal, strategy},
+    rules::{exclusive, expected::Expected, external, preflight as rules, removal, strategy},
 };
 
 /// Warnings about the consequences of a change that passed preflight on `expected`, one sentence each.
@@ -57,6 +57,7 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
 /// The rejection for the first constraint that the change would break.
 pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Result<(), Rejection> {
     exclusive::check_change(ring, change)?;
+    external::check_change(ring, change)?;
     allowed(ring, expected, change)?;
     let mut after = expected.clone();
     apply(ring, &mut after, change);

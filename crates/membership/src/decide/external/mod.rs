@@ -1,0 +1,198 @@
+//! Decides the commands of an external ring. Each command of other rings is shared, replaced or refused.
+
+mod members;
+mod tasks;
+mod transition;
+
+use annulus_ring::{Availability, RingName};
+
+use super::Decision;
+use crate::{
+    model::{
+        Event, Rejection, RingCommand, RingState, State,
+        external::{ExternalCommand, ExternalEvent, Move},
+    },
+    rules::external::{NO_SOAK, unsupported},
+};
+
+pub(super) fn decide(
+    state: &State,
+    name: &RingName,
+    ring: &RingState,
+    command: &RingCommand,
+) -> Result<Decision, Rejection> {
+    match command {
+        RingCommand::External(command) => own(state, ring, command),
+        RingCommand::Abort { change } => transition::abort(ring, *change),
+        RingCommand::Availability {
+            node,
+            availability: Availability::Up,
+            ..
+        } if ring.is_force_removed(node) => Err(Rejection::TakenForDead { node: node.clone() }),
+        RingCommand::Settle
+        | RingCommand::SetTimes {
+            soak_ms: Some(1..), ..
+        } => unsupported(NO_SOAK),
+        RingCommand::Create { .. }
+        | RingCommand::Found { .. }
+        | RingCommand::Change { .. }
+        | RingCommand::ChangeBySteps { .. }
+        | RingCommand::Start { .. }
+        | RingCommand::Realign { .. }
+        | RingCommand::Availability { .. }
+        | RingCommand::Pause { .. }
+        | RingCommand::Hold { .. }
+        | RingCommand::DiscardRetained { .. }
+        | RingCommand::StorePlan { .. }
+        | RingCommand::CommitPlan { .. }
+        | RingCommand::DropPlan { .. }
+        | RingCommand::SetTimes { .. }
+        | RingCommand::Forget { .. }
+        | RingCommand::Delete { .. }
+        | RingCommand::BeginRecovery { .. }
+        | RingCommand::Adopt(_) => Ok(extend(
+            ring,
+            super::decide_shared(state, name, ring, command)?,
+        )),
+        RingCommand::Convert { .. }
+        | RingCommand::FinishConversion { .. }
+        | RingCommand::AbortConversion { .. }
+        | RingCommand::Repartition { .. }
+        | RingCommand::BeginCutover { .. }
+        | RingCommand::AbortRepartition => {
+            unsupported("another hash or slot count, because its stores keep their data by slot")
+        }
+        RingCommand::SetBalance { .. } | RingCommand::Balance { .. } => {
+            unsupported("balancing by load, which agents measure; change weights or pins instead")
+        }
+        RingCommand::SetLiveness { .. } | RingCommand::AutoRemove { .. } => unsupported(
+            "failure detection or automatic removal, because its members send no heartbeats",
+        ),
+        RingCommand::Maintain { .. } | RingCommand::Restart { .. } => {
+            unsupported("maintenance, because the store handles its own restarts")
+        }
+        RingCommand::Rebuild { .. }
+        | RingCommand::CancelRebuild { .. }
+        | RingCommand::FinishRebuild { .. } => {
+            unsupported("rebuilding a member; replace it by a node with another name")
+        }
+        RingCommand::Requested { .. } | RingCommand::SetSelfService { .. } => {
+            unsupported("self-service, because its members run no agent")
+        }
+        RingCommand::Register(_)
+        | RingCommand::SetEndpoint { .. }
+        | RingCommand::SetService { .. }
+        | RingCommand::Unseal { .. }
+        | RingCommand::Requeue { .. }
+        | RingCommand::RenewTerms { .. }
+        | RingCommand::Evacuate { .. }
+        | RingCommand::PromoteIncoming { .. }
+        | RingCommand::Salvage { .. }
+        | RingCommand::RefuseJoin { .. }
+        | RingCommand::RecordCold { .. }
+        | RingCommand::Advance { .. }
+        | RingCommand::HandOver(_)
+        | RingCommand::HandOvers(_)
+        | RingCommand::Replan { .. }
+        | RingCommand::Permit { .. }
+        | RingCommand::WindowRanOut { .. }
+        | RingCommand::BeginEmpty { .. }
+        | RingCommand::Reassign { .. }
+        | RingCommand::Released { .. } => {
+            unsupported("agents; declare its members with `annulus node add`")
+        }
+    }
+}
+
+fn own(state: &State, ring: &RingState, command: &ExternalCommand) -> Result<Decision, Rejection> {
+    let events = match command {
+        ExternalCommand::Declare {
+            node,
+            address,
+            zone,
+            weight,
+        } => members::declare(ring, node, address, zone, *weight),
+        ExternalCommand::SetAddress {
+            node,
+            old,
+            new,
+            stopped,
+        } => members::set_address(ring, node, old, new, stopped),
+        ExternalCommand::SetOwner {
+            node,
+            slots,
+            expected_term,
+        } => members::set_owner(ring, node, slots, *expected_term),
+        ExternalCommand::Recover { reason, generation } => {
+            let is_covered = ring
+                .survey_token()
+                .is_some_and(|token| token.generation >= *generation);
+            Ok(Vec::from_iter(
+                (!is_covered).then(|| super::recovery::begun(reason, *generation)),
+            ))
+        }
+        ExternalCommand::Claim {
+            id,
+            task,
+            mover,
+            lease_ms,
+            request,
+        } => tasks::claim(state, ring, (*id, *task), mover, *lease_ms, *request),
+        ExternalCommand::Finish { token, result } => tasks::finish(ring, *token, result),
+        ExternalCommand::Open { slots } => transition::open(ring, slots),
+        ExternalCommand::PlanOwners { transition, owners } => {
+            transition::plan_owners(ring, *transition, owners)
+        }
+        ExternalCommand::Stop { transition } => ring
+            .running(*transition)
+            .map(|_| transition::stop(ring, None)),
+        ExternalCommand::End { transition } => transition::end(ring, *transition),
+    };
+    events.map(Decision::from)
+}
+
+/// Adds what a shared decision means for the moves.
+fn extend(ring: &RingState, mut decision: Decision) -> Decision {
+    let mut added: Vec<Event> = Vec::new();
+    for event in &mut decision.events {
+        match event {
+            Event::Founded { .. } => added.push(ExternalEvent::Bootstrapped.into()),
+            Event::PauseSet { reason: None } => added.push(ExternalEvent::Resumed.into()),
+            // The quorums are only informational, so no slot moves for their sake.
+            Event::TransitionStarted {
+                requorum, target, ..
+            } => {
+                *requorum = None;
+                target.retain(|one| one.to.as_slice() != ring.slots.list(one.slot));
+            }
+            Event::ChangeAccepted { change, .. } => {
+                if let Some((node, _)) = change.forced_removal() {
+                    added.extend(members::declare_dead(ring, node));
+                }
+            }
+            Event::MemberRemoved { node } | Event::NodeForgotten { node } => {
+                if ring.external.deletions(node).next().is_some() {
+                    (decision.notes).push(format!(
+                        "{node} may still have copies of slots, which no task will delete"
+                    ));
+                }
+                added.push(ExternalEvent::Waived(node.clone()).into());
+            }
+            _ => {}
+        }
+    }
+    decision.events.extend(added);
+    decision
+}
+
+/// Cancels the affected moves that have not switched, and reissues the tasks of the others.
+fn outdate(ring: &RingState, is_affected: impl Fn(&Move) -> bool) -> Vec<Event> {
+    let moves = ring
+        .external
+        .moves
+        .iter()
+        .filter(|(_, one)| is_affected(one));
+    moves
+        .map(|(id, _)| ExternalEvent::Outdated(*id).into())
+        .collect()
+}

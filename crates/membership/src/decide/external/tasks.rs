@@ -1,0 +1,128 @@
+//! Claiming and finishing the tasks of moves.
+
+use annulus_ring::Step;
+
+use crate::{
+    model::{
+        Event, Rejection, RequestId, RingState, State,
+        external::{
+            Claim, ClaimKey, ExternalEvent, LEASE_MS, MAX_TASK_TEXT, MoveId, Task, TaskResult,
+            Token,
+        },
+    },
+    rules::{external::Gate, preflight::checked_reason, removal::drained},
+};
+
+pub(super) fn claim(
+    state: &State,
+    ring: &RingState,
+    (id, task): (MoveId, Task),
+    mover: &str,
+    lease_ms: u64,
+    request: RequestId,
+) -> Result<Vec<Event>, Rejection> {
+    checked_reason(mover)
+        .map_err(|_| invalid("the mover's name must be 1 to 256 printable bytes"))?;
+    if !LEASE_MS.contains(&lease_ms) {
+        return Err(invalid("the lease must be from 10 seconds to 7 days"));
+    }
+    let one = ring
+        .external
+        .moves
+        .get(&id)
+        .ok_or(Rejection::UnknownMove { id })?;
+    let key = ClaimKey::Request(request);
+    let unavailable = |reason: String| Err(Rejection::TaskUnavailable { id, reason });
+    if let Some((other, _)) = ring.external.claimed(|claim| claim.key == key) {
+        return unavailable(format!("this request has already claimed move {other}"));
+    }
+    if one.task != task {
+        return unavailable(format!("its task is now {}", one.task));
+    }
+    if let Some(wait) = Gate::new(state, ring).wait(id, one) {
+        return unavailable(wait.to_string());
+    }
+    let claim = Claim {
+        token: next_token(ring),
+        mover: mover.to_owned(),
+        lease_ms,
+        key,
+    };
+    let mut events = vec![ExternalEvent::Claimed(id, claim).into()];
+    match task {
+        Task::Copy => events.extend(reach(ring, Step::Copying)),
+        Task::CatchUp => events.extend(reach(ring, Step::CatchingUp)),
+        _ => {}
+    }
+    Ok(events)
+}
+
+pub(super) fn finish(
+    ring: &RingState,
+    token: Token,
+    result: &TaskResult,
+) -> Result<Vec<Event>, Rejection> {
+    let claimed = ring.external.claimed(|claim| claim.token == token);
+    let (id, one) = claimed.ok_or(Rejection::StaleToken { token })?;
+    let failed = |error, copy_again| {
+        Ok(vec![
+            ExternalEvent::Failed {
+                id,
+                error,
+                copy_again,
+            }
+            .into(),
+        ])
+    };
+    let cursor = match result {
+        TaskResult::Done { cursor: Some(text) } | TaskResult::Failed { error: text, .. }
+            if text.len() > MAX_TASK_TEXT =>
+        {
+            return Err(invalid("a cursor or error must have at most 1,024 bytes"));
+        }
+        TaskResult::Expired => return failed(None, false),
+        TaskResult::Failed { error, copy_again } => {
+            return failed(Some(error.clone()), *copy_again && one.target.is_some());
+        }
+        TaskResult::Done { cursor } => cursor.clone(),
+    };
+    let mut events = vec![ExternalEvent::Done(id, cursor).into()];
+    match (one.task, &one.claim, &one.source) {
+        (Task::Copy, ..) => events.extend(reach(ring, Step::CatchingUp)),
+        // The slots are unavailable until the activation, so it does not wait for another commit.
+        (Task::Fence, Some(fence), _) => {
+            let claim = Claim {
+                token: next_token(ring),
+                key: ClaimKey::Fence(token),
+                ..fence.clone()
+            };
+            events.push(ExternalEvent::Switched(id).into());
+            events.push(ExternalEvent::Claimed(id, claim).into());
+        }
+        (Task::Delete, _, Some(node))
+            if drained(ring, node).is_some() && ring.external.deletions(node).eq([id]) =>
+        {
+            events.push(Event::MemberRemoved { node: node.clone() });
+        }
+        _ => {}
+    }
+    Ok(events)
+}
+
+fn next_token(ring: &RingState) -> Token {
+    Token {
+        generation: ring.generation,
+        counter: ring.external.counter + 1,
+    }
+}
+
+/// The event that takes the running transition to `step`, unless it is that far already.
+fn reach(ring: &RingState, step: Step) -> Option<Event> {
+    (ring.transition.as_ref()?.step < step).then_some(Event::StepEntered { step })
+}
+
+fn invalid(reason: &str) -> Rejection {
+    Rejection::BadTask {
+        reason: reason.to_owned(),
+    }
+}

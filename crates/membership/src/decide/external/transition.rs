@@ -1,0 +1,106 @@
+//! Dividing the transition of an external ring into moves, and ending it.
+
+use annulus_ring::{Handle, Slot, TransitionId};
+
+use super::outdate;
+use crate::{
+    decide::{self, suspension},
+    model::{
+        ChangeId, ChangePhase, Decision, Event, Rejection, RingState,
+        external::{ExternalEvent, MAX_MOVE_SLOTS, MAX_RUNNING_MOVES, Move, Origin, Task},
+    },
+    rules::external::next_swap,
+};
+
+pub(super) fn open(ring: &RingState, slots: &[Slot]) -> Result<Vec<Event>, Rejection> {
+    let target = &ring.running(ring.last_transition)?.target;
+    let swap = |slot: &Slot| Some(next_swap(ring, *slot, target.get(slot)?));
+    let swaps: Vec<_> = slots
+        .iter()
+        .map(swap)
+        .collect::<Option<_>>()
+        .unwrap_or_default();
+    let pair = swaps.first().map(|one| (one.outgoing, one.incoming));
+    let (outgoing, incoming) = pair.ok_or(Rejection::StaleTarget)?;
+    let external = &ring.external;
+    let fits = external.stopping.is_none()
+        && external.running().count() < MAX_RUNNING_MOVES
+        && !external.running().any(|(_, one)| one.overlaps(slots))
+        && slots.len() <= MAX_MOVE_SLOTS
+        && slots.is_sorted_by(|one, next| one < next)
+        && swaps
+            .iter()
+            .all(|one| (one.outgoing, one.incoming) == (outgoing, incoming));
+    if !fits {
+        return Err(Rejection::StaleTarget);
+    }
+    let task = incoming.map_or(Task::CatchUp, |_| Task::Copy);
+    let opened = Move {
+        source: outgoing.and_then(|one| ring.node_of(one)),
+        target: incoming.and_then(|one| ring.node_of(one)),
+        other_sets: swaps.into_iter().map(|one| one.new).collect(),
+        ..Move::new(Origin::Transition, task, slots.to_vec())
+    };
+    Ok(vec![ExternalEvent::Opened(Box::new(opened)).into()])
+}
+
+pub(super) fn plan_owners(
+    ring: &RingState,
+    id: TransitionId,
+    owners: &[(Slot, Handle)],
+) -> Result<Vec<Event>, Rejection> {
+    let is_follower = |(slot, owner): &(Slot, Handle)| {
+        slot.index() < ring.slots.slot_count() && ring.slots.list(*slot)[1..].contains(owner)
+    };
+    let is_due = ring.running(id)?.target.is_empty() && !ring.external.owners_planned;
+    if !is_due || !owners.iter().all(is_follower) {
+        return Err(Rejection::StaleTarget);
+    }
+    Ok(vec![ExternalEvent::OwnersPlanned(owners.to_vec()).into()])
+}
+
+pub(super) fn end(ring: &RingState, id: TransitionId) -> Result<Vec<Event>, Rejection> {
+    let transition = ring.running(id)?;
+    if ring.external.running().next().is_some() {
+        return Err(Rejection::StaleTarget);
+    }
+    if ring.external.stopping.is_some() {
+        return Ok(vec![ExternalEvent::Stopped.into()]);
+    }
+    suspension::moves(ring)?;
+    if !transition.target.is_empty() {
+        return Err(Rejection::StaleTarget);
+    }
+    Ok(vec![ExternalEvent::Settled.into()])
+}
+
+/// Cancels the unswitched moves of the running transition, if there is one.
+pub(super) fn stop(ring: &RingState, aborted: Option<ChangeId>) -> Vec<Event> {
+    let mut events = outdate(ring, |one| one.task.precedes_switch());
+    events.extend(
+        ring.transition
+            .as_ref()
+            .map(|_| ExternalEvent::Stopping(aborted).into()),
+    );
+    events
+}
+
+pub(super) fn abort(ring: &RingState, id: ChangeId) -> Result<Decision, Rejection> {
+    let phase = ring.changes.get(&id).map(|record| &record.phase);
+    if ring.transition.is_none() || !matches!(phase, Some(ChangePhase::Running(_))) {
+        return decide::abort::decide(ring, id);
+    }
+    let mut notes = Vec::new();
+    if ring.external.running().any(|(_, one)| one.is_started) {
+        notes.push("the abort completes when a mover has ended the running moves".to_owned());
+    }
+    if let count @ 1.. = ring.external.switched {
+        notes.push(format!(
+            "{count} slot(s) have switched; new moves will restore the balance"
+        ));
+    }
+    Ok(Decision {
+        events: stop(ring, Some(id)),
+        notes,
+    })
+}

@@ -1,0 +1,76 @@
+//! Applies the events of an external ring.
+
+mod moves;
+mod transition;
+
+use crate::{
+    model::{
+        RingState,
+        external::{ExternalEvent, Origin, Task},
+    },
+    rules::{chain::without, external::with_owner},
+};
+
+impl RingState {
+    pub(super) fn evolve_external(&mut self, event: &ExternalEvent, now_ms: u64, wall_ms: u64) {
+        match event {
+            ExternalEvent::Bootstrapped => self.activate_members(|_| Origin::Bootstrap, wall_ms),
+            ExternalEvent::Opened(one) => {
+                self.add_move(one.as_ref().clone(), wall_ms);
+            }
+            ExternalEvent::Claimed(id, claim) => self.claim(*id, claim, wall_ms),
+            ExternalEvent::Done(id, cursor) => self.complete(*id, cursor.as_ref(), now_ms, wall_ms),
+            ExternalEvent::Switched(id) => self.switch(*id),
+            ExternalEvent::Failed {
+                id,
+                error,
+                copy_again,
+            } => self.fail(*id, error.clone(), *copy_again, wall_ms),
+            ExternalEvent::Outdated(id) => self.outdate(*id, wall_ms),
+            ExternalEvent::Resumed => {
+                let moves = self.external.moves.values_mut();
+                for one in moves.filter(|one| one.task == Task::Fence && one.claim.is_none()) {
+                    one.enter(Task::CatchUp, wall_ms);
+                }
+            }
+            ExternalEvent::Waived(node) => self.waive(node),
+            ExternalEvent::OwnerSet(owner, slots) => {
+                for &slot in slots {
+                    self.set_replicas(slot, &with_owner(self.slots.list(slot), *owner));
+                }
+            }
+            ExternalEvent::OwnersPlanned(owners) => {
+                self.external.owners_planned = true;
+                if let Some(transition) = &mut self.transition {
+                    let set =
+                        |&(slot, owner): &(_, _)| (slot, with_owner(self.slots.list(slot), owner));
+                    transition.target.extend(owners.iter().map(set));
+                }
+            }
+            ExternalEvent::Stopping(aborted) => self
+                .external
+                .stopping
+                .get_or_insert_default()
+                .extend(*aborted),
+            ExternalEvent::Stopped => self.stop_external(),
+            ExternalEvent::Settled => self.settle_external(now_ms),
+        }
+    }
+
+    /// Writes one replica set to the table. The slot leaves the target once it has the right members.
+    fn set_replicas(&mut self, slot: annulus_ring::Slot, set: &[annulus_ring::Handle]) {
+        if self.slots.list(slot).first() != set.first() {
+            self.reigns[slot.index()] = self.epoch;
+        }
+        self.slots.set(slot, set);
+        self.last_changes[slot.index()] = self.epoch;
+        self.layout_epoch = self.epoch;
+        if let Some(transition) = &mut self.transition
+            && let Some(goal) = transition.target.get(&slot)
+            && goal.len() == set.len()
+            && without(goal, set).is_empty()
+        {
+            transition.target.remove(&slot);
+        }
+    }
+}

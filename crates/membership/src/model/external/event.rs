@@ -1,0 +1,73 @@
+//! The events that only an external ring has.
+
+use annulus_ring::{Handle, NodeId, Slot};
+
+use super::{Claim, Move, MoveId};
+use crate::model::ChangeId;
+
+/// A fact about the moves of an external ring.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ExternalEvent {
+    /// Every initial member needs its first activation.
+    Bootstrapped,
+    /// A move was created.
+    Opened(Box<Move>),
+    /// A move's task was claimed.
+    Claimed(MoveId, Claim),
+    /// A move's task succeeded, possibly with a new cursor.
+    Done(MoveId, Option<String>),
+    /// A move's new replica sets entered the slot table.
+    Switched(MoveId),
+    /// An attempt at a move's task failed.
+    Failed {
+        /// The move.
+        id: MoveId,
+        /// See [`super::Failure::error`].
+        error: Option<String>,
+        /// Whether the incoming copy must be replaced.
+        copy_again: bool,
+    },
+    /// A move's task no longer fits the ring. An unswitched move is canceled, and another task is reissued.
+    Outdated(MoveId),
+    /// The pause ended, so the moves that wait for their fence catch up again.
+    Resumed,
+    /// The tasks that concern only this node were dropped, because it has left the ring.
+    Waived(NodeId),
+    /// A replica became the owner of these slots.
+    OwnerSet(Handle, Vec<Slot>),
+    /// Primary rebalancing was added to the running transition.
+    OwnersPlanned(Vec<(Slot, Handle)>),
+    /// The running transition is being stopped, possibly to abort this change.
+    Stopping(Option<ChangeId>),
+    /// The running transition ended where it stood.
+    Stopped,
+    /// The running transition reached its target.
+    Settled,
+}
+
+impl ExternalEvent {
+    pub(crate) fn publishes(&self) -> bool {
+        match self {
+            Self::Switched(_)
+            | Self::OwnerSet(..)
+            | Self::OwnersPlanned(_)
+            | Self::Stopped
+            | Self::Settled => true,
+            Self::Bootstrapped
+            | Self::Opened(_)
+            | Self::Claimed(..)
+            | Self::Done(..)
+            | Self::Failed { .. }
+            | Self::Outdated(_)
+            | Self::Resumed
+            | Self::Waived(_)
+            | Self::Stopping(_) => false,
+        }
+    }
+}
+
+impl From<ExternalEvent> for crate::model::Event {
+    fn from(event: ExternalEvent) -> Self {
+        Self::External(event)
+    }
+}

@@ -1,0 +1,295 @@
+//! The moves of an external ring. Its members run no agent: a mover performs each task, and the log records it.
+//!
+//! ```text
+//!   copy --> catch_up --> fence ==switch==> activate --> (grace) delete the outgoing copy
+//!               ^           | fails
+//!               +------- unfence
+//!
+//!   before the switch: cancel --> delete the incoming copy
+//! ```
+
+mod command;
+mod event;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    ops::RangeInclusive,
+};
+
+use annulus_ring::{Generation, List, NodeId, SessionId, Slot};
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    command::{ExternalCommand, TaskResult},
+    event::ExternalEvent,
+};
+use crate::model::{ChangeId, RequestId};
+
+/// The most slots in one move.
+pub const MAX_MOVE_SLOTS: usize = 64;
+/// The most moves that run at a time, apart from their deletions.
+pub const MAX_RUNNING_MOVES: usize = 4;
+/// The most deletions that are claimed at a time.
+pub const MAX_DELETIONS: usize = 2;
+/// The longest cursor or error text of a task, in bytes.
+pub const MAX_TASK_TEXT: usize = 1_024;
+/// How long a claim lasts without a renewal unless its mover asks for more, in ms.
+pub const DEFAULT_LEASE_MS: u64 = 10_000;
+/// The bounds of a claim's lease, in ms.
+pub const LEASE_MS: RangeInclusive<u64> = DEFAULT_LEASE_MS..=7 * 24 * 60 * 60 * 1_000;
+
+/// The state that only an external ring has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct External {
+    /// The moves that have a task left.
+    pub moves: BTreeMap<MoveId, Move>,
+    /// The ID of the newest move.
+    pub last_move: MoveId,
+    /// The counter of the newest [`Token`].
+    pub counter: u64,
+    /// How many slot moves the running transition has switched.
+    pub switched: u32,
+    /// Whether the running transition has planned its primary rebalancing.
+    pub owners_planned: bool,
+    /// Set while the running transition is being stopped, to the changes that were aborted.
+    pub stopping: Option<BTreeSet<ChangeId>>,
+}
+
+impl External {
+    pub(crate) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The moves of the running transition that are neither activated nor canceled yet.
+    pub fn running(&self) -> impl Iterator<Item = (&MoveId, &Move)> {
+        let runs = |one: &Move| one.origin == Origin::Transition && one.task != Task::Delete;
+        self.moves.iter().filter(move |(_, one)| runs(one))
+    }
+
+    /// The move whose current claim satisfies `is_wanted`.
+    pub fn claimed(&self, is_wanted: impl Fn(&Claim) -> bool) -> Option<(MoveId, &Move)> {
+        let mut moves = self.moves.iter().map(|(id, one)| (*id, one));
+        moves.find(|(_, one)| one.claim.as_ref().is_some_and(&is_wanted))
+    }
+
+    /// The moves that have yet to delete a copy from `node`.
+    pub fn deletions<'a>(&'a self, node: &'a NodeId) -> impl Iterator<Item = MoveId> + 'a {
+        let moves = self.moves.iter().filter(|(_, one)| one.deletes_from(node));
+        moves.map(|(id, _)| *id)
+    }
+}
+
+/// The ID of a move, counted from 1 within its ring.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct MoveId(pub u64);
+
+impl MoveId {
+    /// The key of the move's record in [`crate::RingState::retained`].
+    #[must_use]
+    pub fn session(self) -> SessionId {
+        SessionId(self.0)
+    }
+}
+
+impl fmt::Display for MoveId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Orders all claims of a ring. A member keeps the highest one per slot, and refuses tasks with a lower one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Token {
+    /// The ring's generation.
+    pub generation: Generation,
+    /// Rises with every claim.
+    pub counter: u64,
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.generation, self.counter)
+    }
+}
+
+/// Slots that share their outgoing and incoming member, and switch together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// What created the move.
+    pub origin: Origin,
+    /// The outgoing member, if there is one. In [`Task::Delete`], the node that has the copy.
+    pub source: Option<NodeId>,
+    /// The incoming member, if there is one. After a bootstrap or recovery, the member to activate.
+    pub target: Option<NodeId>,
+    /// The slots, sorted.
+    pub slots: Vec<Slot>,
+    /// While the move runs, each slot's replica set that is not in the table: the new one before the switch, and
+    /// the old one after it. Otherwise empty.
+    pub other_sets: Vec<List>,
+    /// The next or running task.
+    pub task: Task,
+    /// The current attempt at that task.
+    pub claim: Option<Claim>,
+    /// Whether any task was claimed, so that the stores may know of the move.
+    pub is_started: bool,
+    /// Whether the pending [`Task::Unfence`] leads back to the copy, instead of the catch-up.
+    pub copies_again: bool,
+    /// What the last finished task passed on.
+    pub cursor: String,
+    /// The last failure, until its task succeeds.
+    pub failure: Option<Failure>,
+    /// When the move reached this task, as Unix time in ms, for display.
+    pub since_ms: u64,
+    /// Set while the slots may be fenced: when that began, as Unix time in ms.
+    pub fenced_since_ms: Option<u64>,
+}
+
+impl Move {
+    pub(crate) fn new(origin: Origin, task: Task, slots: Vec<Slot>) -> Self {
+        Self {
+            origin,
+            source: None,
+            target: None,
+            slots,
+            other_sets: Vec::new(),
+            task,
+            claim: None,
+            is_started: false,
+            copies_again: false,
+            cursor: String::new(),
+            failure: None,
+            since_ms: 0,
+            fenced_since_ms: None,
+        }
+    }
+
+    /// Whether this tells a member all its slots, after a bootstrap or recovery.
+    #[must_use]
+    pub fn is_first_activation(&self) -> bool {
+        self.origin != Origin::Transition && self.task == Task::Activate
+    }
+
+    pub(crate) fn deletes_from(&self, node: &NodeId) -> bool {
+        self.task == Task::Delete && self.source.as_ref() == Some(node)
+    }
+
+    /// Whether the move includes any of `slots`.
+    #[must_use]
+    pub fn overlaps(&self, slots: &[Slot]) -> bool {
+        (slots.iter()).any(|slot| self.slots.binary_search(slot).is_ok())
+    }
+}
+
+/// What created a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// The ring's bootstrap.
+    Bootstrap,
+    /// A change of membership or placement.
+    Transition,
+    /// The end of a recovery.
+    Recovery,
+}
+
+impl Origin {
+    /// The name in protobuf and JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Bootstrap => "bootstrap",
+            Self::Transition => "transition",
+            Self::Recovery => "recovery",
+        }
+    }
+}
+
+/// One step of a move. The most urgent sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Task {
+    /// Serve on the old set again after a failed fence, and keep tracking changes.
+    Unfence,
+    /// Serve on the new set.
+    Activate,
+    /// Serve on the old set, and stop tracking changes.
+    Cancel,
+    /// Stop the source, and apply and verify its last changes.
+    Fence,
+    /// Apply the tracked changes, and verify the incoming copy.
+    CatchUp,
+    /// Track changes, and replace the incoming copy.
+    Copy,
+    /// Remove a copy that does not serve.
+    Delete,
+}
+
+impl Task {
+    /// The name in protobuf and JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unfence => "unfence",
+            Self::Activate => "activate",
+            Self::Cancel => "cancel",
+            Self::Fence => "fence",
+            Self::CatchUp => "catch_up",
+            Self::Copy => "copy",
+            Self::Delete => "delete",
+        }
+    }
+
+    /// Whether a move at this task is on its way to the switch, and can be canceled.
+    #[must_use]
+    pub fn precedes_switch(self) -> bool {
+        matches!(
+            self,
+            Self::Copy | Self::CatchUp | Self::Fence | Self::Unfence
+        )
+    }
+
+    /// Whether slots may be unavailable until this task is done. Nothing holds up such a task.
+    #[must_use]
+    pub fn restores_service(self) -> bool {
+        matches!(self, Self::Unfence | Self::Activate | Self::Cancel)
+    }
+}
+
+impl fmt::Display for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// One attempt at a task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The only token that can finish the task.
+    pub token: Token,
+    /// The mover's name, for display.
+    pub mover: String,
+    /// How long the claim lasts without a renewal, in ms of the leader's clock.
+    pub lease_ms: u64,
+    /// How a mover that repeats its call finds this claim.
+    pub key: ClaimKey,
+}
+
+/// The call that made a claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClaimKey {
+    /// [`ExternalCommand::Claim`] with this ID.
+    Request(RequestId),
+    /// The end of the fence that had this token.
+    Fence(Token),
+}
+
+/// The failed attempts of a move.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// The task that failed last.
+    pub task: Task,
+    /// How many attempts have failed.
+    pub count: u32,
+    /// The mover's text, or `None` if the claim expired.
+    pub error: Option<String>,
+}

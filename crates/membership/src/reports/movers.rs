@@ -1,0 +1,145 @@
+//! The leader's clocks for an external ring: leases, retry delays, and when each mover last called.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::Epoch;
+
+use crate::{
+    model::{
+        RingState, State,
+        external::{DEFAULT_LEASE_MS, Move, MoveId, Task, Token},
+    },
+    rules::external::{Gate, Wait},
+};
+
+/// A mover counts as connected for this long after a call, in ms. An idle one calls at least twice as often.
+pub const MOVER_TIMEOUT_MS: u64 = DEFAULT_LEASE_MS;
+/// The most movers that are listed by name.
+const MAX_MOVERS: usize = 64;
+/// The delay after a task's first failure, in ms. It doubles with each further one.
+const FIRST_DELAY_MS: u64 = 125;
+const MAX_DELAY_MS: u64 = 10_000;
+/// The longest delay while slots are fenced, in ms.
+const MAX_FENCED_DELAY_MS: u64 = 500;
+
+/// Changes whenever a move's claim begins or ends: its task, token and number of failures.
+type Attempt = (Task, Option<Token>, u32);
+
+fn attempt(one: &Move) -> Attempt {
+    let failures = one.failure.as_ref().map_or(0, |it| it.count);
+    (one.task, one.claim.as_ref().map(|it| it.token), failures)
+}
+
+/// What the leader keeps in memory about movers. A new leader starts every lease and delay again.
+#[derive(Clone, Debug, Default)]
+pub struct Movers {
+    /// When each claimed or failed move's attempt was first seen or last renewed.
+    timers: BTreeMap<MoveId, (Attempt, u64)>,
+    called_ms: BTreeMap<String, u64>,
+    /// When any mover last called, or else when this leader first examined the ring.
+    quiet_since_ms: Option<u64>,
+    /// The last epoch in which no replica set needed repair.
+    pub(crate) complete_at: Epoch,
+}
+
+impl Movers {
+    pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
+        self.quiet_since_ms.get_or_insert(now_ms);
+        (self.called_ms).retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < MOVER_TIMEOUT_MS);
+        let moves = ring.external.moves.iter();
+        let timed = moves.filter(|(_, one)| one.claim.is_some() || one.failure.is_some());
+        let timer = |(id, one): (&MoveId, &Move)| {
+            (*id, (attempt(one), now_ms - self.age_ms(*id, one, now_ms)))
+        };
+        self.timers = timed.map(timer).collect();
+    }
+
+    /// Notes a call of the mover with this name.
+    pub fn heard(&mut self, mover: &str, now_ms: u64) {
+        self.quiet_since_ms = Some(now_ms);
+        if self.called_ms.len() < MAX_MOVERS || self.called_ms.contains_key(mover) {
+            self.called_ms.insert(mover.to_owned(), now_ms);
+        }
+    }
+
+    /// The names of the connected movers.
+    pub fn connected(&self) -> impl Iterator<Item = &str> {
+        self.called_ms.keys().map(String::as_str)
+    }
+
+    /// For how long no mover has called this leader, in ms.
+    #[must_use]
+    pub fn quiet_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.quiet_since_ms.unwrap_or(now_ms))
+    }
+
+    /// Starts a claim's lease again. Returns false if `token` is not current.
+    pub fn renew(&mut self, ring: &RingState, token: Token, now_ms: u64) -> bool {
+        let Some((id, one)) = ring.external.claimed(|claim| claim.token == token) else {
+            return false;
+        };
+        self.timers.insert(id, (attempt(one), now_ms));
+        if let Some(claim) = &one.claim {
+            self.heard(&claim.mover, now_ms);
+        }
+        true
+    }
+
+    /// The time until a move's claim expires, in ms, if it has one.
+    #[must_use]
+    pub fn lease_left_ms(&self, id: MoveId, one: &Move, now_ms: u64) -> Option<u64> {
+        Some(
+            one.claim
+                .as_ref()?
+                .lease_ms
+                .saturating_sub(self.age_ms(id, one, now_ms)),
+        )
+    }
+
+    /// Every move, with the reason why its task is not on offer, if there is one.
+    pub fn waits<'a>(
+        &'a self,
+        state: &State,
+        ring: &'a RingState,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (MoveId, &'a Move, Option<Wait>)> + use<'a> {
+        let gate = Gate::new(state, ring);
+        ring.external.moves.iter().map(move |(&id, one)| {
+            let left_ms = retry_delay_ms(one).saturating_sub(self.age_ms(id, one, now_ms));
+            let backoff = (left_ms > 0).then_some(Wait::Backoff(left_ms));
+            (id, one, gate.wait(id, one).or(backoff))
+        })
+    }
+
+    /// The most urgent task that a mover may claim now.
+    #[must_use]
+    pub fn offer(&self, state: &State, ring: &RingState, now_ms: u64) -> Option<(MoveId, Task)> {
+        let ready = self
+            .waits(state, ring, now_ms)
+            .filter(|(.., wait)| wait.is_none());
+        // Tasks that keep failing go last among their kind, so that they cannot starve the others.
+        let first = ready.min_by_key(|(id, one, _)| (attempt(one), *id));
+        first.map(|(id, one, _)| (id, one.task))
+    }
+
+    fn age_ms(&self, id: MoveId, one: &Move, now_ms: u64) -> u64 {
+        let timer = self
+            .timers
+            .get(&id)
+            .filter(|(seen, _)| *seen == attempt(one));
+        timer.map_or(0, |(_, since_ms)| now_ms.saturating_sub(*since_ms))
+    }
+}
+
+fn retry_delay_ms(one: &Move) -> u64 {
+    let Some(failure) = &one.failure else {
+        return 0;
+    };
+    let limit_ms = match (one.task, failure.task) {
+        // After a failed fence, the delay comes before the catch-up, while the slots serve.
+        (Task::Fence, _) | (Task::Unfence, Task::Fence) => 0,
+        _ if one.fenced_since_ms.is_some() => MAX_FENCED_DELAY_MS,
+        _ => MAX_DELAY_MS,
+    };
+    limit_ms.min(FIRST_DELAY_MS << failure.count.saturating_sub(1).min(10))
+}
