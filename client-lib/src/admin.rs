@@ -42,6 +42,7 @@ mod changes;
 mod details;
 mod discovery;
 mod error;
+mod external;
 mod failover;
 mod housekeeping;
 mod identity;
@@ -57,8 +58,6 @@ pub use error::AdminError;
 
 use failover::{CallMode, Method};
 use identity::Connection;
-
-type Wire = v1::admin_client::AdminClient<Channel>;
 
 /// Settings of an [`AdminClient`].
 #[derive(Clone, Debug)]
@@ -139,7 +138,7 @@ impl From<Read> for i32 {
     }
 }
 
-/// Calls the admin service. Cheap to clone; clones share connections.
+/// Calls the `Admin` and `Mover` services. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     config: AdminConfig,
@@ -357,7 +356,8 @@ impl AdminClient {
         Ok((snapshot, bytes))
     }
 
-    /// Creates a ring. A layout other than `slots` costs an extra read, to check the feature level.
+    /// Creates a ring. An external ring, hash tags or a layout other than `slots` cost an extra read, to check
+    /// the feature level.
     ///
     /// # Errors
     /// [`AdminError`], as for every mutation. After [`AdminError::Refused`], [`AdminError::Invalid`] or
@@ -371,7 +371,10 @@ impl AdminClient {
         self.check_layout_support(&request.layout, request.tokens)
             .await?;
         if request.hash_tags {
-            self.check_support("hash tags").await?;
+            self.check_support("hash tags", upgrade::LAYOUTS).await?;
+        }
+        if request.external {
+            self.check_external_support().await?;
         }
         self.mutate(request, wire::create_ring).await
     }
@@ -385,6 +388,9 @@ impl AdminClient {
         mut request: v1::FoundRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.ensure_request_id(&mut request.request_id);
+        if request.map.is_some() {
+            self.check_external_support().await?;
+        }
         self.mutate(request, wire::found_ring).await
     }
 
@@ -678,23 +684,45 @@ impl AdminClient {
     }
 }
 
-/// One function per RPC. Each takes the gRPC client by value, so that several calls can run concurrently.
+/// One function per RPC. Each takes the channel by value, so that several calls can run concurrently.
 mod wire {
-    use super::{Request, Response, Wire, failover::Pending, v1};
+    use annulus_proto::{
+        MAX_MESSAGE_BYTES,
+        v1::{self, admin_client::AdminClient, mover_client::MoverClient},
+    };
+
+    use super::{Channel, Request, Response, failover::Pending};
+
+    pub(super) fn admin(channel: Channel) -> AdminClient<Channel> {
+        AdminClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    fn mover(channel: Channel) -> MoverClient<Channel> {
+        MoverClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
 
     macro_rules! calls {
-        ($($name:ident: $request:ident -> $answer:ident),* $(,)?) => {
+        ($service:ident; $($name:ident: $request:ident -> $answer:ident),* $(,)?) => {
             // Inline, so that a program compiles only the RPCs that it uses.
             $(#[inline] pub(super) fn $name(
-                mut wire: Wire,
+                channel: Channel,
                 request: Request<v1::$request>,
             ) -> Pending<Response<v1::$answer>> {
-                Box::pin(async move { wire.$name(request).await })
+                Box::pin(async move { $service(channel).$name(request).await })
             })*
         };
     }
 
     calls! {
+        mover;
+        list_moves: ListMovesRequest -> ListMovesResponse,
+        claim_task: ClaimTaskRequest -> ClaimTaskResponse,
+        renew_task: RenewTaskRequest -> RenewTaskResponse,
+        finish_task: FinishTaskRequest -> FinishTaskResponse,
+    }
+
+    calls! {
+        admin;
         init_cluster: InitClusterRequest -> InitClusterResponse,
         get_cluster_status: ClusterStatusRequest -> ClusterStatus,
         get_upgrade_status: UpgradeStatusRequest -> UpgradeStatus,
@@ -743,6 +771,10 @@ mod wire {
         abort_repartition: AbortRepartitionRequest -> MutationResponse,
         get_recovery: GetRecoveryRequest -> RecoveryStatus,
         adopt_ring: AdoptRingRequest -> MutationResponse,
+        begin_recovery: BeginRecoveryRequest -> MutationResponse,
+        declare_node: DeclareNodeRequest -> MutationResponse,
+        set_availability: SetAvailabilityRequest -> MutationResponse,
+        set_owner: SetOwnerRequest -> MutationResponse,
         make_plan: MakePlanRequest -> MutationResponse,
         list_plans: ListPlansRequest -> ListPlansResponse,
         get_plan: GetPlanRequest -> GetPlanResponse,

@@ -43,3 +43,6 @@ pub const MAX_BACKUP_BYTES: u64 = 2 << 30;
 
 /// The most earlier epochs that a view lists, and so the furthest that a node can catch up from its peers.
 pub const MAX_ANCESTORS: usize = 256;
+
+/// The longest time that `ClaimTask` waits for a task, in ms.
+pub const MAX_CLAIM_WAIT_MS: u64 = 4_000;

@@ -3,7 +3,7 @@
 use annulus_proto::{MAX_BACKUP_BYTES, v1};
 use tokio::time::timeout;
 
-use super::{AdminClient, AdminError, CallMode, Read};
+use super::{AdminClient, AdminError, CallMode, Read, wire};
 use crate::explain;
 
 impl AdminClient {
@@ -15,8 +15,8 @@ impl AdminClient {
     pub async fn save_backup(&self, read: Read) -> Result<Vec<u8>, AdminError> {
         let request = v1::SaveBackupRequest { mode: read.into() };
         let (endpoint, mut chunks) = self
-            .ask(CallMode::Read, request, |mut wire, request| {
-                Box::pin(async move { wire.save_backup(request).await })
+            .ask(CallMode::Read, request, |channel, request| {
+                Box::pin(async move { wire::admin(channel).save_backup(request).await })
             })
             .await?;
         let mut bytes = Vec::new();

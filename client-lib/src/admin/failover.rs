@@ -15,20 +15,20 @@ use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::{Request, Response, Status, metadata::MetadataValue};
+use tonic::{Request, Response, Status, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    AdminClient, AdminError, ErrorDetails, ErrorLog, Wire,
+    AdminClient, AdminError, ErrorDetails, ErrorLog,
     error::{NOT_INITIALISED, Outcome, classify, list},
     pauses::Pauses,
 };
 use crate::deadline::{Deadline, until};
 
 /// One RPC of the generated client.
-pub(super) type Method<Q, A> = fn(Wire, Request<Q>) -> Pending<Response<A>>;
+pub(super) type Method<Q, A> = fn(Channel, Request<Q>) -> Pending<Response<A>>;
 pub(super) type Pending<T> = BoxFuture<'static, Result<T, Status>>;
 pub(super) type AnyResponse = Box<dyn Any + Send>;
-pub(super) type Call<'a> = dyn Fn(Wire, Request<()>) -> Pending<AnyResponse> + Send + Sync + 'a;
+pub(super) type Call<'a> = dyn Fn(Channel, Request<()>) -> Pending<AnyResponse> + Send + Sync + 'a;
 
 /// How a call may be hedged and retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,8 +154,8 @@ impl AdminClient {
         request: Q,
         method: Method<Q, A>,
     ) -> Result<(Endpoint, A), AdminError> {
-        let call = move |wire, envelope: Request<()>| {
-            let response = method(wire, envelope.map(|()| request.clone()));
+        let call = move |channel, envelope: Request<()>| {
+            let response = method(channel, envelope.map(|()| request.clone()));
             response
                 .map_ok(|response| Box::new(response.into_inner()) as AnyResponse)
                 .boxed()
@@ -331,7 +331,7 @@ impl AdminClient {
             require_cluster(request.metadata_mut(), cluster);
         }
         request.set_timeout(until.saturating_duration_since(Instant::now()) + GRPC_TIMEOUT_MARGIN);
-        let outcome = match timeout_at(until, call(connection.wire.clone(), request)).await {
+        let outcome = match timeout_at(until, call(connection.channel.clone(), request)).await {
             Ok(Ok(answer)) => {
                 self.endpoints.record_success(endpoint);
                 return Ok(answer);

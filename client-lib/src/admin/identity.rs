@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_proto::{MAX_MESSAGE_BYTES, convert, grpc::STANDARD_ERRORS, v1};
+use annulus_proto::{convert, grpc::STANDARD_ERRORS, v1};
 use annulus_ring::{ClusterId, Endpoint};
 use annulus_security::{Mode, policy};
 use futures::{
@@ -22,9 +22,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    AdminClient, AdminError, ErrorDetails, Read, Wire,
+    AdminClient, AdminError, ErrorDetails, Read,
     error::Outcome,
     failover::{CallMode, Pending},
+    wire,
 };
 use crate::{deadline::Deadline, dial::DialError, explain};
 
@@ -55,7 +56,7 @@ enum Reply {
 /// A channel to one endpoint, and what is known about the server behind it.
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) wire: Wire,
+    pub(super) channel: Channel,
     dialed: Instant,
     /// The server's cluster. The request is sent when a call first needs the answer.
     cluster: Shared<Pending<Identity>>,
@@ -65,24 +66,24 @@ pub(super) struct Connection {
 
 impl Connection {
     fn new(channel: Channel) -> Self {
-        let wire = Wire::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         Self {
-            cluster: request_cluster_id(wire.clone()).boxed().shared(),
-            wire,
+            cluster: request_cluster_id(channel.clone()).boxed().shared(),
+            channel,
             dialed: Instant::now(),
             overdue_at: OnceLock::new(),
         }
     }
 }
 
-async fn request_cluster_id(mut wire: Wire) -> Result<Identity, Status> {
+async fn request_cluster_id(channel: Channel) -> Result<Identity, Status> {
+    let mut client = wire::admin(channel);
     // A server without an ID either gets it from its leader or explains why it cannot.
     for read in [Read::Local, Read::Linearizable] {
         let mut request = Request::new(v1::ClusterStatusRequest { mode: read.into() });
         request
             .metadata_mut()
             .insert(STANDARD_ERRORS, MetadataValue::from_static("1"));
-        let status = wire.get_cluster_status(request).await?.into_inner();
+        let status = client.get_cluster_status(request).await?.into_inner();
         if let Ok(cluster) = convert::cluster_id("cluster_id", &status.cluster_id) {
             let servers = status.servers.into_iter();
             let servers = servers.map(|server| server.endpoint).collect();

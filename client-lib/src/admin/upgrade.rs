@@ -6,7 +6,7 @@ use annulus_ring::FeatureLevel;
 use super::{AdminClient, AdminError, Read, wire};
 
 /// The level that introduced hash tags and layouts other than `slots`.
-const LAYOUTS: FeatureLevel = FeatureLevel(2);
+pub(super) const LAYOUTS: FeatureLevel = FeatureLevel(2);
 
 impl AdminClient {
     /// Fails if the request sets a layout or token count while the cluster is below feature level 2. A 0.1.0
@@ -19,23 +19,28 @@ impl AdminClient {
         if matches!(layout, "" | "slots") && tokens.is_none() {
             return Ok(());
         }
-        self.check_support("layouts other than slots").await
+        self.check_support("layouts other than slots", LAYOUTS)
+            .await
     }
 
-    /// Fails if the cluster is below feature level 2, where an old server might ignore the request's new
+    /// Fails if the cluster is below `level`, where an old server might ignore the request's new
     /// fields. `settings` names those fields in the error, such as "hash tags".
-    pub(super) async fn check_support(&self, settings: &str) -> Result<(), AdminError> {
+    pub(super) async fn check_support(
+        &self,
+        settings: &str,
+        level: FeatureLevel,
+    ) -> Result<(), AdminError> {
         // The feature level never falls, so a local read can confirm support. Ask the leader only before
         // refusing.
         for read in [Read::Local, Read::Linearizable] {
-            if self.cluster_status(read).await?.feature_level >= LAYOUTS.0 {
+            if self.cluster_status(read).await?.feature_level >= level.0 {
                 return Ok(());
             }
         }
         Err(AdminError::Refused {
             name: "FeatureLevelTooLow".to_owned(),
             message: format!(
-                "{settings} need feature level {LAYOUTS}; upgrade every server and \
+                "{settings} need feature level {level}; upgrade every server and \
                  agent, then run `annulus cluster upgrade finalize`"
             ),
         })
