@@ -147,6 +147,34 @@ groups:
           summary: Node {{ $labels.node }} of ring {{ $labels.ring }} has not adopted the latest epoch
           runbook: docs/operations/alerts.md#annulusnodelagging
 
+  - name: annulus-moves
+    rules:
+      - alert: AnnulusSlotsFenced
+        expr: max by (job, ring) (annulus_fenced_seconds) > 15
+        keep_firing_for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Ring {{ $labels.ring }} has slots that stay fenced
+          runbook: docs/operations/alerts.md#annulusslotsfenced
+
+      - alert: AnnulusMoverMissing
+        expr: max by (job, ring) (annulus_waiting_tasks and annulus_movers == 0) > 0
+        for: 2m
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Ring {{ $labels.ring }} has tasks and no mover
+          runbook: docs/operations/alerts.md#annulusmovermissing
+
+      - alert: AnnulusMoveFailing
+        expr: max by (job, ring) (annulus_failing_moves) > 0
+        for: 5m
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A move of ring {{ $labels.ring }} keeps failing
+          runbook: docs/operations/alerts.md#annulusmovefailing
+
   - name: annulus-load
     rules:
       - alert: AnnulusLoadSkewed

@@ -465,3 +465,52 @@ tests:
             exp_annotations:
               summary: The TLS files of s1 are unusable
               runbook: docs/operations/alerts.md#annulustlsreloadfailed
+
+  - name: AnnulusSlotsFenced ignores a series of short fences
+    interval: 1m
+    input_series:
+      - {series: 'annulus_fenced_seconds{job="annulus", instance="s1", ring="shards"}', values: '1 2 62 122'}
+      - {series: 'annulus_fenced_seconds{job="annulus", instance="s1", ring="busy"}', values: '2x3'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: AnnulusSlotsFenced, exp_alerts: []}
+      - eval_time: 2m
+        alertname: AnnulusSlotsFenced
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus, ring: shards}
+            exp_annotations:
+              summary: Ring shards has slots that stay fenced
+              runbook: docs/operations/alerts.md#annulusslotsfenced
+
+  - name: AnnulusMoverMissing ignores a ring without work, and a busy mover
+    interval: 1m
+    input_series:
+      - {series: 'annulus_waiting_tasks{job="annulus", instance="s1", ring="shards"}', values: '4x5'}
+      - {series: 'annulus_movers{job="annulus", instance="s1", ring="shards"}', values: '1 0x4'}
+      - {series: 'annulus_waiting_tasks{job="annulus", instance="s1", ring="idle"}', values: '0x5'}
+      - {series: 'annulus_movers{job="annulus", instance="s1", ring="idle"}', values: '0x5'}
+      - {series: 'annulus_waiting_tasks{job="annulus", instance="s1", ring="busy"}', values: '4x5'}
+      - {series: 'annulus_movers{job="annulus", instance="s1", ring="busy"}', values: '1x5'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: AnnulusMoverMissing, exp_alerts: []}
+      - eval_time: 3m
+        alertname: AnnulusMoverMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: shards}
+            exp_annotations:
+              summary: Ring shards has tasks and no mover
+              runbook: docs/operations/alerts.md#annulusmovermissing
+
+  - name: AnnulusMoveFailing ignores a retry that succeeds
+    interval: 1m
+    input_series:
+      - {series: 'annulus_failing_moves{job="annulus", instance="s1", ring="shards"}', values: '0 1x9'}
+      - {series: 'annulus_failing_moves{job="annulus", instance="s1", ring="busy"}', values: '0 1 1 0 0 1 1 0'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: AnnulusMoveFailing, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusMoveFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: shards}
+            exp_annotations:
+              summary: A move of ring shards keeps failing
+              runbook: docs/operations/alerts.md#annulusmovefailing

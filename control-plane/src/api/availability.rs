@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_membership::{Reports, RingState, outages};
+use annulus_membership::{LONG_FENCE_MS, Reports, RingState, outages};
 use annulus_ring::{Availability, Handle};
 
 #[derive(Debug, Default)]
@@ -15,9 +15,16 @@ pub(crate) struct AffectedSlots {
 
 impl AffectedSlots {
     /// Counts in O(slots x rf). `reports` is `None` on a follower, which can only estimate.
-    pub(crate) fn of(ring: &RingState, reports: Option<&Reports>, now_ms: u64) -> Self {
+    pub(crate) fn of(
+        ring: &RingState,
+        reports: Option<&Reports>,
+        now_ms: u64,
+        wall_ms: u64,
+    ) -> Self {
         let mut affected = Self::by_committed_liveness(ring);
-        if let Some(reports) = reports.filter(|_| ring.founded) {
+        if ring.config.external {
+            affected.unavailable = external_outage(ring, wall_ms);
+        } else if let Some(reports) = reports.filter(|_| ring.founded) {
             let outages = outages(ring, reports, now_ms);
             let slots: usize = outages.iter().map(|outage| outage.slots.len()).sum();
             affected.unavailable = u32::try_from(slots).unwrap_or(u32::MAX);
@@ -30,12 +37,7 @@ impl AffectedSlots {
         if !ring.founded {
             return affected;
         }
-        let down: BTreeSet<Handle> = ring
-            .members
-            .values()
-            .filter(|member| member.availability == Availability::Down)
-            .map(|member| member.handle)
-            .collect();
+        let down = marked_down(ring);
         let live = |replicas: &[Handle]| replicas.iter().filter(|one| !down.contains(one)).count();
         let quorums = ring.quorums();
         for slot in ring.slots.slots() {
@@ -50,4 +52,25 @@ impl AffectedSlots {
         }
         affected
     }
+}
+
+fn marked_down(ring: &RingState) -> BTreeSet<Handle> {
+    ring.members
+        .values()
+        .filter(|member| member.availability == Availability::Down)
+        .map(|member| member.handle)
+        .collect()
+}
+
+/// Counts the slots that stay fenced or whose owner is down. Only the store knows its quorums.
+fn external_outage(ring: &RingState, wall_ms: u64) -> u32 {
+    let moves = ring.external.moves.values();
+    let fenced = moves.filter(|one| one.fenced_ms(wall_ms) >= Some(LONG_FENCE_MS));
+    let mut slots = BTreeSet::from_iter(fenced.flat_map(|one| &one.slots).copied());
+    let down = marked_down(ring);
+    slots.extend(ring.slots.slots().filter(|slot| {
+        let owner = ring.slots.list(*slot).first();
+        owner.is_some_and(|owner| down.contains(owner))
+    }));
+    super::count(slots.len())
 }

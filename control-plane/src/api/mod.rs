@@ -14,6 +14,7 @@ pub(crate) mod forwarding;
 mod layout;
 mod lineage;
 mod load;
+mod moves;
 pub(crate) mod publish;
 mod repartition;
 mod reports;

@@ -4,13 +4,14 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use annulus_membership::{
     Change, ChangePhase, ChangeRecord, NodeReport, PinKind, Reports, RingState, Spans, State,
-    TransitionState, condition, fold,
+    TransitionState, condition, external::Task, fold,
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{Epoch, Member, NodeId, RingName, Slot, Step};
+use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step};
 
 use super::{
-    AffectedSlots, RingLoad, changes::span_messages, conditions, count, forwarding::Trouble, layout,
+    AffectedSlots, RingLoad, changes::span_messages, conditions, count, forwarding::Trouble,
+    layout, moves,
 };
 use crate::{
     context::{Context, clock::whole_ms},
@@ -29,6 +30,7 @@ pub(super) fn ring(
     let recovery = context.recoveries.reason(state, name);
     let load = RingLoad::of(context, name, ring);
     let wall_ms = context.node.wall_ms();
+    let has_agents = !ring.config.external;
     let mut status = context.streams.while_leading(name, |reports| {
         // A ring that is not bootstrapped has no replica sets, so no slot is under-replicated.
         let shortfall = if ring.founded {
@@ -37,7 +39,7 @@ pub(super) fn ring(
             annulus_ring::place::Shortfall::default()
         };
         let replication = ring.config.replication;
-        let affected = AffectedSlots::of(ring, reports, now_ms);
+        let affected = AffectedSlots::of(ring, reports, now_ms, wall_ms);
         let found = reports.map(|reports| condition::conditions(state, ring, reports, now_ms));
         // A drained node that is down blocks no change, so it is only a warning.
         let (drained, blockers): (Vec<_>, Vec<_>) = (found.iter().flatten().cloned())
@@ -75,7 +77,12 @@ pub(super) fn ring(
             w: replication.w.into(),
             r: replication.r.into(),
             founded: ring.founded,
-            nodes: nodes(ring, state.ring_time_ms, reports, now_ms),
+            nodes: nodes(
+                ring,
+                state.ring_time_ms,
+                reports.filter(|_| has_agents),
+                now_ms,
+            ),
             changes: ring
                 .changes
                 .iter()
@@ -130,10 +137,11 @@ pub(super) fn ring(
             serve_when_isolated: ring.config.serve_when_isolated,
             safety_window_ms: ring.config.safety_window_ms,
             exclusive: ring.config.exclusive,
-            suspect_ms: Some(ring.config.liveness.suspect_ms),
-            down_ms: Some(ring.config.liveness.down_ms),
-            auto_remove_ms: Some(ring.auto_remove_ms.unwrap_or(0)),
-            self_service: (state.feature_level.0 >= 4).then_some(ring.sidecars.self_service),
+            suspect_ms: has_agents.then_some(ring.config.liveness.suspect_ms),
+            down_ms: has_agents.then_some(ring.config.liveness.down_ms),
+            auto_remove_ms: has_agents.then_some(ring.auto_remove_ms.unwrap_or(0)),
+            self_service: (has_agents && state.feature_level.0 >= 4)
+                .then_some(ring.sidecars.self_service),
             state_losses: (ring.sidecars.losses.iter())
                 .filter(|(_, loss)| loss.is_recent(wall_ms))
                 .map(|(node, loss)| v1::StateLoss {
@@ -151,7 +159,8 @@ pub(super) fn ring(
                 .map(ToString::to_string)
                 .collect(),
             projected: Some(projected(ring)),
-            balance: Some(super::balance::status(name, ring, reports, now_ms, false)),
+            external: (!has_agents).then(|| moves::status(state, ring, reports, now_ms, wall_ms)),
+            balance: has_agents.then(|| super::balance::status(name, ring, reports, now_ms, false)),
             batches: count(ring.batches.len()),
             // Use the starting epoch, which stays the same while a client waits for its conversion to
             // end.
@@ -183,7 +192,7 @@ pub(super) fn ring(
     if let Some(running) = &mut status.transition
         && let Some(activity) = context.streams.migration(name, now_ms)
     {
-        running.bytes_per_second = Some(activity.bytes_per_second);
+        running.bytes_per_second = has_agents.then_some(activity.bytes_per_second);
         running.idle_ms = Some(activity.idle_ms);
     }
     for node in &mut status.nodes {
@@ -268,6 +277,9 @@ fn pins(ring: &RingState) -> Vec<v1::PinStatus> {
 /// Counts members by adopted epoch. Epoch 0 counts those that have not reported to this leader.
 pub(crate) fn adopted(ring: &RingState, reports: &Reports) -> BTreeMap<u64, u32> {
     let mut counts = BTreeMap::new();
+    if ring.config.external {
+        return counts;
+    }
     for member in ring.members.values() {
         let report = reports.node(&member.node_id);
         let report = report.filter(|report| report.incarnation == member.incarnation);
@@ -370,7 +382,12 @@ pub(crate) fn liveness(
     member: &Member,
     now_ms: u64,
 ) -> &'static str {
-    if ring.maintenance.contains_key(&member.node_id) {
+    if ring.config.external {
+        match member.availability {
+            Availability::Up => "up",
+            Availability::Down => "down",
+        }
+    } else if ring.maintenance.contains_key(&member.node_id) {
         "maintenance"
     } else {
         reports.liveness_of(member, now_ms).as_str()
@@ -430,11 +447,11 @@ pub(super) fn transition(
     }
 }
 
-/// How many slots a transition changes, including those of an exclusive ring that have switched.
+/// How many slots a transition changes, including those that have switched.
 fn changed_slots(ring: &RingState, running: &TransitionState) -> usize {
     let round = ring.balance.rounds.back().filter(|_| running.balances);
     let at_start = round.map_or(running.origin.len(), |round| round.moves.slot_count());
-    at_start.max(running.target.len())
+    at_start.max(running.target.len() + ring.external.switched as usize)
 }
 
 /// The copy progress of a transition.
@@ -456,6 +473,9 @@ pub(crate) fn progress(
     running: &TransitionState,
     reports: Option<&Reports>,
 ) -> Progress {
+    if ring.config.external {
+        return move_progress(ring, running);
+    }
     let mut progress = Progress::default();
     let current_report = |node: &NodeId| -> Option<&NodeReport> {
         let report = reports?.node(node)?;
@@ -491,6 +511,20 @@ pub(crate) fn progress(
         progress.copied_bytes += report.copied_bytes;
     }
     progress
+}
+
+/// The progress of an external ring. A slot counts as verified once it has switched.
+fn move_progress(ring: &RingState, running: &TransitionState) -> Progress {
+    let moves = ring.external.running().map(|(_, one)| one);
+    let copied = moves.filter(|one| one.task.precedes_switch() && one.task != Task::Copy);
+    let copied = count(copied.map(|one| one.slots.len()).sum());
+    let copies = count(changed_slots(ring, running));
+    Progress {
+        copies,
+        copied: copies.min(ring.external.switched + copied),
+        verified: ring.external.switched,
+        copied_bytes: 0,
+    }
 }
 
 fn is_copied(running: &TransitionState, incoming: Option<&NodeReport>, slot: Slot) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use annulus_membership::{BatchId, Reports, RingState};
+use annulus_membership::{BatchId, Reports, RingState, external::Task};
 use annulus_ring::{SessionId, Slot, Step};
 
 const SAMPLE_MS: u64 = 1_000;
@@ -25,7 +25,7 @@ struct Checkpoint {
     session: SessionId,
     step: Step,
     last_batch: BatchId,
-    /// Finished copies plus computed digests.
+    /// Finished copies, computed digests, and the switched slots of an external ring.
     completed: usize,
 }
 
@@ -75,11 +75,14 @@ impl Migration {
             .map(|(_, slot)| {
                 usize::from(slot.copied.is_some()) + usize::from(slot.digest.is_some())
             });
+        // A move that keeps failing repeats its earlier tasks, which is no progress.
+        let moves = ring.external.running();
+        let copied = moves.filter(|(_, one)| one.task != Task::Copy && one.failure.is_none());
         let checkpoint = Checkpoint {
             session,
             step: running.step,
             last_batch: ring.last_batch,
-            completed: completed.sum(),
+            completed: completed.sum::<usize>() + copied.count() + ring.external.switched as usize,
         };
         self.record(checkpoint, now_ms);
     }

@@ -241,7 +241,7 @@ impl Gauges {
                 set(&self.copied, progress.copied.into());
                 set(&self.verified, progress.verified.into());
                 set(&self.moved_bytes, progress.copied_bytes);
-                self.rings.add(context, name, ring, progress);
+                self.rings.add(context, state, name, ring, progress);
             }
         });
     }

@@ -17,7 +17,7 @@ use super::{Admin, decode_stored, unknown_ring};
 use crate::api::{
     balance, check_not_recovering,
     forwarding::{Call, Place, forward},
-    known_slot, show,
+    known_slot, moves, show,
     status::ApiError,
 };
 use crate::hints;
@@ -31,6 +31,7 @@ pub(super) async fn range(
     let what = convert::required("what", request.what)?;
     let freshness = admin.freshness(call, request.mode).await?;
     check_not_recovering(&admin.context, &name)?;
+    let (now_ms, wall_ms) = (admin.context.clock.now_ms(), admin.context.node.wall_ms());
     admin.context.node.shared().read(|state, snapshot_store| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let (hash, slot) = match &what {
@@ -61,7 +62,14 @@ pub(super) async fn range(
         };
         let placement = ring.placement();
         let token = placement.token_of(slot, ring.config.slot_bits);
+        let mut moves = admin.context.streams.while_leading(&name, |reports| {
+            moves::list(state, ring, reports, now_ms, wall_ms).moves
+        });
+        let has_slot = |span: &v1::SlotSpan| (span.first..=span.last).contains(&slot.0);
+        moves.retain(|one| one.slots.iter().any(has_slot));
         Ok(v1::ExplainRangeResponse {
+            external: ring.config.external,
+            moves,
             freshness: Some(freshness),
             epoch: ring.epoch.0,
             hash,
@@ -153,7 +161,7 @@ pub(super) async fn retained(
     if let Place::Leader(leader) = place {
         return forward!(admin, call, leader.why_kept(request), Read);
     }
-    let copies = admin.context.read_state(|state| {
+    let (copies, external) = admin.context.read_state(|state| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let slot = request
             .slot
@@ -163,14 +171,15 @@ pub(super) async fn retained(
         let no_reports = annulus_membership::Reports::default();
         Ok::<_, ApiError>(admin.context.streams.while_leading(&name, |reports| {
             let reports = reports.unwrap_or(&no_reports);
-            why_kept(state, ring, reports, node.as_ref(), slot)
+            let copies = why_kept(state, ring, reports, node.as_ref(), slot);
+            (copies, ring.config.external)
         }))
     })?;
     Ok(v1::WhyKeptResponse {
         freshness: Some(freshness),
         copies: copies
             .into_iter()
-            .map(|copies| kept(copies, &name))
+            .map(|copies| kept(copies, &name, external))
             .collect(),
     })
 }
@@ -289,8 +298,9 @@ fn moves(name: &RingName, bytes: &v1::SnapshotBytes, nodes: &[NodeId]) -> Vec<v1
     nodes.iter().filter_map(of).collect()
 }
 
-fn kept(kept: Kept, ring: &RingName) -> v1::KeptCopies {
+fn kept(kept: Kept, ring: &RingName, external: bool) -> v1::KeptCopies {
     v1::KeptCopies {
+        external,
         node: kept.node.to_string(),
         session: kept.session.0,
         since_epoch: kept.since_epoch.0,

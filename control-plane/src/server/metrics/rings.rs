@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 
-use annulus_membership::{ChangePhase, Reports, RingState};
+use annulus_membership::{ChangePhase, Reports, RingState, State};
 use annulus_ring::{Availability, Member, RingName};
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -66,6 +66,11 @@ ring_gauges! {
     migration_backlog_ranges: "Slot replicas that the running transition has yet to copy (leader only)",
     migration_bytes_per_second: "Copy rate of the running transition over the last 10 s (leader only)",
     migration_idle_seconds: "Time since the running transition last made progress (leader only)",
+    moves: "Moves of an external ring that have a task left (leader only)",
+    failing_moves: "Moves whose task has failed and not succeeded since (leader only)",
+    fenced_seconds: "How long the slots of a move have been fenced, or 0 (leader only)",
+    movers: "Movers that have called in the last 10 s (leader only)",
+    waiting_tasks: "Tasks that lack only a mover (leader only)",
 }
 
 fn set(gauges: &Gauges, labels: &Labels, value: impl Into<f64>) {
@@ -87,14 +92,17 @@ impl RingGauges {
     pub(super) fn add(
         &self,
         context: &Context,
+        state: &State,
         name: &RingName,
         ring: &RingState,
         progress: Progress,
     ) {
         let labels = &labels(name, &[]);
         let now_ms = context.clock.now_ms();
-        let affected = (context.streams)
-            .while_leading(name, |reports| AffectedSlots::of(ring, reports, now_ms));
+        let wall_ms = context.node.wall_ms();
+        let affected = (context.streams).while_leading(name, |reports| {
+            AffectedSlots::of(ring, reports, now_ms, wall_ms)
+        });
         set(&self.ranges, labels, ring.slots.slot_count() as f64);
         set(&self.unavailable_ranges, labels, affected.unavailable);
         set(&self.degraded_ranges, labels, affected.degraded);
@@ -113,6 +121,14 @@ impl RingGauges {
         context.streams.while_leading(name, |reports| {
             let Some(reports) = reports else { return };
             self.add_members(name, ring, reports, now_ms);
+            self.add_moves(labels, ring, wall_ms);
+            let waiting = reports.movers.waiting_tasks(state, ring, now_ms);
+            set(&self.waiting_tasks, labels, waiting as f64);
+            set(
+                &self.movers,
+                labels,
+                reports.movers.connected().count() as f64,
+            );
             if let Some(plan) = reports.loads().plan() {
                 let ratio = api::balance::from_thousandths;
                 set(&self.balance_skew, labels, ratio(plan.before_permille));
@@ -129,6 +145,16 @@ impl RingGauges {
             set(&self.migration_bytes_per_second, labels, rate);
             set(&self.migration_idle_seconds, labels, idle_seconds);
         });
+    }
+
+    fn add_moves(&self, labels: &Labels, ring: &RingState, wall_ms: u64) {
+        let moves = &ring.external.moves;
+        let failing = moves.values().filter(|one| one.failure.is_some());
+        let fenced_ms = moves.values().filter_map(|one| one.fenced_ms(wall_ms));
+        let fenced_seconds = fenced_ms.max().unwrap_or(0) as f64 / 1e3;
+        set(&self.moves, labels, moves.len() as f64);
+        set(&self.failing_moves, labels, failing.count() as f64);
+        set(&self.fenced_seconds, labels, fenced_seconds);
     }
 
     fn add_members(&self, name: &RingName, ring: &RingState, reports: &Reports, now_ms: u64) {

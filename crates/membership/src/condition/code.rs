@@ -71,6 +71,12 @@ codes! {
     RemovalUnfenced = "removal_unfenced", "Too few replicas remain to fence a node that was declared dead.";
     Soak = "soak", "The soak time is running.";
     WarmUp = "warm_up", "A cache's warm-up time is running.";
+    MembersUnactivated = "members_unactivated", "Members of an external ring have not confirmed their slots.";
+    MoveRunning = "move_running", "A move of an external ring is in progress.";
+    MoveBlocked = "move_blocked", "Moves wait for the end of a deletion hold, or for a member that is marked down.";
+    MoveFailing = "move_failing", "A move's task has failed, and has not succeeded since.";
+    SlotsFenced = "slots_fenced", "A move's slots may take no reads or writes until its task is done.";
+    MoverMissing = "mover_missing", "Tasks are ready, and no mover has called recently.";
 }
 
 impl Code {

@@ -2,7 +2,7 @@
 
 use annulus_ring::{NodeId, Slot};
 
-use super::Code;
+use super::{Code, external::ExternalDetail};
 use crate::{
     health::{fleet::OutageCause, space::Shortage},
     model::{BatchId, ChangeId},
@@ -11,6 +11,7 @@ use crate::{
 
 #[derive(Clone, Debug)]
 pub(super) enum Detail {
+    External(ExternalDetail),
     Outage {
         cause: OutageCause,
         recoverable: bool,
@@ -211,6 +212,7 @@ pub(super) enum OtherCopies {
 impl Detail {
     pub(super) fn code(&self) -> Code {
         match self {
+            Self::External(detail) => detail.code(),
             Self::Outage { cause, .. } => match cause {
                 OutageCause::OwnerDown => Code::OwnerDown,
                 OutageCause::OwnerDiskStalled => Code::OwnerDiskStalled,

@@ -4,6 +4,7 @@
 
 mod code;
 mod detail;
+mod external;
 mod nodes;
 mod ring;
 mod sentence;
@@ -119,6 +120,10 @@ pub fn conditions(
     };
     let mut found = Vec::new();
     observed.operations(state, &mut found);
+    if ring.config.external {
+        observed.external(state, &mut found);
+        return found;
+    }
     for node in ring.members.keys() {
         observed.directory(node, &mut found);
         observed.node(node, &mut found);

@@ -24,6 +24,7 @@ impl Display for Condition {
         let slots = self.slot_count;
         let remove = format!("`annulus node remove RING {node} --dead`");
         match &self.detail {
+            Detail::External(detail) => detail.write(f, node, slots),
             Detail::Outage { cause, recoverable, stopped, old, full } => {
                 write!(f, "{slots} slot(s) reject writes: their owner {node} ")?;
                 outage(f, *cause, *recoverable, stopped, old)?;

@@ -318,7 +318,7 @@ pub fn outlook(
         pairs,
         nodes,
     };
-    outlook.undo = undo::ways(&outlook);
+    outlook.undo = undo::ways(&outlook, ring.config.external);
     outlook.warnings = warn::warnings(&outlook, base, plan, ring, facts);
     outlook
 }

@@ -48,7 +48,7 @@ pub struct Undo {
 }
 
 /// One row per step, in order, with a row before the first and one after the last.
-pub(super) fn ways(outlook: &Outlook) -> Vec<Undo> {
+pub(super) fn ways(outlook: &Outlook, is_external: bool) -> Vec<Undo> {
     let nothing = Some(Held::default());
     let mut ways = vec![Undo {
         step: None,
@@ -57,20 +57,33 @@ pub(super) fn ways(outlook: &Outlook) -> Vec<Undo> {
         wasted: nothing,
         words: "nothing has started".to_owned(),
     }];
-    let forward = Step::ALL
-        .into_iter()
-        .filter(|step| *step != Step::FlippingBack);
-    ways.extend(forward.map(|step| at(step, outlook)));
     let lost: u32 = outlook.nodes.iter().map(|node| node.lost).sum();
+    let words = if is_external {
+        ways.push(Undo {
+            step: Some(Step::CatchingUp),
+            way: UndoMethod::Abort,
+            copies: lost,
+            wasted: None,
+            words: "a mover cancels the running moves; slots that have switched need new ones"
+                .to_owned(),
+        });
+        format!("a new change must move {lost} replicas back")
+    } else {
+        let forward = Step::ALL
+            .into_iter()
+            .filter(|step| *step != Step::FlippingBack);
+        ways.extend(forward.map(|step| at(step, outlook)));
+        format!(
+            "the soak is over: a new change must rebuild {lost} replicas; nodes with a retained \
+             copy fetch only the differences"
+        )
+    };
     ways.push(Undo {
         step: None,
         way: UndoMethod::NewChange,
         copies: lost,
         wasted: outlook.copied,
-        words: format!(
-            "the soak is over: a new change must rebuild {lost} replicas; nodes with a retained \
-             copy fetch only the differences"
-        ),
+        words,
     });
     ways
 }

@@ -19,8 +19,12 @@ pub(super) fn warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     layout(outlook, base, plan.rf(base.rf), &mut warnings);
-    disks(outlook, &mut warnings);
-    parties(outlook, plan, facts, &mut warnings);
+    // The members of an external ring report nothing, and its owners change only within a transition.
+    let has_agents = !ring.config.external;
+    if has_agents {
+        disks(outlook, &mut warnings);
+        parties(outlook, plan, facts, &mut warnings);
+    }
     if outlook.nodes.iter().any(|node| node.gained > 0) {
         warnings.extend(ring.cold_start_warning());
     }
@@ -59,7 +63,7 @@ pub(super) fn warnings(
                 .to_owned(),
         );
     }
-    let uneven = match is_current && !ring.balances_load() {
+    let uneven = match is_current && has_agents && !ring.balances_load() {
         true => steps::even_owners(ring, &mut Default::default()).len(),
         false => 0,
     };

@@ -7,9 +7,10 @@ use annulus_ring::{Epoch, NodeId, SessionId, Slot, TransitionId};
 
 use crate::{
     decide::PossibleSpread,
-    model::{RingState, State},
+    model::{RingState, State, external::MoveId},
     reconcile::steps::differs,
     reports::{Reports, current},
+    rules::external::{Gate, Wait},
 };
 
 /// One node's retained replicas from one session, and what delays their deletion.
@@ -17,7 +18,7 @@ use crate::{
 pub struct Kept {
     /// The node that holds the replicas.
     pub node: NodeId,
-    /// The session at whose end the replicas were retained.
+    /// The session at whose end the replicas were retained. On an external ring, the ID of their move.
     pub session: SessionId,
     /// The epoch that ended the session.
     pub since_epoch: Epoch,
@@ -81,6 +82,18 @@ pub enum Lack {
     TooFew,
     /// All conditions are met, and the permit is about to be proposed.
     NextStep,
+    /// On an external ring, the deletion's task cannot be claimed yet.
+    TaskBlocked {
+        /// What it waits for.
+        reason: String,
+    },
+    /// On an external ring, the last attempt at the deletion failed.
+    TaskFailed {
+        /// The end of the mover's text.
+        error: String,
+    },
+    /// On an external ring, a mover has yet to claim or finish the deletion.
+    Mover,
 }
 
 impl Lack {
@@ -98,6 +111,9 @@ impl Lack {
             Self::NotVerified { .. } => "NotVerified",
             Self::TooFew => "TooFew",
             Self::NextStep => "Due",
+            Self::TaskBlocked { .. } => "TaskBlocked",
+            Self::TaskFailed { .. } => "TaskFailed",
+            Self::Mover => "Mover",
         }
     }
 
@@ -139,6 +155,9 @@ impl Lack {
                 "the remaining replicas are too few or span too few zones; join a node".into()
             }
             Self::NextStep => "nothing: deletion is about to be authorized".into(),
+            Self::TaskBlocked { reason } => reason.clone(),
+            Self::TaskFailed { error } => format!("the last deletion failed: {error}"),
+            Self::Mover => "a mover must delete them; see `annulus move list RING`".into(),
         }
     }
 }
@@ -156,32 +175,36 @@ pub fn why_kept(
     let asked = |one: &Slot| slot.is_none_or(|slot| slot == *one);
     let room = PossibleSpread::of(ring);
     let unproven = cutover_lacks(ring, &room, reports);
+    let gate = ring.config.external.then(|| Gate::new(state, ring));
     let mut all = Vec::new();
     for copies in &ring.retained {
         if node.is_some_and(|node| *node != copies.node) {
             continue;
         }
         let grace_left_ms = copies.grace_left_ms(ring.config.grace_ms, state.ring_time_ms);
+        let [kept, permitted] = [&copies.kept, &copies.permitted]
+            .map(|slots| slots.iter().filter(|slot| asked(slot)).count() as u32);
         let mut waits: BTreeMap<Lack, u32> = BTreeMap::new();
-        let mut kept = 0;
-        for slot in copies.kept.iter().filter(|slot| asked(slot)) {
-            kept += 1;
-            let since = copies.since_epoch;
-            let mut lacks = lacks(ring, &room, reports, *slot, since, grace_left_ms);
-            if lacks.is_empty() {
-                lacks.clone_from(&unproven);
+        if let Some(gate) = &gate {
+            let lacks = task_lacks(ring, gate, MoveId(copies.session.0));
+            waits.extend(lacks.into_iter().map(|lack| (lack, kept + permitted)));
+        } else {
+            for slot in copies.kept.iter().filter(|slot| asked(slot)) {
+                let since = copies.since_epoch;
+                let mut lacks = lacks(ring, &room, reports, *slot, since, grace_left_ms);
+                if lacks.is_empty() {
+                    lacks.clone_from(&unproven);
+                }
+                if lacks.is_empty() {
+                    lacks.push(Lack::NextStep);
+                }
+                for lack in lacks {
+                    *waits.entry(lack).or_default() += 1;
+                }
             }
-            if lacks.is_empty() {
-                lacks.push(Lack::NextStep);
+            if permitted > 0 {
+                waits.insert(Lack::Deleting, permitted);
             }
-            for lack in lacks {
-                *waits.entry(lack).or_default() += 1;
-            }
-        }
-        let permitted = copies.permitted.iter().filter(|slot| asked(slot)).count();
-        let permitted = u32::try_from(permitted).unwrap_or(u32::MAX);
-        if permitted > 0 {
-            waits.insert(Lack::Deleting, permitted);
         }
         if kept + permitted > 0 {
             all.push(Kept {
@@ -233,14 +256,7 @@ fn lacks(
             left_ms: grace_left_ms,
         });
     }
-    if let Some(suspension) = &ring.held {
-        let reason = suspension.reason.clone();
-        lacks.push(Lack::Held { reason });
-    }
-    if let Some(suspension) = &ring.paused {
-        let reason = suspension.reason.clone();
-        lacks.push(Lack::Paused { reason });
-    }
+    lacks.extend(suspensions(ring));
     if let Some(transition) = &ring.transition {
         let transition = transition.id;
         lacks.push(Lack::Transition { transition });
@@ -267,6 +283,42 @@ fn lacks(
             // The leader requests digest comparisons only after the grace period.
             lacks.push(Lack::NotVerified { node });
         }
+    }
+    lacks
+}
+
+fn suspensions(ring: &RingState) -> Vec<Lack> {
+    let mut lacks = Vec::new();
+    if let Some(suspension) = &ring.held {
+        let reason = suspension.reason.clone();
+        lacks.push(Lack::Held { reason });
+    }
+    if let Some(suspension) = &ring.paused {
+        let reason = suspension.reason.clone();
+        lacks.push(Lack::Paused { reason });
+    }
+    lacks
+}
+
+/// What the deletion of an external ring's move waits for.
+fn task_lacks(ring: &RingState, gate: &Gate<'_>, id: MoveId) -> Vec<Lack> {
+    let mut lacks = suspensions(ring);
+    let Some(one) = ring.external.moves.get(&id) else {
+        return lacks;
+    };
+    match gate.wait(id, one) {
+        Some(Wait::Paused | Wait::Held) => {}
+        Some(Wait::Grace(left_ms)) => lacks.push(Lack::Grace { left_ms }),
+        // A hold does not stop a deletion that is already claimed.
+        None | Some(Wait::Claimed | Wait::Deletions) => lacks = vec![Lack::Mover],
+        Some(wait) => lacks.push(Lack::TaskBlocked {
+            reason: wait.to_string(),
+        }),
+    }
+    if let Some(failure) = &one.failure {
+        lacks.push(Lack::TaskFailed {
+            error: failure.excerpt(),
+        });
     }
     lacks
 }

@@ -1,0 +1,273 @@
+//! The conditions of an external ring. They come from its moves and from what operators have declared.
+
+use std::{
+    collections::BTreeMap,
+    fmt::{self, Formatter},
+};
+
+use annulus_ring::{NodeId, Slot};
+
+use super::{Code, Condition, Detail, Observed, Since};
+use crate::{
+    model::{
+        State,
+        external::{Failure, Move, MoveId, Origin, Task},
+    },
+    reports::MOVER_TIMEOUT_MS,
+    rules::{external::Wait, removal::drained},
+};
+
+/// How many failing moves a status names. One stopped store can fail hundreds of deletions.
+const LISTED_FAILURES: usize = 5;
+
+/// In each variant, `title` names a move and its members.
+#[derive(Clone, Debug)]
+pub(super) enum ExternalDetail {
+    DeclaredDead,
+    OwnerDown {
+        has_replicas: bool,
+    },
+    /// The condition's node is the first of `count`.
+    Unactivated {
+        count: usize,
+    },
+    Running {
+        title: String,
+        task: Task,
+        mover: Option<String>,
+        wait: Option<Wait>,
+    },
+    Held,
+    /// Tasks need the condition's node.
+    NodeDown,
+    Fenced {
+        title: String,
+        task: Task,
+    },
+    Failing {
+        title: String,
+        failure: Failure,
+        waiver: Option<Waiver>,
+    },
+    MoverMissing {
+        tasks: usize,
+    },
+}
+
+/// How to give up the deletions on a node that holds no slot.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Waiver {
+    Forget,
+    Remove,
+}
+
+impl Observed<'_> {
+    /// The most pressing conditions come last, because a progress bar shows only the last one.
+    pub(super) fn external(self, state: &State, found: &mut Vec<Condition>) {
+        self.declared_members(found);
+        self.waiting_moves(state, found);
+        self.troubled_moves(found);
+        let movers = &self.reports.movers;
+        if let quiet_ms @ MOVER_TIMEOUT_MS.. = movers.quiet_ms(self.now_ms)
+            && let tasks @ 1.. = movers.waiting_tasks(state, self.ring, self.now_ms)
+        {
+            let missing = ExternalDetail::MoverMissing { tasks }.at(None);
+            found.push(missing.with_since(Some(Since::AgoMs(quiet_ms))));
+        }
+    }
+
+    fn declared_members(self, found: &mut Vec<Condition>) {
+        let ring = self.ring;
+        for (node, member) in ring.members.iter().filter(|(node, _)| ring.is_down(node)) {
+            if ring.is_force_removed(node) {
+                found.push(ExternalDetail::DeclaredDead.at(Some(node)));
+            }
+            let has_replicas = ring.config.replication.rf > 1;
+            let outage = ExternalDetail::OwnerDown { has_replicas }.at(Some(node));
+            let outage = outage.with_slots(ring.owned_by(member.handle));
+            found.extend((outage.slot_count > 0).then_some(outage));
+        }
+        let first = ring
+            .external
+            .moves
+            .values()
+            .filter(|one| one.is_first_activation());
+        let mut nodes = first
+            .flat_map(|one| &one.target)
+            .filter(|node| !ring.is_force_removed(node));
+        if let Some(node) = nodes.next() {
+            let count = 1 + nodes.count();
+            found.push(ExternalDetail::Unactivated { count }.at(Some(node)));
+        }
+    }
+
+    fn waiting_moves(self, state: &State, found: &mut Vec<Condition>) {
+        // By the member that is down, or `None` for the hold.
+        let mut blocked: BTreeMap<Option<NodeId>, Vec<Slot>> = BTreeMap::new();
+        for (id, one, wait) in self.reports.movers.waits(state, self.ring, self.now_ms) {
+            let runs = one.origin == Origin::Transition && one.task != Task::Delete;
+            match wait {
+                Some(Wait::Down(node)) if !self.ring.is_force_removed(&node) => {
+                    blocked.entry(Some(node)).or_default().extend(&one.slots);
+                }
+                Some(Wait::Held) if runs => blocked.entry(None).or_default().extend(&one.slots),
+                wait if runs && one.failure.is_none() && one.fenced_since_ms.is_none() => {
+                    let running = ExternalDetail::Running {
+                        title: title(id, one),
+                        task: one.task,
+                        mover: one.claim.as_ref().map(|claim| claim.mover.clone()),
+                        wait,
+                    };
+                    found.push(running.of(one));
+                }
+                _ => {}
+            }
+        }
+        for (node, slots) in blocked {
+            let detail = match node {
+                Some(_) => ExternalDetail::NodeDown,
+                None => ExternalDetail::Held,
+            };
+            found.push(detail.at(node.as_ref()).with_slots(slots));
+        }
+    }
+
+    fn troubled_moves(self, found: &mut Vec<Condition>) {
+        let mut failing = Vec::new();
+        for (&id, one) in &self.ring.external.moves {
+            if let Some(since_ms) = one.fenced_since_ms {
+                let fenced = ExternalDetail::Fenced {
+                    title: title(id, one),
+                    task: one.task,
+                };
+                found.push(fenced.of(one).with_since(Some(Since::WallMs(since_ms))));
+            }
+            failing.extend(one.failure.as_ref().map(|failure| (id, one, failure)));
+        }
+        failing.sort_by_key(|(_, one, _)| one.task);
+        for (id, one, failure) in failing.into_iter().take(LISTED_FAILURES).rev() {
+            let detail = ExternalDetail::Failing {
+                title: title(id, one),
+                failure: failure.clone(),
+                waiver: self.waiver(one),
+            };
+            found.push(detail.of(one));
+        }
+    }
+
+    fn waiver(self, one: &Move) -> Option<Waiver> {
+        let node = one.source.as_ref().filter(|_| one.task == Task::Delete)?;
+        if self.ring.members.contains_key(node) || self.ring.joins(node) {
+            drained(self.ring, node).map(|_| Waiver::Remove)
+        } else {
+            Some(Waiver::Forget)
+        }
+    }
+}
+
+fn title(id: MoveId, one: &Move) -> String {
+    match (&one.source, &one.target) {
+        (Some(source), Some(target)) => format!("move {id} from {source} to {target}"),
+        (Some(node), None) | (None, Some(node)) => format!("move {id} on {node}"),
+        (None, None) => format!("move {id}"),
+    }
+}
+
+impl ExternalDetail {
+    fn at(self, node: Option<&NodeId>) -> Condition {
+        Condition {
+            node: node.cloned(),
+            ..Condition::new(Detail::External(self))
+        }
+    }
+
+    fn of(self, one: &Move) -> Condition {
+        self.at(one.target.as_ref().or(one.source.as_ref()))
+            .with_slots(one.slots.iter().copied())
+            .with_since(Some(Since::WallMs(one.since_ms)))
+    }
+
+    pub(super) fn code(&self) -> Code {
+        match self {
+            Self::DeclaredDead => Code::NodeDeclaredDead,
+            Self::OwnerDown { .. } => Code::OwnerDown,
+            Self::Unactivated { .. } => Code::MembersUnactivated,
+            Self::Running { .. } => Code::MoveRunning,
+            Self::Held | Self::NodeDown => Code::MoveBlocked,
+            Self::Fenced { .. } => Code::SlotsFenced,
+            Self::Failing { .. } => Code::MoveFailing,
+            Self::MoverMissing { .. } => Code::MoverMissing,
+        }
+    }
+
+    pub(super) fn write(&self, f: &mut Formatter<'_>, node: &str, slots: usize) -> fmt::Result {
+        match self {
+            Self::DeclaredDead => write!(f, "{node} was declared dead, and must stay stopped"),
+            Self::OwnerDown { has_replicas } => {
+                write!(f, "{node} is marked down and owns {slots} slot(s); ")?;
+                f.write_str(if *has_replicas {
+                    "to record their new owners, see `annulus node promote --help`"
+                } else {
+                    "if a standby has taken over, see `annulus node address --help`"
+                })
+            }
+            Self::Unactivated { count } => write!(
+                f,
+                "{count} member(s), such as {node}, have not been activated; lookups work, but no \
+                 slot moves until a mover has activated them"
+            ),
+            Self::Running {
+                title,
+                task,
+                mover,
+                wait,
+            } => {
+                write!(f, "{title}: {task} of {slots} slot(s) ")?;
+                match (mover, wait) {
+                    (Some(mover), _) => write!(f, "by {mover}"),
+                    (None, Some(wait)) => write!(f, "waits, because {wait}"),
+                    (None, None) => f.write_str("is ready for a mover"),
+                }
+            }
+            Self::Held => write!(
+                f,
+                "moving {slots} slot(s) would overwrite retained copies while deletion is on hold; \
+                 release the hold with `annulus ring unhold RING`"
+            ),
+            Self::NodeDown => write!(
+                f,
+                "tasks for {slots} slot(s) need {node}, which is marked down; once it serves, run \
+                 `annulus node up RING {node}`"
+            ),
+            Self::Fenced { title, task } => write!(
+                f,
+                "{title}: {slots} slot(s) are fenced, and the current task is {task}"
+            ),
+            Self::Failing {
+                title,
+                failure,
+                waiver,
+            } => {
+                let (count, task, error) = (failure.count, failure.task, failure.excerpt());
+                write!(
+                    f,
+                    "{title} has failed {count} time(s), last in {task}: {error}"
+                )?;
+                let command = match waiver {
+                    None => return Ok(()),
+                    Some(Waiver::Forget) => format!("forget RING {node}"),
+                    Some(Waiver::Remove) => format!("remove RING {node} --dead --stopped REASON"),
+                };
+                write!(
+                    f,
+                    "; if {node} is gone for good, run `annulus node {command}`"
+                )
+            }
+            Self::MoverMissing { tasks } => write!(
+                f,
+                "{tasks} task(s) are ready, but no mover is connected; run \
+                 `annulus mover --ring RING --exec PROGRAM`, or work by hand with `annulus move claim RING`"
+            ),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! What the moves of an external ring mean for its operators.
+
+use crate::{
+    model::{
+        RingState, State,
+        external::{Failure, Move, Origin},
+    },
+    reports::Movers,
+    rules::external::Wait,
+};
+
+/// Slots that have been fenced for this long count as unavailable, in ms. Every move has a shorter pause.
+pub const LONG_FENCE_MS: u64 = 5_000;
+
+/// The most characters of a mover's error that a sentence quotes.
+const QUOTED_CHARS: usize = 240;
+
+impl Move {
+    /// For how long the slots may have been fenced at the Unix time `wall_ms`, in ms.
+    #[must_use]
+    pub fn fenced_ms(&self, wall_ms: u64) -> Option<u64> {
+        Some(wall_ms.saturating_sub(self.fenced_since_ms?))
+    }
+}
+
+impl Failure {
+    /// Why the attempt failed. A mover's text may contain any character.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        self.error.as_deref().unwrap_or("the claim expired")
+    }
+
+    /// The end of [`Self::text`], where programs print the cause, as one printable line.
+    pub(crate) fn excerpt(&self) -> String {
+        let words = self
+            .text()
+            .split(|c: char| c.is_control() || c.is_whitespace());
+        let line = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");
+        match line.char_indices().nth_back(QUOTED_CHARS) {
+            Some((at, _)) => format!("...{}", &line[at..]),
+            None => line,
+        }
+    }
+}
+
+impl Movers {
+    /// How many tasks lack only a mover. A ring can serve as a plain map without ever running one, so the
+    /// activations of its bootstrap count only while a transition waits for them.
+    #[must_use]
+    pub fn waiting_tasks(&self, state: &State, ring: &RingState, now_ms: u64) -> usize {
+        self.waits(state, ring, now_ms)
+            .filter(|(_, one, _)| one.origin != Origin::Bootstrap || ring.transition.is_some())
+            .filter(|(.., wait)| matches!(wait, None | Some(Wait::Backoff(_))))
+            .count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::external::Task;
+
+    #[test]
+    fn a_long_error_is_quoted_by_its_end_on_one_line() {
+        let failure = Failure {
+            task: Task::Copy,
+            count: 1,
+            error: Some(format!("{}\n  \u{1b}disk full\n", "é".repeat(400))),
+        };
+        let excerpt = failure.excerpt();
+        assert!(
+            excerpt.starts_with("...é") && excerpt.ends_with("é disk full"),
+            "{excerpt}"
+        );
+    }
+}
