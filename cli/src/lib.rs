@@ -134,7 +134,7 @@ fn is_daemon(command: &Command) -> bool {
             | Command::Agent(_)
             | Command::Ui(_)
             | Command::Haproxy(daemons::haproxy::HaproxyCommand::Sync(_))
-    )
+    ) || matches!(command, Command::Mover(args) if args.is_daemon())
 }
 
 fn start_runtime() -> std::io::Result<tokio::runtime::Runtime> {

@@ -7,5 +7,6 @@ mod dev;
 mod input_files;
 mod kv;
 mod messages;
+mod mover;
 mod oversized;
 mod scripting;

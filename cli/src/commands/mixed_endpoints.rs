@@ -38,7 +38,8 @@ fn policy(command: &Command) -> Policy {
         | Command::Simulate(_)
         | Command::Compare(_)
         | Command::Generate(_) => Policy::Skip,
-        Command::Kv(KvCommand::Import(_)) => Policy::Refuse,
+        Command::Mover(args) if args.is_daemon() => Policy::Skip,
+        Command::Kv(KvCommand::Import(_)) | Command::Mover(_) => Policy::Refuse,
         Command::Lookup(args) if args.snapshot.is_some() => Policy::Skip,
         Command::Ui(_) | Command::Lookup(_) | Command::Kv(_) => Policy::Warn,
     }

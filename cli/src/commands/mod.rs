@@ -10,7 +10,7 @@ use annulus_operator::commands::{self as operator, repeat};
 use clap::{Parser, Subcommand};
 
 use crate::{
-    daemons::{agent, haproxy, redis, relay, serve},
+    daemons::{agent, haproxy, mover, redis, relay, serve},
     dev,
     exit::Result,
     input::Global,
@@ -76,6 +76,9 @@ pub enum Command {
         after_help = "Example:\n  annulus agent --ring sessions --node n1 --zone z1 --service 127.0.0.1:9001"
     )]
     Agent(Box<agent::AgentArgs>),
+    /// Perform the moves of an external ring by running your program
+    #[command(after_help = "Example:\n  annulus mover --ring shards --exec python3 -- mover.py")]
+    Mover(Box<mover::MoverArgs>),
     /// Configure HAProxy to route requests by a ring
     #[command(subcommand)]
     Haproxy(haproxy::HaproxyCommand),
@@ -95,12 +98,12 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev", "generate"]),
     (
         "Run servers and data nodes",
-        &["serve", "relay", "kv", "redis", "agent", "haproxy"],
+        &["serve", "relay", "kv", "redis", "agent", "mover", "haproxy"],
     ),
     (
         "Manage a cluster",
         &[
-            "cluster", "ring", "apply", "node", "zone", "change", "plan", "backup",
+            "cluster", "ring", "apply", "node", "zone", "change", "move", "plan", "backup",
         ],
     ),
     (
@@ -156,6 +159,7 @@ async fn dispatch(global: &Global, command: Command) -> Result {
         Command::Kv(command) => kv::run(global, command).await,
         Command::Redis(command) => redis::run(global, command).await,
         Command::Agent(args) => agent::run(global, &args).await,
+        Command::Mover(args) => Box::pin(mover::run(global, *args)).await,
         Command::Haproxy(command) => haproxy::run(global, &command).await,
         Command::Simulate(args) => simulate::run(global, &args),
         Command::Compare(args) => simulate::compare(global, &args),

@@ -19,6 +19,7 @@ const GATEWAY_ONLY: &str = "ring databases password_file listen_cert listen_key 
 const AGENT_ONLY: &str = "service health hooks hook_timeout drain_on_exit";
 const JOIN: &str = "join operator_cert operator_key";
 const STOP: &str = "stop_timeout restart_window";
+const MOVING: &str = "ring name fence_timeout copy_timeout stop_timeout lease metrics_listen";
 const RELAY_ONLY: &str = "upstream rings cache_dir watch_streams watch_streams_per_address";
 
 pub const SERVE: Keys = Keys("serve", SERVER);
@@ -32,6 +33,7 @@ pub const REDIS: Keys = Keys(
 );
 pub const GATEWAY: Keys = Keys("redis proxy", &[DAEMON, GLOBAL, GATEWAY_ONLY]);
 pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN]);
+pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args"]);
 pub const RELAY: Keys = Keys("relay", &[DAEMON, GLOBAL, RELAY_ONLY]);
 pub const HAPROXY: Keys = Keys("haproxy sync", &["ring dir socket probes", GLOBAL]);
 pub const UI: Keys = Keys("ui", &["listen stuck_after lag_after no_probe", GLOBAL]);

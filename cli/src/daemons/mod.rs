@@ -20,6 +20,7 @@ pub mod host;
 mod join;
 pub mod keys;
 pub mod kv_node;
+pub mod mover;
 pub mod redis;
 mod rejoin;
 pub mod relay;

@@ -19,7 +19,7 @@ const INTRODUCTION: &str = "# Metrics reference
 
 Generated from running daemons by `cargo x golden`. [Monitoring](../operations/monitoring.md) explains how to scrape and
 read these metrics. A range is a slot. A metric with labels is absent until it has a first series.
-The Redis gateway has [its own](../guides/gateway.md#metrics).
+The [Redis gateway](../guides/gateway.md#metrics) and the [mover](mover.md#metrics) have their own.
 ";
 
 /// Metrics that appear only after a periodic report, with the role that exports them.

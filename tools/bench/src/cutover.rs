@@ -109,7 +109,7 @@ fn rows(report: &mut Report, name: &str, runs: &[Run], goal: Goal) -> f64 {
     row("pause", |run| run.pause, goal)
 }
 
-async fn start(dir: &std::path::Path) -> Cluster {
+pub async fn start(dir: &std::path::Path) -> Cluster {
     let link = dir.join(moving::ANNULUS);
     std::os::unix::fs::symlink(moving::measured_binary(), &link).expect("a link to the binary");
     Cluster::start(link.to_str().expect("a UTF-8 path")).await

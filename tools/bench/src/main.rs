@@ -15,6 +15,7 @@ mod commit;
 mod crowd;
 mod cutover;
 mod etcd;
+mod external;
 mod fleet;
 mod floor;
 mod lookup;
@@ -34,7 +35,7 @@ mod watch;
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover|external [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
@@ -60,6 +61,7 @@ fn main() {
         Some("hash") => Some(state_hash::measure),
         Some("storage") => Some(storage::measure),
         Some("cutover") => Some(cutover::measure),
+        Some("external") => Some(external::measure),
         Some("watch") => Some(watch::measure),
         Some("watch-tls") => Some(watch::measure_tls),
         Some(crowd::NAME) => crowd::read(arguments),

@@ -38,6 +38,11 @@ impl Global {
 
     /// A client for these options. Connects on the first call.
     pub fn admin(&self) -> Result<AdminClient> {
+        self.admin_over(self.dial()?)
+    }
+
+    /// As [`Self::admin`], for a client that shares `dial` and its revocations with others.
+    pub fn admin_over(&self, dial: Dial) -> Result<AdminClient> {
         let endpoints = self
             .endpoints
             .iter()
@@ -48,7 +53,7 @@ impl Global {
             deadline: self.timeout,
             // A longer --timeout must also help a single slow call.
             try_timeout: defaults.try_timeout.max(self.timeout / 2),
-            dial: self.dial()?,
+            dial,
             ..defaults
         };
         let mut client = AdminClient::start(config)

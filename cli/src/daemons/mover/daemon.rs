@@ -1,0 +1,229 @@
+//! A mover's settings, probes and signals, for any implementation of its tasks.
+
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+use annulus_client::{Client, Dial};
+use annulus_daemon::Health;
+use annulus_mover::{Config, Metrics, Mover, Perform, RunError};
+use annulus_ring::RingName;
+use annulus_security::{Gate, Limits};
+use clap::Args;
+use futures::FutureExt as _;
+use prometheus_client::{encoding::text, registry::Registry};
+use serde::{Deserialize, Deserializer};
+use tokio::sync::oneshot;
+
+use super::survey::{self, SurveyArgs};
+use crate::{
+    daemons::{
+        bind, cannot_start,
+        closing::Closing,
+        config::{File, as_flag, required},
+        keys::Keys,
+    },
+    exit::{Failure, Result},
+    input::{
+        Global,
+        values::{parse_address, parse_timeout},
+    },
+};
+
+/// The flags of every kind of mover.
+#[derive(Debug, Default, Args, Deserialize)]
+#[serde(default)]
+pub struct CommonArgs {
+    /// Ring name
+    #[arg(long)]
+    ring: Option<RingName>,
+    /// Name that `annulus move list` shows [default: the host name and process ID]
+    #[arg(long)]
+    name: Option<String>,
+    /// Fail a fence, unfence, activate or cancel task after this long [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[serde(deserialize_with = "timeout")]
+    fence_timeout: Option<Duration>,
+    /// Fail a copy, catch_up or delete task after this long [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[serde(deserialize_with = "timeout")]
+    copy_timeout: Option<Duration>,
+    /// How long a stop may wait for fenced slots to serve again [default: 25s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[serde(deserialize_with = "timeout")]
+    stop_timeout: Option<Duration>,
+    /// How long tasks stay claimed if this mover dies; at least the default [default: 10s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    #[serde(deserialize_with = "timeout")]
+    lease: Option<Duration>,
+    /// Configuration file (TOML); flags override it
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    #[serde(rename = "metrics_listen")]
+    metrics: Option<SocketAddr>,
+    /// Exit when standard input closes (for child processes)
+    #[arg(long, hide = true)]
+    until_stdin_closes: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    survey: SurveyArgs,
+}
+
+fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    as_flag(from, parse_timeout)
+}
+
+impl CommonArgs {
+    pub fn is_daemon(&self) -> bool {
+        !self.survey.is_requested()
+    }
+
+    /// Merges the flags with the configuration file, which may have the caller's `keys`.
+    pub fn load(mut self, global: &Global, keys: Keys) -> Result<Daemon> {
+        let file = File::load(self.config.as_deref(), keys)?;
+        let stored: Self = file.parse()?;
+        fill!(self, stored; ring, name, fence_timeout, copy_timeout, stop_timeout, lease, metrics);
+        let ring = required(self.ring.take(), "--ring", "ring")?;
+        let mut config = Config::new(ring, self.name.take().unwrap_or_else(default_name));
+        config.fence_timeout = self.fence_timeout.unwrap_or(config.fence_timeout);
+        config.copy_timeout = self.copy_timeout;
+        config.stop_timeout = self.stop_timeout.unwrap_or(config.stop_timeout);
+        config.lease = self.lease.unwrap_or(config.lease);
+        Ok(Daemon {
+            global: file.global(global)?,
+            file,
+            config,
+            args: self,
+        })
+    }
+}
+
+fn default_name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    format!(
+        "{}-{}",
+        host.as_deref().map_or("mover", str::trim),
+        std::process::id()
+    )
+}
+
+/// A configured mover.
+pub struct Daemon {
+    pub file: File,
+    global: Global,
+    config: Config,
+    args: CommonArgs,
+}
+
+impl Daemon {
+    /// Performs tasks until a signal arrives, or runs the survey that the flags ask for.
+    pub async fn run(self, mut closing: Closing, performer: impl Perform) -> Result {
+        let (global, ring) = (&self.global, &self.config.ring);
+        if self.args.survey.is_requested() {
+            let survey = survey::run(global, ring, &self.args.survey, &performer);
+            return super::until_signal(closing, survey).await;
+        }
+        let dial = global.dial()?;
+        let mover = Mover::new(
+            global.admin_over(dial.clone())?,
+            self.config.clone(),
+            performer,
+        );
+        let _watcher = self.watch_revocations(&dial)?;
+        let health = Health::new(Default::default());
+        if let Some(address) = self.args.metrics {
+            serve_probes(address, &health, mover.metrics(), &dial).await?;
+        }
+        let (stop, stopped) = oneshot::channel::<()>();
+        let second_signal = async {
+            let why = closing.wait(self.args.until_stdin_closes).await;
+            eprintln!("{why}: stopping");
+            health.begin_stop();
+            drop(stop);
+            closing.wait(false).await
+        };
+        let ended = tokio::select! {
+            ended = mover.run(stopped.map(drop)) => ended,
+            _ = second_signal => Err(RunError::LeftFenced),
+            reason = health.failed() => return Err(Failure::failed(reason, "restart the process")),
+        };
+        ended.map_err(|error| match error {
+            RunError::Refused(error) => error.into(),
+            RunError::LeftFenced => Failure::failed(
+                error,
+                format!("start a mover, and check `annulus move list {ring}`"),
+            ),
+        })
+    }
+
+    /// Only a watch stream tells `dial` which servers are revoked, and so must not hand out tasks.
+    fn watch_revocations(&self, dial: &Dial) -> Result<Option<Client>> {
+        if dial.credentials().is_none() {
+            return Ok(None);
+        }
+        let mut builder = Client::builder(&self.config.ring)
+            .endpoints(&self.global.endpoints)
+            .dial(dial.clone())
+            .name("annulus mover");
+        if let Some(cluster_id) = self.global.cluster_id {
+            builder = builder.cluster_id(cluster_id);
+        }
+        builder.connect_lazy().map(Some).map_err(cannot_start)
+    }
+}
+
+async fn serve_probes(
+    address: SocketAddr,
+    health: &Health,
+    metrics: Metrics,
+    dial: &Dial,
+) -> Result {
+    let mut registry = Registry::with_prefix("annulus");
+    metrics.register(&mut registry);
+    Gate::new(dial.credentials().cloned(), Limits::default()).register(&mut registry);
+    annulus_daemon::http::serve(bind(address).await?, health, move || {
+        let mut page = String::new();
+        // Writing to a string cannot fail.
+        let _ = text::encode(&mut page, &registry);
+        page
+    });
+    health.poll_ready(move || {
+        std::future::ready(match metrics.is_connected() {
+            true => Ok(()),
+            false => Err("cannot claim tasks; see the log"),
+        })
+    });
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::{keys, tests::parse};
+
+    fn load(flags: &str, text: &str) -> Result<Daemon> {
+        let (global, args, _file) = parse::<CommonArgs>(flags, text);
+        args.load(&global, keys::MOVER)
+    }
+
+    #[test]
+    fn flags_override_and_supplement_the_configuration_file() {
+        let text = "ring = 'shards'\nfence_timeout = '1s'\ncopy_timeout = '3s'\ncontrol = 'a:1'";
+        let daemon = load("--fence-timeout 2s", text).expect("complete");
+        assert_eq!(daemon.config.ring.as_str(), "shards");
+        assert_eq!(daemon.config.fence_timeout, Duration::from_secs(2));
+        assert_eq!(daemon.config.copy_timeout, Some(Duration::from_secs(3)));
+        assert_eq!(daemon.global.endpoints, ["a:1"]);
+    }
+
+    #[test]
+    fn a_timeout_of_zero_in_the_file_is_refused() {
+        let failure = load("--ring shards", "fence_timeout = '0s'")
+            .err()
+            .expect("refused");
+        assert!(
+            failure.to_string().contains("must not be zero"),
+            "{failure}"
+        );
+    }
+}

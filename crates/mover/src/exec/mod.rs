@@ -1,0 +1,130 @@
+//! Performs each task by running a program.
+
+mod output;
+mod program;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    ffi::OsString,
+    io,
+    path::PathBuf,
+    pin::pin,
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
+
+use futures::FutureExt as _;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::{
+    io::AsyncWriteExt as _,
+    process::{Child, Command},
+    time::{sleep, timeout},
+};
+
+pub use self::program::ProgramError;
+use crate::{Output, Perform, Task, TaskError};
+
+/// The exit code with which a catch-up or fence asks for a new copy. It is `EX_DATAERR` of `sysexits.h`.
+pub const COPY_AGAIN_EXIT_CODE: i32 = 65;
+
+/// How long a program's children, such as a `tee`, may keep its pipes open after its exit.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs `PROGRAM [ARGS] TASK` without a shell, with the task as JSON on standard input.
+///
+/// Each run has its own process group, which is killed when the task ends or its future is dropped.
+#[derive(Clone, Debug)]
+pub struct Exec {
+    program: PathBuf,
+    args: Vec<OsString>,
+}
+
+impl Exec {
+    /// Finds the program. A name without a slash is searched for in `PATH`.
+    ///
+    /// # Errors
+    /// [`ProgramError`] if the program or its interpreter is missing or not executable.
+    pub fn new(program: impl Into<PathBuf>, args: Vec<OsString>) -> Result<Self, ProgramError> {
+        let program = program::find(program.into())?;
+        Ok(Self { program, args })
+    }
+}
+
+impl Perform for Exec {
+    async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
+        let mut child = Command::new(&self.program)
+            .args(&self.args)
+            .arg(task.kind.as_str())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .process_group(0)
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(|error| {
+                TaskError::new(format!("cannot run {}: {error}", self.program.display()))
+            })?;
+        let _group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+        let mut stderr = Vec::new();
+        match communicate(&mut child, task, &mut stderr).await {
+            Ok((status, stdout)) => output::interpret(task.kind, status, &stdout, &stderr),
+            Err(error) => Err(output::failure(&error.to_string(), &stderr)),
+        }
+    }
+}
+
+/// Kills its processes when it is dropped.
+struct ProcessGroup(Option<Pid>);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(leader) = self.0 {
+            // This fails if all have exited.
+            let _ = kill_process_group(leader, Signal::KILL);
+        }
+    }
+}
+
+/// Serves all three pipes until the program exits. Returns its status and standard output.
+async fn communicate(
+    child: &mut Child,
+    task: &Task,
+    tail: &mut Vec<u8>,
+) -> io::Result<(ExitStatus, Vec<u8>)> {
+    let mut stdin = child.stdin.take().expect("a pipe");
+    let stdout = child.stdout.take().expect("a pipe");
+    let stderr = child.stderr.take().expect("a pipe");
+    let input = serde_json::to_string(task)? + "\n";
+    let mut writing = pin!(async move { stdin.write_all(input.as_bytes()).await }.fuse());
+    let mut tailing = pin!(output::read_tail(stderr, task, tail).fuse());
+    let mut running = pin!(async {
+        let stdout = tokio::select! {
+            biased;
+            stdout = output::read_bounded(stdout) => stdout?,
+            () = child.wait().then(|_| sleep(DRAIN_TIMEOUT)) => {
+                return Err(io::Error::other("the program exited, but left a process running on its standard output"));
+            }
+        };
+        Ok((child.wait().await?, stdout))
+    });
+    let mut has_tail = false;
+    let (status, stdout) = loop {
+        tokio::select! {
+            biased;
+            // A program need not read its task.
+            _ = &mut writing => {}
+            ended = &mut running => break ended?,
+            () = &mut tailing => has_tail = true,
+        }
+    };
+    if !has_tail {
+        let limit = if status.success() {
+            Duration::ZERO
+        } else {
+            DRAIN_TIMEOUT
+        };
+        let _ = timeout(limit, tailing).await;
+    }
+    Ok((status, stdout))
+}

@@ -1,0 +1,27 @@
+//! Performs the moves of an external ring, through the public `Mover` service.
+//!
+//! A [`Mover`] claims each [`Task`], renews its lease and reports its result. A [`Perform`] does the work on
+//! the stores, and [`Exec`] is the one that runs a program. `docs/reference/mover.md` is their contract.
+
+mod exec;
+mod metrics;
+mod mover;
+mod task;
+
+pub use exec::{COPY_AGAIN_EXIT_CODE, Exec, ProgramError};
+pub use metrics::Metrics;
+pub use mover::{Config, Mover, RunError};
+pub use task::{
+    Group, InvalidTask, Member, Origin, Output, SurveyEntry, Task, TaskError, TaskKind, Token,
+};
+
+/// Does the work of tasks on a ring's stores.
+pub trait Perform: Send + Sync {
+    /// Performs one task. Several run concurrently, so this must not block its thread.
+    ///
+    /// The caller drops the future to interrupt the work, which must then stop soon.
+    ///
+    /// # Errors
+    /// [`TaskError`] unless all of the work is complete and durable.
+    fn perform(&self, task: &Task) -> impl Future<Output = Result<Output, TaskError>> + Send;
+}
