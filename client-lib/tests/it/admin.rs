@@ -261,6 +261,30 @@ impl v1::admin_server::Admin for Admin {
     async fn get_balance(&self, _: Request<v1::GetBalanceRequest>) -> Answer<v1::BalanceStatus> {
         Err(Status::unimplemented("not asked here"))
     }
+    async fn declare_node(
+        &self,
+        request: Request<v1::DeclareNodeRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    async fn set_availability(
+        &self,
+        request: Request<v1::SetAvailabilityRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    async fn set_owner(
+        &self,
+        request: Request<v1::SetOwnerRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    async fn begin_recovery(
+        &self,
+        request: Request<v1::BeginRecoveryRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
     async fn set_self_service(
         &self,
         request: Request<v1::SetSelfServiceRequest>,

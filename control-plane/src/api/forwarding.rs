@@ -35,7 +35,7 @@ const FORWARDED: &str = "annulus-passed-on";
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
 /// One call's originator and deadline, and whether it came from another server.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) caller: Caller,
     /// The caller's reason for the audit trail, not yet validated.
@@ -200,16 +200,20 @@ pub(crate) fn admin_of(
     context: &Context,
     endpoint: &str,
 ) -> Result<AdminClient<Channel>, ApiError> {
-    let channel = context
+    Ok(AdminClient::new(channel_to(context, endpoint)?)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES))
+}
+
+/// A new channel to another server.
+pub(crate) fn channel_to(context: &Context, endpoint: &str) -> Result<Channel, ApiError> {
+    context
         .dial
         .dial(endpoint)
         .map_err(|error| ApiError::LeaderSilent {
             leader: endpoint.to_owned(),
             reason: error.to_string(),
-        })?;
-    Ok(AdminClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES))
+        })
 }
 
 /// Whether a forwarded call may change state. If so, a broken connection leaves its outcome unknown.

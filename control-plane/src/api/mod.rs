@@ -1,4 +1,4 @@
-//! The gRPC services for operators, watchers and agents.
+//! The gRPC services for operators, movers, watchers and agents.
 //!
 //! Handlers decode and validate a request, pass on domain values, and encode the result. [`status`]
 //! converts their errors to gRPC statuses.
@@ -14,6 +14,7 @@ pub(crate) mod forwarding;
 mod layout;
 mod lineage;
 mod load;
+mod move_task;
 mod moves;
 pub(crate) mod publish;
 mod repartition;

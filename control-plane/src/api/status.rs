@@ -51,6 +51,12 @@ pub(crate) enum ApiError {
     /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] Rejection),
+    /// A rejection whose own advice does not suit the kind of ring.
+    #[error("{message}")]
+    Reworded {
+        rejection: Box<Rejection>,
+        message: String,
+    },
     /// The cluster cannot be initialized.
     #[error("{0}")]
     Init(InitError),
@@ -257,6 +263,7 @@ impl ApiError {
         };
         let metadata = headers(match &self {
             Self::Rejected(rejection) => subjects(rejection, &message),
+            Self::Reworded { rejection, .. } => subjects(rejection, &message),
             Self::ReplicasRunning { node, .. } => vec![("node", node.to_string())],
             Self::Servers(ServerChangeError::Unavailable { .. }) => {
                 vec![("cause", cause::SERVER_UNAVAILABLE.to_owned())]
@@ -271,6 +278,7 @@ impl ApiError {
         match self {
             Self::Convert(_) | Self::Hash(_) | Self::Field { .. } => Code::InvalidArgument,
             Self::Rejected(rejection) => code_of(rejection),
+            Self::Reworded { rejection, .. } => code_of(rejection),
             Self::Init(error) => match error {
                 InitError::AlreadyInitialised => Code::FailedPrecondition,
                 InitError::BadServers { .. } => Code::InvalidArgument,
@@ -328,6 +336,7 @@ impl ApiError {
             | Self::Field { .. } => "BadField",
             Self::Hash(_) => "UnknownHash",
             Self::Rejected(rejection) => return rejection.name(),
+            Self::Reworded { rejection, .. } => return rejection.name(),
             Self::Init(InitError::AlreadyInitialised) => "AlreadyInitialised",
             Self::Init(InitError::BadServers { .. }) => "BadServers",
             Self::Init(InitError::NotEnlisted { .. }) => "ServerSilent",
@@ -417,6 +426,8 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::MaintenanceTime { .. }
         | Rejection::BadSlots { .. }
         | Rejection::BadReason { .. }
+        | Rejection::BadTask { .. }
+        | Rejection::BadMap { .. }
         | Rejection::EmptyPlan
         | Rejection::TooManyPlanned { .. } => Code::InvalidArgument,
         Rejection::UnknownRing { .. }
@@ -424,6 +435,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::NotMember { .. }
         | Rejection::UnknownNode { .. }
         | Rejection::UnknownChange { .. }
+        | Rejection::UnknownMove { .. }
         | Rejection::UnknownPlan { .. }
         | Rejection::NoTransition { .. }
         | Rejection::NoWave { .. }
@@ -435,6 +447,7 @@ fn code_of(rejection: &Rejection) -> Code {
         Rejection::RingExists { .. }
         | Rejection::AlreadyFounded { .. }
         | Rejection::AlreadyMember { .. }
+        | Rejection::AlreadyDeclared { .. }
         | Rejection::EndpointTaken { .. }
         | Rejection::PlanCommitted { .. }
         | Rejection::AlreadyDraining { .. } => Code::AlreadyExists,
@@ -445,6 +458,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::QueueFull { .. } => Code::ResourceExhausted,
         Rejection::StaleLayout { .. }
         | Rejection::StaleTarget
+        | Rejection::StaleTerm { .. }
         | Rejection::StalePlan { .. }
         | Rejection::PlanOutdated { .. } => Code::Aborted,
         Rejection::NotInitialised
@@ -452,6 +466,14 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::FeatureLevelTooLow { .. }
         | Rejection::SingleReplica
         | Rejection::NotForExclusive { .. }
+        | Rejection::NotForExternal { .. }
+        | Rejection::NotExternal { .. }
+        | Rejection::AddressDiffers { .. }
+        | Rejection::StopUnconfirmed { .. }
+        | Rejection::StillOwner { .. }
+        | Rejection::NotReplica { .. }
+        | Rejection::TaskUnavailable { .. }
+        | Rejection::StaleToken { .. }
         | Rejection::CannotBalance { .. }
         | Rejection::ExclusiveUnsupported { .. }
         | Rejection::LocksOut { .. }

@@ -1,6 +1,9 @@
 //! The counters that handlers and background tasks increment. The server exports them as metrics.
 
-use annulus_membership::{Outcome, RingCommand};
+use annulus_membership::{
+    Outcome, RingCommand,
+    external::{ExternalCommand, TaskResult},
+};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family},
@@ -97,5 +100,25 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::StorePlan { .. } => "store_plan",
         RingCommand::CommitPlan { .. } => "commit_plan",
         RingCommand::DropPlan { .. } => "drop_plan",
+        RingCommand::External(command) => external_kind(command),
+    }
+}
+
+fn external_kind(command: &ExternalCommand) -> &'static str {
+    match command {
+        ExternalCommand::Declare { .. } => "declare",
+        ExternalCommand::SetAddress { .. } => "set_endpoint",
+        ExternalCommand::SetOwner { .. } => "set_owner",
+        ExternalCommand::Recover { .. } => "begin_recovery",
+        ExternalCommand::Claim { .. } => "claim_task",
+        ExternalCommand::Finish { result, .. } => match result {
+            TaskResult::Done { .. } => "finish_task",
+            TaskResult::Failed { .. } => "fail_task",
+            TaskResult::Expired => "expire_task",
+        },
+        ExternalCommand::Open { .. } => "open_move",
+        ExternalCommand::PlanOwners { .. } => "plan_owners",
+        ExternalCommand::Stop { .. } => "stop_transition",
+        ExternalCommand::End { .. } => "end_transition",
     }
 }

@@ -529,6 +529,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::SetTimes { .. }
         | RingCommand::BeginRecovery { .. }
         | RingCommand::Adopt(_)
+        | RingCommand::External(_)
         | RingCommand::SetLiveness { .. }
         | RingCommand::Replan { .. }
         | RingCommand::Maintain { .. }
@@ -560,6 +561,9 @@ enum Timer {
     Soak(u64),
     /// The grace period of the replicas retained from this session.
     Grace(u64),
+    /// All grace periods of an external ring. Each move begins one, so separate timers would stop every ring's
+    /// time during a transition. In return, a grace period may end up to one tick early.
+    ExternalGraces,
     /// The cache warm-up of this transition.
     WarmUp(u64),
     /// The maintenance of this node, which ends at this ring time.
@@ -584,8 +588,13 @@ fn running_timers(state: &State) -> BTreeSet<(RingName, Timer)> {
             let timer = Timer::Maintenance(node.clone(), maintenance.until_ms);
             running.insert((name.clone(), timer));
         }
-        for copies in ring.retained.iter().filter(|one| !one.kept.is_empty()) {
-            running.insert((name.clone(), Timer::Grace(copies.session.0)));
+        let mut kept = ring.retained.iter().filter(|one| !one.kept.is_empty());
+        if !ring.config.external {
+            running.extend(kept.map(|one| (name.clone(), Timer::Grace(one.session.0))));
+        } else if ring.recovery.is_none()
+            && kept.any(|one| one.grace_left_ms(ring.config.grace_ms, state.ring_time_ms) > 0)
+        {
+            running.insert((name.clone(), Timer::ExternalGraces));
         }
     }
     running

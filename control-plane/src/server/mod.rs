@@ -9,7 +9,7 @@ use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
 use annulus_daemon::{HEALTH_SERVICE, Health};
 use annulus_proto::{
     MAX_MESSAGE_BYTES,
-    v1::{self, admin_server::AdminServer, link_server::LinkServer},
+    v1::{self, admin_server::AdminServer, link_server::LinkServer, mover_server::MoverServer},
 };
 use annulus_publish::Publisher;
 use annulus_ring::Endpoint;
@@ -30,7 +30,11 @@ use tonic::{
 
 use self::metrics::Metrics;
 use crate::{
-    api::{admin::Admin, agent::Link, cluster_id, publish, security},
+    api::{
+        admin::{Admin, mover::Mover},
+        agent::Link,
+        cluster_id, publish, security,
+    },
     config::{Config, ConfigError},
     context::{
         Context, clock::Clock, confirmer::Confirmer, counters::Counters, manifests::Manifests,
@@ -397,12 +401,14 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport) {
     let admin = bounded!(AdminServer::new(Admin {
         context: Arc::clone(&context)
     }));
+    let mover = bounded!(MoverServer::new(Mover::new(Arc::clone(&context))));
     let check_cluster = {
         let context = Arc::clone(&context);
         move |request: Request<()>| cluster_id::check(&context, request)
     };
     let routes = Routes::new(health.service())
-        .add_service(InterceptedService::new(admin, check_cluster))
+        .add_service(InterceptedService::new(admin, check_cluster.clone()))
+        .add_service(InterceptedService::new(mover, check_cluster))
         .add_service(annulus_publish::service(Arc::clone(&context)))
         .add_service(annulus_publish::lookup_service(Arc::clone(&context)))
         .add_service(bounded!(LinkServer::new(Link {
@@ -412,6 +418,7 @@ async fn serve(context: Arc<Context>, health: Health, transport: Transport) {
     let services = [
         HEALTH_SERVICE,
         v1::admin_server::SERVICE_NAME,
+        v1::mover_server::SERVICE_NAME,
         v1::watch_server::SERVICE_NAME,
         v1::lookup_server::SERVICE_NAME,
         v1::link_server::SERVICE_NAME,

@@ -82,6 +82,7 @@ async fn recovery_after_an_upgrade_accepts_nodes_that_saw_a_restore_dated_in_the
         request_id: fresh_id(),
         ring: "r".to_owned(),
         absent: Vec::new(),
+        ..Default::default()
     };
     let early = admin.adopt_ring(adopt.clone()).await.unwrap_err();
     assert!(early.message().contains("upgrade"), "{early}");

@@ -16,6 +16,7 @@ mod damage;
 mod deltas;
 mod divergence;
 mod earlier;
+mod external;
 mod foreign_keys;
 mod health;
 mod initialization;

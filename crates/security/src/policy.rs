@@ -79,6 +79,10 @@ const fn unbuffered(roles: &'static [Role], scope: Scope) -> Policy {
 pub fn lookup(path: &str) -> Option<Policy> {
     Some(match split(path)? {
         ("annulus.v1.Admin", method) => admin(method)?,
+        ("annulus.v1.Mover", "ListMoves") => read(VIEWERS, Scope::RingInField1),
+        // These have no rate limit, because a refused call could leave slots fenced.
+        ("annulus.v1.Mover", "ClaimTask") => read(OPERATORS, Scope::RingInField2),
+        ("annulus.v1.Mover", "RenewTask" | "FinishTask") => read(OPERATORS, Scope::RingInField1),
         ("annulus.v1.Watch", "Watch") => read(EVERYONE, Scope::WatchedRings),
         ("annulus.v1.Watch", "ReportApplied") | ("annulus.v1.Lookup", "Lookup") => {
             read(EVERYONE, Scope::RingInField1)
@@ -131,10 +135,10 @@ fn admin(method: &str) -> Option<Policy> {
         | "PinRanges" | "UnpinRanges" | "MaintainNode" | "SettleTransition" | "PauseRing"
         | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness" | "DeleteRing"
         | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan" | "AdoptRing"
-        | "AbortRepartition" | "SetBalance" | "RunNodeTask" => {
-            change(OPERATORS, Scope::RingInField2)
-        }
+        | "AbortRepartition" | "SetBalance" | "RunNodeTask" | "DeclareNode" | "SetAvailability"
+        | "SetOwner" => change(OPERATORS, Scope::RingInField2),
 
+        "BeginRecovery" => change(&[Admin], Scope::RingInField2),
         "ListRevoked" => read(&[Admin], Scope::Cluster),
         "InitCluster" | "FinalizeUpgrade" | "VerifyState" | "AddServer" | "RemoveServer"
         | "ReplaceServer" | "SetServerAddress" | "TransferLeadership" | "SaveBackup"

@@ -39,7 +39,11 @@ async fn the_grpc_guide_runs_with_only_grpcurl() {
         follower,
         create,
         0,
-        &["annulus.v1.Admin", "grpc.health.v1.Health"],
+        &[
+            "annulus.v1.Admin",
+            "annulus.v1.Mover",
+            "grpc.health.v1.Health",
+        ],
     )
     .await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];

@@ -29,6 +29,9 @@ fn roles(rpc: &Rpc) -> &'static [Role] {
         ("Raft", ..) => &[Server],
         ("Link" | "Peer" | "Replica", ..) => &[Node],
         ("Kv" | "Export", ..) => &[Client, Node],
+        ("Mover", "ListMoves", _) => &[Viewer, Operator, Admin, Server],
+        ("Mover", ..) => &[Operator, Admin],
+        ("Admin", "BeginRecovery", _) => &[Admin],
         ("Admin", method, Some(_))
             if rpc.returns_mutation || ["ListAudit", "RunNodeTask"].contains(&method) =>
         {
@@ -55,7 +58,7 @@ enum Rings {
 
 fn permitted(rpc: &Rpc, role: Role, rings: Rings) -> bool {
     let roles = roles(rpc);
-    let cluster_wide = roles == [Admin];
+    let cluster_wide = roles == [Admin] && rpc.ring_field().is_none();
     let about_a_ring = rpc.ring_field().is_some()
         || matches!(rpc.service, "Link" | "Peer" | "Replica" | "Kv" | "Export");
     roles.contains(&role)
@@ -173,6 +176,10 @@ fn every_rpc_has_an_access_policy_with_the_expected_roles_and_ring_scope() {
         assert!(
             policy.mutation || !rpc.returns_mutation,
             "{path} has no rate limit"
+        );
+        assert!(
+            !policy.mutation || rpc.service != "Mover",
+            "{path} has a rate limit"
         );
         let checked_field = match policy.scope {
             Scope::RingInField1 | Scope::WatchedRings => Some(1),

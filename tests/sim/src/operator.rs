@@ -297,6 +297,7 @@ impl Operator {
             ring,
             nodes: self.plan.initial_members.clone(),
             accept: false,
+            ..Default::default()
         };
         // The nodes may not be registered yet.
         while let Err(error) = self.admin.client.found_ring(found.clone()).await {

@@ -33,7 +33,10 @@ pub(super) async fn set(
     }
     let unsupported = admin.context.read_state(|state| {
         let is_new = mode != Mode::Off && state.answer(request_id).is_none();
-        let ring = state.rings.get(&name).filter(|_| is_new)?;
+        let ring = state
+            .rings
+            .get(&name)
+            .filter(|ring| is_new && !ring.config.external)?;
         let streams = &admin.context.streams;
         streams.while_leading(&name, |reports| reports?.loads().unsupported(ring))
     });
@@ -58,6 +61,7 @@ pub(super) async fn get(
     let now_ms = admin.context.clock.now_ms();
     admin.context.read_state(|state| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        super::external::require_agents(ring, "balancing by load, which agents measure")?;
         Ok((admin.context.streams).while_leading(&name, |reports| {
             balance::status(&name, ring, reports, now_ms, true)
         }))

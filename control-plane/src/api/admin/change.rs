@@ -101,8 +101,9 @@ pub(super) async fn abort(
         }
         let check = |state: &State| {
             // Skip the safety check if this request ID was already answered or the ring is unknown. The
-            // proposal below gives the right response in both cases.
-            let (None, Some(ring)) = (state.answer(request_id), state.rings.get(&name)) else {
+            // proposal below gives the right response in both cases. An external ring undoes no switch.
+            let ring = state.rings.get(&name).filter(|ring| !ring.config.external);
+            let (None, Some(ring)) = (state.answer(request_id), ring) else {
                 return Ok(());
             };
             let now_ms = context.clock.now_ms();

@@ -162,6 +162,10 @@ pub(super) async fn ok_to_restart(
     let now_ms = admin.context.clock.now_ms();
     let answer = admin.context.read_state(|state| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        super::external::require_agents(
+            ring,
+            "restart checks, because its members send no reports",
+        )?;
         admin.context.streams.with_reports(&name, |reports| {
             restart::assess(ring, reports, &requested, now_ms).map_err(ApiError::from)
         })

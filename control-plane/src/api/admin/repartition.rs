@@ -155,6 +155,7 @@ pub(super) async fn plan(
         Ok(()) => preview.check_space().err().map(|error| error.to_string()),
         Err(
             rejection @ (Rejection::SameCoordinates
+            | Rejection::NotForExternal { .. }
             | Rejection::NotDurable { .. }
             | Rejection::NotFounded { .. }),
         ) => return Err(rejection.clone().into()),

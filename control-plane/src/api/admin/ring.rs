@@ -332,6 +332,12 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
             .map_err(|error: UnknownKind| ApiError::field("kind", error.to_string()))?,
     };
     let defaults = match kind {
+        RingKind::Durable if request.external => RingConfig {
+            slot_bits: 8,
+            replication: Replication { rf: 1, w: 1, r: 1 },
+            soak_ms: 0,
+            ..RingConfig::default()
+        },
         RingKind::Durable => RingConfig::default(),
         // During the soak, a drained service forwards the requests of routers that lag.
         RingKind::Cache if request.exclusive => RingConfig {
@@ -383,6 +389,7 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
         serve_when_isolated: request.serve_when_isolated.unwrap_or(true),
         safety_window_ms: request.safety_window_ms.or(defaults.safety_window_ms),
         exclusive: request.exclusive,
+        external: request.external,
         liveness: defaults.liveness,
         hash_tags: request.hash_tags,
         strategy,

@@ -64,6 +64,10 @@ fn assess(admin: &Admin, name: &RingName, node: &NodeId) -> Result<v1::SlotsAtRi
     let now_ms = context.clock.now_ms();
     context.read_state(|state| {
         let ring = state.rings.get(name).ok_or_else(|| unknown_ring(name))?;
+        super::external::require_agents(
+            ring,
+            "finding slots at risk, which only the store can tell",
+        )?;
         let (lost, empty) = annulus_membership::slots_at_risk(ring, node)?;
         let (lost, running) = context.streams.with_reports(name, |reports| {
             let old = at_risk_from_old_replicas(ring, reports, &ring.members[node]);
@@ -110,10 +114,10 @@ pub(super) async fn check(
     let changes = context.read_state(|state| changes_of(state, name, command));
     for (node, removal) in changes.iter().filter_map(Change::forced_removal) {
         let recorded = context.read_state(|state| {
-            let ring = state.rings.get(name)?;
+            let ring = state.rings.get(name).filter(|ring| !ring.config.external)?;
             annulus_membership::slots_at_risk(ring, node).ok()
         });
-        // The proposal gives the reason why the node cannot be removed.
+        // The proposal gives the reason why the node cannot be removed. An external ring has no reports.
         let Some((recorded, _)) = recorded else {
             continue;
         };

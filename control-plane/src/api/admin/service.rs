@@ -4,8 +4,8 @@ use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Admin, access, audit, backup, balance, change, cluster, explain, node, plan, recovery,
-    repartition, ring, risk, self_service, servers, task, upgrade, verify,
+    Admin, access, audit, backup, balance, change, cluster, explain, external, node, plan,
+    recovery, repartition, ring, risk, self_service, servers, task, upgrade, verify,
 };
 use crate::api::forwarding::Call;
 
@@ -118,6 +118,8 @@ service! {
         abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
         drain_node(DrainNodeRequest) -> MutationResponse = node::drain;
         replace_node(ReplaceNodeRequest) -> MutationResponse = node::replace;
+        set_availability(SetAvailabilityRequest) -> MutationResponse = external::set_availability;
+        set_owner(SetOwnerRequest) -> MutationResponse = external::set_owner;
         run_node_task(NodeTaskRequest) -> NodeTaskResponse = task::run;
         make_plan(MakePlanRequest) -> MutationResponse = plan::make;
         commit_plan(PlanRequest) -> MutationResponse = plan::commit;
@@ -139,6 +141,8 @@ service! {
         delete_ring(DeleteRingRequest) = ring::delete;
         forget_node(ForgetNodeRequest) = node::forget;
         set_retention(SetRetentionRequest) = ring::set_retention;
+        declare_node(DeclareNodeRequest) = external::declare;
+        begin_recovery(BeginRecoveryRequest) = external::begin_recovery;
         join_node(JoinNodeRequest) = node::join;
         remove_node(RemoveNodeRequest) = node::remove;
         set_weight(SetWeightRequest) = node::set_weight;

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     api::{
-        admin::upgrade::check_agent,
+        admin::{external::require_agents, upgrade::check_agent},
         lineage::{self, Claim, Screened},
         publish, reports, security,
         status::ApiError,
@@ -230,6 +230,12 @@ async fn screen(
                 error => End::refused(error, true),
             }
         })?;
+    // This comes first, because an agent that claims a newer history would freeze the ring.
+    let what = "agents; declare its members with `annulus node add`, or choose another ring";
+    let refusal = context.read_state(|state| require_agents(state.rings.get(ring)?, what).err());
+    if let Some(rejection) = refusal {
+        return Err(End::refused(ApiError::from(rejection), true));
+    }
     match claim.screen(context, ring).await {
         Ok(Screened::Current(generation)) => Ok(generation),
         Ok(Screened::Recovering { reason, ack }) => Err(End::recovering(ring.clone(), reason, ack)),

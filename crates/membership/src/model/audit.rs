@@ -16,6 +16,12 @@ pub const MAX_CLUSTER_RECORDS: usize = 1_000;
 pub const MAX_REJECTED_RECORDS: usize = 1_000;
 /// How many records of the load balancer's rounds are kept.
 pub const MAX_BALANCE_RECORDS: usize = 1_000;
+/// How many records of external rings' switches and deletions are kept.
+pub const MAX_MOVE_RECORDS: usize = 5_000;
+/// The name of the action that gives a move's slots to their new replicas.
+pub const SWITCH_SLOTS: &str = "switch_slots";
+/// The name of the action that removes the copy that a move has left behind.
+pub const DELETE_COPY: &str = "delete_copy";
 /// The name of the action that starts a round of the load balancer.
 pub const AUTO_BALANCE: &str = "auto_balance";
 /// The actor of an action that has no caller.
@@ -99,8 +105,8 @@ pub struct Record {
     pub epoch: Option<(Generation, Epoch)>,
 }
 
-/// The newest records. Each class has its own bound, so that rejected requests and the balancer cannot evict
-/// changes, and ring changes cannot evict access changes.
+/// The newest records. Each class has its own bound, so that rejected requests, the balancer and movers cannot
+/// evict changes, and ring changes cannot evict access changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trail {
     last_id: u64,
@@ -109,6 +115,8 @@ pub struct Trail {
     rejected: Queue<Record>,
     #[serde(default, skip_serializing_if = "Queue::is_empty")]
     balancer: Queue<Record>,
+    #[serde(default, skip_serializing_if = "Queue::is_empty")]
+    moves: Queue<Record>,
 }
 
 impl Trail {
@@ -128,7 +136,13 @@ impl Trail {
 
     /// All kept records, newest first, in O(1) for each one that is read.
     pub fn newest_first(&self) -> impl Iterator<Item = &Record> {
-        let classes = [&self.rings, &self.cluster, &self.rejected, &self.balancer];
+        let classes = [
+            &self.rings,
+            &self.cluster,
+            &self.rejected,
+            &self.balancer,
+            &self.moves,
+        ];
         let mut classes = classes.map(|class| class.iter().rev().peekable());
         std::iter::from_fn(move || {
             let heads = classes
@@ -144,18 +158,25 @@ impl Trail {
         &self,
         cache: HashCache,
         hash_record: impl Fn(&Record) -> u128,
-    ) -> (u64, [u128; 4]) {
+    ) -> (u64, Vec<u128>) {
         let Self {
             last_id,
             rings,
             cluster,
             rejected,
             balancer,
+            moves,
         } = self;
-        let classes = [rings, cluster, rejected, balancer];
+        // The hashes of feature levels below 5 have no class of moves.
+        let moves = (!moves.is_empty()).then_some(moves);
+        let classes = [rings, cluster, rejected, balancer]
+            .into_iter()
+            .chain(moves);
         (
             *last_id,
-            classes.map(|class| class.hash(cache, &hash_record)),
+            classes
+                .map(|class| class.hash(cache, &hash_record))
+                .collect(),
         )
     }
 
@@ -182,6 +203,9 @@ impl State {
         let (class, limit) = match (&verdict, &action.ring) {
             (Verdict::Rejected { .. }, _) => (&mut trail.rejected, MAX_REJECTED_RECORDS),
             _ if action.name == AUTO_BALANCE => (&mut trail.balancer, MAX_BALANCE_RECORDS),
+            _ if action.name == SWITCH_SLOTS || action.name == DELETE_COPY => {
+                (&mut trail.moves, MAX_MOVE_RECORDS)
+            }
             (_, Some(_)) => (&mut trail.rings, MAX_RING_RECORDS),
             (_, None) => (&mut trail.cluster, MAX_CLUSTER_RECORDS),
         };
@@ -202,6 +226,23 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn records_of_moves_do_not_evict_those_of_operators() {
+        let mut state = State::new();
+        let moves = [SWITCH_SLOTS, DELETE_COPY].repeat(MAX_RING_RECORDS);
+        for name in ["join_node"].into_iter().chain(moves) {
+            let action = Action {
+                name: name.to_owned(),
+                ring: RingName::new("r").ok(),
+                ..Action::default()
+            };
+            state.record(0, action, Verdict::DONE);
+        }
+        let records = state.audit.records();
+        assert_eq!(records[0].action.name, "join_node");
+        assert_eq!(records.len(), 1 + MAX_MOVE_RECORDS);
+    }
 
     #[test]
     fn records_of_all_classes_are_read_in_the_order_of_their_ids() {

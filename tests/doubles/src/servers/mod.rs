@@ -274,6 +274,7 @@ pub fn found(nodes: &[&str]) -> v1::FoundRingRequest {
         ring: "r".to_owned(),
         nodes: nodes.iter().map(|&node| node.to_owned()).collect(),
         accept: false,
+        ..Default::default()
     }
 }
 

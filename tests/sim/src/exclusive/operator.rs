@@ -104,6 +104,7 @@ async fn bootstrap(admin: &Admin, servers: Vec<(u64, Endpoint)>, mode: Mode, sha
         ring: ring.clone(),
         nodes: (1..=INITIAL_MEMBERS).map(|at| format!("n{at}")).collect(),
         accept: false,
+        ..Default::default()
     };
     while let Err(error) = client.found_ring(found.clone()).await {
         pause(error).await;

@@ -62,6 +62,7 @@ impl Driver<'_> {
             request_id: self.random.u128(..).to_be_bytes().to_vec().into(),
             ring: ring.clone(),
             absent: Vec::new(),
+            ..Default::default()
         };
         let name = self.world.ring.clone();
         self.call("reports", async move |admin| {

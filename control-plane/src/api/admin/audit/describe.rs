@@ -35,6 +35,22 @@ pub(crate) trait Describe {
     }
 }
 
+/// What a call does to a ring, as its handler has described it.
+pub(super) struct Effect<'a> {
+    pub(super) ring: &'a str,
+    pub(super) details: String,
+}
+
+impl Describe for Effect<'_> {
+    fn details(&self) -> String {
+        self.details.clone()
+    }
+
+    fn ring(&self) -> &str {
+        self.ring
+    }
+}
+
 /// `text` as one line of at most [`MAX_TEXT`] bytes.
 pub(super) fn printable(text: &str) -> String {
     let mut line = String::new();
@@ -156,6 +172,18 @@ impl Value for v1::Burial {
     }
 }
 
+impl Value for v1::SlotMap {
+    fn text(&self) -> String {
+        format!("({} rows)", self.rows.len())
+    }
+}
+
+impl Value for v1::MemberSurvey {
+    fn text(&self) -> String {
+        self.node.clone()
+    }
+}
+
 impl Value for v1::WarmUp {
     fn text(&self) -> String {
         format!("({})", fields!(self: limit_ms, hit_ratio_permille))
@@ -213,12 +241,13 @@ requests! {
 
     CreateRingRequest in ring {
         kind, layout, tokens, slot_bits, rf, w, r, hash, seed, soak_ms, grace_ms, warm_up,
-        serve_when_isolated, safety_window_ms, hash_tags, exclusive, accept
+        serve_when_isolated, safety_window_ms, hash_tags, exclusive, external, accept
     }
-    FoundRingRequest in ring { accept, nodes }
+    FoundRingRequest in ring { accept, map, nodes }
     ConvertRequest in ring { hash, seed, layout, tokens, double, ignore_space }
     AbortRepartitionRequest in ring {}
-    AdoptRingRequest in ring { absent }
+    AdoptRingRequest in ring { dry_run, absent, stopped, lost, surveys }
+    BeginRecoveryRequest in ring { generation }
     DeleteRingRequest in ring { force }
     SetReplicationRequest in ring { rf, w, r, accept }
     SetLivenessRequest in ring { suspect_ms, down_ms }
@@ -227,6 +256,9 @@ requests! {
     DiscardRetainedRequest in ring { node }
     PinRequest in ring { node, owner, slots }
     UnpinRequest in ring { node, slots or "all" }
+    DeclareNodeRequest in ring { node, address, zone, weight, old_address, stopped }
+    SetAvailabilityRequest in ring { node, down or "false" }
+    SetOwnerRequest in ring { node, expected_term, from, slots }
     JoinNodeRequest in ring { node, zone, weight, accept }
     DrainNodeRequest in ring { node, steps, on_exit }
     SetSelfServiceRequest in ring { allowed or "false" }

@@ -24,7 +24,7 @@ use crate::{
     },
     context::Context,
 };
-use describe::{Describe, printable};
+use describe::{Describe, Effect, printable};
 pub(super) use list::list;
 
 /// The longest time that committing a separate audit record may delay a response.
@@ -37,6 +37,17 @@ pub(super) fn call(
     request: &Request<impl Describe>,
 ) -> Result<Call, ApiError> {
     with_action(Call::of(context, request), name, request.get_ref())
+}
+
+/// A copy of a mover's call that records what it does to `ring`, which its request does not show.
+pub(super) fn with_effect(
+    call: &Call,
+    name: &str,
+    ring: &RingName,
+    details: String,
+) -> Result<Call, ApiError> {
+    let ring = ring.as_str();
+    with_action(call.clone(), name, &Effect { ring, details })
 }
 
 fn with_action(mut call: Call, name: &str, request: &dyn Describe) -> Result<Call, ApiError> {
@@ -158,7 +169,7 @@ pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> S
     let rejected = match &error {
         // The call was forwarded, and the leader has recorded the error.
         ApiError::Passed(_) => false,
-        ApiError::Rejected(_) | ApiError::Recovering { .. } => true,
+        ApiError::Rejected(_) | ApiError::Reworded { .. } | ApiError::Recovering { .. } => true,
         other => other.code() == Code::FailedPrecondition,
     };
     let name = error.name();

@@ -21,7 +21,7 @@ use tonic::{
 };
 
 use self::history::History;
-use super::audit;
+use super::{audit, external};
 use crate::{
     api::{forwarding::Call, status::ApiError},
     context::Context,
@@ -95,6 +95,7 @@ pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> S
         _ => None,
     };
     let name = error.name();
+    let error = external::reword(context, call, error);
     let status = audit::failed(context, call, error).await;
     let Some(explanation) = explanation else {
         return status;

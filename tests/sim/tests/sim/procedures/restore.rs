@@ -94,6 +94,7 @@ fn adopt_request(cluster: &mut Cluster, absent: Vec<String>) -> v1::AdoptRingReq
         request_id: cluster.random.u128(..).to_be_bytes().to_vec().into(),
         ring: cluster.world.ring.to_string(),
         absent,
+        ..Default::default()
     }
 }
 

@@ -1,0 +1,249 @@
+//! Operators' calls about the members of an external ring, and the refusal of calls that need agents.
+
+use annulus_membership::{
+    Rejection, RingCommand, RingState, Spans, State, external::ExternalCommand,
+};
+use annulus_proto::{convert, v1};
+use annulus_ring::{Availability, Epoch, Generation, Member, NodeId, RingName, Slot};
+
+use super::{Admin, Decoded, request_id_of, respond, unknown_ring};
+use crate::{
+    api::{forwarding::Call, known_slot, status::ApiError},
+    context::Context,
+};
+
+const DEFAULT_WEIGHT: u32 = 100;
+/// A recovery starts below this generation, so that later ones still fit in a JSON number.
+const GENERATION_LIMIT: u64 = 1 << 52;
+
+/// The ring with this name, which must be external.
+pub(super) fn ring<'a>(state: &'a State, name: &RingName) -> Result<&'a RingState, ApiError> {
+    let ring = state.rings.get(name).ok_or_else(|| unknown_ring(name))?;
+    if !ring.config.external {
+        return Err(Rejection::NotExternal { ring: name.clone() }.into());
+    }
+    Ok(ring)
+}
+
+/// Fails if `ring` is external. `what` names the request, and why it does not apply.
+pub(crate) fn require_agents(ring: &RingState, what: &str) -> Result<(), Rejection> {
+    if ring.config.external {
+        let what = what.to_owned();
+        return Err(Rejection::NotForExternal { what });
+    }
+    Ok(())
+}
+
+pub(super) fn declare(request: &v1::DeclareNodeRequest) -> Decoded {
+    let node = convert::node_id("node", &request.node)?;
+    let address = convert::endpoint("address", &request.address)?;
+    let command = match &request.old_address {
+        None if request.stopped.is_some() => {
+            return Err(ApiError::field(
+                "old_address",
+                "is required if stopped is set",
+            ));
+        }
+        None => ExternalCommand::Declare {
+            node,
+            address,
+            zone: convert::zone("zone", &request.zone)?,
+            weight: convert::weight("weight", request.weight.unwrap_or(DEFAULT_WEIGHT))?,
+        },
+        Some(_) if !request.zone.is_empty() || request.weight.is_some() => {
+            let reason = "cannot be combined with a zone or weight; change those separately";
+            return Err(ApiError::field("old_address", reason));
+        }
+        Some(old) => ExternalCommand::SetAddress {
+            node,
+            old: convert::endpoint("old_address", old)?,
+            new: address,
+            stopped: request.stopped.clone().unwrap_or_default(),
+        },
+    };
+    Ok(RingCommand::External(command))
+}
+
+pub(super) fn begin_recovery(request: &v1::BeginRecoveryRequest) -> Decoded {
+    recover("an admin requested it".to_owned(), request.generation)
+}
+
+/// The command that begins a recovery whose survey exceeds `generation`.
+pub(super) fn recover(reason: String, generation: u64) -> Decoded {
+    if generation >= GENERATION_LIMIT {
+        let reason = format!("found {generation}, expected less than 2^52");
+        return Err(ApiError::field("generation", reason));
+    }
+    let generation = Generation(generation);
+    Ok(RingCommand::External(ExternalCommand::Recover {
+        reason,
+        generation,
+    }))
+}
+
+pub(super) async fn set_availability(
+    admin: &Admin,
+    call: &Call,
+    request: v1::SetAvailabilityRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let node = convert::node_id("node", &request.node)?;
+    let availability = if request.down {
+        Availability::Down
+    } else {
+        Availability::Up
+    };
+    propose_derived(admin, call, &request.request_id, &request.ring, |ring| {
+        Ok(RingCommand::Availability {
+            incarnation: member(ring, &node)?.incarnation,
+            node,
+            availability,
+            others: Vec::new(),
+        })
+    })
+    .await
+}
+
+pub(super) async fn set_owner(
+    admin: &Admin,
+    call: &Call,
+    request: v1::SetOwnerRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let node = convert::node_id("node", &request.node)?;
+    if request.slots.is_empty() == request.from.is_empty() {
+        return Err(ApiError::field(
+            "slots",
+            "set exactly one of slots and from",
+        ));
+    }
+    if request.expected_term == 0 {
+        let reason = "is required: the epoch in which the caller saw the old owners";
+        return Err(ApiError::field("expected_term", reason));
+    }
+    let mut selection = None;
+    let mut response = propose_derived(admin, call, &request.request_id, &request.ring, |ring| {
+        let slots = match request.from.as_str() {
+            "" => named_slots(ring, &request.slots)?,
+            from => {
+                let slots = inherited_slots(ring, &convert::node_id("from", from)?, &node)?;
+                selection = Some(format!(
+                    "{node} took slots {} from {from}",
+                    Spans::of(slots.clone())
+                ));
+                slots
+            }
+        };
+        let expected_term = Epoch(request.expected_term);
+        Ok(RingCommand::External(ExternalCommand::SetOwner {
+            node,
+            slots,
+            expected_term,
+        }))
+    })
+    .await?;
+    response.notes.extend(selection);
+    Ok(response)
+}
+
+fn named_slots(ring: &RingState, spans: &[v1::SlotSpan]) -> Result<Vec<Slot>, ApiError> {
+    let mut slots = Vec::new();
+    for &v1::SlotSpan { first, last } in spans {
+        known_slot(ring, "slots", last)?;
+        if first > last || slots.last() >= Some(&Slot(first)) {
+            let reason =
+                format!("found {first}-{last}, expected ascending intervals that do not overlap");
+            return Err(ApiError::field("slots", reason));
+        }
+        slots.extend((first..=last).map(Slot));
+    }
+    Ok(slots)
+}
+
+/// The slots that `from` owns and `node` follows. Finding none is an error, because another replica may have
+/// been promoted first.
+fn inherited_slots(ring: &RingState, from: &NodeId, node: &NodeId) -> Result<Vec<Slot>, ApiError> {
+    let (old, new) = (member(ring, from)?.handle, member(ring, node)?.handle);
+    let slots = Vec::from_iter(ring.slots.slots().filter(|slot| {
+        let set = ring.slots.list(*slot);
+        set.first() == Some(&old) && set[1..].contains(&new)
+    }));
+    if slots.is_empty() {
+        let reason = format!("{from} owns no slot of which {node} is another replica");
+        return Err(ApiError::field("from", reason));
+    }
+    Ok(slots)
+}
+
+fn member<'a>(ring: &'a RingState, node: &NodeId) -> Result<&'a Member, Rejection> {
+    let member = ring.members.get(node);
+    member.ok_or_else(|| Rejection::NotMember { node: node.clone() })
+}
+
+/// Proposes a command that depends on the ring's current state.
+async fn propose_derived(
+    admin: &Admin,
+    call: &Call,
+    request_id: &[u8],
+    name: &str,
+    derive: impl FnOnce(&RingState) -> Decoded,
+) -> Result<v1::MutationResponse, ApiError> {
+    let request_id = request_id_of(request_id)?;
+    let name = convert::ring_name("ring", name)?;
+    call.linearize(&admin.context).await?;
+    let derived = admin
+        .context
+        .read_state(|state| match state.answer(request_id) {
+            Some(outcome) => Err(outcome.clone()),
+            None => Ok(ring(state, &name).and_then(derive)),
+        });
+    match derived {
+        Ok(command) => admin.propose(call, request_id, name, command?).await,
+        Err(outcome) => respond(outcome, &name),
+    }
+}
+
+/// On an external ring, replaces a rejection's advice to start or restart an agent.
+pub(super) fn reword(context: &Context, call: &Call, error: ApiError) -> ApiError {
+    let is_external = context.read_state(|state| {
+        let name = call.action.as_ref().and_then(|action| action.ring.as_ref());
+        name.is_some_and(|name| ring(state, name).is_ok())
+    });
+    match error {
+        ApiError::Rejected(rejection) if is_external => match advice(&rejection) {
+            Some(message) => ApiError::Reworded {
+                rejection: Box::new(rejection),
+                message,
+            },
+            None => rejection.into(),
+        },
+        other => other,
+    }
+}
+
+fn advice(rejection: &Rejection) -> Option<String> {
+    let add =
+        |node: &str| format!("`annulus node add RING {node} --address HOST:PORT --zone ZONE`");
+    Some(match rejection {
+        Rejection::NoFounders => format!(
+            "no nodes to bootstrap the ring with; declare each with {}",
+            add("NODE")
+        ),
+        Rejection::NotRegistered { node } => format!(
+            "node {node} is not declared; run {} first",
+            add(node.as_str())
+        ),
+        Rejection::EndpointTaken { node, endpoint, by } => {
+            format!("{by} already has the address {endpoint}; give {node} a store of its own")
+        }
+        Rejection::ReplacementWeight { by } => format!(
+            "replacement {by} has weight 0 and cannot hold slots; declare it again with a nonzero weight"
+        ),
+        Rejection::NodeDown { node } => format!(
+            "node {node} is marked down; when its store serves again, run `annulus node up RING {node}`"
+        ),
+        Rejection::TakenForDead { node } => format!(
+            "node {node} was declared dead and is being removed; abort the removal, or wait for it and \
+             declare an empty store"
+        ),
+        _ => return None,
+    })
+}

@@ -1,0 +1,111 @@
+//! Encodes the tasks of an external ring for movers.
+
+use std::collections::BTreeSet;
+
+use annulus_membership::{
+    RingState, State,
+    external::{ClaimKey, Origin, Token},
+};
+use annulus_proto::v1::{
+    self,
+    move_task::{Group, Member},
+};
+use annulus_ring::{Generation, NodeId, RingName, Slot};
+
+pub(super) fn token(token: Token) -> v1::MoveToken {
+    v1::MoveToken {
+        generation: token.generation.0,
+        counter: token.counter,
+    }
+}
+
+pub(super) fn token_of(message: v1::MoveToken) -> Token {
+    Token {
+        generation: Generation(message.generation),
+        counter: message.counter,
+    }
+}
+
+/// The task that the call with `key` has claimed, while that claim lasts.
+pub(super) fn claimed(
+    state: &State,
+    name: &RingName,
+    ring: &RingState,
+    key: ClaimKey,
+) -> Option<v1::MoveTask> {
+    let (id, one) = ring.external.claimed(|claim| claim.key == key)?;
+    let claim = one.claim.as_ref()?;
+    let groups = ring.slot_groups(one);
+    let replicas = groups
+        .iter()
+        .flat_map(|group| group.old.iter().chain(&group.new));
+    let nodes: BTreeSet<&NodeId> = replicas.chain(&one.source).chain(&one.target).collect();
+    let numbers = |slots: &[Slot]| Vec::from_iter(slots.iter().map(|slot| slot.0));
+    let names = |nodes: &[NodeId]| Vec::from_iter(nodes.iter().map(ToString::to_string));
+    let groups = groups.iter().map(|group| Group {
+        slots: numbers(&group.slots),
+        old: names(&group.old),
+        new: names(&group.new),
+    });
+    Some(v1::MoveTask {
+        task: one.task.as_str().to_owned(),
+        origin: one.origin.as_str().to_owned(),
+        r#move: id.0,
+        token: Some(token(claim.token)),
+        source: one.source.as_ref().map(|node| member(ring, node)),
+        target: one.target.as_ref().map(|node| member(ring, node)),
+        slots: numbers(&one.slots),
+        groups: groups.collect(),
+        members: nodes.into_iter().map(|node| member(ring, node)).collect(),
+        cursor: one.cursor.clone(),
+        lease_ms: claim.lease_ms,
+        ..ring_fields(state, name, ring)
+    })
+}
+
+/// The survey of an external ring in recovery. The mover sets its target.
+pub(super) fn survey(state: &State, name: &RingName, ring: &RingState) -> Option<v1::MoveTask> {
+    let survey_token = ring.survey_token().filter(|_| ring.config.external)?;
+    let nodes = ring
+        .roster
+        .keys()
+        .filter(|node| ring.registered(node).is_some());
+    Some(v1::MoveTask {
+        task: "survey".to_owned(),
+        origin: Origin::Recovery.as_str().to_owned(),
+        token: Some(token(survey_token)),
+        slots: (0..1_u32 << ring.config.slot_bits).collect(),
+        members: nodes.map(|node| member(ring, node)).collect(),
+        ..ring_fields(state, name, ring)
+    })
+}
+
+fn ring_fields(state: &State, name: &RingName, ring: &RingState) -> v1::MoveTask {
+    let config = &ring.config;
+    v1::MoveTask {
+        cluster: state
+            .cluster_id
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
+        ring: name.to_string(),
+        epoch: ring.epoch.0,
+        slot_bits: config.slot_bits.into(),
+        hash: config.hash.to_string(),
+        seed: config.seed,
+        hash_tags: config.hash_tags,
+        rf: config.replication.rf.into(),
+        ..v1::MoveTask::default()
+    }
+}
+
+fn member(ring: &RingState, node: &NodeId) -> Member {
+    let declared = ring.registered(node);
+    Member {
+        node: node.to_string(),
+        address: declared
+            .map(|one| one.endpoint.to_string())
+            .unwrap_or_default(),
+        zone: declared.map(|one| one.zone.to_string()).unwrap_or_default(),
+        dead: ring.is_force_removed(node),
+    }
+}
