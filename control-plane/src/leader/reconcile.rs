@@ -599,3 +599,59 @@ fn running_timers(state: &State) -> BTreeSet<(RingName, Timer)> {
     }
     running
 }
+
+#[cfg(test)]
+mod tests {
+    use annulus_membership::{Entry, RetainedCopies, RingConfig};
+    use annulus_ring::{ClusterId, FeatureLevel, Incarnation, SessionId, Slot};
+
+    use super::*;
+
+    #[test]
+    fn further_grace_periods_of_an_external_ring_do_not_hold_up_ring_time() {
+        let name = RingName::new("r").unwrap();
+        let mut state = State {
+            cluster_id: Some(ClusterId(1)),
+            feature_level: FeatureLevel::NEWEST,
+            ..State::new()
+        };
+        let config = RingConfig {
+            external: true,
+            soak_ms: 0,
+            grace_ms: 1_000,
+            ..RingConfig::default()
+        };
+        let command = Command::Ring {
+            ring: name.clone(),
+            command: RingCommand::Create {
+                config,
+                accept: false,
+            },
+        };
+        state.apply(&Entry {
+            wall_ms: 0,
+            request_id: None,
+            command,
+        });
+        for session in [1, 2].map(SessionId) {
+            state
+                .rings
+                .get_mut(&name)
+                .unwrap()
+                .retained
+                .push(RetainedCopies {
+                    node: NodeId::new("a").unwrap(),
+                    incarnation: Incarnation(1),
+                    session,
+                    since_ms: 0,
+                    since_epoch: Epoch(1),
+                    discarded: false,
+                    kept: [Slot(0)].into(),
+                    permitted: BTreeSet::new(),
+                });
+            assert_eq!(running_timers(&state).len(), 1);
+        }
+        state.ring_time_ms = 1_000;
+        assert_eq!(running_timers(&state).len(), 0);
+    }
+}
