@@ -8,3 +8,4 @@ mod housekeeping;
 mod layouts;
 mod placement_rules;
 mod repartition;
+mod store_maps;

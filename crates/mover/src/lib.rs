@@ -6,6 +6,7 @@
 mod exec;
 mod metrics;
 mod mover;
+pub mod survey;
 mod task;
 
 pub use exec::{COPY_AGAIN_EXIT_CODE, Exec, ProgramError};

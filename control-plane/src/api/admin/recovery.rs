@@ -3,15 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_membership::{
-    Command, Rejection, RingCommand,
+    Command, Rejection, RequestId, RingCommand, State,
     recovery::{Assessment, NodeState, ViewId},
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::RingName;
+use annulus_ring::{NodeId, RingName};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::{Admin, request_id_of, respond, unknown_ring, upgrade::commit};
+use super::{Admin, audit, request_id_of, respond, surveys, unknown_ring, upgrade::commit};
 use crate::{
     api::{
         forwarding::{Call, Place, forward},
@@ -75,6 +75,9 @@ pub(super) async fn status(
     if let Place::Leader(leader) = call.place(context).await? {
         return forward!(admin, call, leader.get_recovery(request), Read);
     }
+    if let Some(status) = context.read_state(|state| surveys::status(state, &ring)) {
+        return Ok(status);
+    }
     let Some(found) = findings(context, &ring).await? else {
         return Ok(v1::RecoveryStatus {
             ring: request.ring,
@@ -98,6 +101,7 @@ pub(super) async fn status(
         reported: reported.collect(),
         absent: assessment.absent.iter().map(ToString::to_string).collect(),
         differences: assessment.differences(),
+        survey: None,
     })
 }
 
@@ -121,6 +125,9 @@ pub(super) async fn adopt(
     if let Some(outcome) = earlier {
         return respond(outcome, &ring);
     }
+    if context.read_state(|state| surveys::apply_to(state, &ring, &request)) {
+        return adopt_surveys(admin, call, request_id, ring, request, absent).await;
+    }
     let found = findings(context, &ring).await?;
     let found = found.ok_or_else(|| Rejection::NotRecovering { ring: ring.clone() })?;
     // The new generation is derived from this time. Nodes ignore a generation below that of the newest
@@ -134,9 +141,56 @@ pub(super) async fn adopt(
         reason: found.reason,
         generation,
     });
-    let mut parts = run_blocking(move || found.assessment.adopt(&absent, now_ms)).await??;
-    let last = parts.pop().expect("an adoption has at least one part");
-    for command in begin.into_iter().chain(parts) {
+    let parts = run_blocking(move || found.assessment.adopt(&absent, now_ms)).await??;
+    install(
+        admin,
+        call,
+        request_id,
+        ring,
+        begin.into_iter().chain(parts).collect(),
+    )
+    .await
+}
+
+async fn adopt_surveys(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    ring: RingName,
+    request: v1::AdoptRingRequest,
+    absent: Vec<NodeId>,
+) -> Result<v1::MutationResponse, ApiError> {
+    let (state, name) = (admin.context.read_state(State::clone), ring.clone());
+    let (rebuilt, parts) = run_blocking(move || {
+        let (rebuilt, lost) = surveys::assess(&state, &name, &request, &absent)?;
+        let parts = (!request.dry_run).then(|| rebuilt.adopt(request.stopped.as_deref(), &lost));
+        Ok::<_, ApiError>((rebuilt, parts.transpose()?))
+    })
+    .await??;
+    let mut response = match parts {
+        Some(parts) => {
+            let call = audit::with_results(call, &rebuilt.losses);
+            install(admin, &call, request_id, ring, parts).await?
+        }
+        None => v1::MutationResponse::default(),
+    };
+    let lost = (!rebuilt.lost.is_empty()).then(|| format!("lost slots: {}", rebuilt.lost.quote()));
+    let notes = rebuilt.notes.into_iter().chain(lost).chain(rebuilt.losses);
+    response.notes = notes.chain(response.notes).collect();
+    Ok(response)
+}
+
+/// Commits the commands of an adoption. The last one answers the request.
+async fn install(
+    admin: &Admin,
+    call: &Call,
+    request_id: RequestId,
+    ring: RingName,
+    mut commands: Vec<RingCommand>,
+) -> Result<v1::MutationResponse, ApiError> {
+    let context = &admin.context;
+    let last = commands.pop().expect("an adoption has at least one part");
+    for command in commands {
         let ring = ring.clone();
         commit(context, call, "adopt", Command::Ring { ring, command }).await?;
     }

@@ -162,6 +162,17 @@ pub(super) async fn bootstrap(
         request.request_id = convert::id128_bytes(request_id.0);
         return forward!(admin, call, leader.found_ring(request), Write);
     }
+    if let Some(map) = request.map.take() {
+        return super::import::bootstrap(
+            admin,
+            call,
+            (request_id, ring),
+            nodes,
+            map,
+            request.accept,
+        )
+        .await;
+    }
     // A new leader has no reports yet, so give the agents time to connect to it.
     let deadline = Instant::now() + call.leader_timeout();
     let mut passes = admin.context.streams.passes();

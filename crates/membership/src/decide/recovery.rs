@@ -99,6 +99,12 @@ pub(crate) fn adopt(
             "the ring has changed since the nodes reported",
         ));
     }
+    let surveyed = ring.survey_token().map(|token| token.generation);
+    if ring.config.external && surveyed != Some(adopted.generation) {
+        return Err(cannot_adopt(
+            "the recovery has begun again since the survey; survey every store again",
+        ));
+    }
     check(state, name, &adopted)?;
     // The ring time of the lost history is unknown, so soak and grace start again.
     if let Some(transition) = &mut adopted.transition {

@@ -10,6 +10,7 @@
 //! compared, but no longer committed.
 
 mod estimate;
+pub mod import;
 mod lists;
 pub mod repartition;
 mod report;

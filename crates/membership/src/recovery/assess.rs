@@ -20,7 +20,7 @@ use crate::{
 const MARGIN: u64 = 1_000;
 /// How far a recovery advances counters if nodes are absent. It always applies to batch IDs, of which one
 /// entry can use thousands.
-const WIDE_MARGIN: u64 = 1_000_000;
+pub(super) const WIDE_MARGIN: u64 = 1_000_000;
 /// A node that was absent from more recoveries than this is refused.
 const MAX_ANCESTORS: usize = 64;
 
@@ -98,6 +98,11 @@ pub fn assess(
     view: Option<&HeldView>,
 ) -> Result<Assessment, Rejection> {
     let known = state.rings.get(name).filter(|ring| !ring.epoch.is_zero());
+    if known.is_some_and(|ring| ring.config.external) {
+        return Err(cannot_adopt(
+            "an external ring needs the surveys of its stores",
+        ));
+    }
     let source = newest(state, name, nodes);
     let mut ring = match (source, known) {
         (Some(source), _) => ring_from_view(state, name, source, view)?,
@@ -219,7 +224,7 @@ fn only_in(ring: Option<&RingState>, other: Option<&RingState>) -> Vec<NodeId> {
         .collect()
 }
 
-fn changed_members(known: &RingState, ring: &RingState) -> Vec<String> {
+pub(super) fn changed_members(known: &RingState, ring: &RingState) -> Vec<String> {
     let facts = |one: &Member| {
         [
             one.state.to_string(),
@@ -243,7 +248,7 @@ fn changed_members(known: &RingState, ring: &RingState) -> Vec<String> {
 }
 
 /// How many slots have other replicas, and how many another owner.
-fn changed_slots(known: Option<&RingState>, ring: &RingState) -> (usize, usize) {
+pub(super) fn changed_slots(known: Option<&RingState>, ring: &RingState) -> (usize, usize) {
     // Handles are reused, so they cannot be compared across epochs.
     fn replicas(ring: &RingState, slot: Slot) -> Vec<&NodeId> {
         ring.sets(slot)
@@ -351,29 +356,35 @@ impl Assessment {
             WIDE_MARGIN
         };
         ring.generation = ring.generation.max(clock_generation(now_ms));
-        for (counter, jump) in [
-            (&mut ring.generation.0, 1),
-            (&mut ring.epoch.0, margin),
-            (&mut ring.last_transition.0, margin),
-            (&mut ring.last_batch.0, WIDE_MARGIN),
-            (&mut ring.next_change.0, margin),
-            (&mut ring.last_plan.0, margin),
-            (&mut ring.incarnation_floor.0, margin),
-        ] {
-            if *counter > MAX_COUNTER - jump {
-                return Err(cannot_adopt(format!(
-                    "the reported counter {counter} is out of range"
-                )));
-            }
-            *counter += jump;
-        }
+        advance_counters(&mut ring, margin)?;
         continue_from(&mut ring, self.newest.order());
         Ok(commit::split(&ring))
     }
 }
 
+/// Skips the values that the lost history may have used.
+pub(super) fn advance_counters(ring: &mut RingState, margin: u64) -> Result<(), Rejection> {
+    for (counter, jump) in [
+        (&mut ring.generation.0, 1),
+        (&mut ring.epoch.0, margin),
+        (&mut ring.last_transition.0, margin),
+        (&mut ring.last_batch.0, WIDE_MARGIN),
+        (&mut ring.next_change.0, margin),
+        (&mut ring.last_plan.0, margin),
+        (&mut ring.incarnation_floor.0, margin),
+    ] {
+        if *counter > MAX_COUNTER - jump {
+            return Err(cannot_adopt(format!(
+                "the reported counter {counter} is out of range"
+            )));
+        }
+        *counter += jump;
+    }
+    Ok(())
+}
+
 /// Drops the decisions that the lost history may have reversed without publishing an epoch.
-fn continue_from(ring: &mut RingState, (generation, epoch): (Generation, Epoch)) {
+pub(super) fn continue_from(ring: &mut RingState, (generation, epoch): (Generation, Epoch)) {
     ring.ancestors.insert(generation, epoch);
     if ring.ancestors.len() > MAX_ANCESTORS {
         ring.ancestors.pop_first();

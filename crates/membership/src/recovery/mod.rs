@@ -8,8 +8,11 @@
 //! reported one. Continuing from that epoch is like a change of leader: owners, terms and the transition
 //! step stay, and evidence is gathered again. No reporting node has seen an open batch commit, so those
 //! are aborted. An absent node may have seen more; it is then refused when it returns.
+//!
+//! The members of an external ring hold no views, so [`external`] rebuilds it from their stores.
 
 mod assess;
+pub mod external;
 mod manifest;
 mod roster;
 mod standing;

@@ -31,6 +31,7 @@ mod salvage;
 mod scenarios;
 mod shuffle;
 mod space;
+mod store_maps;
 mod support;
 mod window;
 #[path = "../world/mod.rs"]

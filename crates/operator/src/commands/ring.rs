@@ -6,6 +6,7 @@ mod convert;
 pub mod create;
 mod dump;
 mod housekeeping;
+mod import;
 mod pins;
 mod recover;
 mod repartition;
@@ -23,6 +24,7 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use self::housekeeping::{hold, pause};
+pub use self::recover::survey_task;
 use crate::{
     admin::read_mode,
     exit::Result,
@@ -54,6 +56,12 @@ pub enum RingCommand {
         /// Allow fewer nodes or zones than the replication factor
         #[arg(long)]
         accept: bool,
+        /// External rings: import this assignment, as CSV of slots and nodes or from `ring dump`; nothing moves
+        #[arg(long, value_name = "FILE")]
+        map: Option<PathBuf>,
+        /// With --map: the application uses only the first N slots, and the map lists only those
+        #[arg(long, value_name = "N", requires = "map", value_parser = from_one::<u32>)]
+        used_slots: Option<u32>,
     },
     /// List all rings
     List {
@@ -205,7 +213,19 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             ring,
             nodes,
             accept,
+            map: None,
+            ..
         } => create::bootstrap(global, &admin, ring, nodes, accept).await,
+        RingCommand::Bootstrap {
+            ring,
+            nodes,
+            accept,
+            map: Some(path),
+            used_slots,
+        } => {
+            let request = create::bootstrap_request(&ring, &nodes, accept);
+            import::bootstrap(global, &admin, &ring, request, &path, used_slots).await
+        }
         RingCommand::List { local } => {
             let rings = admin.rings(read_mode(local)).await?.rings;
             let rings = rings.into_iter().map(RingView::from).collect();

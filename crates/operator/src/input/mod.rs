@@ -3,7 +3,10 @@
 pub mod balance;
 pub mod config;
 pub mod key;
+pub(crate) mod map;
 pub mod slots;
+pub mod stores;
+pub mod table;
 pub mod tls;
 pub mod values;
 

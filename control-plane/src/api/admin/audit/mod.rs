@@ -77,6 +77,19 @@ fn with_action(mut call: Call, name: &str, request: &dyn Describe) -> Result<Cal
     Ok(call)
 }
 
+/// `call`, with results that its request does not show added to its record.
+pub(super) fn with_results(call: &Call, results: &[String]) -> Call {
+    let mut call = call.clone();
+    if let Some(action) = call.action.as_mut().filter(|_| !results.is_empty()) {
+        action.details = printable(&format!(
+            "{} result=({})",
+            action.details,
+            results.join("; ")
+        ));
+    }
+    call
+}
+
 /// Proposes a command together with its audit record.
 pub(super) async fn submit(
     context: &Context,

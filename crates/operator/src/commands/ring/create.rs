@@ -159,6 +159,7 @@ pub fn bootstrap_request(ring: &RingName, nodes: &[NodeId], accept: bool) -> v1:
         ring: ring.to_string(),
         nodes: nodes.iter().map(ToString::to_string).collect(),
         accept,
+        map: None,
     }
 }
 

@@ -5,7 +5,10 @@ use std::io::{self, Write};
 use annulus_ring::{Member, Placement, Snapshot, Strategy, Transition};
 use serde::Serialize;
 
-use crate::output::render::{self, Hex64, Render, Wide};
+use crate::{
+    input::map::Hashing,
+    output::render::{self, Hex64, Render, Wide},
+};
 
 /// The printed form of a complete snapshot.
 #[derive(Serialize)]
@@ -158,6 +161,12 @@ impl Render for Dump {
             "ring {}  epoch {}  checksum {}",
             self.ring, self.epoch, self.checksum
         )?;
+        let hashing = Hashing {
+            hash: self.hash,
+            seed: self.seed.0,
+            hash_tags: self.hash_tags,
+        };
+        writeln!(out, "{hashing}")?;
         if self.strategy != Strategy::Slots.name() {
             writeln!(out, "layout {}", self.strategy)?;
         }

@@ -1,13 +1,17 @@
 //! `annulus ring recover`.
 
+mod external;
+
 use std::io::{self, Write};
 
 use annulus_client::AdminClient;
+use annulus_mover::Task;
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde::Serialize;
 
+pub use self::external::survey_task;
 use super::{print_done, snapshots::EpochView};
 use crate::{
     exit::Result,
@@ -17,28 +21,55 @@ use crate::{
 
 /// `annulus ring recover`.
 #[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("ending").multiple(true)))]
 pub struct RecoverArgs {
     /// Ring name
     pub ring: RingName,
     /// Adopt the newest layout and end recovery; the ring is then paused and on hold
-    #[arg(long)]
+    #[arg(long, group = "ending")]
     pub adopt: bool,
     /// Proceed without these members, confirming that they are stopped
-    #[arg(long, requires = "adopt", value_name = "NODE,..", value_delimiter = ',', value_parser = trimmed::<NodeId>)]
+    #[arg(long, requires = "ending", value_name = "NODE,..", value_delimiter = ',', value_parser = trimmed::<NodeId>)]
     pub absent: Vec<NodeId>,
+    #[command(flatten)]
+    external: external::ExternalArgs,
+}
+
+impl RecoverArgs {
+    fn request(&self, admin: &AdminClient) -> v1::AdoptRingRequest {
+        v1::AdoptRingRequest {
+            request_id: admin.request_id(),
+            ring: self.ring.to_string(),
+            absent: self.absent.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        }
+    }
 }
 
 pub(super) async fn run(global: &Global, admin: &AdminClient, args: RecoverArgs) -> Result {
-    if !args.adopt {
-        let view = RecoveryView::from(admin.recovery(&args.ring).await?);
-        return render::print(global.output, &view);
+    if args.external.surveys.is_some() || args.external.no_mover {
+        return external::end(global, admin, &args).await;
     }
-    let request = v1::AdoptRingRequest {
-        request_id: admin.request_id(),
-        ring: args.ring.to_string(),
-        absent: args.absent.iter().map(ToString::to_string).collect(),
-    };
-    let adopted = admin.adopt_ring(request).await?;
+    if args.external.begin {
+        let request = v1::BeginRecoveryRequest {
+            request_id: admin.request_id(),
+            ring: args.ring.to_string(),
+            generation: args.external.generation.unwrap_or(0),
+        };
+        admin.begin_recovery(request).await?;
+    }
+    if !args.adopt {
+        let mut status = admin.recovery(&args.ring).await?;
+        let survey = status.survey.take().map(external::decode).transpose()?;
+        return render::print(
+            global.output,
+            &RecoveryView {
+                survey,
+                ..status.into()
+            },
+        );
+    }
+    let adopted = admin.adopt_ring(args.request(admin)).await?;
     print_done(global, &args.ring, "recovered", &adopted)
 }
 
@@ -53,6 +84,8 @@ struct RecoveryView {
     reported: Vec<Report>,
     absent: Vec<String>,
     differences: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    survey: Option<Task>,
 }
 
 #[derive(Serialize)]
@@ -82,6 +115,7 @@ impl From<v1::RecoveryStatus> for RecoveryView {
             reported: reported.collect(),
             absent: status.absent,
             differences: status.differences,
+            survey: None,
         }
     }
 }
@@ -94,6 +128,9 @@ impl Render for RecoveryView {
         };
         writeln!(out, "ring {ring} is in recovery: {reason}")?;
         writeln!(out, "  servers     {}", describe(self.servers.as_ref()))?;
+        if let Some(task) = &self.survey {
+            return external::write_steps(out, task);
+        }
         writeln!(out, "  newest      {}", describe(self.newest.as_ref()))?;
         let source = self.source.as_deref().unwrap_or("the servers");
         writeln!(out, "  to adopt    the layout held by {source}")?;

@@ -1,0 +1,92 @@
+//! Rebuilds an external ring from the surveys of its stores. Runs on the proposer only.
+//!
+//! A survey raises a store's tokens, so no task of the lost history can change what it has reported.
+
+mod install;
+mod notes;
+mod slots;
+mod survey;
+
+use annulus_ring::{NodeId, RingName};
+
+use self::survey::Surveys;
+pub use self::survey::{Record, SlotState, Survey};
+use super::cannot_adopt;
+use crate::{
+    decide::recovery as commit,
+    model::{Rejection, RingCommand, RingState, Spans, State},
+    rules::preflight::checked_reason,
+};
+
+/// What ending the recovery would do.
+#[derive(Clone, Debug)]
+pub struct Rebuilt {
+    /// The slots whose newest data may be on no surveyed store.
+    pub lost: Spans,
+    /// What those slots continue from, as sentences.
+    pub losses: Vec<String>,
+    /// The other differences from the servers' state, as sentences.
+    pub notes: Vec<String>,
+    absent: Option<NodeId>,
+    ring: RingState,
+}
+
+/// Works out the ring that the surveys describe, without the nodes in `absent`. O(slots x rf + reported slots).
+///
+/// # Errors
+/// [`Rejection::CannotAdopt`] if a survey is missing, outdated or contradicts another, and the usual rejections
+/// if the ring is unknown, not external or not in recovery.
+pub fn rebuild(
+    state: &State,
+    name: &RingName,
+    surveys: &[Survey],
+    absent: &[NodeId],
+) -> Result<Rebuilt, Rejection> {
+    let ring = name.clone();
+    let Some(known) = state.rings.get(name) else {
+        return Err(Rejection::UnknownRing { ring });
+    };
+    if !known.config.external {
+        return Err(Rejection::NotExternal { ring });
+    }
+    let token = known
+        .survey_token()
+        .ok_or(Rejection::NotRecovering { ring })?;
+    let surveys = Surveys::check(known, token, surveys, absent)?;
+    let placed = slots::place(&surveys)?;
+    let ring = install::ring(state, &surveys, &placed, token.generation)?;
+    commit::check(state, name, &ring)?;
+    let lost = placed.iter().filter(|one| one.loss.is_some());
+    Ok(Rebuilt {
+        lost: Spans::of(lost.map(|one| one.slot)),
+        losses: notes::losses(&placed),
+        notes: notes::differences(&surveys, &placed, &ring),
+        absent: absent.first().cloned(),
+        ring,
+    })
+}
+
+impl Rebuilt {
+    /// The commands that end the recovery, in order. Only the last one changes the ring. `stopped` is the
+    /// operator's statement about the absent nodes, and `lost` must include [`Self::lost`].
+    ///
+    /// # Errors
+    /// [`Rejection::StopUnconfirmed`] or [`Rejection::CannotAdopt`] if either confirmation is missing.
+    pub fn adopt(
+        &self,
+        stopped: Option<&str>,
+        lost: &Spans,
+    ) -> Result<Vec<RingCommand>, Rejection> {
+        if let Some(node) = self.absent.clone() {
+            checked_reason(stopped.ok_or(Rejection::StopUnconfirmed { node })?)?;
+        }
+        let unconfirmed = Spans::of(self.lost.slots().filter(|slot| !lost.contains(*slot)));
+        if !unconfirmed.is_empty() {
+            return Err(cannot_adopt(format!(
+                "no surveyed store is known to have the newest data of slots {unconfirmed}; survey the \
+                 store that has it, or confirm the loss of those slots"
+            )));
+        }
+        Ok(commit::split(&self.ring))
+    }
+}

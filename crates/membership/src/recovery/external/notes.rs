@@ -1,0 +1,120 @@
+//! Describes a recovery's result to the operator.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{NodeId, Slot, Weight};
+
+use super::{
+    slots::{Loss, Placed},
+    survey::{SlotState, Surveys},
+};
+use crate::{
+    model::{RingState, Spans},
+    recovery::assess::{changed_members, changed_slots},
+};
+
+pub(super) fn losses(placed: &[Placed<'_>]) -> Vec<String> {
+    let mut groups: BTreeMap<(Loss, &NodeId), Vec<Slot>> = BTreeMap::new();
+    for one in placed {
+        if let Some(loss) = one.loss {
+            groups.entry((loss, one.set[0])).or_default().push(one.slot);
+        }
+    }
+    let lines = groups.into_iter().map(|((loss, node), slots)| {
+        let fate = match loss {
+            Loss::Empty => "start empty",
+            Loss::IncompleteCopy => "continue from an incomplete copy",
+            Loss::OlderCopy => "continue from a possibly outdated copy",
+        };
+        format!("slots {} {fate} on {node}", Spans::of(slots).quote())
+    });
+    lines.collect()
+}
+
+pub(super) fn differences(
+    surveys: &Surveys<'_>,
+    placed: &[Placed<'_>],
+    ring: &RingState,
+) -> Vec<String> {
+    let known = surveys.known;
+    let mut lines = members(known, ring);
+    let (replicas, owners) = changed_slots(Some(known), ring);
+    if !ring.founded {
+        lines.push("no store has a slot, so the ring still needs its bootstrap".to_owned());
+    } else if replicas + owners == 0 {
+        lines.push("the stores have the same map as the servers".to_owned());
+    }
+    let is_short = |one: &&Placed<'_>| one.set.len() < usize::from(ring.slots.rf());
+    let is_served_elsewhere = |one: &&Placed<'_>| {
+        let mut records = surveys.by_slot[one.slot.index()].iter();
+        records.any(|(node, record)| record.state == SlotState::Serving && !one.set.contains(node))
+    };
+    for (count, what) in [
+        (owners, "slot(s) have another owner"),
+        (
+            if ring.slots.rf() > 1 { replicas } else { 0 },
+            "slot(s) have other replicas",
+        ),
+        (
+            placed.iter().filter(is_short).count(),
+            "slot(s) are under-replicated",
+        ),
+        (
+            placed.iter().filter(is_served_elsewhere).count(),
+            "slot(s) also serve on a former replica; check it for writes before you allow deletion",
+        ),
+        (
+            ring.retained.iter().map(|one| one.kept.len()).sum(),
+            "other slot copies are retained for a new grace period",
+        ),
+        (
+            known.pins.len() - ring.pins.len(),
+            "pin(s) no longer fit and are dropped",
+        ),
+    ] {
+        lines.extend((count > 0).then(|| format!("{count} {what}")));
+    }
+    for (id, record) in known.open_changes() {
+        let change = &record.change;
+        let object = change
+            .node()
+            .map_or_else(|| change.about(), ToString::to_string);
+        lines.push(format!(
+            "change {id} ({} {object}) is dropped",
+            change.kind()
+        ));
+    }
+    lines
+}
+
+fn members(known: &RingState, ring: &RingState) -> Vec<String> {
+    let mut lines = changed_members(known, ring);
+    for node in known
+        .members
+        .keys()
+        .filter(|node| !ring.members.contains_key(*node))
+    {
+        lines.push(match ring.registered(node) {
+            Some(_) => format!("{node} has no slots and leaves the ring, but stays declared"),
+            None => format!("{node} is absent and is removed"),
+        });
+    }
+    for (node, (slots, _)) in ring.shares() {
+        let member = &ring.members[&node];
+        let (address, zone, weight) = (&member.endpoint, &member.zone, member.weight);
+        match known.members.get(&node).map(|old| &old.endpoint) {
+            None => lines.push(format!(
+                "{node} is added as {} with {slots} slot(s), at {address} in zone {zone} with weight {weight}",
+                member.state
+            )),
+            Some(old) if old != address => lines.push(format!("{node} was at {old} and is now at {address}")),
+            Some(_) => {}
+        }
+        if slots > 0 && weight == Weight::ZERO {
+            lines.push(format!(
+                "{node} has weight 0, so its {slots} slot(s) move when the ring is resumed"
+            ));
+        }
+    }
+    lines
+}

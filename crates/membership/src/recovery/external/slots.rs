@@ -1,0 +1,186 @@
+//! Finds each slot's replica set. The newest activation wins, unless its store has given the slot away.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{Endpoint, NodeId, Slot, Weight};
+
+use super::{
+    cannot_adopt,
+    survey::{Record, Records, SlotState, Surveys},
+};
+use crate::model::Rejection;
+
+/// Where a slot is after the recovery.
+pub(super) struct Placed<'a> {
+    pub slot: Slot,
+    /// Surveyed nodes, owner first. Never empty.
+    pub set: Vec<&'a NodeId>,
+    pub loss: Option<Loss>,
+}
+
+/// What a slot continues from if its newest data may be gone.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Loss {
+    Empty,
+    IncompleteCopy,
+    OlderCopy,
+}
+
+/// The nodes that may have newer records than the winners, with their recorded addresses.
+type Leads<'a> = BTreeMap<&'a NodeId, Option<&'a Endpoint>>;
+
+/// Places every slot, or none if the ring was never bootstrapped.
+pub(super) fn place<'a>(surveys: &Surveys<'a>) -> Result<Vec<Placed<'a>>, Rejection> {
+    if !surveys.known.founded && surveys.by_slot.iter().all(Records::is_empty) {
+        return Ok(Vec::new());
+    }
+    let (mut placed, mut leads) = (Vec::new(), Leads::new());
+    for slot in surveys.known.slots.slots() {
+        placed.push(place_slot(surveys, slot, &mut leads)?);
+    }
+    surveys.require(leads, "the stores have given slots to")?;
+    spread_empty(surveys, &mut placed);
+    Ok(placed)
+}
+
+/// Leaves the set empty if no store has anything to do with the slot.
+fn place_slot<'a>(
+    surveys: &Surveys<'a>,
+    slot: Slot,
+    leads: &mut Leads<'a>,
+) -> Result<Placed<'a>, Rejection> {
+    let records = &surveys.by_slot[slot.index()];
+    let newest = records.values().filter_map(|one| one.activated()).max();
+    let mut winners = records.clone();
+    winners.retain(|_, one| newest.is_some() && one.activated() == newest);
+    let last = match newest {
+        Some(_) => agreed_set(surveys, slot, &winners)?,
+        None => surveys.known_set(slot),
+    };
+    let givers = winners.keys().filter(|_| last.is_empty());
+    for &node in last.iter().chain(givers) {
+        leads.entry(node).or_default();
+        if let Some(&record) = records.get(node)
+            && record.state != SlotState::Serving
+            && !(record.state == SlotState::Staged && last.contains(&node))
+            && let Some((to, address)) = &record.destination
+        {
+            leads.insert(to, address.as_ref());
+        }
+    }
+    let mut set = last.clone();
+    set.retain(|node| match records.get(node).map(|one| one.state) {
+        Some(SlotState::Serving | SlotState::Fenced) => true,
+        // Another replica's activation proves that the fence has completed this copy.
+        Some(SlotState::Staged) => newest.is_some(),
+        Some(SlotState::Retained | SlotState::Absent) => false,
+        None => surveys.unactivated.contains(node),
+    });
+    let Some(&owner) = set.first() else {
+        return Ok(salvage(surveys, slot));
+    };
+    let fence = records
+        .get(owner)
+        .filter(|one| one.state == SlotState::Fenced);
+    let is_current = owner == last[0]
+        && fence.is_none_or(|fence| is_unswitched(fence, records, &set, set == last));
+    if !is_current {
+        set.sort_by_key(|node| {
+            records
+                .get(node)
+                .is_some_and(|one| one.state == SlotState::Staged)
+        });
+    }
+    let loss = (!is_current).then_some(Loss::OlderCopy);
+    Ok(Placed { slot, set, loss })
+}
+
+/// The replica set of the winners that still have the slot. Empty if all have given it away.
+fn agreed_set<'a>(
+    surveys: &Surveys<'a>,
+    slot: Slot,
+    winners: &Records<'a>,
+) -> Result<Vec<&'a NodeId>, Rejection> {
+    let holders = winners
+        .iter()
+        .filter(|(_, one)| one.state >= SlotState::Fenced);
+    let mut sets = holders.map(|(&node, &record)| match surveys.known.slots.rf() {
+        1 => (node, vec![node]),
+        _ => (node, record.replicas.iter().collect()),
+    });
+    let Some((node, mut set)) = sets.next() else {
+        return Ok(Vec::new());
+    };
+    for (other, theirs) in sets {
+        if theirs[0] != set[0] {
+            return Err(cannot_adopt(format!(
+                "{node} reports that {} owns slot {slot}, and {other} that {} does, under the same \
+                 activation; correct the stores' records, and survey them again",
+                set[0], theirs[0]
+            )));
+        }
+        if other == set[0] {
+            set = theirs;
+        }
+    }
+    Ok(set)
+}
+
+/// Whether the node for which an owner was fenced still waits for its activation. A fence needs a staged copy, so
+/// a destination without one has lost its records, and may have served.
+fn is_unswitched(fence: &Record, records: &Records<'_>, set: &[&NodeId], is_whole: bool) -> bool {
+    match &fence.destination {
+        Some((to, _)) => {
+            set.contains(&to)
+                || records
+                    .get(to)
+                    .is_some_and(|one| one.state == SlotState::Staged)
+        }
+        // Any other replica may be the new owner.
+        None => is_whole && set.len() > 1,
+    }
+}
+
+/// The newest complete copy, else an incomplete one, else the servers' choice, whose store may have rows that it
+/// has no record of.
+fn salvage<'a>(surveys: &Surveys<'a>, slot: Slot) -> Placed<'a> {
+    let copies =
+        (surveys.by_slot[slot.index()].iter()).filter(|(_, one)| one.state != SlotState::Absent);
+    let best = copies.max_by_key(|(_, one)| (one.state > SlotState::Staged, one.activated()));
+    let (node, loss) = match best {
+        Some((node, one)) if one.state == SlotState::Staged => (Some(*node), Loss::IncompleteCopy),
+        Some((node, _)) => (Some(*node), Loss::OlderCopy),
+        None => {
+            let mut known = surveys.known_set(slot).into_iter();
+            (
+                known.find(|node| surveys.by_node.contains_key(node)),
+                Loss::Empty,
+            )
+        }
+    };
+    Placed {
+        slot,
+        set: Vec::from_iter(node),
+        loss: Some(loss),
+    }
+}
+
+/// Deals the unplaced slots out in turn. Nodes that have both slots and a weight are preferred.
+fn spread_empty<'a>(surveys: &Surveys<'a>, placed: &mut [Placed<'a>]) {
+    let mut ranks = BTreeMap::new();
+    for (&node, survey) in &surveys.by_node {
+        let weight = (survey.weight).or_else(|| Some(surveys.known.registered(node)?.weight));
+        ranks.insert(node, (weight != Some(Weight::ZERO), false));
+    }
+    for &node in placed.iter().flat_map(|one| &one.set) {
+        ranks
+            .entry(node)
+            .and_modify(|(_, has_slots)| *has_slots = true);
+    }
+    let best = ranks.values().max().copied();
+    ranks.retain(|_, rank| Some(*rank) == best);
+    let unplaced = placed.iter_mut().filter(|one| one.set.is_empty());
+    for (one, &node) in unplaced.zip(ranks.keys().cycle()) {
+        one.set.push(node);
+    }
+}

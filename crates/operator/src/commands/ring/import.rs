@@ -1,0 +1,89 @@
+//! `annulus ring bootstrap --map`.
+
+use std::path::Path;
+
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_proto::v1;
+use annulus_ring::{RingName, Slot, Snapshot};
+
+use super::print_done;
+use crate::{
+    exit::{Failure, Result},
+    input::{Global, map::Map, table},
+};
+
+pub(super) async fn bootstrap(
+    global: &Global,
+    admin: &AdminClient,
+    ring: &RingName,
+    mut request: v1::FoundRingRequest,
+    path: &Path,
+    used_slots: Option<u32>,
+) -> Result {
+    let hint = "write lines such as 0-63,db1 under the header slots,nodes, or use the output of `annulus ring dump`";
+    let map = table::read(path, hint, Map::parse)?;
+    let path = path.display();
+    let status = admin.ring(ring, Read::Linearizable).await?;
+    // An older server would ignore the map, and bootstrap the ring without it.
+    if status.external.is_none() {
+        return Err(Failure::rejected(
+            "NotExternal",
+            &format!("ring {ring} is not external, so it cannot import a map"),
+            "omit --map, or create the ring with --external",
+        ));
+    }
+    let warning = map.check(&status).map_err(|error| {
+        let next = "create the ring with the dump's --slot-bits, --hash, --seed and --hash-tags";
+        Failure::rejected("BadMap", &format!("{path}: {error}"), next)
+    })?;
+    if status.founded {
+        let (snapshot, _) = admin.snapshot_bytes(ring, None, Read::Linearizable).await?;
+        if let Some(row) = map.rows.iter().find(|row| !is_current(row, &snapshot)) {
+            let message = format!(
+                "ring {ring} is already bootstrapped, and differs from line {} of {path}",
+                row.line
+            );
+            let mut failure = Failure::rejected(
+                "AlreadyFounded",
+                &message,
+                "`annulus ring dump RING` shows its map",
+            );
+            failure.conflicts = true;
+            return Err(failure);
+        }
+    }
+    request.map = Some(v1::SlotMap {
+        rows: map.rows,
+        used_slots: used_slots.unwrap_or(0),
+    });
+    let mut response = match admin.found_ring(request).await {
+        Err(AdminError::Refused { name, message, .. }) if name == "BadMap" => {
+            let next = "list each slot once; if the application uses only the first N slots, pass --used-slots N";
+            return Err(Failure::rejected(
+                &name,
+                &format!("{path}: {message}"),
+                next,
+            ));
+        }
+        response => response?,
+    };
+    response.notes.extend(warning);
+    print_done(global, ring, "founded", &response)
+}
+
+fn is_current(row: &v1::slot_map::Row, snapshot: &Snapshot) -> bool {
+    let table = &snapshot.layout.slots;
+    let names = |slot| {
+        let members = table
+            .list(slot)
+            .iter()
+            .filter_map(|one| snapshot.member_by_handle(*one));
+        members.map(|member| member.node_id.as_str())
+    };
+    let mut slots = row
+        .slots
+        .iter()
+        .flat_map(|span| span.first..=span.last)
+        .map(Slot);
+    slots.all(|slot| slot.index() < table.slot_count() && names(slot).eq(&row.nodes))
+}

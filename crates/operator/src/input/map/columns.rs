@@ -1,0 +1,175 @@
+//! Reads a map from CSV: slots, and then their nodes. A header may name the columns in any order.
+
+use annulus_proto::v1::{SlotSpan, slot_map};
+use annulus_ring::NodeId;
+
+use crate::input::table::{self, Row, quoted};
+
+const SLOTS: &[&str] = &["slot", "range", "slotrange", "bucket", "partition"];
+const FIRST: &[&str] = &[
+    "first",
+    "start",
+    "from",
+    "firstslot",
+    "startslot",
+    "fromslot",
+    "slotstart",
+];
+const LAST: &[&str] = &[
+    "last", "end", "to", "lastslot", "endslot", "toslot", "slotend",
+];
+const OWNER: &[&str] = &["owner", "primary", "leader"];
+const NODES: &[&str] = &["node", "member"];
+const REPLICAS: &[&str] = &["replica", "follower", "standby"];
+
+/// Where a row has its values.
+struct Columns {
+    slots: usize,
+    /// If present, `slots` has the first slot of a range.
+    last: Option<usize>,
+    /// The owner's column is first.
+    nodes: Vec<usize>,
+}
+
+impl Columns {
+    fn named(header: &Row) -> Option<Self> {
+        let names = header.names();
+        let find = |known: &[&str]| {
+            let mut found =
+                Vec::from_iter((0..names.len()).filter(|at| known.contains(&stem(&names[*at]))));
+            found.sort_by_key(|at| &names[*at]);
+            found
+        };
+        let (slots, last) = match (&find(SLOTS)[..], &find(FIRST)[..], &find(LAST)[..]) {
+            (&[slots], ..) => (slots, None),
+            ([], &[first], &[last]) => (first, Some(last)),
+            _ => return None,
+        };
+        let nodes = [OWNER, NODES, REPLICAS].map(find).concat();
+        (!nodes.is_empty()).then_some(Self { slots, last, nodes })
+    }
+
+    fn by_position(row: &Row) -> Self {
+        let slots = row.cells.iter().take_while(|cell| cell.is_empty()).count();
+        // A node's name can be a number too, but hardly beside one that is not.
+        let is_range = number(row.cell(slots + 1)).is_some()
+            && row.cell(slots + 2).contains(char::is_alphabetic);
+        let last = is_range.then_some(slots + 1);
+        let nodes = (last.unwrap_or(slots) + 1..row.cells.len()).collect();
+        Self { slots, last, nodes }
+    }
+
+    fn read(&self, row: &Row) -> Result<slot_map::Row, String> {
+        let mut text = row.cell(self.slots).to_owned();
+        if let Some(last) = self
+            .last
+            .map(|at| row.cell(at))
+            .filter(|last| !last.is_empty())
+        {
+            text = format!("{text}-{last}");
+        }
+        let slots = spans(&text).ok_or_else(|| {
+            format!(
+                "expected slots such as 7 or 0-63, found {}; if a spreadsheet has changed the cell, format its \
+                 column as text",
+                quoted(&text)
+            )
+        })?;
+        let mut nodes: Vec<String> = Vec::new();
+        for &column in &self.nodes {
+            let listed = Vec::from_iter(items(row.cell(column)));
+            // A list of all replicas may follow the owner's own column.
+            let owner = nodes.first().filter(|_| listed.len() > 1).cloned();
+            for node in listed
+                .into_iter()
+                .filter(|node| Some(*node) != owner.as_deref())
+            {
+                node.parse::<NodeId>()
+                    .map_err(|_| format!("{} is not a node's name", quoted(node)))?;
+                nodes.push(node.to_owned());
+            }
+        }
+        if nodes.is_empty() {
+            return Err(format!("slots {} have no node", quoted(&text)));
+        }
+        if row.cell(self.nodes[0]).is_empty() {
+            return Err(format!("slots {} have no owner", quoted(&text)));
+        }
+        Ok(slot_map::Row {
+            slots,
+            nodes,
+            line: row.line,
+        })
+    }
+}
+
+pub(super) fn rows(text: &str) -> Result<Vec<slot_map::Row>, String> {
+    let all = table::rows(text)?;
+    let header = (all.iter().enumerate()).find_map(|(at, row)| Some((at, Columns::named(row)?)));
+    let is_title = |row: &&Row| !first_cell(row).starts_with(|it: char| it.is_ascii_digit());
+    let start =
+        (header.as_ref()).map_or_else(|| all.iter().take_while(is_title).count(), |(at, _)| *at);
+    let mut named = None;
+    let mut rows = Vec::new();
+    for row in &all[start..] {
+        if let Some(columns) = Columns::named(row) {
+            named = Some(columns);
+            continue;
+        }
+        match named
+            .as_ref()
+            .unwrap_or(&Columns::by_position(row))
+            .read(row)
+        {
+            Ok(read) => rows.push(read),
+            Err(_) if is_footer(row) => {}
+            Err(error) => return Err(format!("line {}: {error}", row.line)),
+        }
+    }
+    Ok(rows)
+}
+
+/// A column's name without an ending as in `nodes`, `node_id` or `node2`.
+fn stem(name: &str) -> &str {
+    let name = name.trim_end_matches(|it: char| it.is_ascii_digit());
+    let stems = ["s", "id", "name", "number"].map(|ending| name.strip_suffix(ending));
+    stems.into_iter().flatten().next().unwrap_or(name)
+}
+
+fn first_cell(row: &Row) -> &str {
+    row.cells
+        .iter()
+        .find(|cell| !cell.is_empty())
+        .map_or("", String::as_str)
+}
+
+/// A spreadsheet's sum, or a database shell's `(16 rows)`.
+fn is_footer(row: &Row) -> bool {
+    let first = first_cell(row).to_lowercase();
+    first.starts_with("total") || first.ends_with(" rows)") || first.ends_with(" row)")
+}
+
+/// The items of a list in one cell, which may be a database's array.
+fn items(cell: &str) -> impl Iterator<Item = &str> {
+    let separates = |it: char| it.is_whitespace() || ",;|{}[]\"'".contains(it);
+    cell.split(separates).filter(|item| !item.is_empty())
+}
+
+fn spans(cell: &str) -> Option<Vec<SlotSpan>> {
+    let tight = Vec::from_iter(cell.split('-').map(str::trim)).join("-");
+    let span = |item: &str| {
+        let (first, last) = item.split_once('-').unwrap_or((item, item));
+        Some(SlotSpan {
+            first: number(first)?,
+            last: number(last)?,
+        })
+    };
+    let spans: Vec<SlotSpan> = items(&tight).map(span).collect::<Option<_>>()?;
+    (!spans.is_empty()).then_some(spans)
+}
+
+/// Accepts `7.0` and `7.00`, but not `7.000`, which may be seven thousand.
+fn number(text: &str) -> Option<u32> {
+    let whole = text.strip_suffix(".0").or_else(|| text.strip_suffix(".00"));
+    whole.unwrap_or(text).parse().ok()
+}
