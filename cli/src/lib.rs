@@ -33,7 +33,11 @@ pub use commands::command;
 
 use std::{process::ExitCode, sync::atomic::Ordering};
 
-use annulus_operator::{admin, commands::repeat, input, output};
+use annulus_operator::{
+    admin,
+    commands::{external, repeat},
+    input, output,
+};
 use annulus_ring::RingName;
 use clap::{ArgMatches, FromArgMatches};
 
@@ -83,6 +87,9 @@ fn run_command() -> ExitCode {
     let result = runtime
         .block_on(commands::run(&cli.global, cli.command))
         .or_else(|failure| runtime.block_on(repeat::resolve(&cli.global, &matches, failure)))
+        .map_err(|failure| {
+            runtime.block_on(external::advise(&cli.global, ring_of(&matches), failure))
+        })
         .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global, failure)))
         .map_err(|failure| failure.after_mutations(cli.global.mutations.load(Ordering::Relaxed)));
     // Do not wait for a blocking read of standard input that may still be pending.

@@ -17,6 +17,7 @@ use annulus_kv::{
     limits::MAX_VALUE_BYTES,
     load::{FillError, Filled, Limits, Load, LoadConfig, MAX_ZIPF_EXPONENT, Report},
 };
+use annulus_operator::commands::external::is_external;
 use annulus_ring::RingName;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -185,6 +186,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn connect(global: &Global, ring: &str, name: &str) -> Result<KvClient> {
     let client = global.watcher(ring, name)?;
     first_snapshot(global, &client).await?;
+    if is_external(global, client.ring()).await {
+        return Err(Failure::rejected(
+            "NotForExternal",
+            &format!("ring {ring} is external, so its members are not `kv` nodes"),
+            "use your store's own client; `annulus lookup RING KEY` shows a key's owner",
+        ));
+    }
     let config = KvClientConfig {
         deadline: global.timeout,
         ..KvClientConfig::default()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use annulus_operator::commands::{
     Command as Operator, access::AccessCommand, change::ChangeCommand, cluster::ClusterCommand,
-    node::NodeCommand, plan::PlanCommand, ring::RingCommand,
+    moves::MoveCommand, node::NodeCommand, plan::PlanCommand, ring::RingCommand,
 };
 use tokio::{task::JoinHandle, time::timeout};
 
@@ -66,6 +66,7 @@ fn operator_policy(command: &Operator) -> Policy {
         | Operator::Change(ChangeCommand::List { .. } | ChangeCommand::Show { .. })
         | Operator::Plan(PlanCommand::List { .. })
         | Operator::Access(AccessCommand::List { .. })
+        | Operator::Move(MoveCommand::List { .. })
         | Operator::Explain(_)
         | Operator::WhyKept(_)
         | Operator::Watch(_)
@@ -78,6 +79,7 @@ fn operator_policy(command: &Operator) -> Policy {
         | Operator::Node(_)
         | Operator::Zone(_)
         | Operator::Change(_)
+        | Operator::Move(_)
         | Operator::Plan(_)
         | Operator::Access(_) => Policy::Refuse,
     }

@@ -164,6 +164,18 @@ impl Failure {
         self
     }
 
+    /// Replaces a rejection's next step, and drops the advice that follows the semicolon in its message.
+    pub(crate) fn with_advice(self, next: &str) -> Self {
+        let (Some(reason), Some((fact, _))) = (&self.reason, self.message.split_once("; ")) else {
+            return Self {
+                next: next.to_owned(),
+                ..self
+            };
+        };
+        let earlier = Vec::from_iter(self.earlier().map(str::to_owned));
+        Self::rejected(reason, fact, next).with_earlier(&earlier)
+    }
+
     /// Names the flag `new` instead of `old` in the next step.
     pub fn with_flag(mut self, old: &str, new: &str) -> Self {
         self.next = self.next.replace(old, new);

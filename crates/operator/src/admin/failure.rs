@@ -137,6 +137,13 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
                  `annulus node rebuild RING {node}`"
             );
         }
+        "StopUnconfirmed" => "retry with `--stopped \"who checked, and how\"`",
+        "StillOwner" => {
+            "see `annulus node promote --help`, `annulus node address --help` or `annulus ring recover --help`"
+        }
+        "AddressDiffers" => "correct the address; to change it, see `annulus node address --help`",
+        "StaleTerm" => "check the owners in `annulus ring dump RING`, and retry with its epoch in --epoch",
+        "StaleToken" | "TaskUnavailable" => "`annulus move list RING` shows the current tasks and claims",
         "StaleLayout" => "retry with the current layout epoch in --expect-layout",
         "StaleTarget" => "retry: the ring changed during the request",
         "FlipsBack" => "wait for the rollback; `annulus status RING` shows its progress",

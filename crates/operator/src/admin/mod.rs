@@ -100,7 +100,7 @@ impl Global {
     }
 
     /// Whether the caller's role may read status. A forbidden call would be logged as a denial.
-    fn may_read_status(&self) -> bool {
+    pub(crate) fn may_read_status(&self) -> bool {
         let Ok(Some(tls)) = self.tls.load(None) else {
             return true;
         };

@@ -4,6 +4,7 @@
 //! its open changes, so a repeated run continues an interrupted one.
 
 mod compare;
+mod external;
 pub mod file;
 mod report;
 mod revert;
@@ -19,7 +20,7 @@ use clap::Args;
 use tokio::time::Instant;
 
 use self::{
-    compare::{Difference, Times, compare, creation},
+    compare::{Difference, Line, Times, compare, creation},
     file::{RingFile, Time, similar},
     report::{Report, State},
 };
@@ -145,9 +146,12 @@ async fn reconcile(
         return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
-        ring = wait_for_nodes(global, admin, file, ring).await?;
+        if !ring.view.is_external() {
+            ring = wait_for_nodes(global, admin, file, ring).await?;
+        }
         let mut difference = compare(file, &ring, args.accept)?;
         check(&difference)?;
+        lines.extend(declare(admin, &difference).await?);
         if !difference.bootstrap.is_empty() {
             let request = bootstrap_request(name, &difference.bootstrap, args.accept);
             match admin.found_ring(request).await {
@@ -160,16 +164,17 @@ async fn reconcile(
     }
 
     while let Some(change) = revert::abortable_replacement(&ring, file, &args.allow_drain) {
-        notes.push(revert::abort(admin, name, change, args.accept).await?);
+        notes.push(revert::abort(global, admin, name, change, args).await?);
         ring = Projection::read(admin, name).await?;
     }
     while ring.view.founded {
         let mut difference = compare(file, &ring, args.accept)?;
         check(&difference)?;
         let Some(join) = revert::abortable_join(&ring, &difference)? else {
+            lines.extend(declare(admin, &difference).await?);
             break;
         };
-        notes.push(revert::abort(admin, name, join, args.accept).await?);
+        notes.push(revert::abort(global, admin, name, join, args).await?);
         (difference.lines).retain(|line| line.action == "drain" && line.name == join.node);
         lines.extend(difference.lines);
         ring = Projection::read(admin, name).await?;
@@ -236,7 +241,8 @@ async fn reconcile(
         .map(|node| node.node.clone())
         .collect();
     if !leaving.is_empty() {
-        notes.push(keep_running(&leaving));
+        let note = keep_running(&leaving, ring.view.is_external());
+        notes.push(hints::fill(&note, name.as_str()));
     }
     Ok(Report {
         ring: name.clone(),
@@ -247,6 +253,18 @@ async fn reconcile(
         repartitioning: repartitioning && args.detach,
         notes,
     })
+}
+
+/// Declares an external ring's new nodes, and returns the lines that say so.
+async fn declare(admin: &AdminClient, difference: &Difference) -> Result<Vec<Line>> {
+    for request in &difference.declarations {
+        admin.declare_node(request.clone()).await?;
+    }
+    let lines = difference
+        .lines
+        .iter()
+        .filter(|line| line.action == "declare");
+    Ok(lines.cloned().collect())
 }
 
 /// The IDs of the open changes. Joins that are recorded for the bootstrap do not end by themselves.

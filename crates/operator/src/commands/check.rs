@@ -2,6 +2,7 @@
 
 mod certificates;
 mod changes;
+mod external;
 mod load;
 mod outage;
 mod quorum;

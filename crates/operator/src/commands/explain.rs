@@ -20,7 +20,7 @@ use crate::{
         hints,
         render::{self, Hex64, Render, Wide, ago, commas},
         token::TokenView,
-        views::{ChangeView, TransferView, TransitionView},
+        views::{ChangeView, MoveView, TransferView, TransitionView, write_moves},
     },
 };
 
@@ -140,6 +140,9 @@ pub struct SlotExplanation {
     /// The last epoch that changed the slot's read replicas, write replicas or owner.
     last_change: Wide,
     moving: Option<Moving>,
+    /// Present on an external ring: the moves that include the slot and have a task left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    moves: Option<Vec<MoveView>>,
     /// The oldest stored epoch, at which `history` starts.
     oldest_epoch: Wide,
     history: Vec<Event>,
@@ -248,6 +251,9 @@ impl SlotExplanation {
                 from: answer.old_list,
                 to: answer.new_list,
             }),
+            moves: answer
+                .external
+                .then(|| answer.moves.into_iter().map(Into::into).collect()),
             oldest_epoch: answer.oldest_epoch.into(),
             history: answer.history.into_iter().map(Event::new).collect(),
             shown_key: key.map(key::show),
@@ -298,6 +304,10 @@ impl Render for SlotExplanation {
                 moving.step_name
             )?;
         }
+        if let Some(moves) = self.moves.as_ref().filter(|moves| !moves.is_empty()) {
+            writeln!(out)?;
+            write_moves(out, moves)?;
+        }
         if self.history.is_empty() {
             return Ok(());
         }
@@ -308,7 +318,11 @@ impl Render for SlotExplanation {
                 event.epoch.to_string(),
                 ago(event.created_at_ms.0),
                 event.replicas.join(" "),
-                event.why(),
+                match event.cause {
+                    // The snapshots do not tell an election, a move and a recovery apart.
+                    "hand_over" if self.moves.is_some() => "a promotion or a recovery".to_owned(),
+                    _ => event.why(),
+                },
             ]);
         }
         render::write_table(out, &table)

@@ -8,6 +8,7 @@ use annulus_ring::{NodeId, RingName};
 use clap::Args;
 use serde::Serialize;
 
+use super::plan::submit::keep_running;
 use crate::{
     admin::ring_view,
     exit::Result,
@@ -110,16 +111,18 @@ pub async fn follow(
     }
     progress::announce(global, &message, ring, &mut accepted);
     progress::wait(global, admin, ring, change_id).await?;
+    let mut is_external = false;
     if let Ok(view) = ring_view(admin, ring).await {
+        is_external = view.is_external();
         accepted.epoch = view.epoch.0;
         accepted
             .notes
             .extend(progress::shortfalls(&view, &[change_id]));
     }
     for node in &asked.leaves {
-        accepted.notes.push(format!(
-            "keep {node} running while `annulus status` lists it; its log says when it can be stopped"
-        ));
+        accepted
+            .notes
+            .push(keep_running(&[node.to_string()], is_external));
     }
     let message = format!("change {change_id}, {what}, is done");
     render::print(global.output, &Done::new(ring, message, &accepted))

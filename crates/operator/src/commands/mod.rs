@@ -9,7 +9,9 @@ pub mod change;
 pub mod check;
 pub mod cluster;
 pub mod explain;
+pub mod external;
 mod follow;
+pub mod moves;
 pub mod node;
 pub mod plan;
 pub mod repeat;
@@ -49,6 +51,9 @@ pub enum Command {
     /// List, show and wait for changes
     #[command(subcommand)]
     Change(change::ChangeCommand),
+    /// List the moves of an external ring, or perform their tasks by hand
+    #[command(subcommand)]
+    Move(moves::MoveCommand),
     /// Preview, compare and commit membership changes
     #[command(subcommand)]
     Plan(plan::PlanCommand),
@@ -94,6 +99,7 @@ pub fn run(global: &Global, command: Command) -> LocalBoxFuture<'_, Result> {
             Command::Check(args) => check::run(global, &args).await,
             Command::Cluster(command) => cluster::run(global, command).await,
             Command::Explain(command) => explain::run(global, command).await,
+            Command::Move(command) => moves::run(global, command).await,
             Command::Node(command) => node::run(global, command).await,
             Command::Plan(command) => plan::run(global, command).await,
             Command::Ring(command) => ring::run(global, command).await,

@@ -13,7 +13,10 @@ use serde::Serialize;
 
 use crate::{
     admin::read_mode,
-    commands::follow::{ChangeArgs, Done, RequestedChange, follow},
+    commands::{
+        external::follow_abort,
+        follow::{ChangeArgs, Done, RequestedChange, follow},
+    },
     exit::{Failure, Result},
     input::{
         Global,
@@ -29,6 +32,7 @@ use crate::{
 
 mod at_risk;
 mod earlier;
+mod external;
 mod maintain;
 mod rebuild;
 mod restart;
@@ -56,7 +60,7 @@ pub enum NodeCommand {
     /// Force the removal of a dead node and copy its data from other replicas
     ///
     /// On an exclusive ring, the node's state is lost. Its slots restart empty once the safety window has
-    /// run out, even with --stopped.
+    /// run out, even with --stopped. On an external ring, the node must own no slot, and --stopped is required.
     #[command(after_help = "Example:\n  annulus node remove users n3 --dead")]
     Remove(RemoveArgs),
     /// Drop the record of a node that was removed or never joined
@@ -106,7 +110,7 @@ pub enum NodeCommand {
     /// Abort queued or running changes, rolling them back if needed
     ///
     /// If part of a chain of transitions has ended, a new change reverses it, and this command
-    /// waits for that change.
+    /// waits for that change. On an external ring, it waits until a mover has ended the running moves.
     Abort(AbortArgs),
     /// End the soak period now: outgoing replicas stop receiving writes
     Settle {
@@ -131,6 +135,9 @@ pub enum NodeCommand {
         #[arg(long)]
         local: bool,
     },
+    /// The commands of external rings.
+    #[command(flatten)]
+    External(external::ExternalCommand),
 }
 
 /// `annulus node join`.
@@ -293,7 +300,7 @@ pub struct AbortArgs {
     /// Whether to skip the changes that are already aborted.
     #[command(flatten)]
     pub if_needed: several::IfNeeded,
-    /// Do not wait for the change that reverses a chain
+    /// Do not wait for the change that reverses a chain, or for a mover
     #[arg(long)]
     pub detach: bool,
     /// Allow replicas to return to a node that is down
@@ -354,6 +361,7 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             task::run(global, &admin, args, NodeTask::ConfirmStopped).await
         }
         NodeCommand::Abort(args) => abort(global, &admin, args).await,
+        NodeCommand::External(command) => external::run(global, &admin, command).await,
         NodeCommand::Settle { ring } => settle(global, &admin, ring).await,
         NodeCommand::List { ring, local } => list(global, &admin, ring, local).await,
         NodeCommand::Show { ring, node, local } => show(global, &admin, ring, node, local).await,
@@ -484,7 +492,8 @@ async fn abort(global: &Global, admin: &AdminClient, args: AbortArgs) -> Result 
         return follow(global, admin, asked, aborted, args.detach).await;
     }
     aborted.change_id = change;
-    let done = Done::new(&ring, format!("change {change} is aborted"), &aborted);
+    let state = follow_abort(global, admin, &ring, &[change], args.detach, &mut aborted).await?;
+    let done = Done::new(&ring, format!("change {change} is {state}"), &aborted);
     render::print(global.output, &done)
 }
 

@@ -362,7 +362,10 @@ async fn commit(
     let epoch = submit::wait_for_all(global, admin, ring, &accepted.change_ids).await?;
     let leavers: Vec<String> = planned.changes.iter().filter_map(syntax::leaver).collect();
     if !leavers.is_empty() {
-        accepted.notes.push(submit::keep_running(&leavers));
+        let is_external = super::external::is_external(global, ring).await;
+        accepted
+            .notes
+            .push(submit::keep_running(&leavers, is_external));
     }
     accepted.epoch = epoch.unwrap_or(accepted.epoch);
     let what = format!("is done, as {changes}");

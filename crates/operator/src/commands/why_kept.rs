@@ -73,8 +73,10 @@ struct KeptList {
 #[derive(Debug, Serialize)]
 struct KeptView {
     node: String,
-    /// The ID of the transition that left these replicas behind.
+    /// The ID of the transition, or the external ring's move, that left these replicas behind.
     session: Wide,
+    #[serde(skip)]
+    external: bool,
     since_epoch: Wide,
     /// How long the replicas have been retained, in ms of ring time.
     age_ms: Wide,
@@ -103,6 +105,7 @@ impl From<v1::KeptCopies> for KeptView {
         Self {
             node: kept.node,
             session: kept.session.into(),
+            external: kept.external,
             since_epoch: kept.since_epoch.into(),
             age_ms: kept.age_ms.into(),
             grace_left_ms: kept.grace_left_ms.into(),
@@ -129,9 +132,10 @@ impl Render for KeptList {
         }
         for kept in &self.copies {
             let (node, session, since_epoch) = (&kept.node, kept.session, kept.since_epoch);
+            let cause = if kept.external { "move" } else { "transition" };
             writeln!(
                 out,
-                "{node} retains {} replicas since transition {session} ended at epoch {since_epoch}",
+                "{node} retains {} replicas since {cause} {session} ended at epoch {since_epoch}",
                 kept.kept + kept.permitted,
             )?;
             for wait in &kept.waits {

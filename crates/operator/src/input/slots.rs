@@ -30,6 +30,15 @@ impl Spans {
     }
 }
 
+/// The number of slots in ranges that do not overlap.
+#[must_use]
+pub fn count(spans: &[SlotSpan]) -> usize {
+    spans
+        .iter()
+        .map(|span| (span.first..=span.last).count())
+        .sum()
+}
+
 /// Formats slot ranges as in `3,5-7`.
 #[must_use]
 pub fn to_text(spans: &[SlotSpan]) -> String {

@@ -145,7 +145,7 @@ impl fmt::Display for Change {
             Self::TransitionStep { id, from, to } => write!(f, "transition {id} {from} -> {to}"),
             Self::TransitionEnded { id, settled: true } => write!(f, "transition {id} is settled"),
             Self::TransitionEnded { id, settled: false } => {
-                write!(f, "transition {id} was aborted: replica sets are unchanged")
+                write!(f, "transition {id} was aborted: it moves no more slots")
             }
         }
     }
@@ -381,7 +381,7 @@ mod tests {
             describe(&moving(8, Step::Copying), &snapshot(9)),
             [
                 "n2 left the ring (was copying)",
-                "transition 4 was aborted: replica sets are unchanged",
+                "transition 4 was aborted: it moves no more slots",
             ]
         );
     }

@@ -129,6 +129,7 @@ impl From<v1::RingStatus> for RingView {
             r: ring.r,
             kind: ring.kind,
             exclusive: ring.exclusive,
+            external: ring.external.map(Into::into),
             warm_up: ring.warm_up.map(|one| WarmUpView {
                 limit_ms: one.limit_ms.into(),
                 hit_ratio_permille: one.hit_ratio_permille,

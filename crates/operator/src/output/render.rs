@@ -189,6 +189,12 @@ pub fn commas(items: impl IntoIterator<Item = impl ToString>) -> String {
     items.join(", ")
 }
 
+/// Puts another program's text on one line that cannot control a terminal.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
 /// Formats a table cell, with `-` for a missing value.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())

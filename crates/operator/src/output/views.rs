@@ -6,6 +6,7 @@
 mod balance;
 mod change;
 mod cluster;
+mod external;
 mod node;
 mod ring;
 
@@ -14,6 +15,7 @@ pub use self::{
     balance::{BalanceView, NodeBalanceView, RoundView, SlotMoveView, TransferView},
     change::{BatchView, ChangeView, RepartitionView, TransitionView},
     cluster::{ClusterView, FreshnessView, ServerView},
+    external::{ExternalView, MoveView, write_moves},
     node::{NodeView, nodes_by_state, write_nodes},
     ring::{EpochCountView, PinView, RingView, StateLossView, WarmUpView},
 };

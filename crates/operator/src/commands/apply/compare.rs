@@ -7,7 +7,10 @@ use annulus_proto::v1::{self, ProjectedMember, planned_change::Change};
 use annulus_ring::{NodeId, Replication, ReplicationError, strategy::DEFAULT_TOKENS};
 use serde::Serialize;
 
-use super::file::{Limit, Member, RingFile, Time, similar};
+use super::{
+    external::declarations,
+    file::{Limit, Member, RingFile, Time, similar},
+};
 use crate::{
     commands::{
         plan::projection::{Projection, as_member},
@@ -27,6 +30,8 @@ const CORRECT_FILE: &str = "correct the file";
 pub struct Difference {
     /// Everything that differs, for display.
     pub lines: Vec<Line>,
+    /// The nodes that an external ring must declare first.
+    pub declarations: Vec<v1::DeclareNodeRequest>,
     /// The initial members, if the ring must be bootstrapped.
     pub bootstrap: Vec<NodeId>,
     /// The changes that move data, in an order in which each is valid after the earlier ones.
@@ -54,7 +59,7 @@ pub struct Times {
 /// One difference.
 #[derive(Clone, Debug, Serialize)]
 pub struct Line {
-    /// "create", "bootstrap", "set", "join", "zone", "weight" or "drain".
+    /// "create", "declare", "bootstrap", "set", "join", "zone", "weight" or "drain".
     pub action: &'static str,
     /// The ring, setting or node.
     pub name: String,
@@ -88,6 +93,23 @@ impl Difference {
             to: Some(to.to_string()),
         });
         Some(to)
+    }
+
+    fn declare(&mut self, requests: Vec<v1::DeclareNodeRequest>) {
+        for request in &requests {
+            self.changed("declare", &request.node, None, Some(&request.address));
+        }
+        self.declarations = requests;
+    }
+
+    /// The member that `node` would be after its pending declaration.
+    fn declared(&self, node: &str) -> Option<ProjectedMember> {
+        let request = self.declarations.iter().find(|one| one.node == node)?;
+        Some(ProjectedMember {
+            node: node.to_owned(),
+            zone: request.zone.clone(),
+            weight: request.weight?,
+        })
     }
 
     fn bootstrap_with(&mut self, members: &[Member], rf: u8) {
@@ -215,11 +237,17 @@ fn token_count(file: &RingFile, layout: &str, found: Option<u32>) -> Result<Opti
 pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest, Difference)> {
     let mut difference = Difference::default();
     difference.add("create", &file.ring);
+    let external = file.is_external();
+    difference.declare(declarations(file, external, &[])?);
     let layout = file.layout.as_deref().unwrap_or("slots");
     let exclusive = file.is_exclusive();
     let kind = file.kind.as_deref().or(exclusive.then_some("cache"));
     let window_ms = file.safety_window.and_then(|limit| limit.0);
-    let default_rf = if exclusive || layout == "jump" { 1 } else { 3 };
+    let default_rf = if exclusive || external || layout == "jump" {
+        1
+    } else {
+        3
+    };
     let replication = quorums(file, file.rf.unwrap_or(default_rf));
     difference.check_quorums(replication, file.safety_window)?;
     if kind == Some("cache") {
@@ -257,6 +285,7 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         accept,
         kind: kind.unwrap_or_default().to_owned(),
         exclusive,
+        external,
         warm_up: warm_up.map(|limit_ms| v1::WarmUp {
             limit_ms,
             hit_ratio_permille,
@@ -277,6 +306,10 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
     let found = RingFile::of(&file.ring, ring);
     check_fixed(file, &found)?;
     let mut difference = Difference::default();
+    let mut requests = declarations(file, found.is_external(), &ring.view.nodes)?;
+    // A node whose join is queued changes its zone or weight as a member does.
+    requests.retain(|one| ring.member(&one.node).is_none());
+    difference.declare(requests);
     difference.compare_times(file, &found)?;
 
     let name = file.layout.as_ref().unwrap_or(&ring.next.layout);
@@ -348,13 +381,15 @@ fn check_fixed(file: &RingFile, found: &RingFile) -> Result {
         key: &str,
         file: &Option<T>,
         found: &Option<T>,
-        exclusive: bool,
+        is_fixed: bool,
     ) -> Result {
         let Some(to) = file.as_ref().filter(|_| file != found) else {
             return Ok(());
         };
         let next = match key {
-            _ if exclusive => "correct the file; an exclusive ring keeps this setting".to_owned(),
+            _ if is_fixed => {
+                "correct the file; an external or exclusive ring keeps this setting".to_owned()
+            }
             "hash" => format!("correct the file, or run `annulus ring convert RING --hash {to}`"),
             "seed" => format!("correct the file, or run `annulus ring convert RING --seed {to}`"),
             "slot_bits" => "correct the file; `annulus ring convert RING --double` adds one bit, \
@@ -366,30 +401,35 @@ fn check_fixed(file: &RingFile, found: &RingFile) -> Result {
         let message = format!("apply does not change {key}: the ring has {found}, the file {to}");
         Err(Failure::refused(message, next))
     }
-    let exclusive = found.is_exclusive();
-    same("exclusive", &file.exclusive, &found.exclusive, exclusive)?;
-    if exclusive {
-        same("rf", &file.rf, &found.rf, exclusive)?;
+    let is_fixed = found.is_exclusive() || found.is_external();
+    same("external", &file.external, &found.external, false)?;
+    same("exclusive", &file.exclusive, &found.exclusive, is_fixed)?;
+    if found.is_external() {
+        same("w", &file.w, &found.w, is_fixed)?;
+        same("r", &file.r, &found.r, is_fixed)?;
     }
-    same("kind", &file.kind, &found.kind, exclusive)?;
-    same("slot_bits", &file.slot_bits, &found.slot_bits, exclusive)?;
-    same("hash", &file.hash, &found.hash, exclusive)?;
-    same("seed", &file.seed, &found.seed, exclusive)?;
-    same("hash_tags", &file.hash_tags, &found.hash_tags, exclusive)?;
+    if is_fixed {
+        same("rf", &file.rf, &found.rf, is_fixed)?;
+    }
+    same("kind", &file.kind, &found.kind, is_fixed)?;
+    same("slot_bits", &file.slot_bits, &found.slot_bits, is_fixed)?;
+    same("hash", &file.hash, &found.hash, is_fixed)?;
+    same("seed", &file.seed, &found.seed, is_fixed)?;
+    same("hash_tags", &file.hash_tags, &found.hash_tags, is_fixed)?;
     same(
         "safety_window",
         &file.safety_window,
         &found.safety_window,
-        exclusive,
+        is_fixed,
     )?;
-    same("warm_up", &file.warm_up, &found.warm_up, exclusive)?;
-    same("hit_ratio", &file.hit_ratio, &found.hit_ratio, exclusive)?;
+    same("warm_up", &file.warm_up, &found.warm_up, is_fixed)?;
+    same("hit_ratio", &file.hit_ratio, &found.hit_ratio, is_fixed)?;
     let stops = &file.stop_when_isolated;
     same(
         "stop_when_isolated",
         stops,
         &found.stop_when_isolated,
-        exclusive,
+        is_fixed,
     )
 }
 
@@ -416,8 +456,8 @@ fn compare_members(
     for member in members {
         let node = member.node.to_string();
         let existing = ring.member(&node).filter(|_| founded);
-        let mut known = match existing {
-            Some(known) => known.clone(),
+        let mut known = match existing.cloned().or_else(|| difference.declared(&node)) {
+            Some(known) => known,
             None => newcomer(member, members, ring)?,
         };
         let joins = existing.is_none() && founded;
@@ -510,7 +550,7 @@ fn newcomer(member: &Member, members: &[Member], ring: &Projection) -> Result<Pr
             "AlreadyDraining",
             &format!("the file lists {node}, which is leaving the ring"),
             &format!(
-                "{}remove it from the file; it can join again with an empty directory once \
+                "{}remove it from the file; it can join again, without its data, once \
                  `annulus node list RING` no longer lists it",
                 keep.unwrap_or_default()
             ),

@@ -8,7 +8,9 @@ use std::{
     str::FromStr,
 };
 
-use annulus_ring::{HashName, NodeId, RingKind, RingName, Strategy, Zone, node::MAX_WEIGHT};
+use annulus_ring::{
+    Endpoint, HashName, NodeId, RingKind, RingName, Strategy, Zone, node::MAX_WEIGHT,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{
@@ -27,6 +29,7 @@ const KEYS: &[&str] = &[
     "cluster_id",
     "kind",
     "exclusive",
+    "external",
     "slot_bits",
     "hash",
     "seed",
@@ -49,7 +52,7 @@ const KEYS: &[&str] = &[
     "balance_every",
     "members",
 ];
-const MEMBER_KEYS: &[&str] = &["node", "zone", "weight"];
+const MEMBER_KEYS: &[&str] = &["node", "zone", "weight", "address"];
 
 /// The similarity, from 0 to 1, from which a known name is suggested for an unknown one.
 const MIN_SIMILARITY: f64 = 0.6;
@@ -61,6 +64,7 @@ pub struct RingFile {
     pub cluster_id: Option<String>,
     pub kind: Option<String>,
     pub exclusive: Option<bool>,
+    pub external: Option<bool>,
     pub slot_bits: Option<u32>,
     pub hash: Option<String>,
     #[serde(default, deserialize_with = "seed")]
@@ -91,6 +95,9 @@ pub struct Member {
     pub node: NodeId,
     pub zone: Option<Zone>,
     pub weight: Option<u32>,
+    /// Only on an external ring.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<Endpoint>,
 }
 
 /// A duration in milliseconds, written as in `"10m"`.
@@ -295,6 +302,11 @@ impl RingFile {
         self.exclusive == Some(true)
     }
 
+    /// Whether the file says `external = true`.
+    pub fn is_external(&self) -> bool {
+        self.external == Some(true)
+    }
+
     /// The members, or none if the key is omitted.
     pub fn listed(&self) -> &[Member] {
         self.members.as_deref().unwrap_or_default()
@@ -309,10 +321,12 @@ impl RingFile {
         };
         let (warm_up, balance) = (view.warm_up.as_ref(), view.balance.as_ref());
         let members = next.members.iter().filter_map(|member| {
+            let declared = ring.node(&member.node).filter(|_| view.is_external());
             Some(Member {
                 node: member.node.parse().ok()?,
                 zone: member.zone.parse().ok(),
                 weight: Some(member.weight),
+                address: declared.and_then(|node| node.endpoint.parse().ok()),
             })
         });
         Self {
@@ -320,6 +334,7 @@ impl RingFile {
             cluster_id: None,
             kind: Some(view.kind.clone()),
             exclusive: Some(view.exclusive),
+            external: Some(view.is_external()),
             slot_bits: Some(view.slot_bits),
             hash: Some(hash.clone()),
             seed: Some(seed),
@@ -356,13 +371,22 @@ impl Render for RingFile {
         };
         // One line per member keeps diffs short. Names contain nothing that needs escaping.
         writeln!(out, "\nmembers = [")?;
-        for Member { node, zone, weight } in members {
+        for Member {
+            node,
+            zone,
+            weight,
+            address,
+        } in members
+        {
             write!(out, "  {{ node = \"{node}\"")?;
             if let Some(zone) = zone {
                 write!(out, ", zone = \"{zone}\"")?;
             }
             if let Some(weight) = weight {
                 write!(out, ", weight = {weight}")?;
+            }
+            if let Some(address) = address {
+                write!(out, ", address = \"{address}\"")?;
             }
             writeln!(out, " }},")?;
         }

@@ -4,10 +4,11 @@ use annulus_client::AdminClient;
 use annulus_proto::v1::AbortChangeRequest;
 use annulus_ring::{NodeId, RingName};
 
-use super::{RingFile, compare::Difference};
+use super::{ApplyArgs, RingFile, compare::Difference};
 use crate::{
-    commands::plan::projection::Projection,
+    commands::{external::follow_abort, plan::projection::Projection},
     exit::{Failure, Result},
+    input::Global,
     output::views::ChangeView,
 };
 
@@ -59,7 +60,7 @@ pub(super) fn abortable_replacement<'a>(
 
 fn dead_joiner(ring: &Projection, node: &str) -> Failure {
     let name = &ring.view.ring;
-    let next = match ring.view.rf == 1 && ring.view.kind == "durable" {
+    let next = match ring.view.is_external() || ring.view.rf == 1 && ring.view.kind == "durable" {
         // The former owners may still hold its slots, which a removal would abandon.
         true => format!("start it, or follow the advice of `annulus status {name}`"),
         false => {
@@ -74,18 +75,28 @@ fn dead_joiner(ring: &Projection, node: &str) -> Failure {
 
 /// Aborts `join`, and returns a note that says so.
 pub(super) async fn abort(
+    global: &Global,
     admin: &AdminClient,
     name: &RingName,
     join: &ChangeView,
-    accept: bool,
+    args: &ApplyArgs,
 ) -> Result<String> {
     let request = AbortChangeRequest {
         request_id: admin.request_id(),
         ring: name.to_string(),
         change_id: join.id.0,
-        accept,
+        accept: args.accept,
     };
-    admin.abort_change(request).await?;
+    let mut response = admin.abort_change(request).await?;
+    // The next comparison needs the abort's result, so even `--detach` waits a little for a mover.
+    let changes = [join.id.0];
+    tokio::select! {
+        ended = follow_abort(global, admin, name, &changes, false, &mut response) => ended?,
+        () = tokio::time::sleep(global.timeout), if args.detach => {
+            let message = format!("the abort of change {} has not ended yet", join.id);
+            return Err(Failure::unknown(message, "run the command again to finish"));
+        }
+    };
     Ok(format!(
         "change {}, {}, is aborted",
         join.id,

@@ -24,6 +24,7 @@ pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Duration) 
     let mut ages = Vec::new();
     for ring in current_rings(cluster) {
         let name = Some(ring.ring.as_str());
+        super::external::obstacles(&mut check, ring);
         if let Some(reason) = &ring.held {
             let remedy = "when retained replicas may be deleted, run `annulus ring unhold RING`";
             let message = format!("deletion is on hold: {reason}");

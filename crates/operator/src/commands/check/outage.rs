@@ -26,7 +26,11 @@ pub fn describe(mut check: Check, cluster: &ClusterView) -> Check {
         if !limits.is_empty() {
             let message = format!("as of epoch {}, {}", ring.epoch, limits.join("; "));
             let has_down = ring.nodes.iter().any(|node| node.member && node.down);
-            let remedy = if has_down { START_MEMBERS } else { RESTORE };
+            let remedy = if has_down && !ring.is_external() {
+                START_MEMBERS
+            } else {
+                RESTORE
+            };
             check.warn("outage_limits", Some(&ring.ring), message, remedy);
         }
     }
@@ -36,6 +40,12 @@ pub fn describe(mut check: Check, cluster: &ClusterView) -> Check {
 /// The exceptions to OUTAGE-CALM that apply to `ring`.
 fn limits(ring: &RingView) -> Vec<String> {
     let mut limits = Vec::new();
+    if let Some(external) = &ring.external {
+        if let count @ 1.. = external.fenced_slots {
+            limits.push(format!("{count} slot(s) may stay fenced"));
+        }
+        return limits;
+    }
     if ring.recovery.is_some() {
         limits.push("a recovery has begun, so a node that restarts stays out".to_owned());
     }

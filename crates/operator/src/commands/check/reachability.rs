@@ -71,6 +71,10 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
         let remedy = "check its process, its --advertise address and the firewall; pass --no-probe if \
                       this host is not meant to reach data nodes";
         let remedy = match stale {
+            _ if ring.is_external() => {
+                "check its store, its declared address and the firewall; pass --no-probe if this host \
+                 is not meant to reach the stores"
+            }
             true => {
                 "if it has stopped and was not declared dead, start it on its own directory and address; \
                      pass --no-probe if this host is not meant to reach data nodes"
@@ -98,6 +102,9 @@ async fn connect(endpoint: &str) -> io::Result<()> {
 
 /// Records findings about a member's liveness, disk and reported problems. Returns whether it is up.
 fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
+    if ring.is_external() {
+        return super::external::availability(check, ring, node);
+    }
     let running = is_running(ring, node);
     let stalled = conditions(ring).find(|(code, condition)| {
         *code == Code::DiskStalled && condition.node.as_ref() == Some(&node.node)

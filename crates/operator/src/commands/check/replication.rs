@@ -85,7 +85,9 @@ fn restore_replicas(ring: &RingView) -> String {
     let down = || (ring.nodes.iter()).filter(|node| node.down && !is_declared_dead(ring, node));
     let stopped = down().filter(|node| !is_running(ring, node));
     let stopped = Vec::from_iter(stopped.map(|node| node.node.as_str()));
-    if !stopped.is_empty() {
+    if ring.is_external() {
+        "resolve the findings about fenced slots and members that are down".to_owned()
+    } else if !stopped.is_empty() {
         let mut names = stopped[..stopped.len().min(NAMED)].join(", ");
         if stopped.len() > NAMED {
             names += " and the others in `annulus node list RING`";
@@ -159,7 +161,12 @@ fn drained_nodes(check: &mut Check, ring: &RingView) {
 fn slots(check: &mut Check, ring: &RingView) {
     let name = Some(ring.ring.as_str());
     if !ring.founded {
-        let remedy = "start its nodes, then see `annulus ring bootstrap --help`";
+        let verb = if ring.is_external() {
+            "declare"
+        } else {
+            "start"
+        };
+        let remedy = format!("{verb} its nodes, then see `annulus ring bootstrap --help`");
         let message = "the ring has no members";
         return check.warn("not_bootstrapped", name, message, remedy);
     }
@@ -236,6 +243,9 @@ fn slots(check: &mut Check, ring: &RingView) {
             let message = format!("{count} slot(s) {problem}");
             check.add(severity, code, name, message, remedy);
         }
+    }
+    if ring.is_external() {
+        return super::external::outages(check, ring);
     }
     for (code, condition) in conditions(ring) {
         let (severity, finding, remedy) = match code {

@@ -111,7 +111,7 @@ impl Check {
             ring: ring.map(str::to_owned),
             server: self.server,
             // Messages quote watcher names and reasons, which must not control a terminal.
-            message: message.to_string().replace(char::is_control, " "),
+            message: render::printable(&message.to_string()),
             remedy: hints::fill(&remedy.to_string(), ring.unwrap_or("RING")),
         });
     }

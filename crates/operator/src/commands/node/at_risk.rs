@@ -29,10 +29,7 @@ pub(super) async fn run(
     let status = ring_view(admin, ring).await?;
     let owner = status.node(node).filter(|_| status.exclusive);
     let set = |spans: &[v1::SlotSpan], digest| SlotSet {
-        count: spans
-            .iter()
-            .map(|span| (span.first..=span.last).count())
-            .sum(),
+        count: slots::count(spans),
         slots: slots::to_text(spans),
         digest,
     };

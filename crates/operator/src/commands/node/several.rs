@@ -16,6 +16,7 @@ use super::{AbortArgs, DrainArgs, JoinArgs, NodeCommand, earlier};
 use crate::{
     admin::ring_view,
     commands::{
+        external::follow_abort,
         follow::{ChangeArgs, Done, disconnected_notes},
         plan::{
             projection::{Projection, as_member},
@@ -141,7 +142,7 @@ pub(super) async fn abort(global: &Global, admin: &AdminClient, args: &AbortArgs
         ..MutationResponse::default()
     };
     let (mut reversals, mut already) = (Vec::new(), true);
-    for change in changes {
+    for &change in &changes {
         let next = "run the command again with --if-needed to abort the remaining changes";
         let rollback = after_rollback(admin, name);
         let view = progress::until_ctrl_c(rollback, "the rollback", next).await?;
@@ -172,12 +173,13 @@ pub(super) async fn abort(global: &Global, admin: &AdminClient, args: &AbortArgs
         }
         all.notes.extend(aborted.notes);
     }
+    let state = follow_abort(global, admin, name, &changes, args.detach, &mut all).await?;
     if !args.detach && !reversals.is_empty() {
         let epoch = wait_for_all(global, admin, name, &reversals).await?;
         all.epoch = epoch.unwrap_or(all.epoch);
     }
     let outcome = Outcome {
-        done: Done::new(name, format!("{what} is aborted"), &all),
+        done: Done::new(name, format!("{what} is {state}"), &all),
         change_ids: all.change_ids.iter().copied().map(Wide).collect(),
         already,
     };
@@ -356,7 +358,9 @@ impl Request<'_> {
         accepted.epoch = epoch.unwrap_or(accepted.epoch);
         if self.verb == "drain" {
             let nodes: Vec<String> = self.nodes.iter().map(ToString::to_string).collect();
-            accepted.notes.push(keep_running(&nodes));
+            accepted
+                .notes
+                .push(keep_running(&nodes, ring.view.is_external()));
         }
         self.print(global, format!("{what} is done"), &accepted, already)
     }

@@ -136,11 +136,22 @@ pub async fn wait_for_all(
 }
 
 /// The note for nodes that a change has drained.
-pub fn keep_running(nodes: &[String]) -> String {
-    format!(
-        "keep {} running while `annulus status` lists them; their logs say when they can be stopped",
-        nodes.join(", ")
-    )
+pub fn keep_running(nodes: &[String], is_external: bool) -> String {
+    let names = nodes.join(", ");
+    if is_external {
+        format!(
+            "keep {names} running until a mover has deleted the old copies, after the grace period; \
+             see `annulus why-kept RING`"
+        )
+    } else if nodes.len() == 1 {
+        format!(
+            "keep {names} running while `annulus status` lists it; its log says when it can be stopped"
+        )
+    } else {
+        format!(
+            "keep {names} running while `annulus status` lists them; their logs say when they can be stopped"
+        )
+    }
 }
 
 fn is_among(error: &AdminError, reasons: &[&str]) -> bool {

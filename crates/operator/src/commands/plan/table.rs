@@ -93,6 +93,28 @@ impl Render for PlanView {
 
 impl Outlook {
     fn summary(&self, out: &mut dyn Write, changed_ranges: u32) -> io::Result<()> {
+        if self.external {
+            let (copies, grace) = (self.copies, span(self.grace_ms.0));
+            writeln!(
+                out,
+                "  copies      {copies} replica(s) for {changed_ranges} changed slot(s)"
+            )?;
+            writeln!(
+                out,
+                "  time        depends on the mover; outgoing replicas are retained for {grace}"
+            )?;
+        } else {
+            self.estimates(out, changed_ranges)?;
+        }
+        writeln!(
+            out,
+            "  spread      too few replicas: {} slot(s); too few zones: {} slot(s)",
+            both(self.short_ranges),
+            both(self.unspread_ranges)
+        )
+    }
+
+    fn estimates(&self, out: &mut dyn Write, changed_ranges: u32) -> io::Result<()> {
         writeln!(
             out,
             "  copies      {} replica(s) for {changed_ranges} changed slot(s), about {} and {} keys \
@@ -115,12 +137,6 @@ impl Outlook {
             out,
             "  handovers   {} before copying, in {} batch(es); {} afterwards to rebalance owners",
             self.leaving_hand_overs, self.leaving_waves, self.evening_hand_overs
-        )?;
-        writeln!(
-            out,
-            "  spread      too few replicas: {} slot(s); too few zones: {} slot(s)",
-            both(self.short_ranges),
-            both(self.unspread_ranges)
         )
     }
 

@@ -81,6 +81,9 @@ pub struct Amount {
 /// A plan's predicted effects. Amounts and times are estimates, and null if unknown.
 #[derive(Clone, Debug, Serialize)]
 pub struct Outlook {
+    /// Whether the ring is external. It then has no data sizes, soak or handover batches.
+    #[serde(skip)]
+    pub external: bool,
     /// Copies to make: one per slot and incoming replica.
     pub copies: u32,
     /// The total data to copy.
@@ -305,6 +308,7 @@ impl From<v1::PlanOutlook> for Outlook {
     fn from(outlook: v1::PlanOutlook) -> Self {
         let pair = |before, after| BeforeAfter { before, after };
         Self {
+            external: outlook.external,
             copies: outlook.copies,
             copied: outlook.copied.map(Into::into),
             copy_ms: outlook.copy_ms.map(Into::into),

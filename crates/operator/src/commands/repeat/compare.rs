@@ -289,6 +289,7 @@ fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
         differs("--seed", view.seed, asked.seed),
         differs("--hash-tags", view.hash_tags, asked.hash_tags),
         differs("--exclusive", view.exclusive, asked.exclusive),
+        differs("--external", view.is_external(), asked.external),
         differs("--kind", &view.kind, &asked.kind),
         time(
             "--warm-up",

@@ -17,6 +17,10 @@ pub(super) async fn print(global: &Global, admin: &AdminClient, name: &RingName)
     file.cluster_id = Some(hex::encode(&cluster.cluster_id));
     // Omit the settings of other kinds of ring.
     file.exclusive = ring.view.exclusive.then_some(true);
+    file.external = ring.view.is_external().then_some(true);
+    if ring.view.is_external() {
+        (file.safety_window, file.soak) = (None, None);
+    }
     if ring.view.exclusive {
         file.stop_when_isolated = None;
     } else if ring.view.kind == "cache" {

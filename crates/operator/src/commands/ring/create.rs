@@ -34,8 +34,15 @@ pub struct CreateArgs {
     /// the replication never change.
     #[arg(long)]
     pub exclusive: bool,
-    /// Divide the hash space into 2^K slots
+    /// The nodes are stores that run no agent, and your own program moves their data
+    ///
+    /// Declare the nodes with `node add`, and run the program with `annulus mover`. The slot count, the
+    /// hash and the replication never change.
+    #[arg(long, conflicts_with_all = ["exclusive", "bootstrap_with"])]
+    pub external: bool,
+    /// Divide the hash space into 2^K slots; K is 8 with --external
     #[arg(long, value_name = "K", default_value_t = 14, value_parser = value_parser!(u8).range(slot_bits()))]
+    #[arg(default_value_if("external", "true", "8"))]
     pub slot_bits: u8,
     /// How slots are assigned: slots, tokens, rendezvous, or jump (cache rings only)
     #[arg(long, default_value = "slots", value_parser = NonEmptyStringValueParser::new())]
@@ -43,9 +50,9 @@ pub struct CreateArgs {
     /// With --layout tokens: tokens of a node of weight 100 [default: 256]
     #[arg(long, value_name = "N", value_parser = token_count)]
     pub tokens: Option<u32>,
-    /// Replication factor: replicas per slot; 1 with --layout jump or --exclusive
+    /// Replication factor: replicas per slot; 1 with --layout jump, --exclusive or --external
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..=7))]
-    #[arg(default_value_ifs = [("layout", "jump", "1"), ("exclusive", "true", "1")])]
+    #[arg(default_value_ifs = [("layout", "jump", "1"), ("exclusive", "true", "1"), ("external", "true", "1")])]
     pub rf: u8,
     /// Write quorum: replicas that must store a write before it is acknowledged [default: a
     /// majority]
@@ -64,7 +71,7 @@ pub struct CreateArgs {
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
     /// How long outgoing replicas keep receiving writes after a switch [default: 10m; 0s for a
-    /// cache; 10s with --exclusive]
+    /// cache or with --external; 10s with --exclusive]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub soak: Option<Duration>,
     /// How long nodes keep tombstones, and replicas of slots that moved away [default: 24h; 0s for a cache]
@@ -147,6 +154,7 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
         serve_when_isolated: args.stop_when_isolated.then_some(false),
         safety_window_ms: args.safety_window.map(millis).or(default_window),
         exclusive: args.exclusive,
+        external: args.external,
         layout: args.layout.clone(),
         tokens: args.tokens,
     }

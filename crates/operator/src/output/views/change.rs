@@ -50,6 +50,13 @@ impl ChangeView {
         matches!(self.state, "queued" | "running")
     }
 
+    /// The node that the change makes a member.
+    #[must_use]
+    pub fn joiner(&self) -> Option<&str> {
+        let joins = (self.kind == "join").then_some(self.node.as_str());
+        self.replacement.as_deref().or(joins)
+    }
+
     /// Describes the change, as in "pin n2 slots 3-7".
     #[must_use]
     pub fn sentence(&self) -> String {

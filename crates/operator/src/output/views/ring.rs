@@ -7,8 +7,8 @@ use annulus_ring::{NodeId, Strategy};
 use serde::Serialize;
 
 use super::{
-    BalanceView, BatchView, ChangeView, ConditionView, NodeView, RepartitionView, RingSkewView,
-    TransitionView, nodes_by_state, write_changes, write_nodes,
+    BalanceView, BatchView, ChangeView, ConditionView, ExternalView, NodeView, RepartitionView,
+    RingSkewView, TransitionView, nodes_by_state, write_changes, write_nodes,
 };
 use crate::output::{
     load,
@@ -57,6 +57,8 @@ pub struct RingView {
     pub kind: String,
     /// Whether at most one node serves each slot. Such a ring's kind is `cache`.
     pub exclusive: bool,
+    /// Present if the members run no agent. Such a ring's kind is `durable`.
+    pub external: Option<ExternalView>,
     /// Cache rings: the warm-up of incoming replicas before the switch. If absent, they start cold.
     pub warm_up: Option<WarmUpView>,
     /// Cache rings: whether a node keeps serving when it loses contact with the control plane.
@@ -204,11 +206,19 @@ impl RingView {
         self.can_rebuild() && node.replica_ranges > 0 && (self.mode() == "cache" || !is_needed)
     }
 
-    /// `durable`, `cache` or `exclusive`.
+    /// Whether the members run no agent, so that a mover performs the moves.
+    #[must_use]
+    pub fn is_external(&self) -> bool {
+        self.external.is_some()
+    }
+
+    /// `durable`, `cache`, `exclusive` or `external`.
     #[must_use]
     pub fn mode(&self) -> &str {
         if self.exclusive {
             "exclusive"
+        } else if self.is_external() {
+            "external"
         } else {
             &self.kind
         }
@@ -277,6 +287,7 @@ impl RingView {
             match self.mode() {
                 "cache" => "  cache",
                 "exclusive" => "  exclusive",
+                "external" => "  external",
                 _ => "",
             }
         )
@@ -314,6 +325,10 @@ impl RingView {
                 node.word.is_none() && (node.down || node.linked == Some(false))
             }))
         {
+            if self.is_external() {
+                writeln!(out, "  down        {} at {}", node.node, node.endpoint)?;
+                continue;
+            }
             let detail = node
                 .recovery()
                 .unwrap_or_else(|| format!("last heartbeat {}", node.heard()));
@@ -354,9 +369,14 @@ impl RingView {
             writeln!(out, "  balance     {}", balance.sentence())?;
         }
         tls::write_nodes(out, &self.nodes)?;
-        writeln!(out, "  epochs      nodes: {}", by_epoch(&self.nodes_at))?;
         let watchers = by_epoch(&self.watchers_at);
-        writeln!(out, "              watchers of this server: {watchers}")?;
+        if let Some(external) = &self.external {
+            external.screen(out, ring)?;
+            writeln!(out, "  epochs      watchers of this server: {watchers}")?;
+        } else {
+            writeln!(out, "  epochs      nodes: {}", by_epoch(&self.nodes_at))?;
+            writeln!(out, "              watchers of this server: {watchers}")?;
+        }
         for (count, problem) in [
             (self.unavailable_ranges.unwrap_or(0), "are unavailable"),
             (self.short_ranges, "have too few replicas"),

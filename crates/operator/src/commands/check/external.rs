@@ -1,0 +1,103 @@
+//! The findings that only an external ring has.
+
+use annulus_membership::{LONG_FENCE_MS, condition::Code};
+
+use super::{
+    conditions,
+    report::{
+        Check,
+        Status::{Critical, Notice, Warning},
+    },
+};
+use crate::output::{
+    render::span,
+    views::{MoveView, NodeView, RingView},
+};
+
+const START_MOVER: &str =
+    "run `annulus mover --ring RING --exec PROGRAM`; if one runs, check its log";
+
+fn moves(ring: &RingView) -> impl Iterator<Item = &MoveView> {
+    ring.external.iter().flat_map(|external| &external.moves)
+}
+
+/// Reports a member that an operator has marked down. Returns whether it is up.
+pub fn availability(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
+    if node.down {
+        let name = &node.node;
+        let remedy = match ring.condition(Code::NodeDeclaredDead, name) {
+            Some(_) => "leave it stopped; `annulus status RING` shows its removal".to_owned(),
+            None => format!(
+                "once its store serves, run `annulus node up RING {name}`; if it is lost, see \
+                 `annulus node remove --help`"
+            ),
+        };
+        let message = format!("{name} at {} is marked down", node.endpoint);
+        check.warn("node_down", Some(&ring.ring), message, remedy);
+    }
+    !node.down
+}
+
+/// Reports why slots are unavailable.
+pub fn outages(check: &mut Check, ring: &RingView) {
+    let name = Some(ring.ring.as_str());
+    for (_, one) in conditions(ring).filter(|(code, _)| *code == Code::OwnerDown) {
+        let remedy = "restore the store or fail it over; Annulus does neither by itself";
+        check.add(Critical, "owner_down", name, &one.message, remedy);
+    }
+    for one in moves(ring) {
+        let Some(ms) = one.fenced_ms.filter(|ms| ms.0 >= LONG_FENCE_MS) else {
+            continue;
+        };
+        let MoveView {
+            id,
+            task,
+            slot_count,
+            ..
+        } = one;
+        let message = format!(
+            "move {id} has fenced {slot_count} slot(s) for {}, and is at {task}",
+            span(ms.0)
+        );
+        let remedy = match &one.token {
+            _ if one.failures > 0 => {
+                "fix the error in `annulus move list RING`, and keep a mover running".to_owned()
+            }
+            Some(token) => {
+                format!("if its mover hangs or has left, run `annulus move fail RING {token}`")
+            }
+            None => START_MOVER.to_owned(),
+        };
+        check.add(Critical, "slots_fenced", name, message, remedy);
+    }
+}
+
+/// Reports what keeps moves from advancing.
+pub fn obstacles(check: &mut Check, ring: &RingView) {
+    // After a recovery, the stores may refuse their slots until they are activated.
+    let is_recovered = moves(ring).any(|one| one.origin == "recovery" && one.task == "activate");
+    for (code, one) in conditions(ring) {
+        let (severity, remedy) = match code {
+            Code::MembersUnactivated if is_recovered => (Warning, START_MOVER),
+            Code::MembersUnactivated => (
+                Notice,
+                "before the first change, or if the stores check their slots, run \
+                 `annulus mover --ring RING --exec PROGRAM`",
+            ),
+            Code::MoverMissing => (Warning, "start a mover; if one runs, check its log"),
+            Code::MoveFailing => (
+                Warning,
+                "fix the cause, and a mover retries the task; `annulus move list RING` prints the whole error",
+            ),
+            Code::MoveBlocked => (Warning, "follow the message, or abort the change"),
+            _ => continue,
+        };
+        check.add(
+            severity,
+            code.as_str(),
+            Some(&ring.ring),
+            &one.message,
+            remedy,
+        );
+    }
+}
