@@ -231,6 +231,23 @@ test('the dashboard', async (t) => {
     await open('Overview');
   });
 
+  await step("shows an external ring's moves, and a mover's error as text", async () => {
+    await cluster.run('ring create shards --external');
+    // No mover runs, so any listening address can stand in for a store.
+    await cluster.run(`node add shards db1 --address ${cluster.endpoints[0]} --zone z1`);
+    await cluster.run(`node add shards db2 --address ${cluster.endpoints[1]} --zone z2`);
+    await cluster.run('ring bootstrap shards db1');
+    await cluster.run('node join shards db2 --detach');
+    const { token } = JSON.parse(await cluster.run('move claim shards -o json'));
+    await cluster.run(`move fail shards ${token.generation}.${token.counter} --error`, MARKUP);
+    await page.getByLabel('Selected ring').selectOption('shards');
+    await shows(card('Moves').getByRole('row', { name: /last in activate/ }), MARKUP);
+    await shows(stat('Slots switched'), '0 / 128');
+    await shows(stat('Nodes up'), '2 / 2');
+    await page.getByLabel('Selected ring').selectOption('users');
+    await cluster.run('ring delete shards --yes --force');
+  });
+
   await step('says that its data is stale without a quorum or without its server', async () => {
     const server = (/** @type {number} */ id) => card('Servers').getByRole('row').nth(id);
     await Promise.all([cluster.kill('s1'), cluster.kill('s2')]);

@@ -20,6 +20,7 @@ const FILES: &[(&str, &str)] = embed![
     "index.html",
     "load.js",
     "lookup.js",
+    "moves.js",
     "nodes.js",
     "plans.js",
     "ring.js",

@@ -13,6 +13,7 @@ import { healthCard, serversCard, summary } from './health.js';
 import { historyPage } from './history.js';
 import { loadCard, recordLoad } from './load.js';
 import { lookup } from './lookup.js';
+import { moveCards } from './moves.js';
 import { nodesCard } from './nodes.js';
 import { plansPage } from './plans.js';
 import { ringCard } from './ring.js';
@@ -28,6 +29,7 @@ const overviewPage = (view, ring, cluster) => [
     ringCard(view, ring, lookup(view, ring)),
     h('div', { class: 'stack' }, changesCard(view, ring), healthCard(view)),
   ),
+  ...moveCards(view, ring),
   nodesCard(view, ring),
   serversCard(view, cluster),
 ];

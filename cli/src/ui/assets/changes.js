@@ -1,6 +1,6 @@
 // The running transition, and the changes that are queued or finished.
 
-/** @import { Change, Repartition, Resource, Ring, Transition } from './types.js' */
+/** @import { Change, External, Repartition, Resource, Ring, Transition } from './types.js' */
 
 import { read, ringPath } from './api.js';
 import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
@@ -37,6 +37,7 @@ function blockers(view, name, title, reasons) {
 
 /** @type {(view: URLSearchParams, ring: Ring, transition: Transition) => Element} */
 function transitionPanel(view, ring, transition) {
+  if (ring.external) return switchPanel(view, ring.external, transition);
   const { copies, copied, verified } = transition;
   const progress = copied < copies && ring.paused === null ? ring.progress : null;
   const chain = ring.transitions_left !== null && `${plural(ring.transitions_left, 'transition')} left`;
@@ -59,6 +60,21 @@ function transitionPanel(view, ring, transition) {
     ),
     copies > 0 && h('progress', { value: copied, max: copies, 'aria-label': 'Replicas copied' }),
     blockers(view, 'blockers', 'Waiting for', transition.waiting_for),
+  );
+}
+
+/**
+ * An external ring switches its slots move by move, and knows no data sizes.
+ * @type {(view: URLSearchParams, external: External, transition: Transition) => Element}
+ */
+function switchPanel(view, { switched_slots: switched, remaining_slots: remaining }, transition) {
+  const total = switched + remaining;
+  return h(
+    'div',
+    { class: 'stack' },
+    h('dl', { class: 'stats' }, stat('Slots switched', `${count(switched)} / ${count(total)}`)),
+    total > 0 && h('progress', { value: switched, max: total, 'aria-label': 'Slots switched' }),
+    blockers(view, 'blockers', 'Waiting for', transition.waiting_for.toReversed()),
   );
 }
 

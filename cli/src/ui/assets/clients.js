@@ -54,7 +54,8 @@ export function clientsPage(view, ring) {
         percent(watchers > 0 ? adopted / watchers : null),
         watchers > 0 && `${count(adopted)} at epoch ${epoch}`,
       ),
-      stat('Node adoption', `${count(current.length)} / ${count(members.length)}`, `at epoch ${ring.epoch}`),
+      !ring.external &&
+        stat('Node adoption', `${count(current.length)} / ${count(members.length)}`, `at epoch ${ring.epoch}`),
     ),
     card('Adoption by server', null, byServer, mismatches),
     card('Lagging watchers', null, slowest.length > 0 ? lagging : note('No watcher is lagging.')),

@@ -84,9 +84,11 @@ const TONES = Object.entries({
     'aborted',
     'limited',
     'unsupported',
+    'backoff',
+    'held',
   ],
   critical: ['critical', 'down', 'diverged', 'refused', 'rejected'],
-  info: ['running', 'joining', 'copying', 'catching_up', 'draining', 'open', 'moving', 'suggesting'],
+  info: ['running', 'joining', 'copying', 'catching_up', 'draining', 'open', 'moving', 'suggesting', 'claimed'],
 });
 
 /** @param {string} state */

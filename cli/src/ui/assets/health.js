@@ -32,6 +32,7 @@ export function summary(ring, cluster) {
   const report = readReport().data;
   const members = ring.nodes.filter((node) => node.member);
   const up = members.filter((node) => !node.down && !['suspect', 'down', 'offline'].includes(nodeState(node)));
+  const kind = (ring.exclusive && 'exclusive') || (ring.external && 'external') || ring.kind;
   const load = MEASURES.map(({ measure, total, format }) => {
     const known = members.flatMap((node) => node.load?.[measure] ?? []).map(Number);
     const skew = ring.skew[measure === 'requests_per_second' ? 'requests' : measure];
@@ -55,8 +56,8 @@ export function summary(ring, cluster) {
       `${count(up.length)} / ${count(members.length)}`,
       plural(new Set(members.map((node) => node.zone)).size, 'zone'),
     ),
-    stat('Epoch', ring.epoch, `${ring.exclusive ? 'exclusive' : ring.kind} · rf ${ring.rf}, w ${ring.w}, r ${ring.r}`),
-    load,
+    stat('Epoch', ring.epoch, `${kind} · rf ${ring.rf}, w ${ring.w}, r ${ring.r}`),
+    !ring.external && load,
   );
 }
 

@@ -31,6 +31,7 @@ export interface Ring {
   strategy: string;
   kind: string;
   exclusive: boolean;
+  external: External | null;
   rf: number;
   w: number;
   r: number;
@@ -45,6 +46,30 @@ export interface Ring {
   progress: { bytes_per_second: number | null; copies_per_second: number | null; eta_ms: number | null } | null;
   skew: Record<'keys' | 'bytes' | 'requests', { max_over_mean: number; cv: number } | null>;
   balance: Balance | null;
+}
+
+export interface External {
+  moves: Move[];
+  move_count: number;
+  movers: string[];
+  switched_slots: number;
+  remaining_slots: number;
+}
+
+export interface Move {
+  id: string;
+  task: string;
+  source: string | null;
+  target: string | null;
+  slots: string;
+  slot_count: number;
+  state: string;
+  waiting_for: string | null;
+  mover: string | null;
+  failures: number;
+  failed_task: string | null;
+  error: string | null;
+  fenced_ms: string | null;
 }
 
 export interface Balance {

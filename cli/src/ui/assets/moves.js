@@ -1,0 +1,43 @@
+// The moves of an external ring, and its movers.
+
+/** @import { Move, Ring } from './types.js' */
+
+import { badge, card, h, note } from './dom.js';
+import { count, duration, plural, UNKNOWN } from './format.js';
+import { table } from './table.js';
+
+/** @param {Move} move */
+const stateCell = ({ state, waiting_for: reason, fenced_ms: fenced }) => [
+  badge(state),
+  fenced !== null && h('p', { class: 'callout warning' }, `Fenced for ${duration(fenced)}`),
+  reason && note(reason),
+];
+
+/** @param {Move} move */
+const errorCell = ({ failures, failed_task: task, error }) =>
+  failures > 0 ? [h('bdi', {}, error), note(`${plural(failures, 'failure')}, last in ${task}`)] : UNKNOWN;
+
+/** @type {(view: URLSearchParams, ring: Ring) => Element[]} */
+export function moveCards(view, ring) {
+  if (!ring.external) return [];
+  const { moves, movers, move_count: total } = ring.external;
+  /** @type {import('./table.js').Column<Move>[]} */
+  const columns = [
+    { title: 'Move', cell: (move) => move.id },
+    { title: 'Task', cell: (move) => move.task },
+    { title: 'Source', cell: (move) => move.source ?? UNKNOWN },
+    { title: 'Target', cell: (move) => move.target ?? UNKNOWN },
+    { title: 'Slots', numeric: true, cell: (move) => h('span', { title: move.slots }, count(move.slot_count)) },
+    { title: 'State', cell: stateCell },
+    { title: 'Mover', cell: (move) => h('bdi', {}, move.mover ?? UNKNOWN) },
+    { title: 'Last error', cell: errorCell },
+  ];
+  return [
+    card(
+      'Moves',
+      note(`${plural(movers.length, 'mover')} connected`),
+      total > 0 ? table(view, 'moves', moves, columns, 8) : note('No move has a task left.'),
+      total > moves.length && note(`\`annulus move list ${ring.ring}\` lists all ${count(total)} moves.`),
+    ),
+  ];
+}
