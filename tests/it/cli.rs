@@ -4,6 +4,7 @@ mod bad_input;
 pub mod daemons;
 mod degraded_cluster;
 mod dev;
+mod external;
 mod input_files;
 mod kv;
 mod messages;

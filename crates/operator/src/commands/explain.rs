@@ -320,7 +320,9 @@ impl Render for SlotExplanation {
                 event.replicas.join(" "),
                 match event.cause {
                     // The snapshots do not tell an election, a move and a recovery apart.
-                    "hand_over" if self.moves.is_some() => "a promotion or a recovery".to_owned(),
+                    "hand_over" if self.moves.is_some() => {
+                        "another replica became the owner".to_owned()
+                    }
                     _ => event.why(),
                 },
             ]);

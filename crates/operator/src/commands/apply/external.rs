@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use annulus_proto::v1::DeclareNodeRequest;
-use annulus_ring::Weight;
 
 use super::file::{Member, RingFile};
 use crate::{
@@ -11,6 +10,9 @@ use crate::{
     input::balance::Mode,
     output::views::NodeView,
 };
+
+/// As in `node add`.
+const DEFAULT_WEIGHT: u32 = 100;
 
 /// The declarations that the listed nodes need before they can become members. `known` holds the ring's nodes.
 ///
@@ -67,7 +69,7 @@ fn declaration(
     let address = member.address.as_ref().map(ToString::to_string);
     let zone = member.zone.as_ref().map(ToString::to_string);
     let weight = member.weight.or(found.map(|one| one.weight));
-    let weight = weight.unwrap_or(Weight::default().get());
+    let weight = weight.unwrap_or(DEFAULT_WEIGHT);
     let (Some(address), Some(zone)) = (
         address.or_else(|| Some(found?.endpoint.clone())),
         zone.or_else(|| Some(found?.zone.clone())),

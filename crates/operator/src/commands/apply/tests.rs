@@ -333,3 +333,30 @@ fn a_file_with_the_new_seed_matches_only_after_the_repartition() {
         assert!(text.contains(expected), "{text}");
     }
 }
+
+#[test]
+fn a_file_that_does_not_suit_an_external_ring_is_refused_with_the_reason() {
+    let mut external = status();
+    external.external = Some(v1::ExternalStatus::default());
+    for node in &mut external.nodes {
+        node.endpoint = format!("{}:1", node.node_id);
+    }
+    for (settings, members, expected) in [
+        ("", "n1,address='other:1'", "does not change an address"),
+        ("", "n7,address='other:1'", "does not change an address"),
+        ("", "new,zone='z1'", "needs an address and a zone"),
+        (
+            "",
+            "new,zone='z1',address='n2:1'",
+            "would share the address",
+        ),
+        ("rf = 2", "", "does not change rf"),
+        ("external = false", "", "does not change external"),
+        ("down_after = '20s'", "", "sets down_after"),
+    ] {
+        let failure = difference(settings, members, external.clone()).expect_err(expected);
+        assert!(failure.to_string().contains(expected), "{failure}");
+    }
+    let failure = difference("", "n1,address='n1:1'", status()).expect_err("a ring of agents");
+    assert!(failure.to_string().contains("not external"), "{failure}");
+}

@@ -101,3 +101,32 @@ pub fn obstacles(check: &mut Check, ring: &RingView) {
         );
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::views::ExternalView;
+
+    #[test]
+    fn the_short_fence_of_an_ordinary_move_is_no_finding() {
+        for (ms, expected) in [
+            (LONG_FENCE_MS - 1, &[][..]),
+            (LONG_FENCE_MS, &["slots_fenced"]),
+        ] {
+            let moves = vec![MoveView {
+                fenced_ms: Some(ms.into()),
+                ..MoveView::default()
+            }];
+            let ring = RingView {
+                external: Some(ExternalView {
+                    moves,
+                    ..ExternalView::default()
+                }),
+                ..RingView::default()
+            };
+            let mut check = Check::new("replication", "");
+            outages(&mut check, &ring);
+            assert_eq!(check.codes(), expected);
+        }
+    }
+}
