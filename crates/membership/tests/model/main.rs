@@ -17,6 +17,7 @@ mod coverage;
 mod data_plane;
 mod episode;
 mod exclusive;
+mod external;
 mod golden;
 mod intake;
 mod invariants;

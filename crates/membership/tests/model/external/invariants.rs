@@ -1,0 +1,228 @@
+//! What must hold after every entry, after every step of a mover, and once faults have stopped.
+
+use annulus_membership::{
+    Command, Effect, Entry, RingCommand, RingState,
+    external::{ExternalCommand, MAX_RUNNING_MOVES, Move, Task, TaskResult},
+};
+use annulus_ring::{MemberState, NodeId, Slot};
+use annulus_test_support::external::SlotState;
+
+use super::suite::World;
+use crate::variants;
+
+pub fn check_entry(world: &mut World, entry: &Entry, effect: &Effect) {
+    let (Command::Ring { command, .. }, Some(before)) =
+        (&entry.command, world.twin.rings.get(&world.ring))
+    else {
+        return;
+    };
+    let (after, snapshot) = (&world.state.rings[&world.ring], world.snapshot());
+    match effect.published {
+        Some(_) => snapshot.check().unwrap(),
+        None => assert!(
+            Some(snapshot) == world.twin.snapshot(&world.ring),
+            "EPOCH-CHAIN: {command:?}"
+        ),
+    }
+    check_moves(after);
+    check_table(before, after, command);
+    let suite = &mut world.suite;
+    suite.seen.insert(match command {
+        RingCommand::External(command) => variants::name(command),
+        RingCommand::Change { change, .. } => variants::name(change),
+        other => variants::name(other),
+    });
+    for (id, old) in &before.external.moves {
+        let new = after.external.moves.get(id);
+        if let Some(new) = new.filter(|new| new.task != old.task) {
+            suite.seen.insert(format!("{} to {}", old.task, new.task));
+        }
+        if let Some(claim) =
+            new.and_then(|new| new.claim.as_ref().filter(|_| new.claim != old.claim))
+        {
+            let last = suite.claims.last().map(|(token, _)| *token);
+            assert!(
+                Some(claim.token) > last,
+                "FENCING-TOKEN: {claim:?} follows {last:?}"
+            );
+            suite.claims.push((claim.token, new.unwrap().task));
+        }
+        match command {
+            RingCommand::External(ExternalCommand::Claim { .. })
+                if new.is_none_or(|new| new.slots != old.slots) =>
+            {
+                suite.seen.insert("a slot returns".to_owned());
+            }
+            RingCommand::External(ExternalCommand::Finish { result, .. })
+                if !matches!(result, TaskResult::Done { .. }) =>
+            {
+                let edge = (old.task, new.map(|new| new.task));
+                let goes_back = matches!(
+                    edge,
+                    (Task::Fence, Some(Task::Unfence)) | (Task::CatchUp, Some(Task::Copy))
+                );
+                assert!(
+                    goes_back || edge.1 == Some(old.task),
+                    "NO-TIMEOUT-SUCCESS: {result:?} led to {edge:?}"
+                );
+                if new != Some(old) {
+                    suite
+                        .seen
+                        .insert(format!("{} {}", old.task, variants::name(result)));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn holds(ring: &RingState, node: &NodeId, slot: Slot) -> bool {
+    ring.members
+        .get(node)
+        .is_some_and(|member| ring.slots.list(slot).contains(&member.handle))
+}
+
+fn check_moves(ring: &RingState) {
+    let running: Vec<&Move> = ring.external.running().map(|(_, one)| one).collect();
+    let fenced = running.iter().filter(|one| one.fenced_since_ms.is_some());
+    assert!(fenced.count() <= 1, "ONE-FENCE: {running:?}");
+    let limit = ring.transition.as_ref().map_or(0, |_| MAX_RUNNING_MOVES);
+    assert!(running.len() <= limit, "ONE-TRANSITION: {running:?}");
+    for (at, one) in running.iter().enumerate() {
+        assert!(
+            !running[..at].iter().any(|it| it.overlaps(&one.slots)),
+            "ONE-TRANSITION: {running:?}"
+        );
+    }
+    for one in ring.external.moves.values() {
+        let mut named = one.source.iter().chain(&one.target);
+        assert!(
+            named.all(|node| ring.registered(node).is_some()),
+            "NEVER-STUCK: no address for {one:?}"
+        );
+        if let (Task::Delete, Some(node)) = (one.task, &one.source) {
+            let fills =
+                |it: &&Move| it.is_started && it.target == one.source && it.overlaps(&one.slots);
+            let is_live =
+                one.slots.iter().any(|slot| holds(ring, node, *slot)) || running.iter().any(fills);
+            assert!(!is_live, "LAST-COPY: {one:?} deletes a live copy");
+        }
+    }
+}
+
+fn check_table(before: &RingState, after: &RingState, command: &RingCommand) {
+    let allowed: &[Slot] = match command {
+        RingCommand::Found { .. } | RingCommand::Adopt(_) => return,
+        RingCommand::External(ExternalCommand::SetOwner { slots, .. }) => slots,
+        RingCommand::External(ExternalCommand::Finish {
+            token,
+            result: TaskResult::Done { .. },
+        }) => {
+            let claimed = before.external.claimed(|claim| claim.token == *token);
+            let (_, one) = claimed.expect("FENCING-TOKEN: a stale token finished a task");
+            if one.task == Task::Fence {
+                &one.slots
+            } else {
+                &[]
+            }
+        }
+        _ => &[],
+    };
+    for slot in after.slots.slots() {
+        let (old, new) = (before.slots.list(slot), after.slots.list(slot));
+        if old == new {
+            continue;
+        }
+        assert!(
+            allowed.contains(&slot),
+            "NO-TIMEOUT-SUCCESS: {command:?} switched slot {slot}"
+        );
+        assert!(
+            new.len() >= old.len(),
+            "PLACE-DISTINCT: slot {slot} lost a replica"
+        );
+        assert_eq!(
+            after.reigns[slot.index()] == after.epoch,
+            old[0] != new[0],
+            "ONE-OWNER: the term of slot {slot}"
+        );
+        for gainer in new.iter().filter(|it| !old.contains(it)).chain([&new[0]]) {
+            let node = &after.by_handle(*gainer).unwrap().node_id;
+            assert!(
+                !after.is_force_removed(node),
+                "REMOVED-SILENT: {node} got slot {slot}"
+            );
+        }
+    }
+}
+
+/// Covers every request that any client could send now.
+pub fn check_store(world: &World) {
+    let ring = world.ring();
+    for (slot, acked) in (0..).zip(&world.acked) {
+        let mut owners = world.nodes.serving(slot);
+        let Some(owner) = owners.next() else {
+            let stops = |one: &Move| {
+                (one.fenced_since_ms.is_some() || one.is_first_activation())
+                    && one.overlaps(&[Slot(slot)])
+            };
+            let is_known = ring.recovery.is_some() || ring.external.moves.values().any(stops);
+            assert!(
+                is_known,
+                "ONE-FENCE: slot {slot} is stopped outside a fenced move"
+            );
+            continue;
+        };
+        assert_eq!(
+            owners.next(),
+            None,
+            "ONE-OWNER: {owner} also serves slot {slot}"
+        );
+        let record = |node: &str| &world.nodes.nodes[node].slots[slot as usize];
+        for replica in &record(owner).replicas {
+            assert_eq!(
+                record(replica).rows,
+                *acked,
+                "NO-LOST-WRITE: slot {slot} on {replica}"
+            );
+        }
+    }
+}
+
+pub fn is_idle(ring: &RingState) -> bool {
+    ring.external.moves.is_empty()
+        && ring.transition.is_none()
+        && ring.chain.is_none()
+        && ring.retained.is_empty()
+        && ring.changes.values().all(|one| one.phase.ended())
+        && ring
+            .members
+            .values()
+            .all(|one| one.state == MemberState::Active)
+}
+
+pub fn check_settled(world: &mut World) {
+    let ring = world.ring();
+    let open = Vec::from_iter(ring.changes.iter().filter(|(_, one)| !one.phase.ended()));
+    assert!(
+        is_idle(ring),
+        "NEVER-STUCK: {:?}\n{open:?}\n{:?}\n{:?}",
+        ring.external,
+        ring.transition,
+        ring.members
+    );
+    for node in world.survivors() {
+        for (slot, record) in (0..).zip(&world.nodes.nodes[node.as_str()].slots) {
+            let is_clean = match holds(ring, &node, Slot(slot)) {
+                true => record.state == SlotState::Serving,
+                false => record.state == SlotState::Absent && record.rows.is_empty(),
+            };
+            assert!(
+                is_clean && record.changed.is_none(),
+                "NEVER-STUCK: slot {slot} on {node} is left as {record:?}"
+            );
+        }
+    }
+    assert_eq!(world.unavailable(), [0; 0], "AVAILABLE");
+    world.restart_twin();
+}

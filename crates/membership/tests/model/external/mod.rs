@@ -1,0 +1,12 @@
+//! External rings, with a store and movers that follow `docs/reference/mover.md`.
+//!
+//! [`episode`] draws operations and faults at random. The other tests are scenarios on the same world, so the
+//! [`invariants`] are checked after each of their entries too.
+
+mod changes;
+mod episode;
+mod failures;
+mod invariants;
+mod operator;
+mod refusals;
+mod suite;
