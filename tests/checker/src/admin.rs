@@ -147,7 +147,11 @@ impl Admin {
         }
     }
 
-    async fn call(
+    /// Sends the request once, without recording it.
+    ///
+    /// # Errors
+    /// If the control plane rejects the request or is unreachable.
+    pub async fn call(
         &self,
         admin_request: AdminRequest,
         request_id: Bytes,

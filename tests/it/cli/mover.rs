@@ -134,7 +134,7 @@ async fn a_mover_with_a_ring_certificate_waits_for_its_ring_and_then_performs_a_
     let files = rig
         .cluster
         .pki()
-        .tls("operator/shards/mover")
+        .tls("operator/mover?ring=shards")
         .files()
         .clone();
     for (flag, path) in [
@@ -190,7 +190,7 @@ async fn a_mover_that_can_never_work_exits_with_the_reason() {
         ("--ring shards", 2, "--exec is missing"),
         ("--ring shards --exec ./missing", 2, "does not exist"),
         ("--ring users --exec true", 3, "not external"),
-        ("--ring shards --exec true --lease 1s", 3, "lease"),
+        ("--ring shards --exec true --lease 1s", 2, "lease"),
     ] {
         let _ = rig
             .run(&format!("mover {flags}"))
@@ -294,6 +294,6 @@ async fn only_servers_that_have_lost_history_are_frozen_by_a_movers_tokens() {
     rig.create_ring().await;
     rig.cluster.run_change("join", RING, "db2").await;
 
-    let _ = rig.run("ring delete shards --force").await.done();
+    let _ = rig.run("ring delete shards --force --yes").await.done();
     rig.create_ring().await;
 }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use annulus_control_plane::raft::{Node, Shared, Standing};
+use annulus_membership::RingState;
 use annulus_proto::v1::SnapshotBytes;
 use annulus_ring::{Availability, Epoch, Member, MemberState, RingName, Slot, Step, place};
 use tokio::sync::watch;
@@ -125,6 +126,13 @@ impl Peek {
         let open = self.open();
         let standing = open.as_ref().map(|open| open.standings.borrow());
         standing.map_or_else(BTreeSet::new, |standing| voting(&standing))
+    }
+
+    /// Reads the ring, if the server is running and has it.
+    pub fn read_ring<T>(&self, ring: &RingName, read: impl FnOnce(&RingState) -> T) -> Option<T> {
+        let open = self.open().clone()?;
+        open.shared
+            .read(|state, _| Some(read(state.rings.get(ring)?)))
     }
 
     /// The ring's owners and open batches, if the server is running and has the ring.

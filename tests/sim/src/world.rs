@@ -10,7 +10,7 @@ use std::{
 
 use crate::judge::Recorder;
 use annulus_client::AdminConfig;
-use annulus_control_plane::raft::{MemoryStorage, NodeConfig};
+use annulus_control_plane::raft::{MemoryStorage, NodeConfig, Storage, backup};
 use annulus_ring::{Endpoint, Epoch, NodeId, RingName, Zone};
 use tempfile::TempDir;
 
@@ -72,6 +72,8 @@ pub struct World<'a> {
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(8));
 /// The sync latency without faults.
 const SYNC: Duration = Duration::from_millis(1);
+/// The ID of a server that starts from a backup.
+const RESTORED_ID: u64 = 9;
 /// The simulated time of one step.
 pub const TICK: Duration = Duration::from_millis(5);
 
@@ -157,6 +159,22 @@ impl World<'_> {
     /// Leaves `host` up without a server, so that it refuses connections.
     pub fn vacate(&mut self, host: &str) {
         self.boot(host, None);
+    }
+
+    /// Replaces all servers with one that starts from `backup`.
+    pub(crate) fn restore_servers(&mut self, backup: backup::Backup) -> Result<(), String> {
+        let hosts = self.server_hosts();
+        hosts.iter().for_each(|host| self.vacate(host));
+        let log = MemoryStorage::default();
+        let target = backup::Target {
+            storage: Storage::Memory(log.clone()),
+            server_id: RESTORED_ID,
+            advertise: net::endpoint(&hosts[0]).to_string(),
+            now_ms: self.true_ms().unsigned_abs(),
+        };
+        backup.restore(&target).map_err(|error| error.to_string())?;
+        self.install_server(&hosts[0], RESTORED_ID, log);
+        Ok(())
     }
 
     fn boot(&mut self, host: &str, plan: Option<ServerPlan>) {

@@ -66,11 +66,11 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
         args.args.extend(file.args.into_iter().map(OsString::from));
     }
     let path = required(args.exec.or(file.exec), "--exec", "exec")?;
-    daemon.run(closing, program(path, args.args)?).await
+    daemon.run(closing, program(path, &args.args)?).await
 }
 
-fn program(path: impl Into<PathBuf>, args: Vec<OsString>) -> Result<Exec> {
-    Exec::new(path, args).map_err(|error| {
+fn program(path: impl Into<PathBuf>, args: &[OsString]) -> Result<Exec> {
+    Exec::new(path, args.to_vec()).map_err(|error| {
         Failure::usage(
             error,
             "pass one executable file, and its arguments last: --exec python3 -- mover.py",

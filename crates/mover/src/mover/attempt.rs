@@ -3,7 +3,10 @@
 use std::{future::pending, time::Duration};
 
 use annulus_client::{AdminClient, AdminError};
-use annulus_proto::{grpc::WRONG_CLUSTER, v1};
+use annulus_proto::{
+    grpc::WRONG_CLUSTER,
+    v1::{self, finish_task_request::TaskResult},
+};
 use tokio::time::{Instant, sleep};
 use tracing::{Instrument as _, info, info_span, warn};
 
@@ -112,15 +115,15 @@ impl<P: Perform> Mover<P> {
         };
         match result {
             Ok(output) => {
-                request.set_result(v1::TaskResult::Done);
+                request.set_result(TaskResult::Done);
                 request.cursor = output.cursor;
             }
             Err(error) => {
                 request.set_result(match kind {
                     Some(TaskKind::CatchUp | TaskKind::Fence) if error.copy_again => {
-                        v1::TaskResult::CopyAgain
+                        TaskResult::CopyAgain
                     }
-                    _ => v1::TaskResult::Failed,
+                    _ => TaskResult::Failed,
                 });
                 request.error = one_line(&error.message, MAX_TEXT_BYTES);
                 request.stored_token = error.stored_token.map(Into::into);
@@ -154,7 +157,7 @@ async fn renew_until_ended(admin: &AdminClient, task: &Task) {
 }
 
 async fn report(admin: &AdminClient, request: v1::FinishTaskRequest) -> Option<v1::MoveTask> {
-    if request.result() != v1::TaskResult::Done {
+    if request.result() != TaskResult::Done {
         warn!(error = %request.error, "task failed");
     }
     loop {

@@ -14,15 +14,14 @@ mod work;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
 };
 
 use annulus_proto::v1;
 use annulus_ring::Slot;
 
+pub use crate::scenario::Run;
 use crate::{
     admin::AdminRequest,
     record::Record,
@@ -143,39 +142,6 @@ impl Shared {
     }
 }
 
-/// The result of simulating one seed.
-#[derive(Clone, Debug)]
-pub struct Run {
-    /// The run's seed.
-    pub seed: u64,
-    /// The items of [`everything`] that occurred.
-    pub drawn: BTreeSet<&'static str>,
-    /// The run's duration in simulated time.
-    pub lasted: Duration,
-    /// The CPU time that the run took.
-    pub cpu: Duration,
-    /// The first invariant violation or other failure.
-    pub broken: Option<String>,
-    /// The run's event log, with every hook on slots and every acknowledgement.
-    pub record: Vec<String>,
-}
-
-impl fmt::Display for Run {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            seed,
-            drawn,
-            lasted,
-            cpu,
-            ..
-        } = self;
-        write!(
-            f,
-            "seed {seed} (exclusive): {drawn:?}, {lasted:.1?} simulated in {cpu:.2?}"
-        )
-    }
-}
-
 /// Runs one seed on this thread.
 #[must_use]
 pub fn run(seed: u64, record: Record) -> Run {
@@ -237,6 +203,7 @@ fn run_script(
         .say(&format!("seed {seed}: an exclusive ring, {mode:?}"));
     let outcome = catch_unwind(AssertUnwindSafe(|| script(&mut driver)));
     Run {
+        kind: "exclusive",
         seed,
         drawn: shared.with(|state| state.drawn.clone()),
         lasted: driver.world.sim.elapsed(),

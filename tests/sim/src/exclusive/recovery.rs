@@ -3,18 +3,13 @@
 use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
-use annulus_control_plane::raft::{
-    MemoryStorage, Storage,
-    backup::{Backup, Target},
-};
+use annulus_control_plane::raft::backup::Backup;
 use annulus_proto::v1;
 use tokio::{sync::watch, time::sleep};
 
 use super::driver::{Driver, SETTLE_WITHIN};
-use crate::net;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-const RESTORED_ID: u64 = 9;
 
 impl Driver<'_> {
     /// Repeats an admin call from a new host until it succeeds.
@@ -46,17 +41,7 @@ impl Driver<'_> {
     pub(super) fn restore(&mut self, backup: Backup) -> Result<(), String> {
         self.drew("recovery");
         self.world.say("FAULT: all servers are lost");
-        let hosts = self.world.server_hosts();
-        hosts.iter().for_each(|host| self.world.vacate(host));
-        let log = MemoryStorage::default();
-        let target = Target {
-            storage: Storage::Memory(log.clone()),
-            server_id: RESTORED_ID,
-            advertise: net::endpoint(&hosts[0]).to_string(),
-            now_ms: self.world.true_ms().unsigned_abs(),
-        };
-        backup.restore(&target).map_err(|error| error.to_string())?;
-        self.world.install_server(&hosts[0], RESTORED_ID, log);
+        self.world.restore_servers(backup)?;
         let ring = self.world.ring.to_string();
         let adopt = v1::AdoptRingRequest {
             request_id: self.random.u128(..).to_be_bytes().to_vec().into(),

@@ -2,7 +2,7 @@
 //!
 //! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
 //! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
-//! Every seed also simulates a control-plane outage, and every third an exclusive ring. The first
+//! Every seed also simulates a control-plane outage and an external ring, and every third an exclusive ring. The first
 //! third also hold a standing fault.
 //! With `ANNULUS_SIM_BALANCER=1`, only the seeds that
 //! run the load balancer are simulated.
@@ -13,6 +13,7 @@
 mod balancer;
 mod batches;
 mod contained;
+mod external;
 mod latency;
 mod outages;
 mod procedures;
@@ -33,6 +34,7 @@ use annulus_sim::{
     exclusive::{self, SEED_STRIDE},
     record::Record,
     run::{Disks, Run, everything, run, run_with},
+    scenario,
 };
 
 /// The number of concurrent simulations, each on its own thread.
@@ -104,6 +106,9 @@ fn every_promise_holds() {
         let outage = outages::run(seed, Record::printed());
         println!("{outage}");
         assert_eq!(outage.broken, None);
+        let moves = external::run(seed, Record::printed());
+        println!("{moves}");
+        assert_eq!(moves.broken, None);
         let standing = contained::run(seed, Record::printed());
         println!("{standing}");
         assert_eq!(standing.broken, None);
@@ -125,6 +130,7 @@ fn every_promise_holds() {
     let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(1);
     sweep_exclusive(first, required);
     if !is_balancer_only() {
+        external::sweep(first, required);
         outages::sweep(first, required);
         contained::sweep(first, required.div_ceil(3));
     }
@@ -147,12 +153,27 @@ fn sweep_exclusive(first: u64, count: u64) {
     let runs = (first..first + count).filter(has_ring).count();
     let is_wanted = |seed: &u64| !is_balancer_only() || exclusive::balances(*seed);
     let seeds = (first..).filter(has_ring).filter(is_wanted).take(runs);
+    let drawn = sweep_scenario(seeds, run_exclusive);
+    if count >= FULL_COVERAGE && !is_balancer_only() {
+        let missing = Vec::from_iter(exclusive::everything().filter(|name| !drawn.contains(name)));
+        assert!(
+            missing.is_empty(),
+            "never occurred on an exclusive ring: {missing:?}"
+        );
+    }
+}
+
+/// Fails if any seed violates an invariant. Returns the operations and faults that occurred.
+fn sweep_scenario(
+    seeds: impl Iterator<Item = u64> + Send,
+    run: fn(u64, Record) -> scenario::Run,
+) -> BTreeSet<&'static str> {
     let (drawn, broken) = (
         Mutex::new(BTreeSet::<&str>::new()),
         Mutex::new(Vec::<u64>::new()),
     );
     for_each_seed(seeds, |seed| {
-        let run = run_exclusive(seed, Record::default());
+        let run = run(seed, Record::default());
         println!("{run}");
         if let Some(violation) = run.broken {
             let tail = &run.record[run.record.len().saturating_sub(LOG_TAIL_LINES)..];
@@ -163,18 +184,8 @@ fn sweep_exclusive(first: u64, count: u64) {
         drawn.lock().unwrap().extend(run.drawn);
     });
     let broken = broken.into_inner().unwrap();
-    assert!(
-        broken.is_empty(),
-        "seeds {broken:?} violated an invariant of exclusive rings"
-    );
-    if count >= FULL_COVERAGE && !is_balancer_only() {
-        let drawn = drawn.into_inner().unwrap();
-        let missing = Vec::from_iter(exclusive::everything().filter(|name| !drawn.contains(name)));
-        assert!(
-            missing.is_empty(),
-            "never occurred on an exclusive ring: {missing:?}"
-        );
-    }
+    assert!(broken.is_empty(), "seeds {broken:?} violated an invariant");
+    drawn.into_inner().unwrap()
 }
 
 /// Runs consecutive seeds until `required` runs have had enough changes and faults.

@@ -1,0 +1,156 @@
+//! Simulates an external ring: real servers, movers and routers around an in-memory store.
+
+mod client;
+mod driver;
+mod faults;
+mod mover;
+mod operations;
+mod recovery;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use annulus_mover::{Task, TaskKind, Token};
+use annulus_test_support::external::{self as store, Store};
+
+use crate::{
+    record::Record,
+    run::{cpu, describe_panic},
+    scenario::Run,
+    world::World,
+};
+use driver::Driver;
+use faults::FAULTS;
+use operations::OPERATIONS;
+
+const SLOT_BITS: u32 = 6;
+const SLOTS: u32 = 1 << SLOT_BITS;
+/// The operations of one run. Each meets one fault.
+const ROUNDS: usize = 4;
+/// The tasks at which any operation can be hit. An abort is hit at its `cancel`.
+const TASKS: [TaskKind; 6] = [
+    TaskKind::Copy,
+    TaskKind::CatchUp,
+    TaskKind::Fence,
+    TaskKind::Unfence,
+    TaskKind::Activate,
+    TaskKind::Delete,
+];
+
+/// The name of every operation and fault. Consecutive seeds take them in turn.
+pub fn scheduled() -> impl Iterator<Item = &'static str> {
+    let names = OPERATIONS.map(|(name, _)| name).into_iter();
+    names
+        .chain(FAULTS.map(|(name, _)| name))
+        .chain(["forced removal"])
+}
+
+/// The name of every task that a fault can hit, and of the rarer effects.
+pub fn incidental() -> impl Iterator<Item = &'static str> {
+    let effects = [
+        "cancel",
+        "slot returned during grace",
+        "late task refused",
+        "long task",
+        "timed-out task",
+    ];
+    TASKS.map(TaskKind::as_str).into_iter().chain(effects)
+}
+
+/// The store, and what the driver and the simulated hosts tell each other.
+#[derive(Default)]
+struct State {
+    store: Store,
+    /// The acknowledged rows of each slot.
+    written: BTreeMap<u32, store::Rows>,
+    /// The slots that have served a request since the driver last cleared this.
+    served: BTreeSet<u32>,
+    /// The tasks that are running, each with its mover's host.
+    running: BTreeMap<Token, (String, Task)>,
+    /// The rest of each interrupted task, as a program that outlived its mover would perform it.
+    orphans: Vec<store::Run>,
+    /// The task that makes no progress.
+    hung: Option<Token>,
+    /// Whether the next fence fails after it has done its work.
+    fails_fence: bool,
+    /// The host of the mover that does not run.
+    frozen: Option<String>,
+    /// The host of the mover that is told to stop, until it has.
+    stopping: Option<String>,
+    drawn: BTreeSet<&'static str>,
+    violation: Option<String>,
+}
+
+impl State {
+    /// Performs one transaction of a task.
+    fn step(&mut self, run: &mut store::Run) -> Option<Result<(), store::Failure>> {
+        let result = run.step(&mut self.store);
+        for &slot in run.task.groups.iter().flat_map(|group| &group.slots) {
+            let owners = Vec::from_iter(self.store.serving(slot));
+            if owners.len() > 1 {
+                self.violation
+                    .get_or_insert(format!("ONE-OWNER: {owners:?} serve slot {slot}"));
+            }
+        }
+        result
+    }
+
+    fn wake_orphans(&mut self) {
+        for mut run in std::mem::take(&mut self.orphans) {
+            let result = std::iter::repeat_with(|| self.step(&mut run))
+                .flatten()
+                .next();
+            if matches!(result, Some(Err(store::Failure::StaleToken(_)))) {
+                self.drawn.insert("late task refused");
+            }
+        }
+    }
+}
+
+#[derive(Clone, Default)]
+struct Shared(Arc<Mutex<State>>);
+
+impl Shared {
+    fn with<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
+        access(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Runs one seed on this thread. Every third has three replicas, and every other a second mover.
+#[must_use]
+pub fn run(seed: u64, record: Record) -> Run {
+    let began = cpu();
+    let mut driver = Driver::new(World::new(seed, record.clone()), seed);
+    let outcome = catch_unwind(AssertUnwindSafe(|| play(&mut driver, seed)));
+    Run {
+        kind: "external",
+        seed,
+        drawn: driver.shared.with(|state| state.drawn.clone()),
+        lasted: driver.world.sim.elapsed(),
+        cpu: cpu() - began,
+        broken: outcome.map_or_else(|panic| Some(describe_panic(&*panic)), Result::err),
+        record: record.all(),
+    }
+}
+
+fn play(driver: &mut Driver, seed: u64) -> Result<(), String> {
+    let rf = if seed.is_multiple_of(3) { 3 } else { 1 };
+    driver.start(rf, 1 + seed % 2)?;
+    driver.save_backup()?;
+    // The lists' lengths are coprime, so consecutive seeds go through all pairs.
+    for round in (seed as usize * ROUNDS..).take(ROUNDS) {
+        let (name, operation) = OPERATIONS[round % OPERATIONS.len()];
+        driver.aim = TASKS[driver.random.usize(..TASKS.len())];
+        operation(driver)?;
+        driver.drew(name);
+        driver.inject(FAULTS[round % FAULTS.len()])?;
+        driver.settle()?;
+    }
+    if rf > 1 {
+        driver.remove_dead_member()?;
+    }
+    driver.audit()
+}

@@ -1,0 +1,223 @@
+//! What the operator does. Each operation returns while its last moves are still to come.
+
+use std::time::Duration;
+
+use annulus_mover::TaskKind;
+use annulus_proto::v1;
+use annulus_ring::MemberState;
+
+use super::{
+    SLOTS,
+    driver::{Driver, INITIAL_MEMBERS, Result, ring_is},
+};
+use crate::admin::AdminRequest;
+
+type Operation = (&'static str, fn(&mut Driver) -> Result);
+
+pub(super) const OPERATIONS: [Operation; 7] = [
+    ("join", |driver| driver.join().map(drop)),
+    ("drain", |driver| driver.drain().map(drop)),
+    ("replace", |driver| driver.replace().map(drop)),
+    ("weight", |driver| driver.reweigh().map(drop)),
+    ("abort", Driver::abort),
+    ("pause", Driver::pause),
+    ("weight and back", Driver::reweigh_and_undo),
+];
+
+impl Driver {
+    /// Starts and declares a store, in a zone of its own.
+    pub fn add_node(&mut self) -> Result<String> {
+        // A name that ends in a digit could be drained as if its agent were stopping.
+        let node = self
+            .shared
+            .with(|state| format!("n{}-db", state.store.nodes.len() + 1));
+        let address = format!("{node}:1");
+        self.shared
+            .with(|state| state.store.add(&node, &address, SLOTS as usize));
+        self.declare(v1::DeclareNodeRequest {
+            node: node.clone(),
+            address,
+            zone: node.clone(),
+            ..Default::default()
+        })?;
+        Ok(node)
+    }
+
+    pub fn declare(&mut self, request: v1::DeclareNodeRequest) -> Result {
+        let what = format!("declare {} at {}", request.node, request.address);
+        self.call(&what, async move |admin, request_id| {
+            let request = v1::DeclareNodeRequest {
+                request_id,
+                ring: admin.ring.to_string(),
+                ..request.clone()
+            };
+            admin.client.declare_node(request).await.map(drop)
+        })
+    }
+
+    /// Returns the change's ID.
+    fn ask(&mut self, request: AdminRequest) -> Result<u64> {
+        self.call(&request.to_string(), async move |admin, id| {
+            Ok(admin.call(request.clone(), id).await?.change_id)
+        })
+    }
+
+    /// The active members and their weights, in random order.
+    fn members(&mut self) -> Result<Vec<(String, u32)>> {
+        let mut members = self.read(|ring| {
+            let active = ring
+                .members
+                .values()
+                .filter(|one| one.state == MemberState::Active);
+            Vec::from_iter(active.map(|one| (one.node_id.to_string(), one.weight.get())))
+        })?;
+        self.random.shuffle(&mut members);
+        Ok(members)
+    }
+
+    fn join(&mut self) -> Result<u64> {
+        let node = self.add_node()?;
+        self.ask(AdminRequest::Join(node))
+    }
+
+    fn drain(&mut self) -> Result<u64> {
+        let mut members = self.members()?;
+        if members.len() < INITIAL_MEMBERS {
+            self.join()?;
+        }
+        self.ask(AdminRequest::Drain(members.remove(0).0))
+    }
+
+    fn replace(&mut self) -> Result<u64> {
+        let request = AdminRequest::Replace(self.members()?.remove(0).0, self.add_node()?);
+        self.ask(request)
+    }
+
+    /// Returns the request that undoes the change.
+    fn reweigh(&mut self) -> Result<AdminRequest> {
+        let (node, old) = self.members()?.remove(0);
+        self.ask(AdminRequest::Weigh(
+            node.clone(),
+            if old == 100 { 30 } else { 100 },
+        ))?;
+        Ok(AdminRequest::Weigh(node, old))
+    }
+
+    fn reweigh_and_undo(&mut self) -> Result {
+        let undo = self.reweigh()?;
+        self.settle()?;
+        self.ask(undo).map(drop)
+    }
+
+    /// Starts a change, and returns its ID around its first switch.
+    fn begin_midway(&mut self) -> Result<u64> {
+        let change = [Self::join, Self::drain, Self::replace][self.random.usize(..3)](self)?;
+        let kind = [TaskKind::Copy, TaskKind::Fence, TaskKind::Activate][self.random.usize(..3)];
+        self.reach(kind)?;
+        Ok(change)
+    }
+
+    fn abort(&mut self) -> Result {
+        let change = self.begin_midway()?;
+        self.aim = TaskKind::Cancel;
+        self.call("abort", async move |admin, id| {
+            match admin.call(AdminRequest::Abort(change), id).await {
+                Err(error) if error.is_retryable() => Err(error),
+                // A small change may have ended.
+                _ => Ok(()),
+            }
+        })
+    }
+
+    /// A paused ring finishes its fenced move, and then serves every slot and switches none.
+    fn pause(&mut self) -> Result {
+        self.begin_midway()?;
+        self.set_pause(Some("a test"))?;
+        self.wait("the fenced move to finish", |world, _| {
+            ring_is(world, |ring| {
+                ring.external
+                    .moves
+                    .values()
+                    .all(|one| one.fenced_since_ms.is_none())
+            })
+        })?;
+        let before = self.read(|ring| ring.slots.clone())?;
+        self.shared.with(|state| state.served.clear());
+        self.run_for(Duration::from_secs(1))?;
+        self.wait("a paused ring to serve", |_, state| {
+            state.served.len() == SLOTS as usize
+        })?;
+        if self.read(|ring| ring.slots != before)? {
+            return Err("a slot switched during a pause".to_owned());
+        }
+        self.set_pause(None)
+    }
+
+    pub fn set_pause(&mut self, reason: Option<&'static str>) -> Result {
+        self.call(
+            &format!("pause: {reason:?}"),
+            async move |admin, request_id| {
+                let request = v1::BrakeRequest {
+                    request_id,
+                    ring: admin.ring.to_string(),
+                    reason: reason.map(str::to_owned),
+                };
+                admin.client.pause_ring(request).await.map(drop)
+            },
+        )
+    }
+
+    /// A member dies for good. The store elects new owners, and the ring replaces its replicas.
+    pub fn remove_dead_member(&mut self) -> Result {
+        let (dead, _) = self.members()?.remove(0);
+        self.shared
+            .with(|state| state.store.node(&dead).is_up = false);
+        let node = dead.clone();
+        self.call(
+            &format!("{dead} is down"),
+            async move |admin, request_id| {
+                let request = v1::SetAvailabilityRequest {
+                    request_id,
+                    ring: admin.ring.to_string(),
+                    node: node.clone(),
+                    down: true,
+                };
+                admin.client.set_availability(request).await
+            },
+        )?;
+        for (heir, _) in self.members()? {
+            self.elect(heir, dead.clone())?;
+        }
+        self.ask(AdminRequest::RemoveStopped(dead))?;
+        self.drew("forced removal");
+        self.settle()
+    }
+
+    /// Gives `heir` the slots of `dead` that it replicates.
+    fn elect(&mut self, heir: String, dead: String) -> Result {
+        let elected = self.shared.with(|state| {
+            let store = &mut state.store;
+            (0..SLOTS)
+                .filter(|&slot| store.replicas(slot)[0] == dead && store.elect(slot, &heir))
+                .count()
+        });
+        if elected == 0 {
+            return Ok(());
+        }
+        let expected_term = self.read(|ring| ring.epoch.0)?;
+        self.call(
+            &format!("promote {heir}"),
+            async move |admin, request_id| {
+                let request = v1::SetOwnerRequest {
+                    request_id,
+                    ring: admin.ring.to_string(),
+                    node: heir.clone(),
+                    slots: Vec::new(),
+                    from: dead.clone(),
+                    expected_term,
+                };
+                admin.client.set_owner(request).await.map(drop)
+            },
+        )
+    }
+}

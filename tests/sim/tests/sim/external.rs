@@ -1,0 +1,45 @@
+//! The sweep of external rings. `every_promise_holds` runs it for the same seeds as its clusters.
+
+use annulus_sim::{external, record::Record, scenario::Run};
+
+use crate::{FULL_COVERAGE, env_number, sweep_scenario};
+
+pub fn run(seed: u64, record: Record) -> Run {
+    let thread = std::thread::spawn(move || external::run(seed, record));
+    thread.join().unwrap()
+}
+
+pub fn sweep(first: u64, count: u64) {
+    let drawn = sweep_scenario(first..first + count, run);
+    let mut expected = Vec::from_iter(external::scheduled().filter(|_| count >= crate::SEEDS));
+    expected.extend(external::incidental().filter(|_| count >= FULL_COVERAGE));
+    expected.retain(|name| !drawn.contains(name));
+    assert!(
+        expected.is_empty(),
+        "never occurred on an external ring: {expected:?}"
+    );
+}
+
+/// Only the external rings, which take a fraction of the whole sweep's time.
+#[test]
+#[ignore = "slow"]
+fn moves_lose_no_write_whatever_fails() {
+    if let Some(seed) = env_number("ANNULUS_SIM_SEED") {
+        annulus_sim::logs::print();
+        assert_eq!(run(seed, Record::printed()).broken, None);
+        return;
+    }
+    let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(11);
+    sweep(first, env_number("ANNULUS_SIM_SEEDS").unwrap_or(10));
+}
+
+#[test]
+fn the_same_seed_gives_the_same_moves() {
+    // This seed has two movers, kills one, and restores the servers.
+    let [one, other] = [5, 5].map(|seed| run(seed, Record::default()).record);
+    for (at, (one, other)) in one.iter().zip(&other).enumerate() {
+        assert_eq!(one, other, "event {at}");
+    }
+    assert_eq!(one.len(), other.len());
+    assert!(one.len() > 100, "{one:?}");
+}
