@@ -1,9 +1,12 @@
 //! The [`Client`] handle: lookups, epoch notifications and status.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use annulus_proto::{snapshot::DecodeError, v1};
-use annulus_ring::{Epoch, Lookup, RingName};
+use annulus_ring::{Epoch, Lookup, RingName, Slot};
 use tokio::{runtime::Handle, sync::watch, time::timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -21,6 +24,7 @@ use crate::{
     random::Random,
     revocations::Saver,
     route::{Reader, Route},
+    slot_keys::SlotKeys,
     stale,
     status::{Status, StatusCell},
     thread_cache::{Claim, ThreadCache},
@@ -51,6 +55,8 @@ struct Shared {
     dial: Dial,
     /// Boxed, so that counting does not write to a cache line that lookups read.
     counters: Box<Counters>,
+    /// Boxed for the same reason.
+    slot_keys: Box<Mutex<SlotKeys>>,
     /// The highest epoch requested through [`Client::refresh`].
     requested: watch::Sender<Epoch>,
     claim: Claim,
@@ -114,6 +120,7 @@ impl Client {
             endpoints,
             dial,
             counters: Box::default(),
+            slot_keys: Box::default(),
             requested,
             claim: Claim::new(),
             _stop: stop.drop_guard(),
@@ -131,6 +138,7 @@ impl Client {
             random,
             dial: Dial::default(),
             counters: Box::default(),
+            slot_keys: Box::default(),
             requested: watch::Sender::new(Epoch(0)),
             claim: Claim::new(),
             _stop: CancellationToken::new().drop_guard(),
@@ -238,6 +246,21 @@ impl Client {
     #[inline(always)]
     pub fn lookup(&self, key: &[u8]) -> Result<Route, LookupError> {
         Route::find(&self.shared.current, key)
+    }
+
+    /// Returns a key that hashes to `slot`, for applications that compute slots themselves. Finding one
+    /// costs about one hash per slot of the ring, and the client caches it until the ring's hash or slot
+    /// count changes.
+    ///
+    /// # Errors
+    /// [`LookupError::NoSnapshot`], [`LookupError::TooOld`] or [`LookupError::NoSuchSlot`].
+    pub fn slot_key(&self, slot: u32) -> Result<String, LookupError> {
+        let table = self.current().ok_or_else(|| self.no_table())?;
+        let keys = self.shared.slot_keys.lock();
+        let number = keys
+            .unwrap_or_else(PoisonError::into_inner)
+            .find(&table, Slot(slot))?;
+        Ok(number.to_string())
     }
 
     /// The error for a lookup that finds no table.

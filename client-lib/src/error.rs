@@ -49,6 +49,14 @@ pub enum LookupError {
     /// The key's slot has no owner at this epoch.
     #[error(transparent)]
     NoOwner(#[from] annulus_ring::LookupError),
+    /// `Client::slot_key` was given a slot that the ring does not have.
+    #[error("the ring has slots 0 to {last}, not {slot}")]
+    NoSuchSlot {
+        /// The requested slot.
+        slot: annulus_ring::Slot,
+        /// The ring's highest slot.
+        last: annulus_ring::Slot,
+    },
 }
 
 /// Why a wait or a routed request failed.
@@ -180,9 +188,9 @@ impl Error {
             | Self::TooHot { .. }
             | Self::Unavailable { .. } => true,
             Self::Lookup(LookupError::NoSnapshot | LookupError::TooOld) => true,
-            Self::Lookup(LookupError::NoOwner(_)) | Self::Unknown { .. } | Self::Failed { .. } => {
-                false
-            }
+            Self::Lookup(LookupError::NoOwner(_) | LookupError::NoSuchSlot { .. })
+            | Self::Unknown { .. }
+            | Self::Failed { .. } => false,
         }
     }
 }

@@ -86,6 +86,7 @@ mod placement;
 mod published;
 mod random;
 mod route;
+mod slot_keys;
 mod stale;
 mod status;
 mod thread_cache;

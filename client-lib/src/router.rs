@@ -82,7 +82,7 @@ pub enum CallError {
     /// The node does not serve this key.
     #[error("not the owner at epoch {epoch}")]
     NotOwner {
-        /// The node's epoch.
+        /// The node's epoch, or 0 if it knows only that the slot has moved.
         epoch: Epoch,
         /// The owner according to the node. Only a hint: the router prefers a refreshed snapshot.
         owner: Option<NodeId>,

@@ -36,7 +36,7 @@ var (
 
 // An EpochMismatchError means that a node did nothing, because its snapshot differs from the client's.
 type EpochMismatchError struct {
-	// Epoch is the node's epoch.
+	// Epoch is the node's epoch, or 0 if it knows only that the slot has moved.
 	Epoch uint64
 	// Owner is the ID of the node that it considers the owner, or empty.
 	Owner string
@@ -44,6 +44,9 @@ type EpochMismatchError struct {
 
 // Error names the node's epoch.
 func (e *EpochMismatchError) Error() string {
+	if e.Epoch == 0 {
+		return "the node does not serve the slot"
+	}
 	return fmt.Sprintf("the node rejected the request at its epoch %d", e.Epoch)
 }
 

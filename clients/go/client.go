@@ -35,6 +35,8 @@ type Client struct {
 	// updated is closed and replaced with each new table.
 	updated chan struct{}
 	status  Status
+
+	slotKeys slotKeys
 }
 
 // Status describes a [Client] at one moment.

@@ -121,6 +121,8 @@ type retry struct {
 	hinted *Member
 	// awaited is the highest epoch that the request has waited for.
 	awaited uint64
+	// rejectedAt is when a node first rejected the request.
+	rejectedAt time.Time
 	// uncertain is the last failure that may have been applied.
 	uncertain error
 }
@@ -142,6 +144,9 @@ func (r *retry) run(ctx context.Context, attempt func(context.Context, Target) e
 		if result == unknown {
 			r.uncertain = failure
 		}
+		if result == rejected && r.suspectsWatch(err, attempts) {
+			r.router.client.requestRefresh(r.route.Table.Version())
+		}
 		if attempts >= r.router.config.MaxAttempts || result == unknown && !r.request.Idempotent {
 			return r.giveUp(failure, ctx.Err())
 		}
@@ -150,6 +155,19 @@ func (r *retry) run(ctx context.Context, attempt func(context.Context, Target) e
 			return r.giveUp(failure, err)
 		}
 	}
+}
+
+// suspectsWatch reports whether a rejection that names no newer epoch calls for a refresh. The store of an
+// external ring does not watch the ring, so it may never name one.
+func (r *retry) suspectsWatch(err error, attempts int) bool {
+	mismatch, moved := errors.AsType[*EpochMismatchError](err)
+	if moved && mismatch.Epoch > r.route.Table.Version().Epoch {
+		return false
+	}
+	if r.rejectedAt.IsZero() {
+		r.rejectedAt = time.Now()
+	}
+	return moved && mismatch.Epoch == 0 || time.Since(r.rejectedAt) >= epochWait || attempts >= r.router.config.MaxAttempts
 }
 
 // next chooses a target, and counts the untried replicas that remain after it.

@@ -226,6 +226,8 @@ export class Client {
   constructor(endpoints: string | readonly string[], ring: string, options?: ClientOptions);
   /** Where `key` lives: asks nobody, waits for nothing. Throws `NoSnapshot`, `Stale` or `NoOwner`. */
   lookup(key: Key): Lookup;
+  /** A key that hashes to `slot`, found once and cached. Throws `NoSnapshot`, `Stale` or `RangeError`. */
+  slotKey(slot: number): string;
   /** What is held, for many lookups at one epoch. Throws `NoSnapshot` or `Stale`. */
   table(): Table;
   status(): Status;

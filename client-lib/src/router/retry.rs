@@ -28,6 +28,8 @@ pub(super) struct RetryState<'a> {
     /// Nodes tried since the last backoff or refresh.
     asked: Vec<NodeId>,
     waited: Epoch,
+    /// When a node first rejected the request without naming a newer epoch.
+    rejected_at: Option<Instant>,
     /// The node to try next, from another node's owner hint.
     hinted: Option<NodeId>,
     /// The error of an earlier attempt that may have been applied.
@@ -46,6 +48,7 @@ impl<'a> RetryState<'a> {
             skipped: 0,
             asked: Vec::new(),
             waited: Epoch(0),
+            rejected_at: None,
             hinted: None,
             unknown: None,
         }
@@ -182,6 +185,9 @@ impl<'a> RetryState<'a> {
             pause,
         };
         let mut next = decide(answer, &facts);
+        if self.suspects_watch(answer, facts.asked, next) {
+            client.refresh(facts.asked);
+        }
         // Decide whether the retry uses up retry budget. Trying another replica after a connection failure
         // does not, since that is what replicas are for. A retry after a timeout does, because all the
         // replicas may be overloaded.
@@ -234,6 +240,22 @@ impl<'a> RetryState<'a> {
             self.unknown = Some(source);
         }
         Ok(())
+    }
+
+    /// Whether a rejection that names no newer epoch calls for a refresh. The store of an external ring does
+    /// not watch the ring, so it may never name one.
+    fn suspects_watch(&mut self, answer: Answer, asked: Epoch, next: Next) -> bool {
+        let reported = match answer {
+            Answer::Stale { epoch } | Answer::NotOwner { epoch, .. } if epoch <= asked => {
+                Some(epoch)
+            }
+            Answer::Sealed => None,
+            _ => return false,
+        };
+        let lasted = self.rejected_at.get_or_insert_with(Instant::now).elapsed();
+        reported == Some(Epoch(0))
+            || lasted >= self.router.config.refresh_wait
+            || next == Next::GiveUp
     }
 
     /// Waits until the budget allows a retry or a newer epoch arrives. Returns false if the skipped

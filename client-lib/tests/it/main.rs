@@ -9,6 +9,7 @@ mod admin;
 mod changes;
 mod corruption;
 mod disk;
+mod external;
 mod metrics;
 mod offline;
 mod panics;

@@ -11,6 +11,7 @@ import { MAX_MS, needMs, withDefaults } from './options.js';
 import { Refresh } from './refresh.js';
 import { Refused } from './refused.js';
 import { Servers } from './servers.js';
+import { SlotKeys } from './slot-keys.js';
 import { endpointIsGood, nameIsGood } from './snapshot.js';
 import { HANDSHAKE_MS, openChannel, secureContext } from './tls.js';
 import { Malformed } from './wire.js';
@@ -97,6 +98,7 @@ export class Client {
   #keep;
   #outage;
   #servers;
+  #slotKeys = new SlotKeys();
   #refresh = new Refresh();
   #news = new EventEmitter().setMaxListeners(0);
   #closing = new AbortController();
@@ -161,6 +163,11 @@ export class Client {
   /** Where `key` lives: asks nobody, waits for nothing. @param {string | Uint8Array} key */
   lookup(key) {
     return this.table().lookup(key);
+  }
+
+  /** A key that hashes to `slot`, found once and cached. @param {number} slot */
+  slotKey(slot) {
+    return this.#slotKeys.find(this.table().snapshot, slot);
   }
 
   /** @returns {Status} */

@@ -4,6 +4,7 @@ import { EventEmitter, once } from 'node:events';
 
 import { difference } from './client.js';
 import { needMs, withDefaults } from './options.js';
+import { SlotKeys } from './slot-keys.js';
 import { Table } from './table.js';
 import { checkedMember, checkedOptions, snapshotOf } from './testing-snapshot.js';
 
@@ -21,6 +22,7 @@ export class TestRing {
   #table;
   /** @type {Map<string, Entry>} */
   #members = new Map();
+  #slotKeys = new SlotKeys();
   #nextHandle = 0;
   #closed = false;
   #events = new EventEmitter().setMaxListeners(0);
@@ -64,6 +66,11 @@ export class TestRing {
   /** @param {Key} key */
   lookup(key) {
     return this.#table.lookup(key);
+  }
+
+  /** @param {number} slot */
+  slotKey(slot) {
+    return this.#slotKeys.find(this.#table.snapshot, slot);
   }
 
   /** @returns {Status} */

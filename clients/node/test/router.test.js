@@ -23,6 +23,12 @@ test('a mismatch is retried at the newer epoch', async () => {
   assert.deepEqual(await trace(router, new CallError('stale', { epoch: 8 })), ['a 7 1', 'a 8 1']);
 });
 
+test('a refusal without a newer epoch refreshes too', async () => {
+  for (const error of [new CallError('not-owner'), new CallError('not-owner', { epoch: 3 }), new CallError('sealed')]) {
+    assert.deepEqual(await trace(routerOf({}, [tableOf(), tableOf({ epoch: 8n })]), error), ['a 7 1', 'a 8 1']);
+  }
+});
+
 test('without a newer snapshot, a hint is followed for one hop and only to a member', async () => {
   const hints = ['b', 'c', 'stranger'].map((owner) => new CallError('not-owner', { epoch: 8, owner }));
   assert.deepEqual(await trace(routerOf(), ...hints), ['a 7 1', 'b 7 2', 'a 7 1', 'a 7 1']);

@@ -113,6 +113,10 @@ class AsyncClient:
         """The read set, write set and service addresses of ``key``. No I/O."""
         return self._client.route(key)
 
+    def slot_key(self, slot: int) -> str:
+        """A key that hashes to ``slot``, found once and cached; raises ``ValueError``."""
+        return self._client.slot_key(slot)
+
     def status(self) -> Status:
         """The state of the watch. No I/O."""
         return self._client.status()

@@ -12,6 +12,7 @@ from .endpoints import Outage, parse_endpoints
 from .refused import Refused
 from .route import Key, Route
 from .servers import Servers
+from .slot_keys import slot_key
 from .snapshot import EpochRef, Expect, Member, endpoint_is_good, name_is_good
 from .table import Lookup, Table
 from .tls import HANDSHAKE_SECONDS, Tls, open_channel
@@ -234,6 +235,10 @@ class Client:
     def route(self, key: Key) -> Route:
         """The read set, write set and service addresses of ``key``. No I/O."""
         return self.table().route(key)
+
+    def slot_key(self, slot: int) -> str:
+        """A key that hashes to ``slot``, found once and cached; raises ``ValueError``."""
+        return slot_key(self.table().snapshot, slot)
 
     def refresh(self, newer_than: EpochRef, timeout: float = 0.0) -> bool:
         """Asks for a later snapshot and waits up to ``timeout`` seconds; whether one is held.

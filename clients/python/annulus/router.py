@@ -54,14 +54,19 @@ class Target(NamedTuple):
 
 
 class EpochMismatch(Exception):
-    """The node, at ``epoch``, rejected the stamp. It may name the ``owner``'s node ID."""
+    """The node, at ``epoch``, rejected the stamp. It may name the ``owner``'s node ID.
 
-    def __init__(self, epoch: int, owner: str | None = None) -> None:
+    Omit the epoch if the node knows only that the slot has moved.
+    """
+
+    def __init__(self, epoch: int = 0, owner: str | None = None) -> None:
         super().__init__(epoch, owner)
         self.epoch, self.owner = epoch, owner
 
     def __str__(self) -> str:
         """Names the node's epoch."""
+        if not self.epoch:
+            return "the node does not serve the slot"
         return f"the node rejected the request at its epoch {self.epoch}"
 
 

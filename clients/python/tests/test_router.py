@@ -25,6 +25,12 @@ class Routing(unittest.TestCase):
             self.call(EpochMismatch(20, "n2")), [("n0", 10, 1), ("n1", 20, 1)]
         )
 
+    def test_a_refusal_without_a_newer_epoch_refreshes_too(self):
+        for error in [EpochMismatch(), EpochMismatch(3), Sealed()]:
+            self.setUp()
+            self.client.later = [ring(20, [1])]
+            self.assertEqual(self.call(error), [("n0", 10, 1), ("n1", 20, 1)])
+
     def test_the_stamp_converts_to_grpc_metadata(self):
         metadata = self.router.call("a", lambda target: target.stamp.metadata("a"))
         expected = {
