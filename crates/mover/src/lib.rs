@@ -3,6 +3,7 @@
 //! A [`Mover`] claims each [`Task`], renews its lease and reports its result. A [`Perform`] does the work on
 //! the stores, and [`Exec`] is the one that runs a program. `docs/reference/mover.md` is their contract.
 
+pub mod check;
 mod exec;
 mod metrics;
 mod mover;

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 pub use self::program::ProgramError;
-use crate::{Output, Perform, Task, TaskError};
+use crate::{Output, Perform, Task, TaskError, Token};
 
 /// The exit code with which a catch-up or fence asks for a new copy. It is `EX_DATAERR` of `sysexits.h`.
 pub const COPY_AGAIN_EXIT_CODE: i32 = 65;
@@ -49,13 +49,26 @@ impl Exec {
         let program = program::find(program.into())?;
         Ok(Self { program, args })
     }
-}
 
-impl Perform for Exec {
-    async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
+    /// Runs the program for something other than a task. Returns its standard output if it succeeds.
+    pub(crate) async fn output(&self, verb: &str, input: String) -> Result<Vec<u8>, TaskError> {
+        let ended = self.run(verb, input, Token::default()).await?;
+        if !ended.status.success() {
+            return Err(output::failure(&ended.status.to_string(), &ended.stderr));
+        }
+        Ok(ended.stdout)
+    }
+
+    /// `token` labels the program's log entries.
+    async fn run(
+        &self,
+        verb: &str,
+        input: String,
+        token: Token,
+    ) -> Result<std::process::Output, TaskError> {
         let mut child = Command::new(&self.program)
             .args(&self.args)
-            .arg(task.kind.as_str())
+            .arg(verb)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -67,10 +80,22 @@ impl Perform for Exec {
             })?;
         let _group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
         let mut stderr = Vec::new();
-        match communicate(&mut child, task, &mut stderr).await {
-            Ok((status, stdout)) => output::interpret(task.kind, status, &stdout, &stderr),
+        match communicate(&mut child, input + "\n", token, &mut stderr).await {
+            Ok((status, stdout)) => Ok(std::process::Output {
+                status,
+                stdout,
+                stderr,
+            }),
             Err(error) => Err(output::failure(&error.to_string(), &stderr)),
         }
+    }
+}
+
+impl Perform for Exec {
+    async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
+        let input = serde_json::to_string(task).map_err(TaskError::new)?;
+        let ended = self.run(task.kind.as_str(), input, task.token).await?;
+        output::interpret(task.kind, ended.status, &ended.stdout, &ended.stderr)
     }
 }
 
@@ -89,15 +114,15 @@ impl Drop for ProcessGroup {
 /// Serves all three pipes until the program exits. Returns its status and standard output.
 async fn communicate(
     child: &mut Child,
-    task: &Task,
+    input: String,
+    token: Token,
     tail: &mut Vec<u8>,
 ) -> io::Result<(ExitStatus, Vec<u8>)> {
     let mut stdin = child.stdin.take().expect("a pipe");
     let stdout = child.stdout.take().expect("a pipe");
     let stderr = child.stderr.take().expect("a pipe");
-    let input = serde_json::to_string(task)? + "\n";
     let mut writing = pin!(async move { stdin.write_all(input.as_bytes()).await }.fuse());
-    let mut tailing = pin!(output::read_tail(stderr, task, tail).fuse());
+    let mut tailing = pin!(output::read_tail(stderr, token, tail).fuse());
     let mut running = pin!(async {
         let stdout = tokio::select! {
             biased;

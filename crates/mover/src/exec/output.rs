@@ -10,7 +10,7 @@ use tokio::{
 
 use super::COPY_AGAIN_EXIT_CODE;
 use crate::{
-    Output, SurveyEntry, Task, TaskError, TaskKind, Token,
+    Output, SurveyEntry, TaskError, TaskKind, Token,
     task::{MAX_TEXT_BYTES, one_line},
 };
 
@@ -39,11 +39,11 @@ pub(super) async fn read_bounded(stdout: ChildStdout) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) async fn read_tail(mut stderr: ChildStderr, task: &Task, tail: &mut Vec<u8>) {
+pub(super) async fn read_tail(mut stderr: ChildStderr, token: Token, tail: &mut Vec<u8>) {
     let mut chunk = vec![0; 16 * 1_024];
     while let Ok(count @ 1..) = stderr.read(&mut chunk).await {
         let read = &chunk[..count];
-        tracing::debug!(token = %task.token, stderr = ?String::from_utf8_lossy(read), "program output");
+        tracing::debug!(%token, stderr = ?String::from_utf8_lossy(read), "program output");
         tail.extend_from_slice(read);
         tail.drain(..tail.len().saturating_sub(MAX_TEXT_BYTES));
         // An endless stream must not use up the scheduler's budget before leases and timers are polled.
