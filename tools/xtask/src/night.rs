@@ -58,6 +58,8 @@ enum Part {
     Redis,
     /// Exclusive rings, with the long cases and every fault
     Exclusive,
+    /// External rings, with every fault in every task
+    External,
     /// The snapshot decoder's fuzz target
     Fuzz,
     /// The randomized model test of the state machine
@@ -207,6 +209,7 @@ impl Part {
             Self::Gateway => "Redis gateway",
             Self::Redis => "Redis fleets",
             Self::Exclusive => "exclusive rings",
+            Self::External => "external rings",
             Self::Fuzz => "fuzzing",
             Self::Model => "model",
             Self::Seeds => "simulated clusters",
@@ -234,6 +237,7 @@ impl Part {
                 .and(check("gateway_settings")),
             Self::Redis => check("redis"),
             Self::Exclusive => check("exclusive_full"),
+            Self::External => check("external_full"),
             Self::Fuzz => check("fuzz"),
             Self::Model => {
                 let seed = night.model_seed.map_or_else(days, Ok)?;

@@ -1,0 +1,67 @@
+"""The guide's commands work when pasted, and grpcurl alone can join a node."""
+
+import json
+import os
+import re
+from typing import Any
+
+from counters import ROOT
+from external_ring import BINARY, RING, RingCase, slots_of
+from fleet import wait_until
+from test_guide import NAMESPACES
+
+
+class GuideTest(RingCase):
+    def test_the_guides_commands_print_what_it_shows(self) -> None:
+        guide = (ROOT / "docs/guides/external.md").read_text()
+        commands = "".join(re.findall(r"```sh\n(.*?)```", guide, re.DOTALL))
+        (self.directory / "clients").symlink_to(ROOT / "clients")
+        (self.directory / "annulus").symlink_to(BINARY)
+        settings = [
+            f"PATH={self.directory}:{os.environ['PATH']}",
+            f"TMPDIR={self.directory}",
+            f"PYTHONPATH={ROOT}/clients/python",
+            "PYTHONDONTWRITEBYTECODE=1",
+        ]
+        script = f"exec 2>&1; ip link set lo up\n{commands}"
+        shell = [*NAMESPACES.split(), "bash", "-ec", script]
+        output = self.execute(["env", "-i", *settings, *shell])
+        rest = iter(output.splitlines())
+        for block in re.findall(r"```text\n(.*?)```", guide, re.DOTALL):
+            for line in block.splitlines():
+                pattern = ".*".join(map(re.escape, line.split("...")))
+                found = any(re.fullmatch(pattern, it) for it in rest)
+                self.assertTrue(found, f"{line!r} is missing from:\n{output}")
+
+    def call(self, method: str, **request: object) -> Any:
+        body = json.dumps({"ring": RING, **request})
+        command = ["grpcurl", "-plaintext", "-d", body, self.endpoints]
+        return json.loads(self.execute([*command, f"annulus.v1.{method}"]))
+
+    def test_grpcurl_alone_joins_a_node(self) -> None:
+        self.start_servers()
+        self.call("Admin/CreateRing", external=True, slot_bits=4)
+        for name in ["db1", "db2", "db3", "db4"]:
+            address = self.start_store(name)
+            self.call("Admin/DeclareNode", node=name, address=address, zone="z1")
+        self.call("Admin/FoundRing", nodes=["db1", "db2", "db3"])
+        change = self.call("Admin/JoinNode", node="db4")["changeId"]
+        tasks: dict[int, list[str]] = {}
+
+        def work() -> bool:
+            task = self.call("Mover/ClaimTask").get("task")
+            if not task:
+                return "transition" not in self.call("Admin/GetRing") and bool(tasks)
+            while task:
+                if task["origin"] == "transition":
+                    tasks.setdefault(task["slots"][0], []).append(task["task"])
+                done = {"token": task["token"], "result": "TASK_RESULT_DONE"}
+                task = self.call("Mover/FinishTask", **done).get("next")
+            return False
+
+        wait_until("the join", work)
+        ended = self.call("Admin/WaitChange", change_id=change)
+        self.assertEqual(ended["state"], "CHANGE_STATE_DONE")
+        steps = ["copy", "catch_up", "fence", "activate"]
+        self.assertEqual(list(tasks.values()), [steps] * 4)
+        self.assertEqual(slots_of(self.client().table(), "db4"), set(tasks))

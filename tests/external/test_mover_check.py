@@ -1,0 +1,52 @@
+"""`annulus mover check` fails broken variants of the example. The guide's test runs the intact one."""
+
+import json
+import shutil
+from pathlib import Path
+
+from external_ring import BINARY, EXAMPLE, IS_FULL, RingCase
+
+# The case, part of its error, and the edit that breaks the example.
+FLAWS = [
+    ("late", "higher token", "if token and token < highest:", "if False:"),
+    ("wrong-identity", "another cluster", "if found != expected:", "if False:"),
+    ("wrong-map", "delete", 'for group in self.task["groups"]:', "for group in []:"),
+    ("move", "at most", "absent, erase=True", "absent"),
+    ("move", "sealed", 'raise Refused("sealed")', "return"),
+    ("repeated", "activate", '"staged serving"', '"staged"'),
+    ("unreachable", "activate", "suppress(OSError)", "suppress()"),
+    ("return-during-grace", "copy", "NOT_SERVING, stage", '"absent staged", stage'),
+    ("recovery", "retained", 'in ("serving", "fenced")', '== "serving"'),
+]
+
+
+class CheckTest(RingCase):
+    def check(self, source: Path, code: int, *flags: str) -> str:
+        scratch = ",".join(store.address for store in list(self.stores.values())[-2:])
+        command = [BINARY, "mover", "check", "--exec", f"{source}/mover.py"]
+        return self.execute([*command, "--scratch", scratch, *flags], code)
+
+    def test_each_flaw_fails_its_case(self) -> None:
+        for at, (case, error, old, new) in enumerate(FLAWS if IS_FULL else FLAWS[:3]):
+            with self.subTest(old):
+                source = shutil.copytree(EXAMPLE, self.directory / f"flaw-{at}")
+                [file] = [it for it in source.glob("*.py") if old in it.read_text()]
+                file.write_text(file.read_text().replace(old, new))
+                for name in "ab":
+                    self.start_store(f"{name}{at}", source)
+                probe = f"--probe={source}/check_probe.py"
+                report = self.check(source, 1, probe, "--only", case, "-o", "json")
+                self.assertIn(error, json.loads(report)["cases"][0]["error"])
+
+    def test_a_store_is_refused_while_it_has_data_and_can_then_be_reused(self) -> None:
+        for name in "ab":
+            self.start_store(name)
+        self.sql("b", "INSERT INTO items VALUES (0, 'key', 'value', 1)")
+        self.assertIn("has rows of slot 0", self.check(EXAMPLE, 3))
+        probe = f"--probe={EXAMPLE}/check_probe.py"
+        self.assertIn("holds data", self.check(EXAMPLE, 3, probe))
+        self.assertEqual(self.stored_slots("b"), {0})
+        self.sql("b", "DELETE FROM items")
+        for _ in range(2):
+            output = self.check(EXAMPLE, 0, "--only=return-during-grace")
+            self.assertIn("there is no probe", output)
