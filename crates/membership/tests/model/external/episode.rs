@@ -109,8 +109,10 @@ impl Episode {
             return self.runs.push(run);
         };
         if let Err(Failure::StaleToken(_)) = result {
+            // The replicas' first activations run together, and an election passes one's token to another.
+            let is_shared = run.task.task == "activate" && run.task.origin != "transition";
             assert!(
-                !is_current || world.ring().recovery.is_some(),
+                !is_current || is_shared || world.ring().recovery.is_some(),
                 "FENCING-TOKEN: the store refused {:?}",
                 run.task
             );
