@@ -735,355 +735,6 @@ impl Availability {
         }
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExplainRangeRequest {
-    #[prost(string, tag = "1")]
-    pub ring: ::prost::alloc::string::String,
-    #[prost(enumeration = "ReadMode", tag = "2")]
-    pub mode: i32,
-    #[prost(oneof = "explain_range_request::What", tags = "3, 4")]
-    pub what: ::core::option::Option<explain_range_request::What>,
-}
-/// Nested message and enum types in `ExplainRangeRequest`.
-pub mod explain_range_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum What {
-        /// A key's bytes.
-        #[prost(bytes, tag = "3")]
-        Key(::prost::bytes::Bytes),
-        #[prost(uint32, tag = "4")]
-        Slot(u32),
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ExplainRangeResponse {
-    #[prost(message, optional, tag = "1")]
-    pub freshness: ::core::option::Option<Freshness>,
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    /// The key's hash, if the request named a key.
-    #[prost(uint64, optional, tag = "3")]
-    pub hash: ::core::option::Option<u64>,
-    #[prost(uint32, tag = "4")]
-    pub slot: u32,
-    #[prost(uint32, tag = "5")]
-    pub slot_bits: u32,
-    /// The slot's current read set, owner first.
-    #[prost(string, repeated, tag = "6")]
-    pub replicas: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The ownership term, and the last epoch that changed the slot's replicas, quorums or owner.
-    #[prost(uint64, tag = "7")]
-    pub reign: u64,
-    #[prost(uint64, tag = "8")]
-    pub last_change: u64,
-    /// The transition that is moving the slot, if any.
-    #[prost(uint64, optional, tag = "9")]
-    pub transition: ::core::option::Option<u64>,
-    #[prost(uint32, tag = "10")]
-    pub step: u32,
-    /// The replica sets before and after that transition.
-    #[prost(string, repeated, tag = "11")]
-    pub old_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(string, repeated, tag = "12")]
-    pub new_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The slot's replica sets over the stored epochs, oldest first.
-    #[prost(message, repeated, tag = "13")]
-    pub history: ::prost::alloc::vec::Vec<RangeEvent>,
-    /// The oldest stored epoch.
-    #[prost(uint64, tag = "14")]
-    pub oldest_epoch: u64,
-    /// Token rings: the token at which the slot's walk starts, and its node.
-    #[prost(fixed64, optional, tag = "15")]
-    pub token: ::core::option::Option<u64>,
-    #[prost(string, tag = "16")]
-    pub token_node: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RangeEvent {
-    #[prost(uint64, tag = "1")]
-    pub generation: u64,
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    /// Unix time in ms.
-    #[prost(uint64, tag = "3")]
-    pub created_at_ms: u64,
-    #[prost(string, repeated, tag = "4")]
-    pub replicas: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(enumeration = "RangeCause", tag = "5")]
-    pub cause: i32,
-    /// The transition that ended in this epoch, or during which the slot was handed over. Absent = none.
-    #[prost(uint64, optional, tag = "6")]
-    pub transition: ::core::option::Option<u64>,
-    /// The changes of that transition that are still on record.
-    #[prost(message, repeated, tag = "7")]
-    pub changes: ::prost::alloc::vec::Vec<ChangeStatus>,
-    /// Present if the load balancer moved the slot in a round that is still on record.
-    #[prost(message, optional, tag = "8")]
-    pub balance: ::core::option::Option<BalanceTransfer>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExplainChangeRequest {
-    #[prost(string, tag = "1")]
-    pub ring: ::prost::alloc::string::String,
-    #[prost(enumeration = "ReadMode", tag = "2")]
-    pub mode: i32,
-    #[prost(uint64, tag = "3")]
-    pub change_id: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ExplainChangeResponse {
-    #[prost(message, optional, tag = "1")]
-    pub freshness: ::core::option::Option<Freshness>,
-    #[prost(message, optional, tag = "2")]
-    pub change: ::core::option::Option<ChangeStatus>,
-    /// The change's latest transition. Absent until its first one starts.
-    #[prost(uint64, optional, tag = "3")]
-    pub transition: ::core::option::Option<u64>,
-    /// The other changes of that transition.
-    #[prost(uint64, repeated, tag = "4")]
-    pub together_with: ::prost::alloc::vec::Vec<u64>,
-    /// The status of that transition, while it runs.
-    #[prost(message, optional, tag = "5")]
-    pub running: ::core::option::Option<TransitionStatus>,
-    /// What each node gains and loses in that transition. Empty if its first epoch is no longer stored.
-    #[prost(message, repeated, tag = "6")]
-    pub moves: ::prost::alloc::vec::Vec<NodeMoves>,
-    /// The transition's first epoch and the epoch that ended it. Absent = no longer stored, or not ended.
-    #[prost(uint64, optional, tag = "7")]
-    pub first_epoch: ::core::option::Option<u64>,
-    #[prost(uint64, optional, tag = "8")]
-    pub end_epoch: ::core::option::Option<u64>,
-    /// While the change is queued: the changes ahead of it.
-    #[prost(uint64, repeated, tag = "9")]
-    pub behind: ::prost::alloc::vec::Vec<u64>,
-    /// What the change waits for, one sentence each, with the command that would help.
-    #[prost(string, repeated, tag = "10")]
-    pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeMoves {
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    /// Slots that are copied to the node, and slots that it gives up.
-    #[prost(uint32, tag = "2")]
-    pub gained: u32,
-    #[prost(uint32, tag = "3")]
-    pub lost: u32,
-    /// Slots whose ownership the node hands over, and slots whose owner it becomes.
-    #[prost(uint32, tag = "4")]
-    pub handed_over: u32,
-    #[prost(uint32, tag = "5")]
-    pub taken_over: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WhyKeptRequest {
-    #[prost(string, tag = "1")]
-    pub ring: ::prost::alloc::string::String,
-    #[prost(enumeration = "ReadMode", tag = "2")]
-    pub mode: i32,
-    /// Filters by node or by slot. Absent = all retained replicas.
-    #[prost(string, optional, tag = "3")]
-    pub node: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(uint32, optional, tag = "4")]
-    pub slot: ::core::option::Option<u32>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WhyKeptResponse {
-    #[prost(message, optional, tag = "1")]
-    pub freshness: ::core::option::Option<Freshness>,
-    /// By node and session.
-    #[prost(message, repeated, tag = "2")]
-    pub copies: ::prost::alloc::vec::Vec<KeptCopies>,
-}
-/// The replicas that one node retains from one session.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct KeptCopies {
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    /// The transition at whose end they were retained.
-    #[prost(uint64, tag = "2")]
-    pub session: u64,
-    /// The epoch in which it ended, and the ring time since then.
-    #[prost(uint64, tag = "3")]
-    pub since_epoch: u64,
-    #[prost(uint64, tag = "4")]
-    pub age_ms: u64,
-    /// The remaining grace period in ring time; 0 = over.
-    #[prost(uint64, tag = "5")]
-    pub grace_left_ms: u64,
-    /// Replicas without a deletion permit, and replicas with one that are not yet reported deleted.
-    #[prost(uint32, tag = "6")]
-    pub kept: u32,
-    #[prost(uint32, tag = "7")]
-    pub permitted: u32,
-    /// The conditions that delay their deletion, each with the number of replicas affected.
-    #[prost(message, repeated, tag = "8")]
-    pub waits: ::prost::alloc::vec::Vec<KeptFor>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeptFor {
-    /// Stable, for scripts. For example, "Grace" or "NotVerified".
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub words: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "3")]
-    pub ranges: u32,
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum RangeCause {
-    Unspecified = 0,
-    /// The event is the oldest stored epoch, so the reason for this replica set is no longer known.
-    OldestKept = 1,
-    Founded = 2,
-    /// The same replicas in a new order.
-    HandOver = 3,
-    /// Different replicas, at the end of a transition.
-    Transition = 4,
-}
-impl RangeCause {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "RANGE_CAUSE_UNSPECIFIED",
-            Self::OldestKept => "RANGE_CAUSE_OLDEST_KEPT",
-            Self::Founded => "RANGE_CAUSE_FOUNDED",
-            Self::HandOver => "RANGE_CAUSE_HAND_OVER",
-            Self::Transition => "RANGE_CAUSE_TRANSITION",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "RANGE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
-            "RANGE_CAUSE_OLDEST_KEPT" => Some(Self::OldestKept),
-            "RANGE_CAUSE_FOUNDED" => Some(Self::Founded),
-            "RANGE_CAUSE_HAND_OVER" => Some(Self::HandOver),
-            "RANGE_CAUSE_TRANSITION" => Some(Self::Transition),
-            _ => None,
-        }
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteRingRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    #[prost(string, tag = "2")]
-    pub ring: ::prost::alloc::string::String,
-    /// Delete the ring even if it has members. They stop serving and keep their data.
-    #[prost(bool, tag = "3")]
-    pub force: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForgetNodeRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    #[prost(string, tag = "2")]
-    pub ring: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub node: ::prost::alloc::string::String,
-}
-/// At least one time is required. An absent one is kept.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetRetentionRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    #[prost(string, tag = "2")]
-    pub ring: ::prost::alloc::string::String,
-    /// How long outgoing replicas keep receiving writes after a switch.
-    #[prost(uint64, optional, tag = "3")]
-    pub soak_ms: ::core::option::Option<u64>,
-    /// How long a node retains its replica after a slot moves away.
-    #[prost(uint64, optional, tag = "4")]
-    pub grace_ms: ::core::option::Option<u64>,
-}
-/// A node's load. The leader keeps it in memory only. An absent value is unknown.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Load {
-    /// Keys and bytes in all of the node's replicas.
-    #[prost(uint64, optional, tag = "1")]
-    pub keys: ::core::option::Option<u64>,
-    #[prost(uint64, optional, tag = "2")]
-    pub bytes: ::core::option::Option<u64>,
-    /// Client requests over about the last 10 s.
-    #[prost(double, optional, tag = "3")]
-    pub requests_per_second: ::core::option::Option<f64>,
-    /// At most 8, busiest first.
-    #[prost(message, repeated, tag = "4")]
-    pub hot_ranges: ::prost::alloc::vec::Vec<HotRange>,
-    /// Free bytes on the node's disk, and how many of them incoming copies may use. The leader sets both
-    /// from the node's reports.
-    #[prost(uint64, optional, tag = "5")]
-    pub free_bytes: ::core::option::Option<u64>,
-    #[prost(uint64, optional, tag = "6")]
-    pub room_bytes: ::core::option::Option<u64>,
-    /// For a node that is not a member: keys that the ring did not write. The node's store deletes those in
-    /// the slots that it receives.
-    #[prost(uint64, tag = "7")]
-    pub foreign_keys: u64,
-    /// The node has not counted those keys yet, or cannot reach its store.
-    #[prost(bool, tag = "8")]
-    pub foreign_keys_unknown: bool,
-}
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
-pub struct HotRange {
-    #[prost(uint32, tag = "1")]
-    pub slot: u32,
-    #[prost(double, tag = "2")]
-    pub requests_per_second: f64,
-}
-/// How unevenly one quantity is spread over the members that report it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Skew {
-    /// 1 = even.
-    #[prost(double, tag = "1")]
-    pub max_over_mean: f64,
-    /// The coefficient of variation: standard deviation / mean.
-    #[prost(double, tag = "2")]
-    pub cv: f64,
-    #[prost(double, tag = "3")]
-    pub mean: f64,
-    #[prost(string, tag = "4")]
-    pub max_node: ::prost::alloc::string::String,
-}
-/// The load on a node's slots since its previous sample, for the balancer. A cost is a number of requests,
-/// unless the store reports its own unit.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SlotLoad {
-    /// Rises with each sample of one process, so that the leader counts a repeated sample once.
-    #[prost(uint64, tag = "1")]
-    pub sequence: u64,
-    #[prost(uint64, tag = "2")]
-    pub window_ms: u64,
-    /// At most 256 of the costliest slots, each once, and their costs. They count only requests that follow
-    /// a slot's ownership.
-    #[prost(uint32, repeated, tag = "3")]
-    pub slots: ::prost::alloc::vec::Vec<u32>,
-    #[prost(uint64, repeated, tag = "4")]
-    pub costs: ::prost::alloc::vec::Vec<u64>,
-    /// The cost of such requests in all other slots.
-    #[prost(uint64, tag = "5")]
-    pub rest: u64,
-    /// The cost of requests that would stay on this node if ownership moved, such as replica reads.
-    #[prost(uint64, tag = "6")]
-    pub fixed: u64,
-    /// The requests behind these costs.
-    #[prost(uint64, tag = "7")]
-    pub requests: u64,
-    /// The sum of those requests' durations. 0 = unknown.
-    #[prost(uint64, tag = "8")]
-    pub busy_us: u64,
-    /// The node serves requests that it cannot attribute to slots, so it must not be taken for idle.
-    #[prost(bool, tag = "9")]
-    pub unknown: bool,
-    /// The store keeps state that a handover would not carry to the new owner.
-    #[prost(bool, tag = "10")]
-    pub immovable: bool,
-}
 /// One change of a plan.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PlannedChange {
@@ -1402,6 +1053,9 @@ pub struct PlanOutlook {
     pub unknown: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "19")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the ring is external. It then has no data sizes, soak or handover batches.
+    #[prost(bool, tag = "20")]
+    pub external: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlanPair {
@@ -1503,6 +1157,1293 @@ pub struct PlanUndo {
     #[prost(string, tag = "5")]
     pub words: ::prost::alloc::string::String,
 }
+/// Ordered by generation, and then by counter. Both stay below 2^53.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveToken {
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    #[prost(uint64, tag = "2")]
+    pub counter: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MoveTask {
+    /// "copy", "catch_up", "fence", "unfence", "activate", "cancel", "delete" or "survey".
+    #[prost(string, tag = "1")]
+    pub task: ::prost::alloc::string::String,
+    /// "transition", "bootstrap" or "recovery".
+    #[prost(string, tag = "2")]
+    pub origin: ::prost::alloc::string::String,
+    /// The cluster's ID, in 32 hex digits.
+    #[prost(string, tag = "3")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub r#move: u64,
+    #[prost(message, optional, tag = "6")]
+    pub token: ::core::option::Option<MoveToken>,
+    /// The ring's current epoch. In "activate", it includes the switch.
+    #[prost(uint64, tag = "7")]
+    pub epoch: u64,
+    /// The outgoing member, if there is one. In "delete", the member that has the copy.
+    #[prost(message, optional, tag = "8")]
+    pub source: ::core::option::Option<move_task::Member>,
+    /// The incoming member, if there is one. Otherwise the member of a survey or of a first activation.
+    #[prost(message, optional, tag = "9")]
+    pub target: ::core::option::Option<move_task::Member>,
+    /// All slots of the groups, sorted.
+    #[prost(uint32, repeated, tag = "10")]
+    pub slots: ::prost::alloc::vec::Vec<u32>,
+    #[prost(message, repeated, tag = "11")]
+    pub groups: ::prost::alloc::vec::Vec<move_task::Group>,
+    /// Every member that the task names.
+    #[prost(message, repeated, tag = "12")]
+    pub members: ::prost::alloc::vec::Vec<move_task::Member>,
+    /// What the move's previous task passed on.
+    #[prost(string, tag = "13")]
+    pub cursor: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "14")]
+    pub lease_ms: u64,
+    /// How the ring maps keys to its 2^slot_bits slots.
+    #[prost(uint32, tag = "15")]
+    pub slot_bits: u32,
+    #[prost(string, tag = "16")]
+    pub hash: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "17")]
+    pub seed: u64,
+    #[prost(bool, tag = "18")]
+    pub hash_tags: bool,
+    #[prost(uint32, tag = "19")]
+    pub rf: u32,
+}
+/// Nested message and enum types in `MoveTask`.
+pub mod move_task {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Member {
+        #[prost(string, tag = "1")]
+        pub node: ::prost::alloc::string::String,
+        #[prost(string, tag = "2")]
+        pub address: ::prost::alloc::string::String,
+        #[prost(string, tag = "3")]
+        pub zone: ::prost::alloc::string::String,
+        /// The member is declared dead and stopped. The task must not need it.
+        #[prost(bool, tag = "4")]
+        pub dead: bool,
+    }
+    /// Slots with the same replica sets, owner first.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Group {
+        #[prost(uint32, repeated, tag = "1")]
+        pub slots: ::prost::alloc::vec::Vec<u32>,
+        #[prost(string, repeated, tag = "2")]
+        pub old: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        #[prost(string, repeated, tag = "3")]
+        pub new: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMovesRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListMovesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub moves: ::prost::alloc::vec::Vec<MoveStatus>,
+    /// The movers that called the leader in the last 10 s.
+    #[prost(string, repeated, tag = "2")]
+    pub movers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MoveStatus {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// As in MoveTask.
+    #[prost(string, tag = "2")]
+    pub origin: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub task: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "6")]
+    pub slots: ::prost::alloc::vec::Vec<SlotSpan>,
+    /// "ready", "claimed", "paused", "held", "grace", "unactivated", "down", "queued" or "backoff".
+    #[prost(string, tag = "7")]
+    pub state: ::prost::alloc::string::String,
+    /// The same as a sentence. Empty if the task is ready or claimed.
+    #[prost(string, tag = "8")]
+    pub waiting_for: ::prost::alloc::string::String,
+    /// The current claim.
+    #[prost(string, tag = "9")]
+    pub mover: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "10")]
+    pub token: ::core::option::Option<MoveToken>,
+    #[prost(uint64, optional, tag = "11")]
+    pub lease_left_ms: ::core::option::Option<u64>,
+    /// The failed attempts since the move last made progress, and the last one's task and text.
+    #[prost(uint32, tag = "12")]
+    pub failures: u32,
+    #[prost(string, tag = "13")]
+    pub failed_task: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub error: ::prost::alloc::string::String,
+    /// When the move reached this task, as Unix time in ms.
+    #[prost(uint64, tag = "15")]
+    pub since_ms: u64,
+    /// Present while the slots may be fenced: for how long.
+    #[prost(uint64, optional, tag = "16")]
+    pub fenced_ms: ::core::option::Option<u64>,
+}
+/// The part of RingStatus that only an external ring has.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExternalStatus {
+    /// At most 64 moves, the most urgent first. Mover.ListMoves has all.
+    #[prost(message, repeated, tag = "1")]
+    pub moves: ::prost::alloc::vec::Vec<MoveStatus>,
+    #[prost(uint32, tag = "2")]
+    pub move_count: u32,
+    /// Leader only.
+    #[prost(string, repeated, tag = "3")]
+    pub movers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "4")]
+    pub fenced_slots: u32,
+    /// The slots of the running transition that have switched, and those that have yet to.
+    #[prost(uint32, tag = "5")]
+    pub switched_slots: u32,
+    #[prost(uint32, tag = "6")]
+    pub remaining_slots: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimTaskRequest {
+    /// Optional, 16 random bytes. A retry with the same ID gets the same claim while that lasts.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    /// The mover's name, for display. Empty = the caller's identity.
+    #[prost(string, tag = "3")]
+    pub mover: ::prost::alloc::string::String,
+    /// 10 s to 7 days; 0 = 10 s.
+    #[prost(uint64, tag = "4")]
+    pub lease_ms: u64,
+    /// How long to wait for a task. The server waits 4 s at most.
+    #[prost(uint64, tag = "5")]
+    pub wait_ms: u64,
+    /// Claim this move's task, even during its retry delay, or fail with the reason. 0 = any.
+    #[prost(uint64, tag = "6")]
+    pub r#move: u64,
+    /// The newest token that this mover got from this cluster; see FinishTaskRequest.stored_token.
+    #[prost(message, optional, tag = "7")]
+    pub newest_token: ::core::option::Option<MoveToken>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClaimTaskResponse {
+    /// Absent if no task is ready.
+    #[prost(message, optional, tag = "1")]
+    pub task: ::core::option::Option<MoveTask>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewTaskRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub token: ::core::option::Option<MoveToken>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewTaskResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishTaskRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub token: ::core::option::Option<MoveToken>,
+    #[prost(enumeration = "finish_task_request::TaskResult", tag = "3")]
+    pub result: i32,
+    /// For the move's next task; at most 1,024 bytes. Absent = keep the previous one.
+    #[prost(string, optional, tag = "4")]
+    pub cursor: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why the task failed. The server keeps the last 1,024 bytes, as one line.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+    /// The higher token for which a member refused the task. If the servers never gave it out, they have lost
+    /// history, and the ring enters recovery.
+    #[prost(message, optional, tag = "6")]
+    pub stored_token: ::core::option::Option<MoveToken>,
+}
+/// Nested message and enum types in `FinishTaskRequest`.
+pub mod finish_task_request {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum TaskResult {
+        /// Refused, so that an incomplete request cannot pass for a success.
+        Unspecified = 0,
+        Done = 1,
+        Failed = 2,
+        /// A "catch_up" or "fence" failed, and the incoming copy must be replaced.
+        CopyAgain = 3,
+    }
+    impl TaskResult {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "TASK_RESULT_UNSPECIFIED",
+                Self::Done => "TASK_RESULT_DONE",
+                Self::Failed => "TASK_RESULT_FAILED",
+                Self::CopyAgain => "TASK_RESULT_COPY_AGAIN",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "TASK_RESULT_UNSPECIFIED" => Some(Self::Unspecified),
+                "TASK_RESULT_DONE" => Some(Self::Done),
+                "TASK_RESULT_FAILED" => Some(Self::Failed),
+                "TASK_RESULT_COPY_AGAIN" => Some(Self::CopyAgain),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FinishTaskResponse {
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// After a fence: the move's "activate", already claimed. The slots are unavailable until it has run.
+    #[prost(message, optional, tag = "2")]
+    pub next: ::core::option::Option<MoveTask>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeclareNodeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    /// HOST:PORT.
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub zone: ::prost::alloc::string::String,
+    /// Absent = 100.
+    #[prost(uint32, optional, tag = "6")]
+    pub weight: ::core::option::Option<u32>,
+    /// To change a node's address: its current one, and the statement that nothing serves there any more. Omit
+    /// the zone and weight then.
+    #[prost(string, optional, tag = "7")]
+    pub old_address: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "8")]
+    pub stopped: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAvailabilityRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub down: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetOwnerRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    /// The new owner, which must be a replica of the slots.
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    /// Either slots, or a member: that selects the slots that it owns and `node` replicates.
+    #[prost(message, repeated, tag = "4")]
+    pub slots: ::prost::alloc::vec::Vec<SlotSpan>,
+    #[prost(string, tag = "5")]
+    pub from: ::prost::alloc::string::String,
+    /// An epoch in which the caller saw the old owners. Fails with StaleTerm if any slot has changed its owner since.
+    #[prost(uint64, tag = "6")]
+    pub expected_term: u64,
+}
+/// An existing assignment, which a bootstrap imports.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlotMap {
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<slot_map::Row>,
+    /// The application uses only slots below this number. The rows must cover those, and the bootstrap spreads the
+    /// others. 0 = all slots.
+    #[prost(uint32, tag = "2")]
+    pub used_slots: u32,
+}
+/// Nested message and enum types in `SlotMap`.
+pub mod slot_map {
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Row {
+        #[prost(message, repeated, tag = "1")]
+        pub slots: ::prost::alloc::vec::Vec<super::SlotSpan>,
+        /// The replica set, owner first.
+        #[prost(string, repeated, tag = "2")]
+        pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The row's line in its file, for error messages. 0 = use its position.
+        #[prost(uint32, tag = "3")]
+        pub line: u32,
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginRecoveryRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    /// The highest generation that a member is known to hold, if it refused a survey.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+}
+/// What one member's store has recorded.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberSurvey {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// Empty or absent = as the servers know them.
+    #[prost(string, tag = "3")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "4")]
+    pub weight: ::core::option::Option<u32>,
+    /// The token under which the survey ran.
+    #[prost(message, optional, tag = "5")]
+    pub token: ::core::option::Option<MoveToken>,
+    #[prost(message, repeated, tag = "6")]
+    pub entries: ::prost::alloc::vec::Vec<member_survey::Entry>,
+}
+/// Nested message and enum types in `MemberSurvey`.
+pub mod member_survey {
+    /// Slots with equal records.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Entry {
+        #[prost(uint32, repeated, tag = "1")]
+        pub slots: ::prost::alloc::vec::Vec<u32>,
+        /// "serving", "fenced", "staged", "retained" or "absent".
+        #[prost(string, tag = "2")]
+        pub state: ::prost::alloc::string::String,
+        /// The token of the last task that activated the slots on this member, even if they have left since.
+        #[prost(message, optional, tag = "3")]
+        pub activation: ::core::option::Option<super::MoveToken>,
+        /// The member for which the slots were last fenced.
+        #[prost(string, tag = "4")]
+        pub to_node: ::prost::alloc::string::String,
+        #[prost(string, tag = "5")]
+        pub to_address: ::prost::alloc::string::String,
+        /// With several replicas: the current set, owner first.
+        #[prost(string, repeated, tag = "6")]
+        pub replicas: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod mover_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Hands out the tasks that move the slots of an external ring. Every server accepts every call, and followers
+    /// forward it to the leader. All but ListMoves need the operator role. Needs feature level 5.
+    #[derive(Debug, Clone)]
+    pub struct MoverClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl MoverClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> MoverClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> MoverClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            MoverClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Every move that has a task left.
+        pub async fn list_moves(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMovesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListMovesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Mover/ListMoves",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Mover", "ListMoves"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Claims the most urgent task under a new token.
+        pub async fn claim_task(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClaimTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClaimTaskResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Mover/ClaimTask",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Mover", "ClaimTask"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Starts a claim's lease again. Fails with StaleToken once the claim has ended: stop its work then.
+        pub async fn renew_task(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewTaskResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Mover/RenewTask",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Mover", "RenewTask"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends a claim. Safe to repeat.
+        pub async fn finish_task(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinishTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinishTaskResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Mover/FinishTask",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Mover", "FinishTask"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod mover_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with MoverServer.
+    #[async_trait]
+    pub trait Mover: std::marker::Send + std::marker::Sync + 'static {
+        /// Every move that has a task left.
+        async fn list_moves(
+            &self,
+            request: tonic::Request<super::ListMovesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListMovesResponse>,
+            tonic::Status,
+        >;
+        /// Claims the most urgent task under a new token.
+        async fn claim_task(
+            &self,
+            request: tonic::Request<super::ClaimTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClaimTaskResponse>,
+            tonic::Status,
+        >;
+        /// Starts a claim's lease again. Fails with StaleToken once the claim has ended: stop its work then.
+        async fn renew_task(
+            &self,
+            request: tonic::Request<super::RenewTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewTaskResponse>,
+            tonic::Status,
+        >;
+        /// Ends a claim. Safe to repeat.
+        async fn finish_task(
+            &self,
+            request: tonic::Request<super::FinishTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinishTaskResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Hands out the tasks that move the slots of an external ring. Every server accepts every call, and followers
+    /// forward it to the leader. All but ListMoves need the operator role. Needs feature level 5.
+    #[derive(Debug)]
+    pub struct MoverServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> MoverServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MoverServer<T>
+    where
+        T: Mover,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/annulus.v1.Mover/ListMoves" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListMovesSvc<T: Mover>(pub Arc<T>);
+                    impl<T: Mover> tonic::server::UnaryService<super::ListMovesRequest>
+                    for ListMovesSvc<T> {
+                        type Response = super::ListMovesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListMovesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Mover>::list_moves(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListMovesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Mover/ClaimTask" => {
+                    #[allow(non_camel_case_types)]
+                    struct ClaimTaskSvc<T: Mover>(pub Arc<T>);
+                    impl<T: Mover> tonic::server::UnaryService<super::ClaimTaskRequest>
+                    for ClaimTaskSvc<T> {
+                        type Response = super::ClaimTaskResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ClaimTaskRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Mover>::claim_task(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ClaimTaskSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Mover/RenewTask" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewTaskSvc<T: Mover>(pub Arc<T>);
+                    impl<T: Mover> tonic::server::UnaryService<super::RenewTaskRequest>
+                    for RenewTaskSvc<T> {
+                        type Response = super::RenewTaskResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewTaskRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Mover>::renew_task(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewTaskSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Mover/FinishTask" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinishTaskSvc<T: Mover>(pub Arc<T>);
+                    impl<T: Mover> tonic::server::UnaryService<super::FinishTaskRequest>
+                    for FinishTaskSvc<T> {
+                        type Response = super::FinishTaskResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FinishTaskRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Mover>::finish_task(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinishTaskSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for MoverServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "annulus.v1.Mover";
+    impl<T> tonic::server::NamedService for MoverServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainRangeRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(enumeration = "ReadMode", tag = "2")]
+    pub mode: i32,
+    #[prost(oneof = "explain_range_request::What", tags = "3, 4")]
+    pub what: ::core::option::Option<explain_range_request::What>,
+}
+/// Nested message and enum types in `ExplainRangeRequest`.
+pub mod explain_range_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum What {
+        /// A key's bytes.
+        #[prost(bytes, tag = "3")]
+        Key(::prost::bytes::Bytes),
+        #[prost(uint32, tag = "4")]
+        Slot(u32),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExplainRangeResponse {
+    #[prost(message, optional, tag = "1")]
+    pub freshness: ::core::option::Option<Freshness>,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// The key's hash, if the request named a key.
+    #[prost(uint64, optional, tag = "3")]
+    pub hash: ::core::option::Option<u64>,
+    #[prost(uint32, tag = "4")]
+    pub slot: u32,
+    #[prost(uint32, tag = "5")]
+    pub slot_bits: u32,
+    /// The slot's current read set, owner first.
+    #[prost(string, repeated, tag = "6")]
+    pub replicas: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The ownership term, and the last epoch that changed the slot's replicas, quorums or owner.
+    #[prost(uint64, tag = "7")]
+    pub reign: u64,
+    #[prost(uint64, tag = "8")]
+    pub last_change: u64,
+    /// The transition that is moving the slot, if any.
+    #[prost(uint64, optional, tag = "9")]
+    pub transition: ::core::option::Option<u64>,
+    #[prost(uint32, tag = "10")]
+    pub step: u32,
+    /// The replica sets before and after that transition.
+    #[prost(string, repeated, tag = "11")]
+    pub old_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "12")]
+    pub new_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The slot's replica sets over the stored epochs, oldest first.
+    #[prost(message, repeated, tag = "13")]
+    pub history: ::prost::alloc::vec::Vec<RangeEvent>,
+    /// The oldest stored epoch.
+    #[prost(uint64, tag = "14")]
+    pub oldest_epoch: u64,
+    /// Token rings: the token at which the slot's walk starts, and its node.
+    #[prost(fixed64, optional, tag = "15")]
+    pub token: ::core::option::Option<u64>,
+    #[prost(string, tag = "16")]
+    pub token_node: ::prost::alloc::string::String,
+    /// Whether the ring is external, and then the moves that include the slot and have a task left.
+    #[prost(bool, tag = "17")]
+    pub external: bool,
+    #[prost(message, repeated, tag = "18")]
+    pub moves: ::prost::alloc::vec::Vec<MoveStatus>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RangeEvent {
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Unix time in ms.
+    #[prost(uint64, tag = "3")]
+    pub created_at_ms: u64,
+    #[prost(string, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(enumeration = "RangeCause", tag = "5")]
+    pub cause: i32,
+    /// The transition that ended in this epoch, or during which the slot was handed over. Absent = none.
+    #[prost(uint64, optional, tag = "6")]
+    pub transition: ::core::option::Option<u64>,
+    /// The changes of that transition that are still on record.
+    #[prost(message, repeated, tag = "7")]
+    pub changes: ::prost::alloc::vec::Vec<ChangeStatus>,
+    /// Present if the load balancer moved the slot in a round that is still on record.
+    #[prost(message, optional, tag = "8")]
+    pub balance: ::core::option::Option<BalanceTransfer>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainChangeRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(enumeration = "ReadMode", tag = "2")]
+    pub mode: i32,
+    #[prost(uint64, tag = "3")]
+    pub change_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExplainChangeResponse {
+    #[prost(message, optional, tag = "1")]
+    pub freshness: ::core::option::Option<Freshness>,
+    #[prost(message, optional, tag = "2")]
+    pub change: ::core::option::Option<ChangeStatus>,
+    /// The change's latest transition. Absent until its first one starts.
+    #[prost(uint64, optional, tag = "3")]
+    pub transition: ::core::option::Option<u64>,
+    /// The other changes of that transition.
+    #[prost(uint64, repeated, tag = "4")]
+    pub together_with: ::prost::alloc::vec::Vec<u64>,
+    /// The status of that transition, while it runs.
+    #[prost(message, optional, tag = "5")]
+    pub running: ::core::option::Option<TransitionStatus>,
+    /// What each node gains and loses in that transition. Empty if its first epoch is no longer stored.
+    #[prost(message, repeated, tag = "6")]
+    pub moves: ::prost::alloc::vec::Vec<NodeMoves>,
+    /// The transition's first epoch and the epoch that ended it. Absent = no longer stored, or not ended.
+    #[prost(uint64, optional, tag = "7")]
+    pub first_epoch: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "8")]
+    pub end_epoch: ::core::option::Option<u64>,
+    /// While the change is queued: the changes ahead of it.
+    #[prost(uint64, repeated, tag = "9")]
+    pub behind: ::prost::alloc::vec::Vec<u64>,
+    /// What the change waits for, one sentence each, with the command that would help.
+    #[prost(string, repeated, tag = "10")]
+    pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeMoves {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Slots that are copied to the node, and slots that it gives up.
+    #[prost(uint32, tag = "2")]
+    pub gained: u32,
+    #[prost(uint32, tag = "3")]
+    pub lost: u32,
+    /// Slots whose ownership the node hands over, and slots whose owner it becomes.
+    #[prost(uint32, tag = "4")]
+    pub handed_over: u32,
+    #[prost(uint32, tag = "5")]
+    pub taken_over: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WhyKeptRequest {
+    #[prost(string, tag = "1")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(enumeration = "ReadMode", tag = "2")]
+    pub mode: i32,
+    /// Filters by node or by slot. Absent = all retained replicas.
+    #[prost(string, optional, tag = "3")]
+    pub node: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, optional, tag = "4")]
+    pub slot: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WhyKeptResponse {
+    #[prost(message, optional, tag = "1")]
+    pub freshness: ::core::option::Option<Freshness>,
+    /// By node and session.
+    #[prost(message, repeated, tag = "2")]
+    pub copies: ::prost::alloc::vec::Vec<KeptCopies>,
+}
+/// The replicas that one node retains from one session.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeptCopies {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The transition at whose end they were retained.
+    #[prost(uint64, tag = "2")]
+    pub session: u64,
+    /// The epoch in which it ended, and the ring time since then.
+    #[prost(uint64, tag = "3")]
+    pub since_epoch: u64,
+    #[prost(uint64, tag = "4")]
+    pub age_ms: u64,
+    /// The remaining grace period in ring time; 0 = over.
+    #[prost(uint64, tag = "5")]
+    pub grace_left_ms: u64,
+    /// Replicas without a deletion permit, and replicas with one that are not yet reported deleted.
+    #[prost(uint32, tag = "6")]
+    pub kept: u32,
+    #[prost(uint32, tag = "7")]
+    pub permitted: u32,
+    /// The conditions that delay their deletion, each with the number of replicas affected.
+    #[prost(message, repeated, tag = "8")]
+    pub waits: ::prost::alloc::vec::Vec<KeptFor>,
+    /// Whether the ring is external. `session` is then the ID of a move.
+    #[prost(bool, tag = "9")]
+    pub external: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeptFor {
+    /// Stable, for scripts. For example, "Grace" or "NotVerified".
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub words: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub ranges: u32,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RangeCause {
+    Unspecified = 0,
+    /// The event is the oldest stored epoch, so the reason for this replica set is no longer known.
+    OldestKept = 1,
+    Founded = 2,
+    /// The same replicas in a new order.
+    HandOver = 3,
+    /// Different replicas, at the end of a transition.
+    Transition = 4,
+}
+impl RangeCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RANGE_CAUSE_UNSPECIFIED",
+            Self::OldestKept => "RANGE_CAUSE_OLDEST_KEPT",
+            Self::Founded => "RANGE_CAUSE_FOUNDED",
+            Self::HandOver => "RANGE_CAUSE_HAND_OVER",
+            Self::Transition => "RANGE_CAUSE_TRANSITION",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RANGE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "RANGE_CAUSE_OLDEST_KEPT" => Some(Self::OldestKept),
+            "RANGE_CAUSE_FOUNDED" => Some(Self::Founded),
+            "RANGE_CAUSE_HAND_OVER" => Some(Self::HandOver),
+            "RANGE_CAUSE_TRANSITION" => Some(Self::Transition),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRingRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    /// Delete the ring even if it has members. They stop serving and keep their data.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetNodeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+}
+/// At least one time is required. An absent one is kept.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetRetentionRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    /// How long outgoing replicas keep receiving writes after a switch.
+    #[prost(uint64, optional, tag = "3")]
+    pub soak_ms: ::core::option::Option<u64>,
+    /// How long a node retains its replica after a slot moves away.
+    #[prost(uint64, optional, tag = "4")]
+    pub grace_ms: ::core::option::Option<u64>,
+}
+/// A node's load. The leader keeps it in memory only. An absent value is unknown.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Load {
+    /// Keys and bytes in all of the node's replicas.
+    #[prost(uint64, optional, tag = "1")]
+    pub keys: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "2")]
+    pub bytes: ::core::option::Option<u64>,
+    /// Client requests over about the last 10 s.
+    #[prost(double, optional, tag = "3")]
+    pub requests_per_second: ::core::option::Option<f64>,
+    /// At most 8, busiest first.
+    #[prost(message, repeated, tag = "4")]
+    pub hot_ranges: ::prost::alloc::vec::Vec<HotRange>,
+    /// Free bytes on the node's disk, and how many of them incoming copies may use. The leader sets both
+    /// from the node's reports.
+    #[prost(uint64, optional, tag = "5")]
+    pub free_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "6")]
+    pub room_bytes: ::core::option::Option<u64>,
+    /// For a node that is not a member: keys that the ring did not write. The node's store deletes those in
+    /// the slots that it receives.
+    #[prost(uint64, tag = "7")]
+    pub foreign_keys: u64,
+    /// The node has not counted those keys yet, or cannot reach its store.
+    #[prost(bool, tag = "8")]
+    pub foreign_keys_unknown: bool,
+}
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct HotRange {
+    #[prost(uint32, tag = "1")]
+    pub slot: u32,
+    #[prost(double, tag = "2")]
+    pub requests_per_second: f64,
+}
+/// How unevenly one quantity is spread over the members that report it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Skew {
+    /// 1 = even.
+    #[prost(double, tag = "1")]
+    pub max_over_mean: f64,
+    /// The coefficient of variation: standard deviation / mean.
+    #[prost(double, tag = "2")]
+    pub cv: f64,
+    #[prost(double, tag = "3")]
+    pub mean: f64,
+    #[prost(string, tag = "4")]
+    pub max_node: ::prost::alloc::string::String,
+}
+/// The load on a node's slots since its previous sample, for the balancer. A cost is a number of requests,
+/// unless the store reports its own unit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlotLoad {
+    /// Rises with each sample of one process, so that the leader counts a repeated sample once.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    #[prost(uint64, tag = "2")]
+    pub window_ms: u64,
+    /// At most 256 of the costliest slots, each once, and their costs. They count only requests that follow
+    /// a slot's ownership.
+    #[prost(uint32, repeated, tag = "3")]
+    pub slots: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint64, repeated, tag = "4")]
+    pub costs: ::prost::alloc::vec::Vec<u64>,
+    /// The cost of such requests in all other slots.
+    #[prost(uint64, tag = "5")]
+    pub rest: u64,
+    /// The cost of requests that would stay on this node if ownership moved, such as replica reads.
+    #[prost(uint64, tag = "6")]
+    pub fixed: u64,
+    /// The requests behind these costs.
+    #[prost(uint64, tag = "7")]
+    pub requests: u64,
+    /// The sum of those requests' durations. 0 = unknown.
+    #[prost(uint64, tag = "8")]
+    pub busy_us: u64,
+    /// The node serves requests that it cannot attribute to slots, so it must not be taken for idle.
+    #[prost(bool, tag = "9")]
+    pub unknown: bool,
+    /// The store keeps state that a handover would not carry to the new owner.
+    #[prost(bool, tag = "10")]
+    pub immovable: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRecoveryRequest {
     #[prost(string, tag = "1")]
@@ -1534,6 +2475,10 @@ pub struct RecoveryStatus {
     /// What ending the recovery would change on the servers, one line each.
     #[prost(string, repeated, tag = "8")]
     pub differences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// External rings in recovery: the task to run on each member, with that member as its target. Its `members` are
+    /// the nodes that the servers know.
+    #[prost(message, optional, tag = "9")]
+    pub survey: ::core::option::Option<MoveTask>,
 }
 /// Nested message and enum types in `RecoveryStatus`.
 pub mod recovery_status {
@@ -1553,7 +2498,7 @@ pub mod recovery_status {
         pub member: bool,
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AdoptRingRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub request_id: ::prost::bytes::Bytes,
@@ -1562,6 +2507,18 @@ pub struct AdoptRingRequest {
     /// Nodes to proceed without. Must include every member that has not reported.
     #[prost(string, repeated, tag = "3")]
     pub absent: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// External rings: the survey of every member that is not absent.
+    #[prost(message, repeated, tag = "4")]
+    pub surveys: ::prost::alloc::vec::Vec<MemberSurvey>,
+    /// External rings: the statement that the absent members are stopped for good, and the slots whose newest data
+    /// may be lost with them.
+    #[prost(string, optional, tag = "5")]
+    pub stopped: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "6")]
+    pub lost: ::prost::alloc::vec::Vec<SlotSpan>,
+    /// External rings: only describe the result, in the response's notes.
+    #[prost(bool, tag = "7")]
+    pub dry_run: bool,
 }
 /// A change of a durable ring's hash or seed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2038,6 +2995,10 @@ pub struct CreateRingRequest {
     /// this field, but refuse a safety window on a cache ring, so set `kind` and `safety_window_ms` too.
     #[prost(bool, tag = "37")]
     pub exclusive: bool,
+    /// A durable ring whose members run no agent; see the Mover service. By default it has rf 1 and 2^8 slots. Needs
+    /// feature level 5. Older servers ignore this field, so check ClusterStatus.feature_level first.
+    #[prost(bool, tag = "38")]
+    pub external: bool,
 }
 /// How long a cache ring fills its incoming replicas before reads switch to them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2049,7 +3010,7 @@ pub struct WarmUp {
     #[prost(uint32, tag = "2")]
     pub hit_ratio_permille: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FoundRingRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub request_id: ::prost::bytes::Bytes,
@@ -2062,6 +3023,10 @@ pub struct FoundRingRequest {
     /// of other nodes, that their stores delete keys that the ring did not write.
     #[prost(bool, tag = "4")]
     pub accept: bool,
+    /// External rings: import this assignment instead of computing one. Its nodes are initial members too. Without
+    /// a map, nodes or requested joins, every declared node is one.
+    #[prost(message, optional, tag = "5")]
+    pub map: ::core::option::Option<SlotMap>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinNodeRequest {
@@ -2650,6 +3615,9 @@ pub struct RingStatus {
     /// The connected nodes of an exclusive ring whose hooks need no secret. Leader only.
     #[prost(string, repeated, tag = "132")]
     pub open_hooks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Present if the ring is external.
+    #[prost(message, optional, tag = "140")]
+    pub external: ::core::option::Option<ExternalStatus>,
 }
 /// A ring as it will be once its queued and running changes have completed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4496,6 +5464,105 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "AdoptRing"));
             self.inner.unary(req, path, codec).await
         }
+        /// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+        pub async fn declare_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeclareNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Admin/DeclareNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Admin", "DeclareNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Records that a member of an external ring is down, or up again.
+        pub async fn set_availability(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetAvailabilityRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Admin/SetAvailability",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Admin", "SetAvailability"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Records an election in the store of an external ring. The caller must have fenced the old owners.
+        pub async fn set_owner(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetOwnerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Admin/SetOwner",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("annulus.v1.Admin", "SetOwner"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
+        pub async fn begin_recovery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BeginRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Admin/BeginRecovery",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Admin", "BeginRecovery"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4972,6 +6039,38 @@ pub mod admin_server {
         async fn adopt_ring(
             &self,
             request: tonic::Request<super::AdoptRingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        >;
+        /// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+        async fn declare_node(
+            &self,
+            request: tonic::Request<super::DeclareNodeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        >;
+        /// Records that a member of an external ring is down, or up again.
+        async fn set_availability(
+            &self,
+            request: tonic::Request<super::SetAvailabilityRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        >;
+        /// Records an election in the store of an external ring. The caller must have fenced the old owners.
+        async fn set_owner(
+            &self,
+            request: tonic::Request<super::SetOwnerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        >;
+        /// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
+        async fn begin_recovery(
+            &self,
+            request: tonic::Request<super::BeginRecoveryRequest>,
         ) -> std::result::Result<
             tonic::Response<super::MutationResponse>,
             tonic::Status,
@@ -7782,6 +8881,182 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AdoptRingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Admin/DeclareNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeclareNodeSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::DeclareNodeRequest>
+                    for DeclareNodeSvc<T> {
+                        type Response = super::MutationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeclareNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::declare_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeclareNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Admin/SetAvailability" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetAvailabilitySvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::SetAvailabilityRequest>
+                    for SetAvailabilitySvc<T> {
+                        type Response = super::MutationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetAvailabilityRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_availability(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetAvailabilitySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Admin/SetOwner" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetOwnerSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetOwnerRequest>
+                    for SetOwnerSvc<T> {
+                        type Response = super::MutationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetOwnerRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_owner(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetOwnerSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Admin/BeginRecovery" => {
+                    #[allow(non_camel_case_types)]
+                    struct BeginRecoverySvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::BeginRecoveryRequest>
+                    for BeginRecoverySvc<T> {
+                        type Response = super::MutationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BeginRecoveryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::begin_recovery(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BeginRecoverySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
