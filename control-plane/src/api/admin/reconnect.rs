@@ -46,7 +46,8 @@ fn first_missing(
     is_needed: &dyn Fn(&RingName, &NodeId) -> bool,
 ) -> Option<NodeId> {
     context.read_state(|state| {
-        state.rings.iter().find_map(|(name, ring)| {
+        let mut rings = state.rings.iter().filter(|(_, ring)| !ring.config.external);
+        rings.find_map(|(name, ring)| {
             context.streams.while_leading(name, |reports| {
                 let missing = ring.members.iter().find(|&(node, member)| {
                     let report = reports.and_then(|reports| reports.node(node));

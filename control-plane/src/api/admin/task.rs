@@ -123,6 +123,7 @@ async fn attempt(
     check_not_recovering(context, ring)?;
     context.read_state(|state| {
         let known = state.rings.get(ring).ok_or_else(|| unknown_ring(ring))?;
+        super::external::require_agents(known, "node tasks, because its members run no agent")?;
         match known.members.contains_key(node) {
             true => Ok(()),
             false => Err(ApiError::from(Rejection::NotMember { node: node.clone() })),

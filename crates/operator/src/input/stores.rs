@@ -58,7 +58,8 @@ fn store(row: &Row, columns: [Option<usize>; 4]) -> Result<Store, Box<dyn std::e
         let number = weight
             .parse()
             .map_err(|_| format!("the weight {} is not a whole number", quoted(weight)))?;
-        store.weight = Some(Weight::new(number)?.get());
+        Weight::new(number).ok_or_else(|| format!("the weight {number} is too large"))?;
+        store.weight = Some(number);
     }
     Ok(store)
 }
