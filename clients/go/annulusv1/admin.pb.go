@@ -334,7 +334,10 @@ type CreateRingRequest struct {
 	// A cache ring with rf 1 on which at most one sidecar's service serves a slot, and moves lose nothing. By
 	// default it has a warm-up of 10 minutes and a soak of 10 s. Needs feature level 3. Older servers ignore
 	// this field, but refuse a safety window on a cache ring, so set `kind` and `safety_window_ms` too.
-	Exclusive     bool `protobuf:"varint,37,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
+	Exclusive bool `protobuf:"varint,37,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
+	// A durable ring whose members run no agent; see the Mover service. By default it has rf 1 and 2^8 slots. Needs
+	// feature level 5. Older servers ignore this field, so check ClusterStatus.feature_level first.
+	External      bool `protobuf:"varint,38,opt,name=external,proto3" json:"external,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -502,6 +505,13 @@ func (x *CreateRingRequest) GetExclusive() bool {
 	return false
 }
 
+func (x *CreateRingRequest) GetExternal() bool {
+	if x != nil {
+		return x.External
+	}
+	return false
+}
+
 // How long a cache ring fills its incoming replicas before reads switch to them.
 type WarmUp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -565,7 +575,10 @@ type FoundRingRequest struct {
 	Nodes []string `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	// Accept fewer nodes than rf, or too few zones to spread the replicas. Also accept, for the queued joins
 	// of other nodes, that their stores delete keys that the ring did not write.
-	Accept        bool `protobuf:"varint,4,opt,name=accept,proto3" json:"accept,omitempty"`
+	Accept bool `protobuf:"varint,4,opt,name=accept,proto3" json:"accept,omitempty"`
+	// External rings: import this assignment instead of computing one. Its nodes are initial members too. Without
+	// a map, nodes or requested joins, every declared node is one.
+	Map           *SlotMap `protobuf:"bytes,5,opt,name=map,proto3" json:"map,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -626,6 +639,13 @@ func (x *FoundRingRequest) GetAccept() bool {
 		return x.Accept
 	}
 	return false
+}
+
+func (x *FoundRingRequest) GetMap() *SlotMap {
+	if x != nil {
+		return x.Map
+	}
+	return nil
 }
 
 type JoinNodeRequest struct {
@@ -2931,7 +2951,9 @@ type RingStatus struct {
 	// Each node's last loss in the past 15 minutes.
 	StateLosses []*StateLoss `protobuf:"bytes,131,rep,name=state_losses,json=stateLosses,proto3" json:"state_losses,omitempty"`
 	// The connected nodes of an exclusive ring whose hooks need no secret. Leader only.
-	OpenHooks     []string `protobuf:"bytes,132,rep,name=open_hooks,json=openHooks,proto3" json:"open_hooks,omitempty"`
+	OpenHooks []string `protobuf:"bytes,132,rep,name=open_hooks,json=openHooks,proto3" json:"open_hooks,omitempty"`
+	// Present if the ring is external.
+	External      *ExternalStatus `protobuf:"bytes,140,opt,name=external,proto3" json:"external,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3375,6 +3397,13 @@ func (x *RingStatus) GetStateLosses() []*StateLoss {
 func (x *RingStatus) GetOpenHooks() []string {
 	if x != nil {
 		return x.OpenHooks
+	}
+	return nil
+}
+
+func (x *RingStatus) GetExternal() *ExternalStatus {
+	if x != nil {
+		return x.External
 	}
 	return nil
 }
@@ -4850,7 +4879,7 @@ var File_annulus_v1_admin_proto protoreflect.FileDescriptor
 const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16annulus/v1/admin.proto\x12\n" +
-	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x15annulus/v1/task.proto\x1a\x18annulus/v1/upgrade.proto\"\xb0\x01\n" +
+	"annulus.v1\x1a\x17annulus/v1/access.proto\x1a\x16annulus/v1/audit.proto\x1a\x17annulus/v1/backup.proto\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/common.proto\x1a\x18annulus/v1/explain.proto\x1a\x19annulus/v1/external.proto\x1a\x1dannulus/v1/housekeeping.proto\x1a\x15annulus/v1/load.proto\x1a\x15annulus/v1/plan.proto\x1a\x19annulus/v1/recovery.proto\x1a\x1cannulus/v1/repartition.proto\x1a\x18annulus/v1/servers.proto\x1a\x17annulus/v1/status.proto\x1a\x15annulus/v1/task.proto\x1a\x18annulus/v1/upgrade.proto\"\xb0\x01\n" +
 	"\x12InitClusterRequest\x12?\n" +
 	"\aservers\x18\x01 \x03(\v2%.annulus.v1.InitClusterRequest.ServerR\aservers\x12#\n" +
 	"\rfeature_level\x18\x02 \x01(\rR\ffeatureLevel\x1a4\n" +
@@ -4892,7 +4921,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\r_heard_ms_agoB\n" +
 	"\n" +
 	"\b_troubleB\x12\n" +
-	"\x10_probe_timed_out\"\xf3\x04\n" +
+	"\x10_probe_timed_out\"\x8f\x05\n" +
 	"\x11CreateRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -4914,7 +4943,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x06layout\x18\" \x01(\tR\x06layout\x12\x1b\n" +
 	"\x06tokens\x18# \x01(\rH\x04R\x06tokens\x88\x01\x01\x12\x1b\n" +
 	"\thash_tags\x18$ \x01(\bR\bhashTags\x12\x1c\n" +
-	"\texclusive\x18% \x01(\bR\texclusiveB\n" +
+	"\texclusive\x18% \x01(\bR\texclusive\x12\x1a\n" +
+	"\bexternal\x18& \x01(\bR\bexternalB\n" +
 	"\n" +
 	"\b_soak_msB\v\n" +
 	"\t_grace_msB\x16\n" +
@@ -4923,13 +4953,14 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\a_tokens\"Q\n" +
 	"\x06WarmUp\x12\x19\n" +
 	"\blimit_ms\x18\x01 \x01(\x04R\alimitMs\x12,\n" +
-	"\x12hit_ratio_permille\x18\x02 \x01(\rR\x10hitRatioPermille\"s\n" +
+	"\x12hit_ratio_permille\x18\x02 \x01(\rR\x10hitRatioPermille\"\x9a\x01\n" +
 	"\x10FoundRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x14\n" +
 	"\x05nodes\x18\x03 \x03(\tR\x05nodes\x12\x16\n" +
-	"\x06accept\x18\x04 \x01(\bR\x06accept\"\xff\x01\n" +
+	"\x06accept\x18\x04 \x01(\bR\x06accept\x12%\n" +
+	"\x03map\x18\x05 \x01(\v2\x13.annulus.v1.SlotMapR\x03map\"\xff\x01\n" +
 	"\x0fJoinNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -5146,7 +5177,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05rings\x18\x02 \x03(\v2\x16.annulus.v1.RingStatusR\x05rings\"N\n" +
 	"\x0eGetRingRequest\x12(\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xc0\x14\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xf9\x14\n" +
 	"\n" +
 	"RingStatus\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x1e\n" +
@@ -5219,7 +5250,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\fself_service\x18\x82\x01 \x01(\bH\x0eR\vselfService\x88\x01\x01\x129\n" +
 	"\fstate_losses\x18\x83\x01 \x03(\v2\x15.annulus.v1.StateLossR\vstateLosses\x12\x1e\n" +
 	"\n" +
-	"open_hooks\x18\x84\x01 \x03(\tR\topenHooks\x1aM\n" +
+	"open_hooks\x18\x84\x01 \x03(\tR\topenHooks\x127\n" +
+	"\bexternal\x18\x8c\x01 \x01(\v2\x1a.annulus.v1.ExternalStatusR\bexternal\x1aM\n" +
 	"\rNodeLoadEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.annulus.v1.LoadR\x05value:\x028\x01B\r\n" +
@@ -5357,7 +5389,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\adown_ms\x18\x04 \x01(\x04H\x01R\x06downMs\x88\x01\x01B\r\n" +
 	"\v_suspect_msB\n" +
 	"\n" +
-	"\b_down_ms2\xde%\n" +
+	"\b_down_ms2\x98(\n" +
 	"\x05Admin\x12N\n" +
 	"\vInitCluster\x12\x1e.annulus.v1.InitClusterRequest\x1a\x1f.annulus.v1.InitClusterResponse\x12O\n" +
 	"\x10GetClusterStatus\x12 .annulus.v1.ClusterStatusRequest\x1a\x19.annulus.v1.ClusterStatus\x12O\n" +
@@ -5431,7 +5463,11 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"ListEpochs\x12\x1d.annulus.v1.ListEpochsRequest\x1a\x1e.annulus.v1.ListEpochsResponse\x12I\n" +
 	"\vGetRecovery\x12\x1e.annulus.v1.GetRecoveryRequest\x1a\x1a.annulus.v1.RecoveryStatus\x12G\n" +
-	"\tAdoptRing\x12\x1c.annulus.v1.AdoptRingRequest\x1a\x1c.annulus.v1.MutationResponseB\x87\x01\n" +
+	"\tAdoptRing\x12\x1c.annulus.v1.AdoptRingRequest\x1a\x1c.annulus.v1.MutationResponse\x12K\n" +
+	"\vDeclareNode\x12\x1e.annulus.v1.DeclareNodeRequest\x1a\x1c.annulus.v1.MutationResponse\x12S\n" +
+	"\x0fSetAvailability\x12\".annulus.v1.SetAvailabilityRequest\x1a\x1c.annulus.v1.MutationResponse\x12E\n" +
+	"\bSetOwner\x12\x1b.annulus.v1.SetOwnerRequest\x1a\x1c.annulus.v1.MutationResponse\x12O\n" +
+	"\rBeginRecovery\x12 .annulus.v1.BeginRecoveryRequest\x1a\x1c.annulus.v1.MutationResponseB\x87\x01\n" +
 	"\x0ecom.annulus.v1B\n" +
 	"AdminProtoP\x01Z annulus.invalid/client/annulusv1\xa2\x02\x03AXX\xaa\x02\n" +
 	"Annulus.V1\xca\x02\n" +
@@ -5512,63 +5548,69 @@ var file_annulus_v1_admin_proto_goTypes = []any{
 	nil,                                     // 58: annulus.v1.RingStatus.NodeLoadEntry
 	(ReadMode)(0),                           // 59: annulus.v1.ReadMode
 	(*Freshness)(nil),                       // 60: annulus.v1.Freshness
-	(*Burial)(nil),                          // 61: annulus.v1.Burial
-	(*SlotSpan)(nil),                        // 62: annulus.v1.SlotSpan
-	(*ChangeStatus)(nil),                    // 63: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),                // 64: annulus.v1.TransitionStatus
-	(*EpochCount)(nil),                      // 65: annulus.v1.EpochCount
-	(*Skew)(nil),                            // 66: annulus.v1.Skew
-	(*RepartitionStatus)(nil),               // 67: annulus.v1.RepartitionStatus
-	(*BalanceStatus)(nil),                   // 68: annulus.v1.BalanceStatus
-	(*EpochRef)(nil),                        // 69: annulus.v1.EpochRef
-	(MemberState)(0),                        // 70: annulus.v1.MemberState
-	(Availability)(0),                       // 71: annulus.v1.Availability
-	(*TlsStatus)(nil),                       // 72: annulus.v1.TlsStatus
-	(*SnapshotBytes)(nil),                   // 73: annulus.v1.SnapshotBytes
-	(*Load)(nil),                            // 74: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 75: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 76: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 77: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 78: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 79: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 80: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 81: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 82: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 83: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 84: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 85: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 86: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 87: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 88: annulus.v1.AbortRepartitionRequest
-	(*NodeTaskRequest)(nil),                 // 89: annulus.v1.NodeTaskRequest
-	(*SetBalanceRequest)(nil),               // 90: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 91: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 92: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 93: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 94: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 95: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 96: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 97: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 98: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 99: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 100: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 101: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 102: annulus.v1.AdoptRingRequest
-	(*UpgradeStatus)(nil),                   // 103: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 104: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 105: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 106: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 107: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 108: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 109: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 110: annulus.v1.RepartitionPlan
-	(*NodeTaskResponse)(nil),                // 111: annulus.v1.NodeTaskResponse
-	(*ListPlansResponse)(nil),               // 112: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 113: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 114: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 115: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 116: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 117: annulus.v1.RecoveryStatus
+	(*SlotMap)(nil),                         // 61: annulus.v1.SlotMap
+	(*Burial)(nil),                          // 62: annulus.v1.Burial
+	(*SlotSpan)(nil),                        // 63: annulus.v1.SlotSpan
+	(*ChangeStatus)(nil),                    // 64: annulus.v1.ChangeStatus
+	(*TransitionStatus)(nil),                // 65: annulus.v1.TransitionStatus
+	(*EpochCount)(nil),                      // 66: annulus.v1.EpochCount
+	(*Skew)(nil),                            // 67: annulus.v1.Skew
+	(*RepartitionStatus)(nil),               // 68: annulus.v1.RepartitionStatus
+	(*BalanceStatus)(nil),                   // 69: annulus.v1.BalanceStatus
+	(*ExternalStatus)(nil),                  // 70: annulus.v1.ExternalStatus
+	(*EpochRef)(nil),                        // 71: annulus.v1.EpochRef
+	(MemberState)(0),                        // 72: annulus.v1.MemberState
+	(Availability)(0),                       // 73: annulus.v1.Availability
+	(*TlsStatus)(nil),                       // 74: annulus.v1.TlsStatus
+	(*SnapshotBytes)(nil),                   // 75: annulus.v1.SnapshotBytes
+	(*Load)(nil),                            // 76: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 77: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 78: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 79: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 80: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 81: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 82: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 83: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 84: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 85: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 86: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 87: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 88: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 89: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 90: annulus.v1.AbortRepartitionRequest
+	(*NodeTaskRequest)(nil),                 // 91: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 92: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 93: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 94: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 95: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 96: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 97: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 98: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 99: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 100: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 101: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 102: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 103: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 104: annulus.v1.AdoptRingRequest
+	(*DeclareNodeRequest)(nil),              // 105: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),          // 106: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),                 // 107: annulus.v1.SetOwnerRequest
+	(*BeginRecoveryRequest)(nil),            // 108: annulus.v1.BeginRecoveryRequest
+	(*UpgradeStatus)(nil),                   // 109: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 110: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 111: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 112: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 113: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 114: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 115: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 116: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 117: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 118: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 119: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 120: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 121: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 122: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 123: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
 	53,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
@@ -5577,190 +5619,200 @@ var file_annulus_v1_admin_proto_depIdxs = []int32{
 	54,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
 	38,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
 	5,   // 5: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
-	61,  // 6: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
-	61,  // 7: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
-	62,  // 8: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
-	62,  // 9: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
-	60,  // 10: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
-	55,  // 11: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
-	56,  // 12: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
-	57,  // 13: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	59,  // 14: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
-	60,  // 15: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
-	63,  // 16: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
-	62,  // 17: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
-	62,  // 18: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
-	59,  // 19: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
-	60,  // 20: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
-	38,  // 21: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
-	59,  // 22: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
-	46,  // 23: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
-	63,  // 24: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
-	64,  // 25: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
-	47,  // 26: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
-	60,  // 27: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
-	65,  // 28: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
-	65,  // 29: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
-	45,  // 30: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
-	5,   // 31: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
-	42,  // 32: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
-	58,  // 33: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
-	66,  // 34: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
-	66,  // 35: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
-	66,  // 36: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
-	67,  // 37: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
-	41,  // 38: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
-	39,  // 39: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
-	68,  // 40: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
-	30,  // 41: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
-	40,  // 42: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
-	62,  // 43: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
-	44,  // 44: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
-	43,  // 45: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
-	69,  // 46: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
-	62,  // 47: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
-	70,  // 48: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
-	71,  // 49: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
-	72,  // 50: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
-	59,  // 51: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	60,  // 52: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	73,  // 53: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	59,  // 54: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	60,  // 55: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	69,  // 56: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	72,  // 57: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	74,  // 58: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	0,   // 59: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	2,   // 60: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	75,  // 61: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	76,  // 62: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	77,  // 63: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	78,  // 64: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	79,  // 65: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	80,  // 66: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	81,  // 67: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	82,  // 68: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	83,  // 69: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	84,  // 70: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	84,  // 71: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	85,  // 72: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	86,  // 73: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	4,   // 74: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	6,   // 75: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	35,  // 76: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	37,  // 77: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	7,   // 78: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	8,   // 79: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	9,   // 80: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	10,  // 81: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	11,  // 82: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	12,  // 83: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	13,  // 84: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	14,  // 85: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	15,  // 86: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	87,  // 87: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	88,  // 88: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	16,  // 89: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	17,  // 90: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	18,  // 91: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	19,  // 92: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	25,  // 93: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	89,  // 94: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
-	22,  // 95: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	24,  // 96: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	21,  // 97: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	27,  // 98: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	33,  // 99: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	33,  // 100: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	32,  // 101: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	28,  // 102: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	29,  // 103: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
-	90,  // 104: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	31,  // 105: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	52,  // 106: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	91,  // 107: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	92,  // 108: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	93,  // 109: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	94,  // 110: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	95,  // 111: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	96,  // 112: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	97,  // 113: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	97,  // 114: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	98,  // 115: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	99,  // 116: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	100, // 117: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	48,  // 118: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	50,  // 119: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	101, // 120: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	102, // 121: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	1,   // 122: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	3,   // 123: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	103, // 124: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	104, // 125: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	105, // 126: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	106, // 127: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	106, // 128: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	106, // 129: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	106, // 130: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	106, // 131: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	107, // 132: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	34,  // 133: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	34,  // 134: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	108, // 135: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	109, // 136: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	34,  // 137: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	34,  // 138: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	36,  // 139: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	38,  // 140: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	34,  // 141: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	34,  // 142: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	34,  // 143: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	34,  // 144: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	34,  // 145: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	34,  // 146: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	34,  // 147: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	34,  // 148: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	34,  // 149: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	110, // 150: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	34,  // 151: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	34,  // 152: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	34,  // 153: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	34,  // 154: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	20,  // 155: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	26,  // 156: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	111, // 157: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
-	23,  // 158: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	63,  // 159: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	34,  // 160: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	34,  // 161: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	34,  // 162: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	34,  // 163: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	34,  // 164: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	34,  // 165: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	34,  // 166: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
-	34,  // 167: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	68,  // 168: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	34,  // 169: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	34,  // 170: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	34,  // 171: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	34,  // 172: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	34,  // 173: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	112, // 174: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	113, // 175: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	34,  // 176: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	34,  // 177: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	114, // 178: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	115, // 179: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	116, // 180: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	49,  // 181: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	51,  // 182: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	117, // 183: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	34,  // 184: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	122, // [122:185] is the sub-list for method output_type
-	59,  // [59:122] is the sub-list for method input_type
-	59,  // [59:59] is the sub-list for extension type_name
-	59,  // [59:59] is the sub-list for extension extendee
-	0,   // [0:59] is the sub-list for field type_name
+	61,  // 6: annulus.v1.FoundRingRequest.map:type_name -> annulus.v1.SlotMap
+	62,  // 7: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
+	62,  // 8: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
+	63,  // 9: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
+	63,  // 10: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
+	60,  // 11: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
+	55,  // 12: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
+	56,  // 13: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
+	57,  // 14: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	59,  // 15: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 16: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
+	64,  // 17: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
+	63,  // 18: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
+	63,  // 19: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
+	59,  // 20: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 21: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
+	38,  // 22: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
+	59,  // 23: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
+	46,  // 24: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
+	64,  // 25: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
+	65,  // 26: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
+	47,  // 27: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
+	60,  // 28: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
+	66,  // 29: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
+	66,  // 30: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
+	45,  // 31: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
+	5,   // 32: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
+	42,  // 33: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
+	58,  // 34: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
+	67,  // 35: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
+	67,  // 36: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
+	67,  // 37: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
+	68,  // 38: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
+	41,  // 39: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
+	39,  // 40: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
+	69,  // 41: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
+	30,  // 42: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
+	70,  // 43: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
+	40,  // 44: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
+	63,  // 45: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
+	44,  // 46: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
+	43,  // 47: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
+	71,  // 48: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
+	63,  // 49: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
+	72,  // 50: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
+	73,  // 51: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
+	74,  // 52: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
+	59,  // 53: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 54: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	75,  // 55: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	59,  // 56: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	60,  // 57: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	71,  // 58: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	74,  // 59: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	76,  // 60: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	0,   // 61: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	2,   // 62: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	77,  // 63: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	78,  // 64: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	79,  // 65: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	80,  // 66: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	81,  // 67: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	82,  // 68: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	83,  // 69: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	84,  // 70: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	85,  // 71: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	86,  // 72: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	86,  // 73: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	87,  // 74: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	88,  // 75: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	4,   // 76: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	6,   // 77: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	35,  // 78: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	37,  // 79: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	7,   // 80: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	8,   // 81: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	9,   // 82: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	10,  // 83: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	11,  // 84: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	12,  // 85: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	13,  // 86: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	14,  // 87: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	15,  // 88: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	89,  // 89: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	90,  // 90: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	16,  // 91: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	17,  // 92: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	18,  // 93: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	19,  // 94: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	25,  // 95: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	91,  // 96: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	22,  // 97: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	24,  // 98: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	21,  // 99: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	27,  // 100: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	33,  // 101: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	33,  // 102: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	32,  // 103: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	28,  // 104: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	29,  // 105: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
+	92,  // 106: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	31,  // 107: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	52,  // 108: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	93,  // 109: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	94,  // 110: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	95,  // 111: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	96,  // 112: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	97,  // 113: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	98,  // 114: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	99,  // 115: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	99,  // 116: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	100, // 117: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	101, // 118: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	102, // 119: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	48,  // 120: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	50,  // 121: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	103, // 122: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	104, // 123: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	105, // 124: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
+	106, // 125: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
+	107, // 126: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
+	108, // 127: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
+	1,   // 128: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	3,   // 129: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	109, // 130: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	110, // 131: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	111, // 132: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	112, // 133: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	112, // 134: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	112, // 135: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	112, // 136: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	112, // 137: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	113, // 138: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	34,  // 139: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	34,  // 140: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	114, // 141: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	115, // 142: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	34,  // 143: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	34,  // 144: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	36,  // 145: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	38,  // 146: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	34,  // 147: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	34,  // 148: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	34,  // 149: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	34,  // 150: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	34,  // 151: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	34,  // 152: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	34,  // 153: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	34,  // 154: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	34,  // 155: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	116, // 156: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	34,  // 157: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	34,  // 158: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	34,  // 159: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	34,  // 160: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	20,  // 161: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	26,  // 162: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	117, // 163: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	23,  // 164: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	64,  // 165: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	34,  // 166: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	34,  // 167: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	34,  // 168: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	34,  // 169: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	34,  // 170: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	34,  // 171: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	34,  // 172: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
+	34,  // 173: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	69,  // 174: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	34,  // 175: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	34,  // 176: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	34,  // 177: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	34,  // 178: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	34,  // 179: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	118, // 180: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	119, // 181: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	34,  // 182: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	34,  // 183: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	120, // 184: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	121, // 185: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	122, // 186: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	49,  // 187: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	51,  // 188: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	123, // 189: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	34,  // 190: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	34,  // 191: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
+	34,  // 192: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
+	34,  // 193: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
+	34,  // 194: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
+	128, // [128:195] is the sub-list for method output_type
+	61,  // [61:128] is the sub-list for method input_type
+	61,  // [61:61] is the sub-list for extension type_name
+	61,  // [61:61] is the sub-list for extension extendee
+	0,   // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }
@@ -5774,6 +5826,7 @@ func file_annulus_v1_admin_proto_init() {
 	file_annulus_v1_balance_proto_init()
 	file_annulus_v1_common_proto_init()
 	file_annulus_v1_explain_proto_init()
+	file_annulus_v1_external_proto_init()
 	file_annulus_v1_housekeeping_proto_init()
 	file_annulus_v1_load_proto_init()
 	file_annulus_v1_plan_proto_init()

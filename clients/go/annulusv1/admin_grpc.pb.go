@@ -82,6 +82,10 @@ const (
 	Admin_ListEpochs_FullMethodName         = "/annulus.v1.Admin/ListEpochs"
 	Admin_GetRecovery_FullMethodName        = "/annulus.v1.Admin/GetRecovery"
 	Admin_AdoptRing_FullMethodName          = "/annulus.v1.Admin/AdoptRing"
+	Admin_DeclareNode_FullMethodName        = "/annulus.v1.Admin/DeclareNode"
+	Admin_SetAvailability_FullMethodName    = "/annulus.v1.Admin/SetAvailability"
+	Admin_SetOwner_FullMethodName           = "/annulus.v1.Admin/SetOwner"
+	Admin_BeginRecovery_FullMethodName      = "/annulus.v1.Admin/BeginRecovery"
 )
 
 // AdminClient is the client API for Admin service.
@@ -204,6 +208,14 @@ type AdminClient interface {
 	// Ends a ring's disaster recovery: publishes the newest layout under a new generation, paused and with a
 	// deletion hold.
 	AdoptRing(ctx context.Context, in *AdoptRingRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+	DeclareNode(ctx context.Context, in *DeclareNodeRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Records that a member of an external ring is down, or up again.
+	SetAvailability(ctx context.Context, in *SetAvailabilityRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Records an election in the store of an external ring. The caller must have fenced the old owners.
+	SetOwner(ctx context.Context, in *SetOwnerRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
+	BeginRecovery(ctx context.Context, in *BeginRecoveryRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 }
 
 type adminClient struct {
@@ -853,6 +865,46 @@ func (c *adminClient) AdoptRing(ctx context.Context, in *AdoptRingRequest, opts 
 	return out, nil
 }
 
+func (c *adminClient) DeclareNode(ctx context.Context, in *DeclareNodeRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_DeclareNode_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) SetAvailability(ctx context.Context, in *SetAvailabilityRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_SetAvailability_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) SetOwner(ctx context.Context, in *SetOwnerRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_SetOwner_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) BeginRecovery(ctx context.Context, in *BeginRecoveryRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_BeginRecovery_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -973,6 +1025,14 @@ type AdminServer interface {
 	// Ends a ring's disaster recovery: publishes the newest layout under a new generation, paused and with a
 	// deletion hold.
 	AdoptRing(context.Context, *AdoptRingRequest) (*MutationResponse, error)
+	// Declares a node of an external ring, or changes its address. This and the following need feature level 5.
+	DeclareNode(context.Context, *DeclareNodeRequest) (*MutationResponse, error)
+	// Records that a member of an external ring is down, or up again.
+	SetAvailability(context.Context, *SetAvailabilityRequest) (*MutationResponse, error)
+	// Records an election in the store of an external ring. The caller must have fenced the old owners.
+	SetOwner(context.Context, *SetOwnerRequest) (*MutationResponse, error)
+	// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
+	BeginRecovery(context.Context, *BeginRecoveryRequest) (*MutationResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -1171,6 +1231,18 @@ func (UnimplementedAdminServer) GetRecovery(context.Context, *GetRecoveryRequest
 }
 func (UnimplementedAdminServer) AdoptRing(context.Context, *AdoptRingRequest) (*MutationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AdoptRing not implemented")
+}
+func (UnimplementedAdminServer) DeclareNode(context.Context, *DeclareNodeRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeclareNode not implemented")
+}
+func (UnimplementedAdminServer) SetAvailability(context.Context, *SetAvailabilityRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetAvailability not implemented")
+}
+func (UnimplementedAdminServer) SetOwner(context.Context, *SetOwnerRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetOwner not implemented")
+}
+func (UnimplementedAdminServer) BeginRecovery(context.Context, *BeginRecoveryRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method BeginRecovery not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -2320,6 +2392,78 @@ func _Admin_AdoptRing_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_DeclareNode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeclareNodeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).DeclareNode(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_DeclareNode_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).DeclareNode(ctx, req.(*DeclareNodeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_SetAvailability_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetAvailabilityRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetAvailability(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetAvailability_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetAvailability(ctx, req.(*SetAvailabilityRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_SetOwner_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetOwnerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetOwner(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetOwner_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetOwner(ctx, req.(*SetOwnerRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_BeginRecovery_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BeginRecoveryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).BeginRecovery(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_BeginRecovery_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).BeginRecovery(ctx, req.(*BeginRecoveryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -2574,6 +2718,22 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AdoptRing",
 			Handler:    _Admin_AdoptRing_Handler,
+		},
+		{
+			MethodName: "DeclareNode",
+			Handler:    _Admin_DeclareNode_Handler,
+		},
+		{
+			MethodName: "SetAvailability",
+			Handler:    _Admin_SetAvailability_Handler,
+		},
+		{
+			MethodName: "SetOwner",
+			Handler:    _Admin_SetOwner_Handler,
+		},
+		{
+			MethodName: "BeginRecovery",
+			Handler:    _Admin_BeginRecovery_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

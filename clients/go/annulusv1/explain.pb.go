@@ -202,8 +202,11 @@ type ExplainRangeResponse struct {
 	// The oldest stored epoch.
 	OldestEpoch uint64 `protobuf:"varint,14,opt,name=oldest_epoch,json=oldestEpoch,proto3" json:"oldest_epoch,omitempty"`
 	// Token rings: the token at which the slot's walk starts, and its node.
-	Token         *uint64 `protobuf:"fixed64,15,opt,name=token,proto3,oneof" json:"token,omitempty"`
-	TokenNode     string  `protobuf:"bytes,16,opt,name=token_node,json=tokenNode,proto3" json:"token_node,omitempty"`
+	Token     *uint64 `protobuf:"fixed64,15,opt,name=token,proto3,oneof" json:"token,omitempty"`
+	TokenNode string  `protobuf:"bytes,16,opt,name=token_node,json=tokenNode,proto3" json:"token_node,omitempty"`
+	// Whether the ring is external, and then the moves that include the slot and have a task left.
+	External      bool          `protobuf:"varint,17,opt,name=external,proto3" json:"external,omitempty"`
+	Moves         []*MoveStatus `protobuf:"bytes,18,rep,name=moves,proto3" json:"moves,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -348,6 +351,20 @@ func (x *ExplainRangeResponse) GetTokenNode() string {
 		return x.TokenNode
 	}
 	return ""
+}
+
+func (x *ExplainRangeResponse) GetExternal() bool {
+	if x != nil {
+		return x.External
+	}
+	return false
+}
+
+func (x *ExplainRangeResponse) GetMoves() []*MoveStatus {
+	if x != nil {
+		return x.Moves
+	}
+	return nil
 }
 
 type RangeEvent struct {
@@ -852,7 +869,9 @@ type KeptCopies struct {
 	Kept      uint32 `protobuf:"varint,6,opt,name=kept,proto3" json:"kept,omitempty"`
 	Permitted uint32 `protobuf:"varint,7,opt,name=permitted,proto3" json:"permitted,omitempty"`
 	// The conditions that delay their deletion, each with the number of replicas affected.
-	Waits         []*KeptFor `protobuf:"bytes,8,rep,name=waits,proto3" json:"waits,omitempty"`
+	Waits []*KeptFor `protobuf:"bytes,8,rep,name=waits,proto3" json:"waits,omitempty"`
+	// Whether the ring is external. `session` is then the ID of a move.
+	External      bool `protobuf:"varint,9,opt,name=external,proto3" json:"external,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -943,6 +962,13 @@ func (x *KeptCopies) GetWaits() []*KeptFor {
 	return nil
 }
 
+func (x *KeptCopies) GetExternal() bool {
+	if x != nil {
+		return x.External
+	}
+	return false
+}
+
 type KeptFor struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Stable, for scripts. For example, "Grace" or "NotVerified".
@@ -1009,13 +1035,13 @@ var File_annulus_v1_explain_proto protoreflect.FileDescriptor
 const file_annulus_v1_explain_proto_rawDesc = "" +
 	"\n" +
 	"\x18annulus/v1/explain.proto\x12\n" +
-	"annulus.v1\x1a\x18annulus/v1/balance.proto\x1a\x17annulus/v1/status.proto\"\x85\x01\n" +
+	"annulus.v1\x1a\x18annulus/v1/balance.proto\x1a\x19annulus/v1/external.proto\x1a\x17annulus/v1/status.proto\"\x85\x01\n" +
 	"\x13ExplainRangeRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12(\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x12\n" +
 	"\x03key\x18\x03 \x01(\fH\x00R\x03key\x12\x14\n" +
 	"\x04slot\x18\x04 \x01(\rH\x00R\x04slotB\x06\n" +
-	"\x04what\"\x9e\x04\n" +
+	"\x04what\"\xe8\x04\n" +
 	"\x14ExplainRangeResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x17\n" +
@@ -1037,7 +1063,9 @@ const file_annulus_v1_explain_proto_rawDesc = "" +
 	"\foldest_epoch\x18\x0e \x01(\x04R\voldestEpoch\x12\x19\n" +
 	"\x05token\x18\x0f \x01(\x06H\x02R\x05token\x88\x01\x01\x12\x1d\n" +
 	"\n" +
-	"token_node\x18\x10 \x01(\tR\ttokenNodeB\a\n" +
+	"token_node\x18\x10 \x01(\tR\ttokenNode\x12\x1a\n" +
+	"\bexternal\x18\x11 \x01(\bR\bexternal\x12,\n" +
+	"\x05moves\x18\x12 \x03(\v2\x16.annulus.v1.MoveStatusR\x05movesB\a\n" +
 	"\x05_hashB\r\n" +
 	"\v_transitionB\b\n" +
 	"\x06_token\"\xcf\x02\n" +
@@ -1099,7 +1127,7 @@ const file_annulus_v1_explain_proto_rawDesc = "" +
 	"\x05_slot\"v\n" +
 	"\x0fWhyKeptResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12.\n" +
-	"\x06copies\x18\x02 \x03(\v2\x16.annulus.v1.KeptCopiesR\x06copies\"\xf3\x01\n" +
+	"\x06copies\x18\x02 \x03(\v2\x16.annulus.v1.KeptCopiesR\x06copies\"\x8f\x02\n" +
 	"\n" +
 	"KeptCopies\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
@@ -1110,7 +1138,8 @@ const file_annulus_v1_explain_proto_rawDesc = "" +
 	"\rgrace_left_ms\x18\x05 \x01(\x04R\vgraceLeftMs\x12\x12\n" +
 	"\x04kept\x18\x06 \x01(\rR\x04kept\x12\x1c\n" +
 	"\tpermitted\x18\a \x01(\rR\tpermitted\x12)\n" +
-	"\x05waits\x18\b \x03(\v2\x13.annulus.v1.KeptForR\x05waits\"K\n" +
+	"\x05waits\x18\b \x03(\v2\x13.annulus.v1.KeptForR\x05waits\x12\x1a\n" +
+	"\bexternal\x18\t \x01(\bR\bexternal\"K\n" +
 	"\aKeptFor\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05words\x18\x02 \x01(\tR\x05words\x12\x16\n" +
@@ -1154,31 +1183,33 @@ var file_annulus_v1_explain_proto_goTypes = []any{
 	(*KeptFor)(nil),               // 10: annulus.v1.KeptFor
 	(ReadMode)(0),                 // 11: annulus.v1.ReadMode
 	(*Freshness)(nil),             // 12: annulus.v1.Freshness
-	(*ChangeStatus)(nil),          // 13: annulus.v1.ChangeStatus
-	(*BalanceTransfer)(nil),       // 14: annulus.v1.BalanceTransfer
-	(*TransitionStatus)(nil),      // 15: annulus.v1.TransitionStatus
+	(*MoveStatus)(nil),            // 13: annulus.v1.MoveStatus
+	(*ChangeStatus)(nil),          // 14: annulus.v1.ChangeStatus
+	(*BalanceTransfer)(nil),       // 15: annulus.v1.BalanceTransfer
+	(*TransitionStatus)(nil),      // 16: annulus.v1.TransitionStatus
 }
 var file_annulus_v1_explain_proto_depIdxs = []int32{
 	11, // 0: annulus.v1.ExplainRangeRequest.mode:type_name -> annulus.v1.ReadMode
 	12, // 1: annulus.v1.ExplainRangeResponse.freshness:type_name -> annulus.v1.Freshness
 	3,  // 2: annulus.v1.ExplainRangeResponse.history:type_name -> annulus.v1.RangeEvent
-	0,  // 3: annulus.v1.RangeEvent.cause:type_name -> annulus.v1.RangeCause
-	13, // 4: annulus.v1.RangeEvent.changes:type_name -> annulus.v1.ChangeStatus
-	14, // 5: annulus.v1.RangeEvent.balance:type_name -> annulus.v1.BalanceTransfer
-	11, // 6: annulus.v1.ExplainChangeRequest.mode:type_name -> annulus.v1.ReadMode
-	12, // 7: annulus.v1.ExplainChangeResponse.freshness:type_name -> annulus.v1.Freshness
-	13, // 8: annulus.v1.ExplainChangeResponse.change:type_name -> annulus.v1.ChangeStatus
-	15, // 9: annulus.v1.ExplainChangeResponse.running:type_name -> annulus.v1.TransitionStatus
-	6,  // 10: annulus.v1.ExplainChangeResponse.moves:type_name -> annulus.v1.NodeMoves
-	11, // 11: annulus.v1.WhyKeptRequest.mode:type_name -> annulus.v1.ReadMode
-	12, // 12: annulus.v1.WhyKeptResponse.freshness:type_name -> annulus.v1.Freshness
-	9,  // 13: annulus.v1.WhyKeptResponse.copies:type_name -> annulus.v1.KeptCopies
-	10, // 14: annulus.v1.KeptCopies.waits:type_name -> annulus.v1.KeptFor
-	15, // [15:15] is the sub-list for method output_type
-	15, // [15:15] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	13, // 3: annulus.v1.ExplainRangeResponse.moves:type_name -> annulus.v1.MoveStatus
+	0,  // 4: annulus.v1.RangeEvent.cause:type_name -> annulus.v1.RangeCause
+	14, // 5: annulus.v1.RangeEvent.changes:type_name -> annulus.v1.ChangeStatus
+	15, // 6: annulus.v1.RangeEvent.balance:type_name -> annulus.v1.BalanceTransfer
+	11, // 7: annulus.v1.ExplainChangeRequest.mode:type_name -> annulus.v1.ReadMode
+	12, // 8: annulus.v1.ExplainChangeResponse.freshness:type_name -> annulus.v1.Freshness
+	14, // 9: annulus.v1.ExplainChangeResponse.change:type_name -> annulus.v1.ChangeStatus
+	16, // 10: annulus.v1.ExplainChangeResponse.running:type_name -> annulus.v1.TransitionStatus
+	6,  // 11: annulus.v1.ExplainChangeResponse.moves:type_name -> annulus.v1.NodeMoves
+	11, // 12: annulus.v1.WhyKeptRequest.mode:type_name -> annulus.v1.ReadMode
+	12, // 13: annulus.v1.WhyKeptResponse.freshness:type_name -> annulus.v1.Freshness
+	9,  // 14: annulus.v1.WhyKeptResponse.copies:type_name -> annulus.v1.KeptCopies
+	10, // 15: annulus.v1.KeptCopies.waits:type_name -> annulus.v1.KeptFor
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_explain_proto_init() }
@@ -1187,6 +1218,7 @@ func file_annulus_v1_explain_proto_init() {
 		return
 	}
 	file_annulus_v1_balance_proto_init()
+	file_annulus_v1_external_proto_init()
 	file_annulus_v1_status_proto_init()
 	file_annulus_v1_explain_proto_msgTypes[0].OneofWrappers = []any{
 		(*ExplainRangeRequest_Key)(nil),

@@ -1636,8 +1636,10 @@ type PlanOutlook struct {
 	GraceMs uint64      `protobuf:"varint,16,opt,name=grace_ms,json=graceMs,proto3" json:"grace_ms,omitempty"`
 	Undo    []*PlanUndo `protobuf:"bytes,17,rep,name=undo,proto3" json:"undo,omitempty"`
 	// Members whose data size is unknown, sorted.
-	Unknown       []string `protobuf:"bytes,18,rep,name=unknown,proto3" json:"unknown,omitempty"`
-	Warnings      []string `protobuf:"bytes,19,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Unknown  []string `protobuf:"bytes,18,rep,name=unknown,proto3" json:"unknown,omitempty"`
+	Warnings []string `protobuf:"bytes,19,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Whether the ring is external. It then has no data sizes, soak or handover batches.
+	External      bool `protobuf:"varint,20,opt,name=external,proto3" json:"external,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1803,6 +1805,13 @@ func (x *PlanOutlook) GetWarnings() []string {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *PlanOutlook) GetExternal() bool {
+	if x != nil {
+		return x.External
+	}
+	return false
 }
 
 type PlanPair struct {
@@ -2414,7 +2423,7 @@ const file_annulus_v1_plan_proto_rawDesc = "" +
 	"\x05after\x18\x03 \x03(\tR\x05after\"2\n" +
 	"\x06Amount\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x12\n" +
-	"\x04keys\x18\x02 \x01(\x04R\x04keys\"\x93\x06\n" +
+	"\x04keys\x18\x02 \x01(\x04R\x04keys\"\xaf\x06\n" +
 	"\vPlanOutlook\x12%\n" +
 	"\x0echanged_ranges\x18\x01 \x01(\rR\rchangedRanges\x12\x16\n" +
 	"\x06copies\x18\x02 \x01(\rR\x06copies\x12/\n" +
@@ -2435,7 +2444,8 @@ const file_annulus_v1_plan_proto_rawDesc = "" +
 	"\bgrace_ms\x18\x10 \x01(\x04R\agraceMs\x12(\n" +
 	"\x04undo\x18\x11 \x03(\v2\x14.annulus.v1.PlanUndoR\x04undo\x12\x18\n" +
 	"\aunknown\x18\x12 \x03(\tR\aunknown\x12\x1a\n" +
-	"\bwarnings\x18\x13 \x03(\tR\bwarningsB\t\n" +
+	"\bwarnings\x18\x13 \x03(\tR\bwarnings\x12\x1a\n" +
+	"\bexternal\x18\x14 \x01(\bR\bexternalB\t\n" +
 	"\a_copiedB\n" +
 	"\n" +
 	"\b_copy_ms\"\xb3\x01\n" +

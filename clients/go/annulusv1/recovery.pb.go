@@ -82,7 +82,10 @@ type RecoveryStatus struct {
 	// Members of the layout to be published that have not reported to the leader.
 	Absent []string `protobuf:"bytes,7,rep,name=absent,proto3" json:"absent,omitempty"`
 	// What ending the recovery would change on the servers, one line each.
-	Differences   []string `protobuf:"bytes,8,rep,name=differences,proto3" json:"differences,omitempty"`
+	Differences []string `protobuf:"bytes,8,rep,name=differences,proto3" json:"differences,omitempty"`
+	// External rings in recovery: the task to run on each member, with that member as its target. Its `members` are
+	// the nodes that the servers know.
+	Survey        *MoveTask `protobuf:"bytes,9,opt,name=survey,proto3" json:"survey,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -173,12 +176,27 @@ func (x *RecoveryStatus) GetDifferences() []string {
 	return nil
 }
 
+func (x *RecoveryStatus) GetSurvey() *MoveTask {
+	if x != nil {
+		return x.Survey
+	}
+	return nil
+}
+
 type AdoptRingRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
 	// Nodes to proceed without. Must include every member that has not reported.
-	Absent        []string `protobuf:"bytes,3,rep,name=absent,proto3" json:"absent,omitempty"`
+	Absent []string `protobuf:"bytes,3,rep,name=absent,proto3" json:"absent,omitempty"`
+	// External rings: the survey of every member that is not absent.
+	Surveys []*MemberSurvey `protobuf:"bytes,4,rep,name=surveys,proto3" json:"surveys,omitempty"`
+	// External rings: the statement that the absent members are stopped for good, and the slots whose newest data
+	// may be lost with them.
+	Stopped *string     `protobuf:"bytes,5,opt,name=stopped,proto3,oneof" json:"stopped,omitempty"`
+	Lost    []*SlotSpan `protobuf:"bytes,6,rep,name=lost,proto3" json:"lost,omitempty"`
+	// External rings: only describe the result, in the response's notes.
+	DryRun        bool `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -232,6 +250,34 @@ func (x *AdoptRingRequest) GetAbsent() []string {
 		return x.Absent
 	}
 	return nil
+}
+
+func (x *AdoptRingRequest) GetSurveys() []*MemberSurvey {
+	if x != nil {
+		return x.Surveys
+	}
+	return nil
+}
+
+func (x *AdoptRingRequest) GetStopped() string {
+	if x != nil && x.Stopped != nil {
+		return *x.Stopped
+	}
+	return ""
+}
+
+func (x *AdoptRingRequest) GetLost() []*SlotSpan {
+	if x != nil {
+		return x.Lost
+	}
+	return nil
+}
+
+func (x *AdoptRingRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
 }
 
 type RecoveryStatus_Node struct {
@@ -317,9 +363,9 @@ var File_annulus_v1_recovery_proto protoreflect.FileDescriptor
 const file_annulus_v1_recovery_proto_rawDesc = "" +
 	"\n" +
 	"\x19annulus/v1/recovery.proto\x12\n" +
-	"annulus.v1\x1a\x17annulus/v1/common.proto\"(\n" +
+	"annulus.v1\x1a\x17annulus/v1/common.proto\x1a\x19annulus/v1/external.proto\x1a\x15annulus/v1/plan.proto\"(\n" +
 	"\x12GetRecoveryRequest\x12\x12\n" +
-	"\x04ring\x18\x01 \x01(\tR\x04ring\"\xdb\x03\n" +
+	"\x04ring\x18\x01 \x01(\tR\x04ring\"\x89\x04\n" +
 	"\x0eRecoveryStatus\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x1b\n" +
 	"\x06reason\x18\x02 \x01(\tH\x00R\x06reason\x88\x01\x01\x12.\n" +
@@ -328,7 +374,8 @@ const file_annulus_v1_recovery_proto_rawDesc = "" +
 	"\x06source\x18\x05 \x01(\tH\x01R\x06source\x88\x01\x01\x12;\n" +
 	"\breported\x18\x06 \x03(\v2\x1f.annulus.v1.RecoveryStatus.NodeR\breported\x12\x16\n" +
 	"\x06absent\x18\a \x03(\tR\x06absent\x12 \n" +
-	"\vdifferences\x18\b \x03(\tR\vdifferences\x1a\x8f\x01\n" +
+	"\vdifferences\x18\b \x03(\tR\vdifferences\x12,\n" +
+	"\x06survey\x18\t \x01(\v2\x14.annulus.v1.MoveTaskR\x06survey\x1a\x8f\x01\n" +
 	"\x04Node\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1e\n" +
@@ -338,12 +385,18 @@ const file_annulus_v1_recovery_proto_rawDesc = "" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06member\x18\x05 \x01(\bR\x06memberB\t\n" +
 	"\a_reasonB\t\n" +
-	"\a_source\"]\n" +
+	"\a_source\"\xff\x01\n" +
 	"\x10AdoptRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x16\n" +
-	"\x06absent\x18\x03 \x03(\tR\x06absentB\x8a\x01\n" +
+	"\x06absent\x18\x03 \x03(\tR\x06absent\x122\n" +
+	"\asurveys\x18\x04 \x03(\v2\x18.annulus.v1.MemberSurveyR\asurveys\x12\x1d\n" +
+	"\astopped\x18\x05 \x01(\tH\x00R\astopped\x88\x01\x01\x12(\n" +
+	"\x04lost\x18\x06 \x03(\v2\x14.annulus.v1.SlotSpanR\x04lost\x12\x17\n" +
+	"\adry_run\x18\a \x01(\bR\x06dryRunB\n" +
+	"\n" +
+	"\b_stoppedB\x8a\x01\n" +
 	"\x0ecom.annulus.v1B\rRecoveryProtoP\x01Z annulus.invalid/client/annulusv1\xa2\x02\x03AXX\xaa\x02\n" +
 	"Annulus.V1\xca\x02\n" +
 	"Annulus\\V1\xe2\x02\x16Annulus\\V1\\GPBMetadata\xea\x02\vAnnulus::V1b\x06proto3"
@@ -367,16 +420,22 @@ var file_annulus_v1_recovery_proto_goTypes = []any{
 	(*AdoptRingRequest)(nil),    // 2: annulus.v1.AdoptRingRequest
 	(*RecoveryStatus_Node)(nil), // 3: annulus.v1.RecoveryStatus.Node
 	(*EpochRef)(nil),            // 4: annulus.v1.EpochRef
+	(*MoveTask)(nil),            // 5: annulus.v1.MoveTask
+	(*MemberSurvey)(nil),        // 6: annulus.v1.MemberSurvey
+	(*SlotSpan)(nil),            // 7: annulus.v1.SlotSpan
 }
 var file_annulus_v1_recovery_proto_depIdxs = []int32{
 	4, // 0: annulus.v1.RecoveryStatus.servers:type_name -> annulus.v1.EpochRef
 	4, // 1: annulus.v1.RecoveryStatus.newest:type_name -> annulus.v1.EpochRef
 	3, // 2: annulus.v1.RecoveryStatus.reported:type_name -> annulus.v1.RecoveryStatus.Node
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	5, // 3: annulus.v1.RecoveryStatus.survey:type_name -> annulus.v1.MoveTask
+	6, // 4: annulus.v1.AdoptRingRequest.surveys:type_name -> annulus.v1.MemberSurvey
+	7, // 5: annulus.v1.AdoptRingRequest.lost:type_name -> annulus.v1.SlotSpan
+	6, // [6:6] is the sub-list for method output_type
+	6, // [6:6] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_recovery_proto_init() }
@@ -385,7 +444,10 @@ func file_annulus_v1_recovery_proto_init() {
 		return
 	}
 	file_annulus_v1_common_proto_init()
+	file_annulus_v1_external_proto_init()
+	file_annulus_v1_plan_proto_init()
 	file_annulus_v1_recovery_proto_msgTypes[1].OneofWrappers = []any{}
+	file_annulus_v1_recovery_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
