@@ -243,9 +243,13 @@ async fn a_dead_owner_is_removed_after_its_replicas_are_promoted() {
     .await;
     assert!(it.ok("check").await.contains("WARNING node_down"));
     it.run(replace).await.refused(&["--stopped"]);
-    let replace = format!("{replace} --stopped unplugged");
+    let outdated = it.work_until("activate").await;
+    it.ok(&format!("{replace} --stopped unplugged --detach"))
+        .await;
+    let late = format!("move done shards {}", token(&outdated));
+    it.run(&late).await.refused(&["StaleToken"]);
     tokio::select! {
-        _ = it.ok(&replace) => {}
+        _ = it.ok("change wait shards 1") => {}
         () = it.work() => {}
     }
     it.ok("check --strict").await;
