@@ -20,6 +20,7 @@ cd "$1"
 cat >"$2.json"
 echo "$2 $$" >>tasks
 while [ -e "hold-$2" ]; do sleep 0.05; done
+if mv "print-$2" printed; then cat printed; exit 1; fi
 if mv "fail-$2" failed; then exit "$(cat failed)"; fi
 echo "{\"cursor\": \"after $2\"}"
 "#;
@@ -190,7 +191,7 @@ async fn a_mover_that_can_never_work_exits_with_the_reason() {
         ("--ring shards", 2, "--exec is missing"),
         ("--ring shards --exec ./missing", 2, "does not exist"),
         ("--ring users --exec true", 3, "not external"),
-        ("--ring shards --exec true --lease 1s", 2, "lease"),
+        ("--ring shards --exec true --lease 1s", 3, "lease"),
     ] {
         let _ = rig
             .run(&format!("mover {flags}"))
@@ -244,6 +245,17 @@ async fn a_fence_that_hangs_fails_and_is_lifted() {
     rig.logs("fence exceeded the mover's fence timeout of 2s")
         .await;
     assert!(!rig.tasks().contains("activate"), "{}", rig.tasks());
+}
+
+#[tokio::test]
+async fn a_result_that_the_servers_refuse_is_not_repeated() {
+    let (rig, _) = Rig::held_in("copy", "lease = '1h'").await;
+    let impossible = r#"{"stored_token": {"generation": 18446744073709551615, "counter": 1}}"#;
+    rig.write("print-copy", impossible);
+    rig.release("copy");
+    rig.logs("the servers refused the task's result").await;
+    rig.serves("/metrics", "annulus_mover_running_tasks 0")
+        .await;
 }
 
 #[tokio::test]

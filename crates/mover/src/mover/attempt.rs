@@ -2,15 +2,12 @@
 
 use std::{future::pending, time::Duration};
 
-use annulus_client::{AdminClient, AdminError};
-use annulus_proto::{
-    grpc::WRONG_CLUSTER,
-    v1::{self, finish_task_request::TaskResult},
-};
+use annulus_client::AdminClient;
+use annulus_proto::v1::{self, finish_task_request::TaskResult};
 use tokio::time::{Instant, sleep};
 use tracing::{Instrument as _, info, info_span, warn};
 
-use super::{Mover, RETRY_DELAY, is_refusal};
+use super::{Mover, RETRY_DELAY, is_transient};
 use crate::{
     Output, Perform, Task, TaskError, TaskKind, Token,
     task::{MAX_TEXT_BYTES, one_line},
@@ -18,16 +15,6 @@ use crate::{
 
 /// A fifth of the shortest lease. A renewal is also how a mover learns that its task was canceled.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The refusals after which a token is of no more use.
-const CLAIM_ENDED: &[&str] = &[
-    "StaleToken",
-    "Recovering",
-    "UnknownRing",
-    "NotExternal",
-    "BadTask",
-    WRONG_CLUSTER,
-];
 
 impl<P: Perform> Mover<P> {
     /// Performs a claimed task, and after a fence also its activation.
@@ -144,7 +131,7 @@ async fn renew_until_ended(admin: &AdminClient, task: &Task) {
         sleep(delay).await;
         delay = match admin.renew_task(request.clone()).await {
             Ok(_) => RENEW_INTERVAL,
-            Err(error) if ends_claim(&error) => {
+            Err(error) if !is_transient(&error) => {
                 warn!(%error, "the claim has ended, stopping its work");
                 return;
             }
@@ -163,7 +150,7 @@ async fn report(admin: &AdminClient, request: v1::FinishTaskRequest) -> Option<v
     loop {
         match admin.finish_task(request.clone()).await {
             Ok(response) => return response.next,
-            Err(error) if ends_claim(&error) => {
+            Err(error) if !is_transient(&error) => {
                 warn!(%error, "the servers refused the task's result");
                 return None;
             }
@@ -171,8 +158,4 @@ async fn report(admin: &AdminClient, request: v1::FinishTaskRequest) -> Option<v
         }
         sleep(RETRY_DELAY).await;
     }
-}
-
-fn ends_claim(error: &AdminError) -> bool {
-    matches!(error, AdminError::Invalid { .. }) || is_refusal(error, CLAIM_ENDED)
 }

@@ -32,16 +32,6 @@ const LAST_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The refusals that a correctly configured mover can meet at its start.
-const PASSING_REFUSALS: &[&str] = &[
-    "NotInitialised",
-    "UnknownRing",
-    "Recovering",
-    "RateLimited",
-    "TooManyConnections",
-    "TooManyStreams",
-];
-
 /// Settings of a [`Mover`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -174,8 +164,8 @@ impl<P: Perform> Mover<P> {
                 Ok(None) => {}
                 Err(error)
                     if *was_accepted
-                        || error.is_retryable()
-                        || is_refusal(&error, PASSING_REFUSALS) =>
+                        || is_transient(&error)
+                        || is_refusal(&error, &["UnknownRing", "Recovering"]) =>
                 {
                     warn!(%error, "cannot claim a task, retrying");
                     sleep(RETRY_DELAY).await;
@@ -249,4 +239,15 @@ impl<P: Perform> Mover<P> {
 
 fn is_refusal(error: &AdminError, names: &[&str]) -> bool {
     matches!(error, AdminError::Refused { name, .. } if names.contains(&name.as_str()))
+}
+
+/// Whether the same call may succeed later. Repeating any other would occupy one of [`MAX_TASKS`] forever.
+fn is_transient(error: &AdminError) -> bool {
+    let names = [
+        "NotInitialised",
+        "RateLimited",
+        "TooManyConnections",
+        "TooManyStreams",
+    ];
+    error.is_retryable() || is_refusal(error, &names)
 }

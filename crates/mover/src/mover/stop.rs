@@ -6,7 +6,7 @@ use annulus_client::AdminError;
 use annulus_proto::v1;
 use tokio::time::sleep;
 
-use super::{LAST_CALL_TIMEOUT, Mover, RETRY_DELAY, is_refusal};
+use super::{LAST_CALL_TIMEOUT, Mover, RETRY_DELAY, is_refusal, is_transient};
 use crate::{Perform, TaskKind};
 
 /// Outlasts an election.
@@ -60,7 +60,7 @@ impl<P: Perform> Mover<P> {
         request.r#move = id;
         loop {
             match self.claim(request.clone()).await {
-                Err(error) if error.is_retryable() => sleep(RETRY_DELAY).await,
+                Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
                 Err(error) if is_refusal(&error, &["TaskUnavailable", "UnknownMove"]) => {
                     return Ok(None);
                 }
