@@ -317,3 +317,17 @@ async fn nightly_a_drained_node_that_is_stopped_during_a_transition_is_removed()
     let report = ring.run("check").await.stdout;
     assert!(!report.contains("drained_node_down"), "{report}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_blocked_failover_names_only_the_replicas_of_its_slots() {
+    let mut ring = Ring::start(Kind::Single, 3).await;
+    ring.kill("n1").await;
+    ring.kill("n2").await;
+    ring.finding("slots_unavailable", &["are down (n1, n2)"])
+        .await;
+    for node in ["n1", "n2"] {
+        let (owner, remedy) = (format!("owner {node}"), format!("are down ({node})"));
+        ring.finding("failover_blocked", &[&owner, &remedy]).await;
+    }
+}

@@ -7,6 +7,7 @@ mod load;
 mod outage;
 mod quorum;
 mod reachability;
+mod replicas;
 mod replication;
 mod report;
 mod services;
@@ -155,18 +156,19 @@ async fn examine_unboxed(
         ]));
     }
     let lag_after = options.lag_after.unwrap_or(LAG_AFTER);
-    let (upgrade, reachability, changes, watchers) = tokio::join!(
+    let (upgrade, reachability, changes, watchers, snapshots) = tokio::join!(
         admin.upgrade_status(),
         reachability,
         changes::check(admin, &cluster, options.stuck_after.unwrap_or(STUCK_AFTER)),
         watchers::check(global, admin, &cluster, lag_after),
+        replicas::snapshots(admin, &cluster),
     );
     Ok(Report::new([
         quorum::with_mixed_clusters(quorum::check(&cluster), mixed, ambiguous),
         versions::check(upgrade, only),
         certificates,
         reachability,
-        replication::check(&cluster),
+        replication::check(&cluster, &snapshots),
         changes,
         watchers,
         load::check(&cluster),
@@ -263,7 +265,7 @@ mod tests {
             [
                 quorum::check(cluster).codes(),
                 reachability::check(cluster, false).await.codes(),
-                replication::check(cluster).codes(),
+                replication::check(cluster, &replicas::Snapshots::new()).codes(),
             ]
             .concat()
         };
@@ -272,7 +274,7 @@ mod tests {
             ["leader_new", "node_no_heartbeat", "incomplete"]
         );
         assert!(
-            replication::check(&cluster)
+            replication::check(&cluster, &replicas::Snapshots::new())
                 .summary
                 .contains("unavailable: unknown")
         );

@@ -144,3 +144,19 @@ async fn nightly_single_replicas_that_have_just_switched_return_to_their_former_
     ring.follow(&advice, "node abort").await;
     ring.becomes_healthy().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn nightly_a_stopped_drained_node_is_no_part_of_the_remedy() {
+    let mut ring = Ring::start(Kind::Durable, 4).await;
+    ring.must("ring set r --grace 1h").await;
+    ring.must("node drain r n1").await;
+    ring.kill("n1").await;
+    ring.finding("node_down", &["n1"]).await;
+    swap_stores(&mut ring, &["n2", "n3"]).await;
+    ring.finding("failover_blocked", &["accept-old-data", "files back"])
+        .await;
+    for code in ["slots_unavailable", "replica_lost", "replica_repairing"] {
+        ring.finding(code, &["files back"]).await;
+    }
+}

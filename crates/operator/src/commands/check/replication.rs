@@ -1,15 +1,17 @@
 //! Checks that every slot is available, fully replicated and spread over zones.
 
 use annulus_membership::condition::Code;
+use annulus_ring::Snapshot;
 
 use super::{
     conditions, current_rings, is_declared_dead, is_running,
+    replicas::{self, Snapshots},
     report::{
         Check,
         Status::{Critical, Warning},
     },
 };
-use crate::output::views::{ClusterView, NodeView, RingView};
+use crate::output::views::{ClusterView, ConditionView, NodeView, RingView};
 
 pub const NAME: &str = "replication";
 /// The most nodes that a remedy names.
@@ -18,7 +20,7 @@ const MAKE_ROOM: &str = "free up space on the node or grow its disk; it then res
 const AWAIT_REFILL: &str = "the node refills each slot from its owner. If the count does not fall, as with an \
     agent of 0.3.0 or earlier, stop the node and see `annulus node rebuild --help`";
 
-pub fn check(cluster: &ClusterView) -> Check {
+pub fn check(cluster: &ClusterView, snapshots: &Snapshots) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
         let counts = cluster.rings.iter().map(|ring| {
             count(ring)
@@ -50,7 +52,7 @@ pub fn check(cluster: &ClusterView) -> Check {
         check.add(Critical, "ring_recovery", Some(ring), message, remedy);
     }
     for ring in current_rings(cluster) {
-        slots(&mut check, ring);
+        slots(&mut check, ring, snapshots.get(&ring.ring));
     }
     check
 }
@@ -79,10 +81,25 @@ fn is_away(node: &NodeView) -> bool {
         && node.replica_ranges > 0
 }
 
-/// The remedy for missing replicas. It advises a restart only for nodes that are not running and can
-/// return.
-fn restore_replicas(ring: &RingView) -> String {
-    let down = || (ring.nodes.iter()).filter(|node| node.down && !is_declared_dead(ring, node));
+/// Whether a node that is down would bring usable replicas back once it is up.
+fn can_help(ring: &RingView, node: &NodeView) -> bool {
+    let affects_all = |code| {
+        ring.condition(code, &node.node)
+            .is_some_and(|one| one.slot_count >= node.replica_ranges)
+    };
+    let lacks_data = affects_all(Code::ReplicaLost) || affects_all(Code::ReplicaUntrusted);
+    let is_stuck = lacks_data && is_running(ring, node) && is_repair_blocked(ring);
+    !is_stuck && !is_declared_dead(ring, node)
+}
+
+/// The remedy for slots that lack some of their `replicas`. It advises a restart only for those that are
+/// not running and can return.
+fn restore_replicas(ring: &RingView, replicas: &[&NodeView]) -> String {
+    let down = || {
+        replicas
+            .iter()
+            .filter(|node| node.down && can_help(ring, node))
+    };
     let stopped = down().filter(|node| !is_running(ring, node));
     let stopped = Vec::from_iter(stopped.map(|node| node.node.as_str()));
     if ring.is_external() {
@@ -158,7 +175,7 @@ fn drained_nodes(check: &mut Check, ring: &RingView) {
     }
 }
 
-fn slots(check: &mut Check, ring: &RingView) {
+fn slots(check: &mut Check, ring: &RingView, snapshot: Option<&Snapshot>) {
     let name = Some(ring.ring.as_str());
     if !ring.founded {
         let verb = if ring.is_external() {
@@ -199,7 +216,11 @@ fn slots(check: &mut Check, ring: &RingView) {
     }
     drained_nodes(check, ring);
     super::services::findings(check, ring);
-    let restore = restore_replicas(ring);
+    let unblock = |outages: &[&ConditionView]| {
+        restore_replicas(ring, &replicas::of_outages(ring, snapshot, outages))
+    };
+    let restore = unblock(&replicas::blocked(ring));
+    let degraded_remedy = restore_replicas(ring, &replicas::of_ring(ring));
     let outage_remedy = if is_failing_over(ring) {
         "wait for the failover; `annulus status RING` shows its progress"
     } else {
@@ -222,7 +243,7 @@ fn slots(check: &mut Check, ring: &RingView) {
             Warning,
             "slots_degraded",
             "have a replica that is down",
-            restore.as_str(),
+            degraded_remedy.as_str(),
         ),
         (
             ring.short_ranges,
@@ -248,6 +269,7 @@ fn slots(check: &mut Check, ring: &RingView) {
         return super::external::outages(check, ring);
     }
     for (code, condition) in conditions(ring) {
+        let own_remedy;
         let (severity, finding, remedy) = match code {
             Code::ReplicaLost if is_repair_blocked(ring) => {
                 (Critical, "replica_lost", restore.as_str())
@@ -276,10 +298,12 @@ fn slots(check: &mut Check, ring: &RingView) {
                 "free up space, or see `annulus node replace --help`",
             ),
             Code::NoWriteQuorum if !condition.recoverable => {
-                (Critical, "no_write_quorum", restore.as_str())
+                own_remedy = unblock(&[condition]);
+                (Critical, "no_write_quorum", own_remedy.as_str())
             }
             _ if code.is_outage() && !condition.recoverable => {
-                (Critical, "failover_blocked", restore.as_str())
+                own_remedy = unblock(&[condition]);
+                (Critical, "failover_blocked", own_remedy.as_str())
             }
             _ => continue,
         };
@@ -290,15 +314,19 @@ fn slots(check: &mut Check, ring: &RingView) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::views::{ConditionView, NodeView};
 
     fn down(name: &str, recovering: bool) -> NodeView {
         NodeView {
             node: name.to_owned(),
             down: true,
+            replica_ranges: 3,
             recovering_left_ms: recovering.then(|| 8_000.into()),
             ..NodeView::default()
         }
+    }
+
+    fn remedy(ring: &RingView) -> String {
+        restore_replicas(ring, &replicas::of_ring(ring))
     }
 
     fn checked(nodes: Vec<NodeView>, outage: Option<(Code, bool)>) -> Check {
@@ -315,7 +343,7 @@ mod tests {
             ..RingView::default()
         };
         let mut check = Check::new(NAME, "");
-        slots(&mut check, &ring);
+        slots(&mut check, &ring, None);
         check
     }
 
@@ -364,9 +392,39 @@ mod tests {
             conditions: vec![dead],
             ..RingView::default()
         };
-        assert!(restore_replicas(&ring).contains("that are down (b)"));
+        assert!(remedy(&ring).contains("that are down (b)"));
         ring.nodes.pop();
-        assert!(restore_replicas(&ring).starts_with("wait for the forced removal"));
+        assert!(remedy(&ring).starts_with("wait for the forced removal"));
+    }
+
+    #[test]
+    fn nodes_without_usable_replicas_are_neither_restarted_nor_awaited() {
+        let on_b = |code: Code| ConditionView {
+            code: code.as_str().to_owned(),
+            node: Some("b".to_owned()),
+            slot_count: 3,
+            ..ConditionView::default()
+        };
+        for recovering in [false, true] {
+            let drained = NodeView {
+                replica_ranges: 0,
+                ..down("a", recovering)
+            };
+            let mut ring = RingView {
+                nodes: vec![drained, down("b", true)],
+                conditions: [
+                    Code::OwnerDataOld,
+                    Code::ReplicaLost,
+                    Code::ReplicaUntrusted,
+                ]
+                .map(on_b)
+                .into(),
+                ..RingView::default()
+            };
+            assert!(remedy(&ring).contains("files back"), "{}", remedy(&ring));
+            ring.nodes.push(down("c", true));
+            assert!(remedy(&ring).starts_with("wait for the recovering"));
+        }
     }
 
     #[test]
