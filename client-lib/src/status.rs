@@ -80,6 +80,9 @@ pub struct Status {
     pub fork: Option<Fork>,
     /// A server reported that the ring does not exist, and no watch stream has opened since.
     pub ring_unknown: bool,
+    /// Why a server or relay denied the client access, if no watch stream has opened since. The client
+    /// keeps trying.
+    pub denied: Option<annulus_proto::v1::Refused>,
 }
 
 /// The shared, writable state behind [`Status`]. It takes a lock, so lookups must not use it.
@@ -192,6 +195,7 @@ impl StatusCell {
         inner.status.endpoint = Some(endpoint.clone());
         inner.status.connect_count += 1;
         inner.status.ring_unknown = false;
+        inner.status.denied = None;
         inner.status.server_behind = Duration::ZERO;
         inner.lag_reported = false;
         // If the previous server never reported its lag, treat its snapshot as having been current when it

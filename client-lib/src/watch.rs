@@ -247,6 +247,11 @@ impl Watcher {
                 End::Broken(error) => error.code() == tonic::Code::NotFound,
                 _ => false,
             };
+            if let End::Broken(error) = end
+                && crate::explain::is_denied(error)
+            {
+                status.denied = annulus_proto::grpc::cause(error);
+            }
             if matches!(end, End::Silent(_)) {
                 status.silent_count += 1;
             }

@@ -8,6 +8,7 @@ mod http2;
 mod limits;
 mod matrix;
 mod migration;
+mod relay;
 mod revocation;
 mod rpcs;
 mod self_service;

@@ -20,7 +20,7 @@ impl AdminClient {
             mode: read.into(),
         };
         match self.read(request, wire::list_changes).await {
-            Err(error) if error.met_old_server() => {
+            Err(error) if error.is_unsupported_by_any() => {
                 let v1::RingStatus {
                     freshness, changes, ..
                 } = self.ring(ring, read).await?;
@@ -51,7 +51,7 @@ impl AdminClient {
         };
         loop {
             let status = match self.read(request.clone(), wire::wait_change).await {
-                Err(error) if error.met_old_server() => {
+                Err(error) if error.is_unsupported_by_any() => {
                     tokio::time::sleep(period).await;
                     let request = v1::ExplainChangeRequest {
                         ring: ring.to_string(),

@@ -72,8 +72,9 @@ const UNSUPPORTED: &str =
     "does not support this call (an older version, or not a control-plane server)";
 
 impl AdminError {
-    /// Whether some server lacks this RPC, so that falling back to an older RPC may work.
-    pub(super) fn met_old_server(&self) -> bool {
+    /// Whether some endpoint does not implement the call, as an older server or a relay may answer.
+    #[must_use]
+    pub fn is_unsupported_by_any(&self) -> bool {
         matches!(self, Self::Unavailable { tried } if tried.iter().any(|(_, reason)| reason == UNSUPPORTED))
     }
 

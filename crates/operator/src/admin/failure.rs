@@ -32,6 +32,17 @@ pub fn is_handshake(error: &AdminError) -> bool {
     !ERRORS.details(error).handshake_failed.is_empty()
 }
 
+/// The advice to print after an admin call failed in the TLS handshake.
+pub(super) fn handshake_advice(error: &AdminError) -> &'static str {
+    let details = ERRORS.details(error);
+    if details.wrong_role == details.handshake_failed {
+        "this command needs a control-plane server, not a relay or a node; list the servers in \
+         --endpoints (or ANNULUS_ENDPOINTS)"
+    } else {
+        CHECK_TLS
+    }
+}
+
 /// A rejection's key-value details: the `node` and `slots` that it concerns, and a `cause` code that
 /// refines its reason.
 pub fn metadata(error: &AdminError) -> BTreeMap<String, String> {

@@ -7,7 +7,10 @@ pub mod survey;
 use std::{sync::Arc, time::Duration};
 
 use annulus_client::{AdminClient, AdminConfig, AdminError, Client, Dial, admin::Read};
-use annulus_proto::{snapshot::DecodeError, v1};
+use annulus_proto::{
+    snapshot::{DecodeError, Expect, verify_and_decode},
+    v1,
+};
 use annulus_ring::{Placement, RingName, Snapshot};
 use annulus_security::policy;
 
@@ -20,6 +23,8 @@ use crate::{
 /// How long to wait for a watch stream's first snapshot before also requesting it with an admin call,
 /// whose error tells whether the ring exists.
 const WATCH_HEAD_START: Duration = Duration::from_millis(300);
+/// How often to check whether a watch was denied.
+const DENIAL_POLL: Duration = Duration::from_millis(100);
 
 impl Global {
     /// Returns a copy of these options with different endpoints and timeout.
@@ -132,7 +137,23 @@ fn cannot_be_watched(error: &AdminError) -> bool {
         && details.wrong_role.is_empty()
 }
 
-/// Waits for a client's first snapshot. Fails early if the ring is unknown or in recovery.
+/// Whether some endpoint answered an admin call as a relay does, with or without TLS.
+fn may_be_relay(error: &AdminError) -> bool {
+    error.is_unsupported_by_any() || !failure::ERRORS.details(error).wrong_role.is_empty()
+}
+
+/// Waits until the client's watch is denied. A relay takes no admin calls, so only the watch shows this.
+async fn denial(client: &Client) -> AdminError {
+    loop {
+        tokio::time::sleep(DENIAL_POLL).await;
+        if let Some(v1::Refused { name, message }) = client.status().denied {
+            return AdminError::Refused { name, message };
+        }
+    }
+}
+
+/// Waits for a client's first snapshot. Fails early if access is denied, or the ring is unknown or in
+/// recovery.
 pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
     let admin = global.admin()?;
     let refused = async {
@@ -169,6 +190,7 @@ pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
             Failure::unavailable(error, next)
         }),
         error = refused => Err(error.into()),
+        error = denial(client) => Err(error.into()),
     }
 }
 
@@ -182,18 +204,23 @@ pub fn placement(bytes: &v1::SnapshotBytes) -> Result<(String, Placement)> {
     }
 }
 
-/// Fetches a ring's latest snapshot and its bytes. Without a leader, falls back to a stale one.
+/// Fetches a ring's latest snapshot and its bytes. Without a leader, falls back to a follower's or a
+/// relay's, which may be stale.
 pub async fn newest_snapshot(
     global: &Global,
     ring: &RingName,
 ) -> Result<(Arc<Snapshot>, v1::SnapshotBytes)> {
     let admin = global.admin()?;
     let latest = admin.snapshot_bytes(ring, None, Read::Linearizable).await;
+    let has_relay = latest.as_ref().is_err_and(may_be_relay);
     match latest.map_err(Failure::from) {
         Ok((snapshot, bytes)) => Ok((Arc::new(snapshot), bytes)),
         Err(failure) if failure.kind() == Kind::Unavailable => {
             // A follower can still serve a snapshot, although it may be stale.
             let Ok((snapshot, bytes)) = admin.snapshot_bytes(ring, None, Read::Local).await else {
+                if has_relay {
+                    return relayed_snapshot(global, ring).await?.ok_or(failure);
+                }
                 return Err(failure);
             };
             eprintln!("STALE: {}", survey::diagnose(global, failure).await);
@@ -201,4 +228,34 @@ pub async fn newest_snapshot(
         }
         Err(failure) => Err(failure),
     }
+}
+
+/// Takes one snapshot from a watch stream. `None` if no endpoint serves watches.
+async fn relayed_snapshot(
+    global: &Global,
+    ring: &RingName,
+) -> Result<Option<(Arc<Snapshot>, v1::SnapshotBytes)>> {
+    let client = global.watcher(ring, "annulus")?;
+    if let Err(failure) = first_snapshot(global, &client).await {
+        let status = client.status();
+        if status.denied.is_some() || status.ring_unknown || status.connect_count > 0 {
+            return Err(failure);
+        }
+    }
+    let Some((_, bytes)) = client.held_bytes() else {
+        return Ok(None);
+    };
+    // The client's decoded snapshot may already be newer than these bytes.
+    let expect = Expect {
+        cluster_id: global.cluster_id,
+        ring,
+        held: None,
+    };
+    let snapshot = verify_and_decode(&bytes, expect)
+        .map_err(|error| Failure::failed(error, failure::REPORT_BUG))?;
+    eprintln!(
+        "note: epoch {} is from a relay, which may be behind the servers",
+        snapshot.epoch
+    );
+    Ok(Some((Arc::new(snapshot), bytes)))
 }

@@ -7,7 +7,7 @@ use annulus_ring::{ClusterId, Endpoint};
 use futures::future::join_all;
 
 use crate::{
-    admin::failure::{CHECK_TLS, CHOOSE_CLUSTER, ERRORS, is_handshake},
+    admin::failure::{CHOOSE_CLUSTER, ERRORS, handshake_advice, is_handshake},
     exit::Failure,
     input::Global,
     output::views::{ClusterView, ServerView},
@@ -31,7 +31,7 @@ pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
     }
     if !global.may_read_status() {
         let next = if is_handshake(error) {
-            CHECK_TLS
+            handshake_advice(error)
         } else {
             "check --endpoints, or run `annulus status` as a viewer"
         };
@@ -194,6 +194,12 @@ impl Survey {
         }
     }
 
+    /// The endpoint of server `id`, if it did not respond.
+    pub fn unreachable_at(&self, id: u64) -> Option<&String> {
+        let server = self.servers.iter().find(|server| server.id.0 == id)?;
+        self.unreachable.iter().find(|at| **at == server.endpoint)
+    }
+
     /// Describes the cluster's servers that listen at `endpoints`.
     fn named(&self, endpoints: &[String]) -> Vec<String> {
         self.servers
@@ -210,7 +216,7 @@ impl Survey {
     /// The next step for the operator.
     pub fn remedy(&self, error: &AdminError) -> &'static str {
         match &self.stale {
-            None if is_handshake(error) => CHECK_TLS,
+            None if is_handshake(error) => handshake_advice(error),
             None => "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running",
             Some(_) if self.servers.is_empty() => {
                 "if the servers lost their data, do not initialize them: see `annulus backup restore \
@@ -254,7 +260,7 @@ pub fn init_failure(
     unreachable: &[String],
 ) -> Failure {
     if is_handshake(error) {
-        return Failure::unavailable(server_errors(error), CHECK_TLS);
+        return Failure::unavailable(server_errors(error), handshake_advice(error));
     }
     let unreachable: Vec<String> = servers
         .iter()
