@@ -27,21 +27,9 @@ pub(crate) fn hash_at(report: &v1::InspectResponse, index: u64) -> Option<&bytes
 impl Node {
     /// Asks every server of the group, including this one, concurrently.
     pub(crate) async fn inspect_all(&self) -> Reports {
-        self.inspect_all_within(TIMEOUT).await
-    }
-
-    /// As [`Self::inspect_all`], and gives the other servers `timeout` to hash their state.
-    pub(crate) async fn inspect_all_within(&self, timeout: Duration) -> Reports {
         let servers = self.standing().servers;
         let calls = servers.iter().map(|(id, server)| async {
-            let report = if *id == self.server_id() {
-                self.report().await
-            } else {
-                self.request_report(*id, &server.endpoint, timeout)
-                    .await
-                    .ok()?
-            };
-            Some((*id, report))
+            Some((*id, self.inspect(*id, &server.endpoint).await.ok()?))
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
@@ -51,10 +39,20 @@ impl Node {
         id: u64,
         endpoint: &str,
     ) -> Result<v1::InspectResponse, String> {
+        self.inspect_within(id, endpoint, TIMEOUT).await
+    }
+
+    /// Asks one server. Unless it is this one, it has `timeout` to hash its state.
+    pub(crate) async fn inspect_within(
+        &self,
+        id: u64,
+        endpoint: &str,
+        timeout: Duration,
+    ) -> Result<v1::InspectResponse, String> {
         if id == self.server_id() {
             return Ok(self.report().await);
         }
-        self.inspect_at(id, endpoint).await
+        self.request_report(id, endpoint, timeout).await
     }
 
     /// Inspects over the network even if `id` is this server, which proves that `id` listens at

@@ -204,6 +204,34 @@ async fn verification_waits_for_a_slow_server_as_long_as_its_caller_does() {
     assert_eq!(Vec::from_iter(lengths), [32; 3]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn verification_waits_for_an_unreachable_server_to_return() {
+    let mut cluster = Cluster::three().await;
+    cluster.create(1).await;
+    let leader = cluster.leader().await;
+    let id = leader % 3 + 1;
+    let address = cluster.server(id).local_addr();
+    cluster.stop(id).await;
+    // Resets the connections that the other servers open meanwhile.
+    let listener = tokio::net::TcpListener::bind(address).await.unwrap();
+    let mut request = Request::new(v1::VerifyStateRequest {});
+    request.set_timeout(Duration::from_secs(120));
+    let mut admin = v1::admin_client::AdminClient::new(channel(&cluster.endpoint(leader)));
+    let (response, ()) = tokio::join!(admin.verify_state(request), async {
+        for _ in 0..20 {
+            drop(within("another attempt", listener.accept()).await);
+        }
+        drop(listener);
+        let dir = cluster.dirs.path().join(id.to_string());
+        let config = Config::new((id as u64).try_into().unwrap(), address, dir);
+        cluster.servers[id - 1] = Some(Server::start(config).await.unwrap());
+    });
+    let servers = response.unwrap().into_inner().servers;
+    let lengths = servers.iter().map(|server| server.state_hash.len());
+    assert_eq!(Vec::from_iter(lengths), [32; 3]);
+}
+
 const SMALL_LOG_BYTES: usize = 4_000;
 
 /// Offers the server a malformed entry, which it never stores, to see why it refuses.

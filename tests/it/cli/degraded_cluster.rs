@@ -168,3 +168,17 @@ async fn nightly_without_a_quorum_commands_fail_in_bounded_time_and_name_the_unr
         .ended_with(4, &["next:"]);
     cluster.assert_no_panics();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn verification_names_only_the_server_that_hangs() {
+    let cluster = Cluster::start(crate::BINARY).await;
+    let hung = (cluster.leader().await + 1) % 3;
+    cluster.servers[hung].pause();
+    let cause = format!("{} is unreachable", cluster.endpoints[hung]);
+    let ran = cluster
+        .annulus(&["cluster", "verify", "--timeout", TIMEOUT])
+        .await
+        .ended_with(4, &[&cause]);
+    assert!(!ran.stderr.contains("no state hash"), "{}", ran.stderr);
+}

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use annulus_membership::Command;
 use annulus_proto::v1::{self, verify_state_response::Server};
-use tokio::time::Instant;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Admin, upgrade::commit};
 use crate::{
@@ -12,9 +13,11 @@ use crate::{
     raft::inspect::{Reports, hash_at},
 };
 
-const POLL: Duration = Duration::from_millis(100);
+const MIN_POLL: Duration = Duration::from_millis(100);
+const MAX_POLL: Duration = Duration::from_secs(1);
 
-/// Commits a checkpoint and collects the servers' hashes at one index that is newer than the call.
+/// Commits a checkpoint and collects the servers' hashes at one index that is newer than the call. Waits
+/// for every server until the caller's deadline.
 pub(super) async fn verify(
     admin: &Admin,
     call: &Call,
@@ -23,37 +26,46 @@ pub(super) async fn verify(
     let context = &admin.context;
     let before = call.linearize(context).await?;
     commit(context, call, "checkpoint", Command::Checkpoint).await?;
-    let deadline = call.caller_deadline();
-    let mut reports = Reports::new();
-    loop {
+    let (started, deadline) = (Instant::now(), call.caller_deadline());
+    let servers = &context.node.standing().servers;
+    let ask = |id: u64, delay: Duration| async move {
+        sleep(delay).await;
         let time_left = deadline.saturating_duration_since(Instant::now());
-        let responses = context.node.inspect_all_within(time_left).await;
-        let responsive = Vec::from_iter(responses.keys().copied());
-        // The last round may be too short for a response, so earlier ones still count.
-        reports.extend(responses);
-        let index = reports
+        let report = context
+            .node
+            .inspect_within(id, &servers[&id].endpoint, time_left);
+        (id, report.await)
+    };
+    // Each server is polled separately, so that one that hangs does not hide the others' hashes.
+    let mut calls = FuturesUnordered::from_iter(servers.keys().map(|id| ask(*id, Duration::ZERO)));
+    let (mut reports, mut index) = (Reports::new(), before + 1);
+    while let Ok(Some((id, report))) = timeout_at(deadline, calls.next()).await {
+        reports.extend(report.ok().map(|report| (id, report)));
+        let count = |index: &u64| {
+            reports
+                .values()
+                .filter_map(|report| hash_at(report, *index))
+                .count()
+        };
+        index = reports
             .values()
             .flat_map(|report| &report.hashes)
             .map(|hash| hash.index)
             .filter(|index| *index > before)
-            .max_by_key(|index| {
-                reports
-                    .values()
-                    .filter_map(|report| hash_at(report, *index))
-                    .count()
-            })
-            .unwrap_or(before + 1);
-        let hash_of = |id| hash_at(reports.get(&id)?, index).cloned();
-        if responsive.iter().all(|id| hash_of(*id).is_some()) || Instant::now() + POLL >= deadline {
-            let ids = context.node.standing().servers.into_keys();
-            let servers = ids
-                .map(|id| Server {
-                    id,
-                    state_hash: hash_of(id).unwrap_or_default(),
-                })
-                .collect();
-            return Ok(v1::VerifyStateResponse { index, servers });
+            .max_by_key(count)
+            .unwrap_or(index);
+        if count(&index) == servers.len() {
+            break;
         }
-        tokio::time::sleep(POLL).await;
+        calls.push(ask(id, (started.elapsed() / 4).clamp(MIN_POLL, MAX_POLL)));
     }
+    let hash_of = |id| hash_at(reports.get(&id)?, index).cloned();
+    let servers = servers
+        .keys()
+        .map(|&id| Server {
+            id,
+            state_hash: hash_of(id).unwrap_or_default(),
+        })
+        .collect();
+    Ok(v1::VerifyStateResponse { index, servers })
 }

@@ -8,6 +8,7 @@ use std::{
 use serde::Serialize;
 
 use crate::{
+    admin::survey::survey,
     exit::{Failure, Result},
     input::Global,
     output::render::{self, Render, Wide},
@@ -31,8 +32,16 @@ pub async fn run(global: &Global) -> Result {
     if distinct.len() > 1 {
         return Err(Failure::failed("the servers' state hashes differ", next));
     }
-    if let Some(server) = view.servers.iter().find(|it| it.state_hash.is_none()) {
-        let message = format!("server {} reported no state hash", server.id);
+    let missing = Vec::from_iter(view.servers.iter().filter(|it| it.state_hash.is_none()));
+    if !missing.is_empty() {
+        let survey = survey(global).await;
+        let causes = missing
+            .iter()
+            .map(|Server { id, .. }| match survey.unreachable_at(id.0) {
+                Some(endpoint) => format!("server {id} at {endpoint} is unreachable"),
+                None => format!("server {id} reported no state hash within --timeout"),
+            });
+        let message = Vec::from_iter(causes).join("; ");
         return Err(Failure::unavailable(message, next));
     }
     eprintln!("all servers hold the same state");
