@@ -46,6 +46,10 @@ const COMPACTION_FILE: &str = "kv.redb.compacting";
 const MAX_STUB_BYTES: u64 = 2 << 20;
 /// In the stub's table, the engine's name follows this in a key.
 const ENGINE_PREFIX: &str = "engine:";
+/// Why a directory that once had an engine is refused without it.
+const FILES_MISSING: &str = "its data files are missing. Put the engine's folder back if you have it. \
+    To have the node refilled from its peers instead, move everything except `agent` out of its data \
+    directory and start it";
 
 /// What `kv.redb` says.
 pub(super) enum Contents {
@@ -183,7 +187,7 @@ impl Directory {
         let kind = match self.engines().next() {
             Some(found) => self.engine_named(found.name)?,
             None if commit_mark::read(&self.path) > 0 => {
-                return Err(OpenError::corrupt(&self.path, "its data files are missing"));
+                return Err(OpenError::corrupt(&self.path, FILES_MISSING));
             }
             None => self.create_engine(wanted).map(|()| wanted)?,
         };
@@ -226,7 +230,7 @@ impl Directory {
     pub fn open_engine(&self, kind: EngineKind) -> Result<Store, OpenError> {
         let (path, memory_bytes) = (self.path.join(kind.name), self.memory_bytes);
         let failed = |error| OpenError::engine(&path, error);
-        let missing = || OpenError::corrupt(&path, "its data files are missing");
+        let missing = || OpenError::corrupt(&path, FILES_MISSING);
         if !path
             .read_dir()
             .is_ok_and(|mut files| files.next().is_some())

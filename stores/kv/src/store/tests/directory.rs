@@ -100,3 +100,33 @@ fn a_damaged_stub_is_written_again() {
     assert_eq!(Store::open(dir.path()).unwrap().count(SLOT).unwrap(), 7);
     assert_eq!(crate::store::downgrade(dir.path()).unwrap().records, 7);
 }
+
+#[test]
+fn a_store_starts_empty_only_if_all_of_its_files_are_gone() {
+    for (lost, expected) in [
+        (&[FILE][..], Some(7)),
+        (&["commits"], Some(7)),
+        (&[FILE, "commits"], Some(7)),
+        (&["fjall"], None),
+        (&["fjall", FILE], None),
+        (&["fjall", "commits"], None),
+        (&["fjall", FILE, "commits"], Some(0)),
+    ] {
+        let dir = scratch();
+        let store = open_on(FJALL, dir.path());
+        store.open_live(&[SLOT]).unwrap();
+        store.begin_reign(&[(SLOT, Epoch(1))]).unwrap();
+        fill(&store, SLOT, keys(7), 1);
+        drop(store);
+        for path in lost.iter().map(|name| dir.path().join(name)) {
+            std::fs::remove_file(&path)
+                .or_else(|_| std::fs::remove_dir_all(&path))
+                .unwrap();
+        }
+        let records = Store::open(dir.path()).map(|store| store.count(SLOT).unwrap_or(0));
+        if let Err(error) = &records {
+            assert!(error.to_string().contains("except `agent`"), "{error}");
+        }
+        assert_eq!(records.ok(), expected, "without {lost:?}");
+    }
+}
