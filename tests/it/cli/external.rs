@@ -132,6 +132,9 @@ async fn a_ring_that_is_only_a_map_is_healthy_and_never_mentions_agents() {
         .await
         .refused(&["node add shards"]);
     assert!(!refusal.stderr.contains("agent"), "{refusal:?}");
+    it.run("node rebuild shards db0")
+        .await
+        .refused(&["NotForExternal"]);
     it.run("kv get shards key").await.refused(&["is external"]);
     it.run("move done shards 7")
         .await

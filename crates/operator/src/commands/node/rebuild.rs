@@ -136,8 +136,15 @@ async fn earlier_request(admin: &AdminClient, ring: &RingName, node: &NodeId) ->
     Some(note)
 }
 
-/// Refuses to rebuild a node that holds the only replica of its slots.
+/// Refuses to rebuild a node that no other agent can refill.
 fn check_replicas(view: &RingView, node: &NodeId) -> Result {
+    if view.is_external() {
+        return Err(Failure::rejected(
+            "NotForExternal",
+            &format!("cannot rebuild {node}: the members of an external ring run no agent"),
+            "see `annulus node address --help` for a standby, or `annulus node replace --help`",
+        ));
+    }
     if view.can_rebuild() || view.node(node).is_none_or(|one| one.replica_ranges == 0) {
         return Ok(());
     }
