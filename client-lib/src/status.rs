@@ -80,9 +80,16 @@ pub struct Status {
     pub fork: Option<Fork>,
     /// A server reported that the ring does not exist, and no watch stream has opened since.
     pub ring_unknown: bool,
+    pub(crate) denied: Option<annulus_proto::v1::Refused>,
+}
+
+impl Status {
     /// Why a server or relay denied the client access, if no watch stream has opened since. The client
     /// keeps trying.
-    pub denied: Option<annulus_proto::v1::Refused>,
+    #[must_use]
+    pub fn denied(&self) -> Option<&annulus_proto::v1::Refused> {
+        self.denied.as_ref()
+    }
 }
 
 /// The shared, writable state behind [`Status`]. It takes a lock, so lookups must not use it.

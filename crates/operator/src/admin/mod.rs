@@ -146,7 +146,7 @@ fn may_be_relay(error: &AdminError) -> bool {
 async fn denial(client: &Client) -> AdminError {
     loop {
         tokio::time::sleep(DENIAL_POLL).await;
-        if let Some(v1::Refused { name, message }) = client.status().denied {
+        if let Some(v1::Refused { name, message }) = client.status().denied().cloned() {
             return AdminError::Refused { name, message };
         }
     }
@@ -238,7 +238,7 @@ async fn relayed_snapshot(
     let client = global.watcher(ring, "annulus")?;
     if let Err(failure) = first_snapshot(global, &client).await {
         let status = client.status();
-        if status.denied.is_some() || status.ring_unknown || status.connect_count > 0 {
+        if status.denied().is_some() || status.ring_unknown || status.connect_count > 0 {
             return Err(failure);
         }
     }
