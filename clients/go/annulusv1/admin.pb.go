@@ -337,7 +337,9 @@ type CreateRingRequest struct {
 	Exclusive bool `protobuf:"varint,37,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	// A durable ring whose members run no agent; see the Mover service. By default it has rf 1 and 2^8 slots. Needs
 	// feature level 5. Older servers ignore this field, so check ClusterStatus.feature_level first.
-	External      bool `protobuf:"varint,38,opt,name=external,proto3" json:"external,omitempty"`
+	External bool `protobuf:"varint,38,opt,name=external,proto3" json:"external,omitempty"`
+	// With `external`: the stores already hold this ring. It starts in recovery, and publishes nothing until AdoptRing.
+	Recover       bool `protobuf:"varint,39,opt,name=recover,proto3" json:"recover,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -508,6 +510,13 @@ func (x *CreateRingRequest) GetExclusive() bool {
 func (x *CreateRingRequest) GetExternal() bool {
 	if x != nil {
 		return x.External
+	}
+	return false
+}
+
+func (x *CreateRingRequest) GetRecover() bool {
+	if x != nil {
+		return x.Recover
 	}
 	return false
 }
@@ -4921,7 +4930,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\r_heard_ms_agoB\n" +
 	"\n" +
 	"\b_troubleB\x12\n" +
-	"\x10_probe_timed_out\"\x8f\x05\n" +
+	"\x10_probe_timed_out\"\xa9\x05\n" +
 	"\x11CreateRingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -4944,7 +4953,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x06tokens\x18# \x01(\rH\x04R\x06tokens\x88\x01\x01\x12\x1b\n" +
 	"\thash_tags\x18$ \x01(\bR\bhashTags\x12\x1c\n" +
 	"\texclusive\x18% \x01(\bR\texclusive\x12\x1a\n" +
-	"\bexternal\x18& \x01(\bR\bexternalB\n" +
+	"\bexternal\x18& \x01(\bR\bexternal\x12\x18\n" +
+	"\arecover\x18' \x01(\bR\arecoverB\n" +
 	"\n" +
 	"\b_soak_msB\v\n" +
 	"\t_grace_msB\x16\n" +

@@ -109,6 +109,7 @@ fn external_kind(command: &ExternalCommand) -> &'static str {
         ExternalCommand::Declare { .. } => "declare",
         ExternalCommand::SetAddress { .. } => "set_endpoint",
         ExternalCommand::SetOwner { .. } => "set_owner",
+        ExternalCommand::Recreate { .. } => "create",
         ExternalCommand::Recover { .. } => "begin_recovery",
         ExternalCommand::Claim { .. } => "claim_task",
         ExternalCommand::Finish { result, .. } => match result {

@@ -2999,6 +2999,9 @@ pub struct CreateRingRequest {
     /// feature level 5. Older servers ignore this field, so check ClusterStatus.feature_level first.
     #[prost(bool, tag = "38")]
     pub external: bool,
+    /// With `external`: the stores already hold this ring. It starts in recovery, and publishes nothing until AdoptRing.
+    #[prost(bool, tag = "39")]
+    pub recover: bool,
 }
 /// How long a cache ring fills its incoming replicas before reads switch to them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -155,3 +155,37 @@ async fn a_recovery_finds_a_new_member_and_gives_up_a_lost_one() {
     assert_eq!(owners(&cluster, "r").await, "aaaaaaacccccccac");
     expect(&cluster, "audit -o json", 0, "slots 15 start empty on c").await;
 }
+
+#[tokio::test]
+async fn a_ring_that_is_created_for_a_recovery_publishes_no_empty_map() {
+    let cluster = Cluster::start(crate::BINARY).await;
+    expect(
+        &cluster,
+        "ring create r --external --slot-bits 4 --recover",
+        0,
+        "in recovery",
+    )
+    .await;
+    expect(&cluster, "lookup r key", 3, "recovery").await;
+    write(&cluster, "program", PROGRAM);
+    write(
+        &cluster,
+        "a.json",
+        json!({"entries": [entry(0..16, "serving", 1, None)]}),
+    );
+    write(&cluster, "members", "a,127.0.0.1:1,z1");
+    let survey = "mover --ring r --exec sh --survey @members -- @program";
+    write(
+        &cluster,
+        "surveys",
+        expect(&cluster, survey, 0, "").await.stdout,
+    );
+    expect(
+        &cluster,
+        "ring recover r --surveys @surveys --adopt",
+        0,
+        "is recovered",
+    )
+    .await;
+    assert_eq!(owners(&cluster, "r").await, "a".repeat(16));
+}

@@ -1,7 +1,8 @@
 //! Calls about a ring as a whole.
 
 use annulus_membership::{
-    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command, founders,
+    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command,
+    external::ExternalCommand, founders,
 };
 use annulus_proto::{
     convert::{self, EpochRef},
@@ -22,8 +23,12 @@ use crate::api::{
 };
 
 pub(super) fn create(request: &v1::CreateRingRequest) -> Decoded {
+    let config = config_of(request)?;
+    if request.recover {
+        return Ok(RingCommand::External(ExternalCommand::Recreate { config }));
+    }
     Ok(RingCommand::Create {
-        config: config_of(request)?,
+        config,
         accept: request.accept,
     })
 }

@@ -140,6 +140,9 @@ impl State {
                 if let RingCommand::Create { config, accept } = command {
                     return self.create(name, config, *accept);
                 }
+                if let RingCommand::External(ExternalCommand::Recreate { config }) = command {
+                    return external::recreate(self, name, config);
+                }
                 if let RingCommand::BeginRecovery { reason, generation } = command {
                     return recovery::begin(self, name, reason, *generation);
                 }

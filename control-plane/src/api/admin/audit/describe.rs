@@ -241,7 +241,7 @@ requests! {
 
     CreateRingRequest in ring {
         kind, layout, tokens, slot_bits, rf, w, r, hash, seed, soak_ms, grace_ms, warm_up,
-        serve_when_isolated, safety_window_ms, hash_tags, exclusive, external, accept
+        serve_when_isolated, safety_window_ms, hash_tags, exclusive, external, recover, accept
     }
     FoundRingRequest in ring { accept, map, nodes }
     ConvertRequest in ring { hash, seed, layout, tokens, double, ignore_space }

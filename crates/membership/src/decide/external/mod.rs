@@ -9,7 +9,7 @@ use annulus_ring::{Availability, RingName};
 use super::Decision;
 use crate::{
     model::{
-        Event, Rejection, RingCommand, RingState, State,
+        Event, Rejection, RingCommand, RingConfig, RingState, State,
         external::{ExternalCommand, ExternalEvent, Move},
     },
     rules::external::{NO_SOAK, unsupported},
@@ -22,7 +22,7 @@ pub(super) fn decide(
     command: &RingCommand,
 ) -> Result<Decision, Rejection> {
     match command {
-        RingCommand::External(command) => own(state, ring, command),
+        RingCommand::External(command) => own(state, name, ring, command),
         RingCommand::Abort { change } => transition::abort(ring, *change),
         RingCommand::Availability {
             node,
@@ -104,7 +104,31 @@ pub(super) fn decide(
     }
 }
 
-fn own(state: &State, ring: &RingState, command: &ExternalCommand) -> Result<Decision, Rejection> {
+pub(super) fn recreate(
+    state: &State,
+    name: &RingName,
+    config: &RingConfig,
+) -> Result<Decision, Rejection> {
+    if !config.external {
+        return Err(Rejection::NotExternal { ring: name.clone() });
+    }
+    let mut decision = state.create(name, config, true)?;
+    let reason = "the ring was created again for its stores";
+    decision
+        .events
+        .push(super::recovery::begun(reason, state.generation_floor));
+    decision.notes.push(format!(
+        "the ring is in recovery; run `annulus ring recover {name}` for the next steps"
+    ));
+    Ok(decision)
+}
+
+fn own(
+    state: &State,
+    name: &RingName,
+    ring: &RingState,
+    command: &ExternalCommand,
+) -> Result<Decision, Rejection> {
     let events = match command {
         ExternalCommand::Declare {
             node,
@@ -123,6 +147,7 @@ fn own(state: &State, ring: &RingState, command: &ExternalCommand) -> Result<Dec
             slots,
             expected_term,
         } => members::set_owner(ring, node, slots, *expected_term),
+        ExternalCommand::Recreate { .. } => Err(Rejection::RingExists { ring: name.clone() }),
         ExternalCommand::Recover { reason, generation } => {
             let is_covered = ring
                 .survey_token()

@@ -4,7 +4,7 @@ use annulus_ring::{Endpoint, Epoch, Generation, Handle, NodeId, Slot, Transition
 use serde::{Deserialize, Serialize};
 
 use super::{MoveId, Task, Token};
-use crate::model::RequestId;
+use crate::model::{RequestId, RingConfig};
 
 /// A command of an operator, a mover or the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +46,11 @@ pub enum ExternalCommand {
         reason: String,
         /// The highest generation that a member is known to hold.
         generation: Generation,
+    },
+    /// Creates a ring that the servers have lost. It starts in recovery, so that clients keep their maps.
+    Recreate {
+        /// The ring's original settings.
+        config: RingConfig,
     },
     /// Gives a move's task to a mover, under a new token.
     Claim {

@@ -40,6 +40,9 @@ pub struct CreateArgs {
     /// hash and the replication never change.
     #[arg(long, conflicts_with_all = ["exclusive", "bootstrap_with"])]
     pub external: bool,
+    /// With --external: start in recovery, because the stores hold a ring that the servers have lost
+    #[arg(long, requires = "external")]
+    pub recover: bool,
     /// Divide the hash space into 2^K slots; K is 8 with --external
     #[arg(long, value_name = "K", default_value_t = 14, value_parser = value_parser!(u8).range(slot_bits()))]
     #[arg(default_value_if("external", "true", "8"))]
@@ -155,6 +158,7 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
         safety_window_ms: args.safety_window.map(millis).or(default_window),
         exclusive: args.exclusive,
         external: args.external,
+        recover: args.recover,
         layout: args.layout.clone(),
         tokens: args.tokens,
     }
