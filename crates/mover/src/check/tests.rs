@@ -175,8 +175,8 @@ async fn each_flaw_is_named_and_the_repaired_mover_passes_on_the_same_members() 
         (Case::Late, "a higher token had run", |_, node| {
             node.slots.iter_mut().for_each(|it| it.token = (0, 0));
         }),
-        (Case::WrongIdentity, "stranger", |_, node| {
-            node.identity = None
+        (Case::WrongIdentity, "stranger", |kind, node| {
+            node.identity.take_if(|_| kind == TaskKind::CatchUp);
         }),
         (Case::Move, "to_node", |_, node| {
             node.slots[1].destination = None
