@@ -286,6 +286,7 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         kind: kind.unwrap_or_default().to_owned(),
         exclusive,
         external,
+        recover: false,
         warm_up: warm_up.map(|limit_ms| v1::WarmUp {
             limit_ms,
             hit_ratio_permille,
