@@ -29,6 +29,9 @@ class FaultTest(RingCase):
         addresses = [store.address for store in self.stores.values()]
         self.load = self.enterContext(closing(Load(self.ring, addresses)))
 
+    def shortDescription(self) -> None:
+        """The generated tests would otherwise show the docstring of `partial`."""
+
     def finish(self, slots_of_db4: int) -> None:
         """Runs all deletions. Each store must then have exactly its own slots' rows."""
         self.settle()
