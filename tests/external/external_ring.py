@@ -104,7 +104,7 @@ class RingCase(unittest.TestCase):
             capture_output=True,
             text=True,
             check=False,
-            timeout=TIMEOUT,
+            timeout=5 * TIMEOUT,  # The whole guide is one command.
         )
         output = f"{' '.join(command)}\n{result.stdout}{result.stderr}"
         self.assertEqual(result.returncode, code, output)
