@@ -30,6 +30,6 @@ mod leader;
 pub mod raft;
 mod server;
 
-pub use annulus_membership::SLOT_BITS;
+pub use annulus_membership::{DEFAULT_WEIGHT, SLOT_BITS};
 pub use config::{Config, ConfigError};
 pub use server::{Ended, Server, StartError, Wiring};

@@ -186,7 +186,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn connect(global: &Global, ring: &str, name: &str) -> Result<KvClient> {
     let client = global.watcher(ring, name)?;
     first_snapshot(global, &client).await?;
-    if is_external(global, client.ring()).await {
+    // Only this endpoint is known to answer.
+    let source = client
+        .status()
+        .endpoint
+        .map(|one| global.at(vec![one.to_string()], global.timeout));
+    if let Some(source) = source
+        && is_external(&source, client.ring()).await
+    {
         return Err(Failure::rejected(
             "NotForExternal",
             &format!("ring {ring} is external, so its members are not `kv` nodes"),

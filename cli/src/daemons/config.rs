@@ -14,9 +14,6 @@ use crate::{
     input::{Global, values},
 };
 
-/// The weight of a node that sets none.
-pub const DEFAULT_WEIGHT: u32 = 100;
-
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct GlobalKeys {

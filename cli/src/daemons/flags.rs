@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
+use annulus_control_plane::DEFAULT_WEIGHT;
 use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
 use annulus_security::{Mode, Tls};
 use clap::Args;
@@ -9,7 +10,7 @@ use serde::Deserialize;
 
 use super::{
     closing::Closing,
-    config::{DEFAULT_WEIGHT, File, required},
+    config::{File, required},
     keys::Keys,
 };
 use crate::{

@@ -41,13 +41,13 @@ pub(super) fn ring(
         let replication = ring.config.replication;
         let affected = AffectedSlots::of(ring, reports, now_ms, wall_ms);
         let found = reports.map(|reports| condition::conditions(state, ring, reports, now_ms));
-        // A drained node that is down blocks no change, so it is only a warning.
-        let (drained, blockers): (Vec<_>, Vec<_>) = (found.iter().flatten().cloned())
-            .partition(|one| one.code() == condition::Code::DrainedNodeDown);
+        // The deletion of old copies blocks no change, so its problems are only warnings.
+        let (cleanup, blockers): (Vec<_>, Vec<_>) = (found.iter().flatten().cloned())
+            .partition(|one| one.is_cleanup() || one.code() == condition::Code::DrainedNodeDown);
         let waiting = hints::fill_all(&condition::sentences(&blockers), name.as_str());
         let mut warnings = hints::fill_all(&ring.warnings(), name.as_str());
         warnings.extend(hints::fill_all(
-            &condition::sentences(&drained),
+            &condition::sentences(&cleanup),
             name.as_str(),
         ));
         warnings.extend(

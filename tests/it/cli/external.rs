@@ -143,6 +143,8 @@ async fn a_ring_that_is_only_a_map_is_healthy_and_never_mentions_agents() {
         .await
         .refused(&["StaleToken"]);
     it.shows("check --no-probe", "WARNING mover_missing").await;
+    it.ok("ring recover shards --begin").await;
+    it.ok("ring recover shards --no-mover --adopt").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -191,7 +193,7 @@ async fn errors_and_a_lasting_fence_are_reported_until_a_person_finishes_the_joi
     it.ok("check --strict").await;
     let kept = it.ok("why-kept shards").await;
     assert!(
-        kept.contains("grace period") && !kept.contains("agent"),
+        kept.contains("grace period") && kept.contains(" min left") && !kept.contains("agent"),
         "{kept}"
     );
 }
@@ -213,6 +215,34 @@ async fn an_abort_waits_until_a_partial_joiner_is_drained() {
     }
     let joiner = it.run("node show shards db2 -o json").await.json();
     assert_eq!(joiner["replica_ranges"], 0);
+    let explained = it.ok(&format!("explain change shards {join}")).await;
+    assert!(explained.contains("db2 was to gain"), "{explained}");
+    let plan = it.ok("plan make shards drain db1").await;
+    let zone = plan.lines().find(|line| line.trim().starts_with("z1"));
+    assert!(zone.is_some_and(|line| line.contains("200")), "{plan}");
+
+    it.run("node join shards db2")
+        .await
+        .refused(&["ring discard-retained shards --node"]);
+    it.ok("ring discard-retained shards --node db2").await;
+    let is_gone = until(STARTUP_TIMEOUT, "db2 to leave", || async {
+        let nodes = it.ok("node list shards").await;
+        if nodes.contains("draining") {
+            Err(nodes)
+        } else {
+            Ok(())
+        }
+    });
+    tokio::select! {
+        () = is_gone => {}
+        () = it.work() => {}
+    }
+    it.ok(&format!(
+        "node add shards db2 --address {} --zone z1",
+        it.address(2)
+    ))
+    .await;
+    it.ok("node join shards db2 --detach").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,10 +254,20 @@ async fn a_lost_joiner_is_aborted_and_forgotten_as_advised() {
     it.shows("check", "WARNING move_blocked").await;
     let abort = it.ok(&format!("node abort shards {join} --detach")).await;
     assert!(abort.contains("is being aborted"), "{abort}");
+    it.shows("status", &format!("change {join} is being aborted"))
+        .await;
     let deletion = it.work_until("delete").await;
     it.ok(&format!("move fail shards {}", token(&deletion)))
         .await;
     it.shows("check", "`annulus node forget shards db2`").await;
+    let drain = it.cluster.change("drain", "shards", "db1").await;
+    let status = it.shows("status", "waits for").await.stdout;
+    let cleanup = status.lines().find(|line| line.contains("last in delete"));
+    assert!(
+        cleanup.is_some_and(|line| line.starts_with("  note")),
+        "{status}"
+    );
+    it.ok(&format!("node abort shards {drain}")).await;
     it.ok("node forget shards db2").await;
     it.ok("check --strict").await;
 }
@@ -245,6 +285,14 @@ async fn a_dead_owner_is_removed_after_its_replicas_are_promoted() {
     ))
     .await;
     assert!(it.ok("check").await.contains("WARNING node_down"));
+    for line in [
+        "node remove shards db0 --dead --stopped unplugged",
+        "node replace shards db0 db2",
+    ] {
+        it.run(line)
+            .await
+            .refused(&["node replace shards OLD NEW", "--dead --stopped"]);
+    }
     it.run(replace).await.refused(&["--stopped"]);
     let outdated = it.work_until("activate").await;
     it.ok(&format!("{replace} --stopped unplugged --detach"))
@@ -300,4 +348,57 @@ async fn a_file_declares_members_but_never_changes_an_address() {
     it.ok("ring delete shards --yes --force").await;
     it.ok(&apply).await;
     assert_eq!(it.ok("ring config shards").await, printed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_needs_a_survey_once_a_task_has_run() {
+    let it = Operator::with_ring(1, "db0 db1").await;
+    it.finish(it.work_until("activate").await).await;
+    it.ok("ring recover shards --begin").await;
+    for flags in ["", " --adopt --lost 0-15"] {
+        it.run(&format!("ring recover shards --no-mover{flags}"))
+            .await
+            .refused(&["tasks have run, so survey its stores"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopped_owner_is_critical_before_it_is_marked_down() {
+    let Operator { cluster, stores } = Operator::with_ring(1, "db0").await;
+    drop(stores);
+    let report = cluster.annulus(&["check"]).await;
+    for part in [
+        "CRITICAL owner_unreachable",
+        "owns 16 slot(s): 0-15",
+        "node down shards db0",
+        "unavailable: at least 16",
+    ] {
+        assert!(
+            report.code == 1 && report.stdout.contains(part),
+            "{report:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_first_activations_are_one_finding_with_advice_about_the_map() {
+    let it = Operator::with_ring(1, "db0 db1").await;
+    for task in [
+        it.work_until("activate").await,
+        it.work_until("activate").await,
+    ] {
+        it.ok(&format!(
+            "move fail shards {} --error foreign-rows",
+            token(&task)
+        ))
+        .await;
+    }
+    let report = it.ok("check").await;
+    assert_eq!(report.matches("move_failing").count(), 1, "{report}");
+    assert!(report.contains("1 other move(s)"), "{report}");
+    assert!(
+        report.contains("ring delete shards --yes --force"),
+        "{report}"
+    );
+    assert!(!report.contains("annulus mover"), "{report}");
 }

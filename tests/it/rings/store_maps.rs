@@ -42,6 +42,13 @@ async fn imported() -> Cluster {
     expect(&cluster, "ring bootstrap r --map @map", 3, "ends in line 3").await;
     expect(
         &cluster,
+        "ring bootstrap r --map @map",
+        3,
+        "--used-slots 12",
+    )
+    .await;
+    expect(
+        &cluster,
         "ring bootstrap r --map @map --used-slots 12",
         0,
         "2 of 16",
@@ -93,6 +100,7 @@ async fn a_map_is_imported_from_csv_and_from_either_dump() {
         ("ring recover plain --begin", 3, "NotExternal"),
         ("ring recover r --begin", 0, "--no-mover"),
         ("ring recover r --adopt", 3, "surveys"),
+        ("ring recover r --no-mover", 0, "no store was surveyed"),
         ("ring recover r --no-mover --adopt", 0, "the same map"),
     ] {
         expect(&cluster, line, code, text).await;
@@ -145,6 +153,7 @@ async fn a_recovery_finds_a_new_member_and_gives_up_a_lost_one() {
     );
     for (flags, code, text) in [
         ("", 0, "lost slots: 14-15"),
+        ("", 0, "with --adopt --lost 14-15 --stopped REASON\n"),
         (" --adopt", 3, "StopUnconfirmed"),
         (" --adopt --stopped checked", 3, "slots 14-15"),
         (" --adopt --stopped checked --lost 14-15", 0, "is recovered"),
@@ -188,4 +197,22 @@ async fn a_ring_that_is_created_for_a_recovery_publishes_no_empty_map() {
     )
     .await;
     assert_eq!(owners(&cluster, "r").await, "a".repeat(16));
+}
+
+#[tokio::test]
+async fn a_survey_names_only_the_last_destination_of_a_slot() {
+    let cluster = imported().await;
+    write(&cluster, "program", PROGRAM);
+    for (file, counter, to) in [("a.json", 1, "drained"), ("b.json", 9, "newest")] {
+        write(
+            &cluster,
+            file,
+            json!({"entries": [entry(0..16, "absent", counter, Some(to))]}),
+        );
+    }
+    write(&cluster, "members", "a,127.0.0.1:1\nb,127.0.0.1:2");
+    expect(&cluster, "ring recover r --begin", 0, "").await;
+    let survey = "mover --ring r --exec sh --survey @members -- @program";
+    let ran = expect(&cluster, survey, 0, "newest at").await;
+    assert!(!ran.stderr.contains("drained"), "{ran:?}");
 }

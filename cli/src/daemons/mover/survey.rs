@@ -115,8 +115,20 @@ fn unlisted(task: &Task, members: &[String], surveys: &Surveys) -> Vec<String> {
     let entries = || surveys.members.iter().flat_map(|store| &store.entries);
     let serving = entries().filter(|entry| entry.state == "serving");
     let served: BTreeSet<&u32> = serving.flat_map(|entry| &entry.slots).collect();
+    // Only the last store that served a slot knows where it went.
+    let mut newest = BTreeMap::new();
+    for entry in entries() {
+        for slot in &entry.slots {
+            let token = newest.entry(slot).or_insert(entry.activation);
+            *token = entry.activation.max(*token);
+        }
+    }
     for entry in entries().filter(|entry| !entry.to_node.is_empty()) {
-        if entry.slots.iter().any(|slot| !served.contains(slot)) {
+        if entry
+            .slots
+            .iter()
+            .any(|slot| !served.contains(slot) && newest[slot] == entry.activation)
+        {
             named.insert(
                 &entry.to_node,
                 (&entry.to_address, "a store has given it slots"),

@@ -1,7 +1,7 @@
 //! Operators' calls about the members of an external ring, and the refusal of calls that need agents.
 
 use annulus_membership::{
-    Rejection, RingCommand, RingState, Spans, State, external::ExternalCommand,
+    DEFAULT_WEIGHT, Rejection, RingCommand, RingState, Spans, State, external::ExternalCommand,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Availability, Epoch, Generation, Member, NodeId, RingName, Slot};
@@ -12,7 +12,6 @@ use crate::{
     context::Context,
 };
 
-const DEFAULT_WEIGHT: u32 = 100;
 /// A recovery starts below this generation, so that later ones still fit in a JSON number.
 const GENERATION_LIMIT: u64 = 1 << 52;
 
@@ -238,7 +237,8 @@ fn advice(rejection: &Rejection) -> Option<String> {
             "replacement {by} has weight 0 and cannot hold slots; declare it again with a nonzero weight"
         ),
         Rejection::NodeDown { node } => format!(
-            "node {node} is marked down; when its store serves again, run `annulus node up RING {node}`"
+            "node {node} is marked down; when its store serves again, run `annulus node up RING {node}`, or if it is \
+             lost, `annulus node replace RING {node} NEW --dead --stopped REASON`"
         ),
         Rejection::TakenForDead { node } => format!(
             "node {node} was declared dead and is being removed; abort the removal, or wait for it and \

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_membership::{
     Command, Rejection, RequestId, RingCommand, State,
-    recovery::{Assessment, NodeState, ViewId},
+    recovery::{Assessment, NodeState, ViewId, external::LOST_SLOTS_LABEL},
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{NodeId, RingName};
@@ -174,7 +174,8 @@ async fn adopt_surveys(
         }
         None => v1::MutationResponse::default(),
     };
-    let lost = (!rebuilt.lost.is_empty()).then(|| format!("lost slots: {}", rebuilt.lost.quote()));
+    let lost =
+        (!rebuilt.lost.is_empty()).then(|| format!("{LOST_SLOTS_LABEL}{}", rebuilt.lost.quote()));
     let notes = rebuilt.notes.into_iter().chain(lost).chain(rebuilt.losses);
     response.notes = notes.chain(response.notes).collect();
     Ok(response)

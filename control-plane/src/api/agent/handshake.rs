@@ -231,7 +231,8 @@ async fn screen(
             }
         })?;
     // This comes first, because an agent that claims a newer history would freeze the ring.
-    let what = "agents; declare its members with `annulus node add`, or choose another ring";
+    let what =
+        "agents; declare its members (see `annulus node add --help`), or choose another ring";
     let refusal = context.read_state(|state| require_agents(state.rings.get(ring)?, what).err());
     if let Some(rejection) = refusal {
         return Err(End::refused(ApiError::from(rejection), true));

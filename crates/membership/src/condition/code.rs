@@ -72,6 +72,7 @@ codes! {
     Soak = "soak", "The soak time is running.";
     WarmUp = "warm_up", "A cache's warm-up time is running.";
     MembersUnactivated = "members_unactivated", "Members of an external ring have not confirmed their slots.";
+    AbortPending = "abort_pending", "An abort waits for a mover to end the running moves.";
     MoveRunning = "move_running", "A move of an external ring is in progress.";
     MoveBlocked = "move_blocked", "Moves wait for the end of a deletion hold, or for a member that is marked down.";
     MoveFailing = "move_failing", "A move's task has failed, and has not succeeded since.";

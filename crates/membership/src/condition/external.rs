@@ -10,14 +10,14 @@ use annulus_ring::{NodeId, Slot};
 use super::{Code, Condition, Detail, Observed, Since};
 use crate::{
     model::{
-        State,
+        ChangeId, State,
         external::{Failure, Move, MoveId, Origin, Task},
     },
     reports::MOVER_TIMEOUT_MS,
     rules::{external::Wait, removal::drained},
 };
 
-/// How many failing moves a status names. One stopped store can fail hundreds of deletions.
+/// How many different failures a status names. One stopped store can fail hundreds of deletions.
 const LISTED_FAILURES: usize = 5;
 
 /// In each variant, `title` names a move and its members.
@@ -31,6 +31,9 @@ pub(super) enum ExternalDetail {
     Unactivated {
         count: usize,
     },
+    Aborting {
+        change: ChangeId,
+    },
     Running {
         title: String,
         task: Task,
@@ -39,7 +42,9 @@ pub(super) enum ExternalDetail {
     },
     Held,
     /// Tasks need the condition's node.
-    NodeDown,
+    NodeDown {
+        is_cleanup: bool,
+    },
     Fenced {
         title: String,
         task: Task,
@@ -48,6 +53,9 @@ pub(super) enum ExternalDetail {
         title: String,
         failure: Failure,
         waiver: Option<Waiver>,
+        /// How many other moves have the same failure.
+        others: usize,
+        is_cleanup: bool,
     },
     MoverMissing {
         tasks: usize,
@@ -66,6 +74,8 @@ impl Observed<'_> {
     pub(super) fn external(self, state: &State, found: &mut Vec<Condition>) {
         self.declared_members(found);
         self.waiting_moves(state, found);
+        let aborted = self.ring.external.stopping.iter().flatten();
+        found.extend(aborted.map(|&change| ExternalDetail::Aborting { change }.at(None)));
         self.troubled_moves(found);
         let movers = &self.reports.movers;
         if let quiet_ms @ MOVER_TIMEOUT_MS.. = movers.quiet_ms(self.now_ms)
@@ -102,15 +112,20 @@ impl Observed<'_> {
     }
 
     fn waiting_moves(self, state: &State, found: &mut Vec<Condition>) {
-        // By the member that is down, or `None` for the hold.
-        let mut blocked: BTreeMap<Option<NodeId>, Vec<Slot>> = BTreeMap::new();
+        // By the member that is down, or `None` for the hold, and by whether the task is a deletion.
+        let mut blocked: BTreeMap<(Option<NodeId>, bool), Vec<Slot>> = BTreeMap::new();
         for (id, one, wait) in self.reports.movers.waits(state, self.ring, self.now_ms) {
             let runs = one.origin == Origin::Transition && one.task != Task::Delete;
             match wait {
                 Some(Wait::Down(node)) if !self.ring.is_force_removed(&node) => {
-                    blocked.entry(Some(node)).or_default().extend(&one.slots);
+                    blocked
+                        .entry((Some(node), one.task == Task::Delete))
+                        .or_default()
+                        .extend(&one.slots);
                 }
-                Some(Wait::Held) if runs => blocked.entry(None).or_default().extend(&one.slots),
+                Some(Wait::Held) if runs => {
+                    blocked.entry((None, false)).or_default().extend(&one.slots)
+                }
                 wait if runs && one.failure.is_none() && one.fenced_since_ms.is_none() => {
                     let running = ExternalDetail::Running {
                         title: title(id, one),
@@ -123,9 +138,9 @@ impl Observed<'_> {
                 _ => {}
             }
         }
-        for (node, slots) in blocked {
+        for ((node, is_cleanup), slots) in blocked {
             let detail = match node {
-                Some(_) => ExternalDetail::NodeDown,
+                Some(_) => ExternalDetail::NodeDown { is_cleanup },
                 None => ExternalDetail::Held,
             };
             found.push(detail.at(node.as_ref()).with_slots(slots));
@@ -133,7 +148,7 @@ impl Observed<'_> {
     }
 
     fn troubled_moves(self, found: &mut Vec<Condition>) {
-        let mut failing = Vec::new();
+        let mut failing: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (&id, one) in &self.ring.external.moves {
             if let Some(since_ms) = one.fenced_since_ms {
                 let fenced = ExternalDetail::Fenced {
@@ -142,16 +157,26 @@ impl Observed<'_> {
                 };
                 found.push(fenced.of(one).with_since(Some(Since::WallMs(since_ms))));
             }
-            failing.extend(one.failure.as_ref().map(|failure| (id, one, failure)));
+            if let Some(failure) = &one.failure {
+                // The advice about a deletion depends on its node.
+                let node = one.source.as_ref().filter(|_| one.task == Task::Delete);
+                failing
+                    .entry((one.task, node, &failure.error))
+                    .or_default()
+                    .push((id, one, failure));
+            }
         }
-        failing.sort_by_key(|(_, one, _)| one.task);
-        for (id, one, failure) in failing.into_iter().take(LISTED_FAILURES).rev() {
+        for alike in failing.values().take(LISTED_FAILURES).rev() {
+            let (id, one, failure) = alike[0];
             let detail = ExternalDetail::Failing {
                 title: title(id, one),
                 failure: failure.clone(),
                 waiver: self.waiver(one),
+                others: alike.len() - 1,
+                is_cleanup: one.task == Task::Delete,
             };
-            found.push(detail.of(one));
+            let slots = alike.iter().flat_map(|(_, one, _)| &one.slots);
+            found.push(detail.of(one).with_slots(slots.copied()));
         }
     }
 
@@ -187,13 +212,21 @@ impl ExternalDetail {
             .with_since(Some(Since::WallMs(one.since_ms)))
     }
 
+    pub(super) fn is_cleanup(&self) -> bool {
+        match self {
+            Self::NodeDown { is_cleanup } | Self::Failing { is_cleanup, .. } => *is_cleanup,
+            _ => false,
+        }
+    }
+
     pub(super) fn code(&self) -> Code {
         match self {
             Self::DeclaredDead => Code::NodeDeclaredDead,
             Self::OwnerDown { .. } => Code::OwnerDown,
             Self::Unactivated { .. } => Code::MembersUnactivated,
             Self::Running { .. } => Code::MoveRunning,
-            Self::Held | Self::NodeDown => Code::MoveBlocked,
+            Self::Aborting { .. } => Code::AbortPending,
+            Self::Held | Self::NodeDown { .. } => Code::MoveBlocked,
             Self::Fenced { .. } => Code::SlotsFenced,
             Self::Failing { .. } => Code::MoveFailing,
             Self::MoverMissing { .. } => Code::MoverMissing,
@@ -234,10 +267,19 @@ impl ExternalDetail {
                 "moving {slots} slot(s) would overwrite retained copies while deletion is on hold; \
                  release the hold with `annulus ring unhold RING`"
             ),
-            Self::NodeDown => write!(
+            Self::Aborting { change } => write!(
                 f,
-                "tasks for {slots} slot(s) need {node}, which is marked down; once it serves, run \
-                 `annulus node up RING {node}`"
+                "change {change} is being aborted; a mover must first end its running moves"
+            ),
+            Self::NodeDown { is_cleanup } => write!(
+                f,
+                "{} {slots} slot(s) need {node}, which is marked down; once it serves, run \
+                 `annulus node up RING {node}`",
+                if *is_cleanup {
+                    "deletions of"
+                } else {
+                    "tasks for"
+                }
             ),
             Self::Fenced { title, task } => write!(
                 f,
@@ -247,21 +289,25 @@ impl ExternalDetail {
                 title,
                 failure,
                 waiver,
+                others,
+                ..
             } => {
                 let (count, task, error) = (failure.count, failure.task, failure.excerpt());
                 write!(
                     f,
                     "{title} has failed {count} time(s), last in {task}: {error}"
                 )?;
+                if *others > 0 {
+                    write!(f, "; {others} other move(s) have the same error")?;
+                }
                 let command = match waiver {
                     None => return Ok(()),
-                    Some(Waiver::Forget) => format!("forget RING {node}"),
-                    Some(Waiver::Remove) => format!("remove RING {node} --dead --stopped REASON"),
+                    Some(Waiver::Forget) => format!("`annulus node forget RING {node}`"),
+                    Some(Waiver::Remove) => {
+                        format!("`annulus node remove RING {node} --dead --stopped REASON`")
+                    }
                 };
-                write!(
-                    f,
-                    "; if {node} is gone for good, run `annulus node {command}`"
-                )
+                write!(f, "; if {node} is gone for good, run {command}")
             }
             Self::MoverMissing { tasks } => write!(
                 f,

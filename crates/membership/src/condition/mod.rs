@@ -64,6 +64,12 @@ impl Condition {
         )
     }
 
+    /// Whether this concerns only the deletions of an external ring, which no change waits for.
+    #[must_use]
+    pub fn is_cleanup(&self) -> bool {
+        matches!(&self.detail, Detail::External(detail) if detail.is_cleanup())
+    }
+
     fn new(detail: Detail) -> Self {
         Self {
             node: None,
@@ -148,10 +154,12 @@ pub fn sentences(conditions: &[Condition]) -> Vec<String> {
     shown.map(ToString::to_string).collect()
 }
 
-/// The [`sentences`] of a ring's [`conditions`]. Empty when the ring waits for nothing.
+/// The [`sentences`] of a ring's [`conditions`], except those about cleanup. Empty when the ring waits for nothing.
 #[must_use]
 pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String> {
-    sentences(&conditions(state, ring, reports, now_ms))
+    let mut found = conditions(state, ring, reports, now_ms);
+    found.retain(|one| !one.is_cleanup());
+    sentences(&found)
 }
 
 /// The replicas of `slots` that are marked down although they run. The rules do not count their

@@ -43,6 +43,8 @@ pub const MAX_DIRECTORY_IDS: usize = 16;
 pub const MAX_ANSWERS: usize = 100_000;
 /// How long an outcome stays cached for retries, in ms of ring time, unless [`MAX_ANSWERS`] evicts it.
 pub const ANSWER_AGE_MS: u64 = 24 * 60 * 60 * 1000;
+/// The weight of a node that sets none.
+pub const DEFAULT_WEIGHT: u32 = 100;
 /// The most members in one ring.
 pub const MAX_MEMBERS: usize = annulus_ring::node::MAX_MEMBERS;
 /// The bounds of a ring's safety window, in ms. A shorter window would expire during every election.

@@ -42,7 +42,7 @@ impl Row {
 
     fn undeclared(&self, node: &NodeId) -> Rejection {
         self.fault(format!(
-            "node {node} is not declared; correct the name, or declare it with `annulus node add`"
+            "node {node} is not declared; correct the name, or declare it (see `annulus node add --help`)"
         ))
     }
 
@@ -189,13 +189,16 @@ impl SlotMap {
         };
         let place = match (lines[..first.index()].last(), lines.get(last.index() + 1)) {
             (Some(Some(line)), None) => format!(
-                "; the map ends in line {line}, so add them, or state that only {first} slots are used"
+                "; the map ends in line {line}, so extend it, or state that only {first} slots are used"
             ),
             (Some(Some(line)), _) => format!("; the first gap follows the slots of line {line}"),
             (_, Some(Some(line))) => format!("; the first gap precedes the slots of line {line}"),
             _ => String::new(),
         };
-        Err(bad_map(format!("slots {gaps} have no node{place}")))
+        Err(bad_map(match gaps.count() {
+            1 => format!("slot {gaps} has no node{place}"),
+            _ => format!("slots {gaps} have no node{place}"),
+        }))
     }
 }
 

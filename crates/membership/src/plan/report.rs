@@ -438,7 +438,11 @@ fn zones(
             let count = u32::try_from(weights.len()).unwrap_or(u32::MAX);
             (count, weights.iter().sum())
         };
-        let (nodes_before, weight_before) = weights(|node| node.weight_before);
+        // A drained member keeps its weight until its retained replicas are deleted.
+        let (nodes_before, weight_before) = weights(|node| {
+            let is_drained = node.before.ranges == 0 && node.weight_after.is_none();
+            node.weight_before.filter(|_| !is_drained)
+        });
         let (nodes_after, weight_after) = weights(|node| node.weight_after);
         let arrives =
             |pair: &&PairOutlook| pair.crosses_zones && here().any(|node| node.node == pair.gainer);

@@ -10,7 +10,10 @@ use crate::{
     model::{RingState, State, external::MoveId},
     reconcile::steps::differs,
     reports::{Reports, current},
-    rules::external::{Gate, Wait},
+    rules::{
+        external::{Gate, Wait},
+        time_left,
+    },
 };
 
 /// One node's retained replicas from one session, and what delays their deletion.
@@ -125,7 +128,7 @@ impl Lack {
                 "deletion is authorized, but the node has not confirmed it yet".into()
             }
             Self::Grace { left_ms } => {
-                format!("the grace period has {} s left", left_ms.div_ceil(1000))
+                format!("the grace period has {} left", time_left(*left_ms))
             }
             Self::Held { reason } => {
                 format!(

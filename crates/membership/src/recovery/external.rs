@@ -18,6 +18,9 @@ use crate::{
     rules::preflight::checked_reason,
 };
 
+/// Precedes [`Rebuilt::lost`] in the notes of a response, where the CLI reads it.
+pub const LOST_SLOTS_LABEL: &str = "lost slots: ";
+
 /// What ending the recovery would do.
 #[derive(Clone, Debug)]
 pub struct Rebuilt {

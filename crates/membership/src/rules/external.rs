@@ -9,7 +9,7 @@ use crate::{
         Change, ForcedRemoval, Rejection, RingConfig, RingState, Spans, State,
         external::{MAX_DELETIONS, Move, MoveId, Task, Token},
     },
-    rules::{chain::without, preflight::checked_reason},
+    rules::{chain::without, preflight::checked_reason, time_left},
 };
 
 pub(crate) const NO_SOAK: &str = "a soak, because each switch is final";
@@ -146,7 +146,7 @@ impl fmt::Display for Wait {
             Self::Claimed => f.write_str("a mover has claimed the task"),
             Self::Paused => f.write_str("the ring is paused"),
             Self::Held => f.write_str("the task would erase a copy, and deletion is on hold"),
-            Self::Grace(ms) => write!(f, "the grace period ends in {} s", ms.div_ceil(1_000)),
+            Self::Grace(ms) => write!(f, "the grace period ends in {}", time_left(*ms)),
             Self::Unactivated(node) => write!(f, "{node} has not been activated yet"),
             Self::Down(node) => write!(f, "{node} is marked down"),
             Self::Fenced(id) => write!(f, "move {id} is fenced"),

@@ -22,3 +22,12 @@ pub(crate) mod target;
 pub(crate) mod transition;
 pub mod view;
 pub(crate) mod window;
+
+/// A remaining time in words, with at most two units.
+pub(crate) fn time_left(ms: u64) -> String {
+    match ms.div_ceil(1_000) {
+        seconds @ 0..60 => format!("{seconds} s"),
+        seconds @ 60..3_600 => format!("{} min {} s", seconds / 60, seconds % 60),
+        seconds => format!("{} h {} min", seconds / 3_600, seconds / 60 % 60),
+    }
+}

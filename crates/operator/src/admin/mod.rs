@@ -48,6 +48,11 @@ impl Global {
 
     /// As [`Self::admin`], for a client that shares `dial` and its revocations with others.
     pub fn admin_over(&self, dial: Dial) -> Result<AdminClient> {
+        self.admin_with(dial, None)
+    }
+
+    /// As [`Self::admin_over`]. `backoff` replaces the default delay of the first retry.
+    pub(crate) fn admin_with(&self, dial: Dial, backoff: Option<Duration>) -> Result<AdminClient> {
         let endpoints = self
             .endpoints
             .iter()
@@ -59,6 +64,7 @@ impl Global {
             // A longer --timeout must also help a single slow call.
             try_timeout: defaults.try_timeout.max(self.timeout / 2),
             dial,
+            pause: (backoff.unwrap_or(defaults.pause.0), defaults.pause.1),
             ..defaults
         };
         let mut client = AdminClient::start(config)

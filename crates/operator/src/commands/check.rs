@@ -148,7 +148,7 @@ async fn examine_unboxed(
             quorum::with_mixed_clusters(outage::describe(quorum, &cluster), mixed, ambiguous),
             skipped(versions::NAME),
             certificates,
-            reachability.await,
+            reachability.await.0,
             skipped(replication::NAME),
             skipped(changes::NAME),
             skipped(watchers::NAME),
@@ -156,19 +156,28 @@ async fn examine_unboxed(
         ]));
     }
     let lag_after = options.lag_after.unwrap_or(LAG_AFTER);
-    let (upgrade, reachability, changes, watchers, snapshots) = tokio::join!(
+    let (upgrade, (mut reachability, owners), changes, watchers, snapshots) = tokio::join!(
         admin.upgrade_status(),
         reachability,
         changes::check(admin, &cluster, options.stuck_after.unwrap_or(STUCK_AFTER)),
         watchers::check(global, admin, &cluster, lag_after),
         replicas::snapshots(admin, &cluster),
     );
+    let mut replication = replication::check(&cluster, &snapshots);
+    let unreachable = external::unreachable_owners(admin, &mut reachability, &owners).await;
+    if unreachable > 0 {
+        // The leader's counts treat these owners as up.
+        replication.summary = format!(
+            "{} ring(s); slots unavailable: at least {unreachable}",
+            cluster.rings.len()
+        );
+    }
     Ok(Report::new([
         quorum::with_mixed_clusters(quorum::check(&cluster), mixed, ambiguous),
         versions::check(upgrade, only),
         certificates,
         reachability,
-        replication::check(&cluster, &snapshots),
+        replication,
         changes,
         watchers,
         load::check(&cluster),
@@ -264,7 +273,7 @@ mod tests {
         let codes = async |cluster: &ClusterView| {
             [
                 quorum::check(cluster).codes(),
-                reachability::check(cluster, false).await.codes(),
+                reachability::check(cluster, false).await.0.codes(),
                 replication::check(cluster, &replicas::Snapshots::new()).codes(),
             ]
             .concat()

@@ -346,7 +346,7 @@ pub struct ChangeExplanation {
     waiting_for: Vec<String>,
 }
 
-/// A transition's effect on one node, in slots.
+/// A transition's planned effect on one node, in slots.
 #[derive(Debug, Serialize)]
 struct Moves {
     node: String,
@@ -404,12 +404,25 @@ impl Render for ChangeExplanation {
         if !self.together_with.is_empty() {
             writeln!(out, "  with        change {}", commas(&self.together_with))?;
         }
-        for moves in &self.moves {
-            writeln!(
-                out,
-                "  moves       {}: gains {}, loses {}, hands over {}, takes over {} slot(s)",
-                moves.node, moves.gained, moves.lost, moves.handed_over, moves.taken_over
-            )?;
+        for Moves {
+            node,
+            gained,
+            lost,
+            handed_over,
+            taken_over,
+        } in &self.moves
+        {
+            if matches!(state, "aborted" | "refused") {
+                writeln!(
+                    out,
+                    "  planned     {node} was to gain {gained}, lose {lost}, hand over {handed_over} and take over {taken_over} slot(s)"
+                )?;
+            } else {
+                writeln!(
+                    out,
+                    "  moves       {node}: gains {gained}, loses {lost}, hands over {handed_over}, takes over {taken_over} slot(s)"
+                )?;
+            }
         }
         match (self.first_epoch, self.end_epoch) {
             (Some(first), Some(end)) => {

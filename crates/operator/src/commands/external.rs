@@ -10,43 +10,78 @@ use crate::{
     admin::ring_view,
     exit::{Failure, Kind, Result},
     input::Global,
-    output::{progress, views::ChangeView},
+    output::{
+        progress,
+        views::{ChangeView, RingView},
+    },
 };
 
 /// How long to ask for a ring's kind. Data commands must keep working while the servers do not answer.
 const KIND_TIMEOUT: Duration = Duration::from_secs(2);
+/// A relay refuses every attempt, so the usual backoff would only delay the command.
+const KIND_BACKOFF: Duration = Duration::from_millis(1);
 
 /// Whether a server says that the ring is external. Snapshots do not tell.
 pub async fn is_external(global: &Global, ring: &RingName) -> bool {
+    external_view(global, ring).await.is_some()
+}
+
+async fn external_view(global: &Global, ring: &RingName) -> Option<RingView> {
+    if !global.may_read_status() {
+        return None;
+    }
     let quick = global.at(global.endpoints.clone(), global.timeout.min(KIND_TIMEOUT));
-    let Some(admin) = quick.admin().ok().filter(|_| global.may_read_status()) else {
-        return false;
-    };
-    let status = admin.ring(ring, Read::Local).await;
-    status.is_ok_and(|status| status.external.is_some())
+    let admin = quick
+        .admin_with(quick.dial().ok()?, Some(KIND_BACKOFF))
+        .ok()?;
+    let status = admin.ring(ring, Read::Local).await.ok()?;
+    status.external.is_some().then(|| status.into())
 }
 
 /// Replaces advice about agents in a rejection, if the command's ring is external.
 pub async fn advise(global: &Global, ring: Option<&RingName>, failure: Failure) -> Failure {
+    let Some(ring) = ring else {
+        return failure;
+    };
     let next = match failure.reason.as_deref().unwrap_or_default() {
         "NotRegistered" | "NoFounders" => {
             "declare each node with `annulus node add RING NODE --address HOST:PORT --zone ZONE`"
         }
         "TooFewNodes" | "TooFewZones" => {
-            "declare more nodes with `annulus node add`, or pass --accept to bootstrap anyway"
+            "declare more nodes (see `annulus node add --help`), or pass --accept to bootstrap anyway"
         }
         "EndpointTaken" => "give each node a store and an address of its own",
-        "NodeDown" => "once its store serves, run `annulus node up RING NODE`",
+        "NodeDown" => {
+            "once its store serves, run `annulus node up RING NODE`; if it is lost, run \
+             `annulus node replace RING OLD NEW --dead --stopped REASON`"
+        }
         "NodeUp" => "if it is lost, first run `annulus node down RING NODE`",
         "ShortensLists" | "EmptiesZone" => {
-            "declare a node in the same zone, then run `annulus node replace RING OLD NEW`"
+            "declare a node in the same zone, then run `annulus node replace RING OLD NEW`; if OLD is \
+             lost, add --dead --stopped REASON"
         }
+        "AlreadyMember" | "AlreadyDraining" => return advise_rejoin(global, ring, failure).await,
         _ => return failure,
     };
-    match ring {
-        Some(ring) if is_external(global, ring).await => failure.with_advice(next),
-        _ => failure,
+    if is_external(global, ring).await {
+        failure.with_advice(next)
+    } else {
+        failure
     }
+}
+
+/// A drained member keeps its name until its copies are deleted.
+async fn advise_rejoin(global: &Global, ring: &RingName, failure: Failure) -> Failure {
+    let view = external_view(global, ring).await.unwrap_or_default();
+    let mut nodes = view.nodes.iter();
+    if !nodes.any(|one| one.state == "draining" && one.replica_ranges == 0) {
+        return failure;
+    }
+    failure.with_advice(
+        "to bring a drained member back, run `annulus ring discard-retained RING --node NODE`; once a \
+         mover has deleted its copies, run \
+         `annulus node add RING NODE --address HOST:PORT --zone ZONE` and join it",
+    )
 }
 
 /// Follows the accepted abort of `changes`, and returns their state in words. An external ring's abort lasts until

@@ -117,7 +117,7 @@ fn parse_token(text: &str) -> Result<Token, &'static str> {
             counter: counter.parse().ok()?,
         })
     });
-    token.ok_or("expected the token that `annulus move claim` printed, such as 1.7")
+    token.ok_or("expected the token that the claim printed, such as 1.7")
 }
 
 /// Runs `annulus move ..`.
@@ -198,8 +198,7 @@ async fn claim(global: &Global, admin: &AdminClient, args: ClaimArgs) -> Result 
 }
 
 fn decode(task: v1::MoveTask) -> Result<Task> {
-    let next =
-        "give the task up with `annulus move fail`; `annulus move list RING` shows its token";
+    let next = "give the task up with `annulus move fail RING TOKEN`; `annulus move list RING` shows its token";
     Task::try_from(task).map_err(|error| Failure::failed(error, next))
 }
 

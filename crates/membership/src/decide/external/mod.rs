@@ -99,7 +99,7 @@ pub(super) fn decide(
         | RingCommand::BeginEmpty { .. }
         | RingCommand::Reassign { .. }
         | RingCommand::Released { .. } => {
-            unsupported("agents; declare its members with `annulus node add`")
+            unsupported("agents; declare its members (see `annulus node add --help`)")
         }
     }
 }

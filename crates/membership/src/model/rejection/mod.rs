@@ -1220,7 +1220,7 @@ pub enum Rejection {
     },
     /// A member cannot be declared again with another zone or weight.
     #[error(
-        "node {node} is a current or joining member with another zone or weight; use `annulus node zone` or `annulus node weight`"
+        "node {node} is a current or joining member with another zone or weight; use `annulus node zone RING {node} ZONE` or `annulus node weight RING {node} WEIGHT`"
     )]
     AlreadyDeclared {
         /// The node.

@@ -11,15 +11,13 @@ use super::{
 };
 use crate::{
     model::{
-        Birth, ChangePhase, Members, Pins, Registered, Registration, Rejection, RingState, Spans,
-        State,
+        Birth, ChangePhase, DEFAULT_WEIGHT, Members, Pins, Registered, Registration, Rejection,
+        RingState, Spans, State,
         external::{External, MAX_MOVE_SLOTS, Move, MoveId, Origin, Task},
     },
     recovery::assess::{WIDE_MARGIN, advance_counters, continue_from},
     rules::fold::new_members,
 };
-
-const DEFAULT_WEIGHT: u32 = 100;
 
 /// The copies that each node has outside its replica sets.
 type Leftovers<'a> = BTreeMap<&'a NodeId, Vec<Slot>>;

@@ -40,9 +40,9 @@ pub(super) fn differences(
     let mut lines = members(known, ring);
     let (replicas, owners) = changed_slots(Some(known), ring);
     if !ring.founded {
-        lines.push("no store has a slot, so the ring still needs its bootstrap".to_owned());
+        lines.push("the map is empty, so the ring still needs its bootstrap".to_owned());
     } else if replicas + owners == 0 {
-        lines.push("the stores have the same map as the servers".to_owned());
+        lines.push("the ring keeps the same map".to_owned());
     }
     let is_short = |one: &&Placed<'_>| one.set.len() < usize::from(ring.slots.rf());
     let is_served_elsewhere = |one: &&Placed<'_>| {

@@ -30,6 +30,7 @@ fn a_wrong_map_is_refused_with_its_line() {
             0,
             "7-8 have no node; the first gap follows the slots of line 1",
         ),
+        ("0-7=ab 9-15=ba", 0, "slot 8 has no node"),
         ("1-15=ab", 0, "precedes the slots of line 1"),
         ("0-11=ab", 0, "only 12 slots are used"),
         (

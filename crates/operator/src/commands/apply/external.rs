@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use annulus_membership::DEFAULT_WEIGHT;
 use annulus_proto::v1::DeclareNodeRequest;
 
 use super::file::{Member, RingFile};
@@ -10,9 +11,6 @@ use crate::{
     input::balance::Mode,
     output::views::NodeView,
 };
-
-/// As in `node add`.
-const DEFAULT_WEIGHT: u32 = 100;
 
 /// The declarations that the listed nodes need before they can become members. `known` holds the ring's nodes.
 ///

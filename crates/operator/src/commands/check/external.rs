@@ -1,6 +1,8 @@
 //! The findings that only an external ring has.
 
-use annulus_membership::{LONG_FENCE_MS, condition::Code};
+use annulus_client::{AdminClient, admin::Read};
+use annulus_membership::{LONG_FENCE_MS, Spans, condition::Code};
+use annulus_ring::Snapshot;
 
 use super::{
     conditions,
@@ -8,6 +10,7 @@ use super::{
         Check,
         Status::{Critical, Notice, Warning},
     },
+    ring_name,
 };
 use crate::output::{
     render::span,
@@ -36,6 +39,63 @@ pub fn availability(check: &mut Check, ring: &RingView, node: &NodeView) -> bool
         check.warn("node_down", Some(&ring.ring), message, remedy);
     }
     !node.down
+}
+
+/// A member that owns slots and is not marked down, but failed this host's probe.
+pub struct UnreachableOwner<'a> {
+    pub ring: &'a RingView,
+    pub node: &'a NodeView,
+    pub message: String,
+    /// False if a firewall may keep this host from all stores.
+    pub is_outage: bool,
+}
+
+/// Reports `owners`, which are grouped by ring. Returns how many of their slots count as unavailable.
+pub async fn unreachable_owners(
+    admin: &AdminClient,
+    check: &mut Check,
+    owners: &[UnreachableOwner<'_>],
+) -> u64 {
+    let groups = Vec::from_iter(owners.chunk_by(|one, next| one.ring.ring == next.ring.ring));
+    for group in groups {
+        let snapshot = match ring_name(group[0].ring) {
+            Ok(name) => admin.snapshot(&name, None, Read::Linearizable).await.ok(),
+            Err(_) => None,
+        };
+        for one in group {
+            let (name, count) = (&one.node.node, one.node.owned_ranges);
+            let mut message = format!("{}; it owns {count} slot(s)", one.message);
+            if let Some(slots) = snapshot.as_ref().and_then(|it| owned_slots(it, name)) {
+                message += &format!(": {slots}");
+            }
+            let remedy = format!(
+                "restart its store, or run `annulus node down RING {name}` and fail it over; if it runs, \
+                 check its address and the firewall, or pass --no-probe"
+            );
+            let severity = if one.is_outage { Critical } else { Warning };
+            check.add(
+                severity,
+                "owner_unreachable",
+                Some(&one.ring.ring),
+                message,
+                remedy,
+            );
+        }
+    }
+    let outages = owners.iter().filter(|one| one.is_outage);
+    outages.map(|one| u64::from(one.node.owned_ranges)).sum()
+}
+
+fn owned_slots(snapshot: &Snapshot, node: &str) -> Option<Spans> {
+    let (table, owner) = (
+        &snapshot.layout.slots,
+        snapshot.member(&node.parse().ok()?)?.handle,
+    );
+    Some(Spans::of(
+        table
+            .slots()
+            .filter(|slot| table.list(*slot).first() == Some(&owner)),
+    ))
 }
 
 /// Reports why slots are unavailable.
@@ -76,8 +136,20 @@ pub fn outages(check: &mut Check, ring: &RingView) {
 pub fn obstacles(check: &mut Check, ring: &RingView) {
     // After a recovery, the stores may refuse their slots until they are activated.
     let is_recovered = moves(ring).any(|one| one.origin == "recovery" && one.task == "activate");
+    let unactivated = if is_recovered { Warning } else { Notice };
+    let is_map_doubtful = moves(ring).any(|one| one.origin == "bootstrap" && one.failures > 0);
+    let has_mover = ring.external.iter().any(|one| !one.movers.is_empty());
     for (code, one) in conditions(ring) {
         let (severity, remedy) = match code {
+            Code::MembersUnactivated if is_map_doubtful => (
+                unactivated,
+                "fix the error in `annulus move list RING`; if the map is wrong, run \
+                 `annulus ring delete RING --yes --force`, and create, declare and bootstrap the ring again",
+            ),
+            Code::MembersUnactivated if has_mover => (
+                unactivated,
+                "a mover is connected; `annulus move list RING` shows its progress",
+            ),
             Code::MembersUnactivated if is_recovered => (Warning, START_MOVER),
             Code::MembersUnactivated => (
                 Notice,

@@ -1,13 +1,15 @@
 //! Checks that the leader, other nodes and this host can reach each member.
 
-use std::io;
+use std::{collections::BTreeSet, io};
 
 use annulus_membership::condition::Code;
 use futures::{StreamExt, stream};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    conditions, current_rings, is_declared_dead, is_presumed_up, is_running,
+    conditions, current_rings,
+    external::UnreachableOwner,
+    is_declared_dead, is_presumed_up, is_running,
     report::{Check, Status},
     stopped_node,
 };
@@ -19,10 +21,11 @@ use crate::{
 const NAME: &str = "reachability";
 const CONCURRENT_PROBES: usize = 128;
 
-pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
+/// Leaves the unreachable owners of external rings to the caller, because their findings need snapshots.
+pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<UnreachableOwner<'_>>) {
     let stale = !cluster.freshness.linearizable;
     if stale && (cluster.rings.is_empty() || !probe) {
-        return Check::skipped(NAME, "needs a leader");
+        return (Check::skipped(NAME, "needs a leader"), Vec::new());
     }
     let mut check = Check::new(NAME, "");
     let (mut members, mut maintained, mut up) = (0, 0, 0);
@@ -60,14 +63,31 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
     let probes = Vec::from_iter(
         probes.map(|(ring, node)| async move { (ring, node, connect(&node.endpoint).await) }),
     );
-    let mut results = stream::iter(probes).buffered(CONCURRENT_PROBES);
-    while let Some((ring, node, result)) = results.next().await {
+    let results: Vec<_> = stream::iter(probes)
+        .buffered(CONCURRENT_PROBES)
+        .collect()
+        .await;
+    let answers = results.iter().filter(|(.., result)| result.is_ok());
+    let reached = BTreeSet::from_iter(answers.map(|(ring, ..)| ring.ring.clone()));
+    let mut owners = Vec::new();
+    for (ring, node, result) in results {
         let Err(error) = result else { continue };
         up -= 1;
         let message = format!(
             "this host cannot connect to {} at {}: {error}",
             node.node, node.endpoint
         );
+        if ring.is_external() && node.owned_ranges > 0 && !stale {
+            let is_outage =
+                error.kind() == io::ErrorKind::ConnectionRefused || reached.contains(&ring.ring);
+            owners.push(UnreachableOwner {
+                ring,
+                node,
+                message,
+                is_outage,
+            });
+            continue;
+        }
         let remedy = "check its process, its --advertise address and the firewall; pass --no-probe if \
                       this host is not meant to reach data nodes";
         let remedy = match stale {
@@ -90,7 +110,7 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
     if stale {
         check.summary = format!("{up} of {members} members reachable (last known membership)");
     }
-    check
+    (check, owners)
 }
 
 /// Opens a TCP connection and sends nothing, so that it needs no role on the node.
@@ -214,7 +234,7 @@ mod tests {
             nodes: vec![node],
             ..RingView::default()
         });
-        let check = check(&cluster, true).await;
+        let (check, _) = check(&cluster, true).await;
         assert_eq!(check.codes(), ["node_unreachable"]);
         assert!(!format!("{check:?}").contains("annulus node"), "{check:?}");
     }

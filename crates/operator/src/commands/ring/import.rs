@@ -9,7 +9,7 @@ use annulus_ring::{RingName, Slot, Snapshot};
 use super::print_done;
 use crate::{
     exit::{Failure, Result},
-    input::{Global, map::Map, table},
+    input::{Global, map::Map, slots, table},
 };
 
 pub(super) async fn bootstrap(
@@ -20,7 +20,7 @@ pub(super) async fn bootstrap(
     path: &Path,
     used_slots: Option<u32>,
 ) -> Result {
-    let hint = "write lines such as 0-63,db1 under the header slots,nodes, or use the output of `annulus ring dump`";
+    let hint = "write lines such as 0-63,db1 under the header slots,nodes, or use the output of `annulus ring dump RING`";
     let map = table::read(path, hint, Map::parse)?;
     let path = path.display();
     let status = admin.ring(ring, Read::Linearizable).await?;
@@ -46,29 +46,47 @@ pub(super) async fn bootstrap(
             let mut failure = Failure::rejected(
                 "AlreadyFounded",
                 &message,
-                "`annulus ring dump RING` shows its map",
+                "`annulus ring dump RING` shows its map; to import another, delete the ring and create it again",
             );
             failure.conflicts = true;
             return Err(failure);
         }
     }
+    let next = next_if_refused(&map, &status, used_slots);
     request.map = Some(v1::SlotMap {
         rows: map.rows,
         used_slots: used_slots.unwrap_or(0),
     });
     let mut response = match admin.found_ring(request).await {
         Err(AdminError::Refused { name, message, .. }) if name == "BadMap" => {
-            let next = "list each slot once; if the application uses only the first N slots, pass --used-slots N";
             return Err(Failure::rejected(
                 &name,
                 &format!("{path}: {message}"),
-                next,
+                &next,
             ));
         }
         response => response?,
     };
     response.notes.extend(warning);
     print_done(global, ring, "founded", &response)
+}
+
+/// The next step if the servers refuse `map`. Two of the causes may lie outside the file.
+fn next_if_refused(map: &Map, ring: &v1::RingStatus, used_slots: Option<u32>) -> String {
+    let mut nodes = map.rows.iter().flat_map(|row| &row.nodes);
+    if nodes.any(|node| ring.nodes.iter().all(|one| one.node_id != *node)) {
+        return "`annulus node list RING` shows the declared nodes".to_owned();
+    }
+    let listed: usize = map.rows.iter().map(|row| slots::count(&row.slots)).sum();
+    let mut spans = map.rows.iter().flat_map(|row| &row.slots);
+    let count = 1_usize << ring.slot_bits;
+    let is_prefix = listed < count && spans.all(|span| (span.last as usize) < listed);
+    if is_prefix && used_slots.is_none_or(|used| used as usize != listed) {
+        return format!(
+            "if the application uses only the first {listed} slots, pass --used-slots {listed}"
+        );
+    }
+    "correct that, and repeat the command".to_owned()
 }
 
 fn is_current(row: &v1::slot_map::Row, snapshot: &Snapshot) -> bool {

@@ -26,7 +26,7 @@ struct Range {
 }
 
 pub(super) fn json(text: &str) -> Result<Map, String> {
-    let invalid = |what: String| format!("not the JSON of `annulus ring dump`: {what}");
+    let invalid = |what: String| format!("not the JSON of a ring dump: {what}");
     let dump: Dump = serde_json::from_str(text).map_err(|error| invalid(error.to_string()))?;
     let seed = (dump.seed.as_u64()).or_else(|| dump.seed.as_str()?.parse().ok());
     let hashing = Hashing {

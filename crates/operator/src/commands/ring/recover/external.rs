@@ -1,11 +1,13 @@
 //! `annulus ring recover` on an external ring.
 
 use std::{
+    collections::BTreeSet,
     io::{self, Write},
     path::{Path, PathBuf},
 };
 
 use annulus_client::{AdminClient, AdminError};
+use annulus_membership::{external::Origin, recovery::external::LOST_SLOTS_LABEL};
 use annulus_mover::{
     Task,
     survey::{Store, Surveys},
@@ -17,6 +19,7 @@ use serde::Serialize;
 
 use super::RecoverArgs;
 use crate::{
+    admin::ring_view,
     commands::ring::print_done,
     exit::{Failure, Result},
     input::{Global, slots, table},
@@ -82,20 +85,27 @@ pub(super) async fn end(global: &Global, admin: &AdminClient, args: &RecoverArgs
         .transpose()?;
     // This also rules out an older server, which would ignore `dry_run`.
     let (task, _) = survey_task(admin, ring).await?;
+    if flags.no_mover {
+        check_no_task_ran(admin, ring).await?;
+    }
     let mut request = args.request(admin);
     let surveys = file.unwrap_or_else(|| without_records(task, &request.absent));
     request.surveys = surveys.into_messages();
     request.stopped.clone_from(&flags.stopped);
     request.lost = flags.lost.clone().unwrap_or_default().0;
     request.dry_run = !args.adopt;
-    let response = admin.adopt_ring(request).await.map_err(|error| match error {
+    let mut response = admin.adopt_ring(request).await.map_err(|error| match error {
         AdminError::Refused { name, message, .. } if name == "CannotAdopt" || name == "StopUnconfirmed" => {
-            let next = "survey every store with `annulus mover --survey`; for one that is gone, pass --absent NODE \
+            let next = "survey every store, as `annulus ring recover RING` describes; for one that is gone, pass --absent NODE \
                         and --stopped TEXT, and --lost with the slots that the preview lists";
             Failure::rejected(&name, &message, next)
         }
         other => other.into(),
     })?;
+    if flags.no_mover {
+        let caveat = "no store was surveyed; this map is wrong if slots have moved since the servers recorded it";
+        response.notes.push(caveat.to_owned());
+    }
     if args.adopt {
         return print_done(global, ring, "recovered", &response);
     }
@@ -103,15 +113,60 @@ pub(super) async fn end(global: &Global, admin: &AdminClient, args: &RecoverArgs
         global.output,
         &Preview {
             ring: ring.to_string(),
+            flags: adoption_flags(args, &response.notes),
             differences: response.notes,
         },
     )
 }
 
+/// Every other task waits for the bootstrap's activations, so it is enough that those are untouched.
+async fn check_no_task_ran(admin: &AdminClient, ring: &RingName) -> Result {
+    let view = ring_view(admin, ring).await?;
+    let external = view.external.unwrap_or_default();
+    let untouched: BTreeSet<&String> = external
+        .moves
+        .iter()
+        .filter(|one| {
+            one.origin == Origin::Bootstrap.as_str() && one.token.is_none() && one.failures == 0
+        })
+        .flat_map(|one| &one.target)
+        .collect();
+    // The status of a large ring lists only some of its activations.
+    let unlisted = if untouched.len() == external.moves.len() {
+        (external.move_count as usize).saturating_sub(untouched.len())
+    } else {
+        0
+    };
+    let holders = view.nodes.iter().filter(|one| one.replica_ranges > 0);
+    if holders.filter(|one| !untouched.contains(&one.node)).count() <= unlisted {
+        return Ok(());
+    }
+    Err(Failure::rejected(
+        "CannotAdopt",
+        &format!("--no-mover does not apply to ring {ring}: tasks have run, so survey its stores"),
+        "`annulus ring recover RING` shows the steps",
+    ))
+}
+
+/// The flags that turn a preview with these notes into the adoption.
+fn adoption_flags(args: &RecoverArgs, notes: &[String]) -> String {
+    let mut flags = "--adopt".to_owned();
+    if let Some(lost) = notes
+        .iter()
+        .find_map(|note| note.strip_prefix(LOST_SLOTS_LABEL))
+    {
+        flags += &format!(" --lost {lost}");
+    }
+    if !args.absent.is_empty() && args.external.stopped.is_none() {
+        flags += " --stopped REASON";
+    }
+    flags
+}
+
 fn read(path: &Path, ring: &RingName) -> Result<Surveys> {
     table::read(
         path,
-        "pass the output of `annulus mover --survey` for this ring",
+        "pass the output of `annulus mover --ring RING --exec PROGRAM --survey MEMBERS`",
         |text| {
             let surveys: Surveys = serde_json::from_str(text).map_err(|error| {
                 format!("not a file of surveys: {error}").replace(char::is_control, " ")
@@ -146,6 +201,8 @@ fn without_records(task: Task, absent: &[String]) -> Surveys {
 struct Preview {
     ring: String,
     differences: Vec<String>,
+    #[serde(skip)]
+    flags: String,
 }
 
 impl Render for Preview {
@@ -154,10 +211,7 @@ impl Render for Preview {
         for difference in &self.differences {
             writeln!(out, "  {difference}")?;
         }
-        writeln!(
-            out,
-            "\nnext: repeat the command with --adopt, and with --lost if any slots are lost"
-        )
+        writeln!(out, "\nnext: repeat the command with {}", self.flags)
     }
 }
 
