@@ -131,7 +131,7 @@ impl Driver {
             admin.client.create_ring(request).await
         })?;
         for _ in 0..INITIAL_MEMBERS {
-            self.add_node()?;
+            self.add_node(None)?;
         }
         self.call("bootstrap", async |admin, request_id| {
             let request = v1::FoundRingRequest {

@@ -24,20 +24,24 @@ pub(super) const OPERATIONS: [Operation; 7] = [
     ("weight and back", Driver::reweigh_and_undo),
 ];
 
+/// A store's name ends in its zone.
+pub(super) fn zone_of(node: &str) -> &str {
+    node.split_once('-').map_or(node, |(_, zone)| zone)
+}
+
 impl Driver {
-    /// Starts and declares a store, in a zone of its own.
-    pub fn add_node(&mut self) -> Result<String> {
+    /// Starts and declares a store, by default in a zone of its own.
+    pub fn add_node(&mut self, zone: Option<&str>) -> Result<String> {
+        let number = self.shared.with(|state| state.store.nodes.len() + 1);
         // A name that ends in a digit could be drained as if its agent were stopping.
-        let node = self
-            .shared
-            .with(|state| format!("n{}-db", state.store.nodes.len() + 1));
+        let node = format!("n{number}-{}", zone.unwrap_or(&format!("z{number}db")));
         let address = format!("{node}:1");
         self.shared
             .with(|state| state.store.add(&node, &address, SLOTS as usize));
         self.declare(v1::DeclareNodeRequest {
             node: node.clone(),
             address,
-            zone: node.clone(),
+            zone: zone_of(&node).to_owned(),
             ..Default::default()
         })?;
         Ok(node)
@@ -76,7 +80,7 @@ impl Driver {
     }
 
     fn join(&mut self) -> Result<u64> {
-        let node = self.add_node()?;
+        let node = self.add_node(None)?;
         self.ask(AdminRequest::Join(node))
     }
 
@@ -89,8 +93,9 @@ impl Driver {
     }
 
     fn replace(&mut self) -> Result<u64> {
-        let request = AdminRequest::Replace(self.members()?.remove(0).0, self.add_node()?);
-        self.ask(request)
+        let (old, _) = self.members()?.remove(0);
+        let new = self.add_node(Some(zone_of(&old)))?;
+        self.ask(AdminRequest::Replace(old, new))
     }
 
     /// Returns the request that undoes the change.

@@ -13,6 +13,7 @@ use annulus_proto::v1;
 use super::{
     driver::{Driver, Result},
     mover::Program,
+    operations::zone_of,
 };
 
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +57,7 @@ impl Driver {
             Vec::from_iter(state.store.nodes.iter().map(|(name, node)| Store {
                 node: name.clone(),
                 address: node.address.clone(),
-                zone: Some(name.clone()),
+                zone: Some(zone_of(name).to_owned()),
                 ..Store::default()
             }))
         });

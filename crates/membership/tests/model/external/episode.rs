@@ -102,7 +102,9 @@ impl Episode {
             println!("{:?} => {result:?}", run.task);
         }
         check_store(world);
-        if let Some(group) = self.random.choice(&run.task.groups) {
+        if let Some(group) = self.random.choice(&run.task.groups)
+            && world.ring().founded
+        {
             world.request(&world.snapshot(), group.slots[0]);
         }
         let Some(result) = result else {
@@ -276,6 +278,8 @@ impl Episode {
             self.world
                 .external(ExternalCommand::Recover { reason, generation })
                 .unwrap();
+        } else if self.world.is_activated() && self.random.u8(..4) == 0 {
+            self.world.recreate();
         } else {
             self.world
                 .restore(&self.random.choice(&self.history).unwrap().0);

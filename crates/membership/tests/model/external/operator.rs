@@ -174,6 +174,25 @@ impl World {
         self.reports = Reports::default();
     }
 
+    /// Whether the stores alone know the whole map.
+    pub fn is_activated(&self) -> bool {
+        !self
+            .ring()
+            .external
+            .moves
+            .values()
+            .any(|one| one.is_first_activation())
+    }
+
+    /// Restores a backup that lacks the ring, and creates the ring again.
+    pub fn recreate(&mut self) {
+        let (config, mut backup) = (self.ring().config.clone(), self.state.clone());
+        backup.rings.clear();
+        self.restore(&backup);
+        self.external(ExternalCommand::Recreate { config }).unwrap();
+        self.note("Recreate");
+    }
+
     pub fn survey(&mut self, node: &NodeId) -> Survey {
         self.set_running(node, true);
         let under = self.ring().survey_token().unwrap();
