@@ -183,19 +183,19 @@ async fn a_ring_that_is_created_for_a_recovery_publishes_no_empty_map() {
         json!({"entries": [entry(0..16, "serving", 1, None)]}),
     );
     write(&cluster, "members", "a,127.0.0.1:1,z1");
-    let survey = "mover --ring r --exec sh --survey @members -- @program";
-    write(
-        &cluster,
-        "surveys",
-        expect(&cluster, survey, 0, "").await.stdout,
-    );
-    expect(
-        &cluster,
-        "ring recover r --surveys @surveys --adopt",
-        0,
-        "is recovered",
-    )
-    .await;
+    for line in crate::runbooks::procedure::commands("Recover an external ring", &[]) {
+        let line = line
+            .replace("shards", "r")
+            .replace("./mover.py", "sh")
+            .replace("members.csv", "@members -- @program")
+            .replace("surveys.json", "@surveys");
+        let (command, output) = line.split_once(" > @").unwrap_or((&line, "output"));
+        write(
+            &cluster,
+            output,
+            expect(&cluster, command, 0, "").await.stdout,
+        );
+    }
     assert_eq!(owners(&cluster, "r").await, "a".repeat(16));
 }
 

@@ -54,6 +54,7 @@ fn every_runbook_section_with_commands_is_run_by_a_test() {
     let tests = concat!(
         include_str!("servers.rs"),
         include_str!("restore.rs"),
+        include_str!("../rings/store_maps.rs"),
         include_str!("../cli/kv.rs")
     );
     for (heading, _) in sections() {
