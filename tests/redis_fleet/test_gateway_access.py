@@ -2,7 +2,7 @@
 
 import ssl
 
-from fleet import HOST, RING, free_port
+from fleet import HOST, RING, free_port, wait_until
 from gateway_case import REDIS, Gateway, GatewayCase
 
 LISTEN_TLS = "--listen-cert ours/server.crt --listen-key ours/server.key"
@@ -93,14 +93,14 @@ class ServerAccessTest(TlsCase):
             flags += " --server-cert ours/client.crt --server-key ours/client.key"
             return self.gateway(f"{flags} --server-ca {authority}/ca.crt", ready=False)
 
-        for gateway, reason in [
-            (start("mistaken", "ours"), "WRONGPASS"),
-            (start("secret", "theirs"), "certificate"),
-        ]:
+        def assert_refused(gateway: Gateway, reason: str) -> None:
             self.assert_error(self.connect(gateway).call("INCR", "key"), "UNAVAILABLE")
             log = self.processes.directory / f"annulus-gateway{gateway.port}.log"
-            self.assertIn(reason, log.read_text())
+            wait_until(f"{reason} in the log", lambda: reason in log.read_text())
             self.assertNotRegex(log.read_text(), "mistaken|secret")
+
+        assert_refused(start("mistaken", "ours"), "WRONGPASS")
+        assert_refused(start("secret", "theirs"), "certificate")
         gateway = start("secret", "ours")
         gateway.wait_until_ready()
         self.assertEqual(self.connect(gateway).call("INCR", "key"), 1)
