@@ -78,12 +78,6 @@ _unsealed = Allowed(
     r"took over slots of a cache ring",
 )
 DOUBT = Cell(failed_requests=_unsealed)
-RACE = Cell(
-    lost_keys=Allowed(
-        "A key that is being written at the moment of that change can be deleted",
-        r"another server deleted a written key",
-    )
-)
 
 KINDS: dict[str, Callable[[Cluster], Deployment]] = {
     "exclusive": Exclusive,
@@ -107,12 +101,12 @@ TABLE: dict[Procedure, list[Cell | None]] = {
     p.back_up_store:      [NONE,  NONE,  SAFE,  SAFE,  SAFE,  SAFE, SAFE, SAFE,  SAFE,  SAFE],
     p.renew_certificates: [SAFE,  SAFE,  SAFE,  SAFE,  SAFE,  SAFE, SAFE, SAFE,  SAFE,  SAFE],
     p.replace_ca:         [SAFE,  SAFE,  SAFE,  SAFE,  SAFE,  SAFE, SAFE, SAFE,  SAFE,  SAFE],
-    p.change_passwords:   [SAFE,  MOVED, SAFE,  RACE,  SAFE,  NONE, NONE, NONE,  NONE,  SAFE],
+    p.change_passwords:   [SAFE,  MOVED, SAFE,  SAFE,  SAFE,  NONE, NONE, NONE,  NONE,  SAFE],
     p.restore_servers:    [LEASE, SAFE,  SAFE,  SAFE,  SAFE,  SAFE, SAFE, SAFE,  SAFE,  SAFE],
     p.restore_slowly:     [LEASE, SAFE,  SAFE,  SAFE,  SAFE,  SAFE, SAFE, SAFE,  SAFE,  SAFE],
-    p.restart_annulus:    [SAFE,  MOVED, SAFE,  RACE,  SAFE,  SAFE, SAFE, DOUBT, SAFE,  SAFE],
-    p.restart_nodes:      [SAFE,  MOVED, SAFE,  RACE,  AWAY,  SAFE, SAFE, DOUBT, SHARD, SHARD],
-    p.reboot:             [SAFE,  MOVED, SAFE,  RACE,  AWAY,  SAFE, SAFE, DOUBT, SHARD, SHARD],
+    p.restart_annulus:    [SAFE,  MOVED, SAFE,  SAFE,  SAFE,  SAFE, SAFE, DOUBT, SAFE,  SAFE],
+    p.restart_nodes:      [SAFE,  MOVED, SAFE,  SAFE,  AWAY,  SAFE, SAFE, DOUBT, SHARD, SHARD],
+    p.reboot:             [SAFE,  MOVED, SAFE,  SAFE,  AWAY,  SAFE, SAFE, DOUBT, SHARD, SHARD],
     p.restore_store:      [NONE,  NONE,  PURGE, SAFE,  PURGE, SAFE, SAFE, SAFE,  SHARD, SHARD],
     p.crash:              [STATE, STATE, EMPTY, DEAD,  DEAD,  DEAD, DEAD, DEAD,  SHARD, SHARD],
     p.reboot_unannounced: [STATE, STATE, EMPTY, DEAD,  DEAD,  DEAD, DEAD, DEAD,  SHARD, SHARD],

@@ -13,16 +13,7 @@ from pathlib import Path
 
 from counters import ROOT, LoggedProcesses, build_go_counter
 from deployment import Deployment
-from expectations import (
-    HARMED_NODE,
-    KINDS,
-    RACE,
-    SAMPLE,
-    TABLE,
-    Allowed,
-    Cell,
-    Procedure,
-)
+from expectations import HARMED_NODE, KINDS, SAMPLE, TABLE, Allowed, Cell, Procedure
 from procedures import restore_store
 from tls_cluster import Cluster, poll
 
@@ -43,9 +34,7 @@ def run_cell(ring: Deployment, procedure: Procedure, cell: Cell) -> str:
     logs = {log: log.stat().st_size for log in cluster.directory.glob("*.log")}
 
     def is_healthy() -> bool:
-        # A key that is lost in a race must not excuse the loss of a whole store.
-        loses_store = cell.lost_keys and cell is not RACE
-        expected = ("notice", *(LOSS_REPORTS if loses_store else ()))
+        expected = ("notice", *(LOSS_REPORTS if cell.lost_keys else ()))
         return all(finding.startswith(expected) for finding in cluster.findings())
 
     def is_reported(pattern: str) -> bool:

@@ -53,8 +53,9 @@ local function order_write(record, key, version)
   local NAME, ITEM, MOST_ITEMS, MICROSECONDS = 22, 38, 64, 2000000
   local written_in, last, since, rest = string.match(record, '(%d+) (%d+) ?(%d*)()')
   local recent = string.sub(record, rest)
-  -- Another epoch may have another owner, and so another clock.
-  if since == '' or tonumber(written_in) ~= epoch then since, recent = last, '' end
+  if since == '' then since = last end
+  -- A write of a newer epoch follows all recorded ones, even if another owner's clock gave them higher versions.
+  if tonumber(written_in) ~= epoch then since, recent = 0, '' end
   -- An odd version is from an owner that has lost its earlier ones. Its clock may have been set back since.
   if version % 2 == 1 then since, recent = math.max(tonumber(last), version), '' end
   local name, place = ' ' .. string.sub(redis.sha1hex(key), 1, NAME - 2) .. ':', nil
@@ -159,7 +160,7 @@ if op == 'set' or op == 'del' or conditional then
   local is_owner = order == 'only' or order == 'first'
   local version, store = tonumber(last_version), op ~= 'del'
   local deadline = not is_owner and ARGV[8]
-  local record, place
+  local record, place, is_late
   if order == 'first' then
     local now = redis.call('TIME')
     version = math.max(version + 1, now[1] * 1000000 + now[2])
@@ -175,6 +176,7 @@ if op == 'set' or op == 'del' or conditional then
     if head[9] and tonumber(order) > 0 then record, place = order_write(last, key, tonumber(order)) end
     if place == 'superseded' then return {OK, fenced, last_version} end
     store = store and (tonumber(order) > version or place == 'newest')
+    is_late = math.abs(tonumber(order)) <= version and not place
     version = math.max(version, math.abs(tonumber(order)))
   end
 
@@ -194,8 +196,9 @@ if op == 'set' or op == 'del' or conditional then
     if failed(result) and is_owner then return result end
     is_dropped = failed(result)
   end
-  if is_dropped or not store then redis.call('UNLINK', key) end
-  if is_dropped or (op ~= 'del' and not store) then note_gap(slot) end
+  local is_removed = (is_dropped or not store) and redis.call('UNLINK', key) == 1
+  -- A late deletion may have removed a newer value.
+  if is_dropped or (op ~= 'del' and not store) or (is_late and is_removed) then note_gap(slot) end
   if is_full then redis.call('HSET', copy, written_field(key), 1) end
   if is_dropped or (op ~= 'del' and not store) then count_drop(key, slot, role, is_dropped and 'full' or 'conflict') end
   -- Gateways can drop other keys of a slot that tracks no writes, so this is the last resort.

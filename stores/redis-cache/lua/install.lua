@@ -21,6 +21,9 @@ for i = 3, #ARGV, 3 do
     redis.call('HDEL', key, field)
   else
     redis.call('HSET', key, field, value)
+    -- The same edit raises the slot's floor, so this is the final record of the former owner's writes.
+    local taken = key == KEYS[1] and string.match(field, '^t(%d+)$')
+    if taken then redis.call('HSET', key, 'v' .. field, redis.call('HGET', key, 'v' .. taken) or '0 0') end
   end
 end
 return values

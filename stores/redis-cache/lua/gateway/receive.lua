@@ -55,8 +55,9 @@ local function order_write(record, key, version)
   local NAME, ITEM, MOST_ITEMS, MICROSECONDS = 22, 38, 64, 2000000
   local written_in, last, since, rest = string.match(record, '(%d+) (%d+) ?(%d*)()')
   local recent = string.sub(record, rest)
-  -- Another epoch may have another owner, and so another clock.
-  if since == '' or tonumber(written_in) ~= epoch then since, recent = last, '' end
+  if since == '' then since = last end
+  -- A write of a newer epoch follows all recorded ones, even if another owner's clock gave them higher versions.
+  if tonumber(written_in) ~= epoch then since, recent = 0, '' end
   -- An odd version is from an owner that has lost its earlier ones. Its clock may have been set back since.
   if version % 2 == 1 then since, recent = math.max(tonumber(last), version), '' end
   local name, place = ' ' .. string.sub(redis.sha1hex(key), 1, NAME - 2) .. ':', nil
@@ -79,16 +80,6 @@ end
 
 -- With several replicas, writes are often out of order.
 local disorder = is_moving and 'unordered' or 'conflict'
-
--- `discard` deletes keys whose write cannot reach this server, their new owner. Result: Dropped, for each.
-if op == 'discard' then
-  for i = 1, count do
-    call('UNLINK', KEYS[2 + i])
-    count_drop(KEYS[2 + i], disorder)
-  end
-  note_gap(slot)
-  return string.rep('D', count)
-end
 
 -- `store` applies the owner's images. `merge` applies the former owner's, before commands on the new one.
 -- `deliver` applies a fetched image, if the key has a version of its own. It precedes one of the other two,
@@ -141,7 +132,10 @@ for i = 1, count do
     local place
     if record then record, place = order_write(record, key, version) end
     applies = place ~= 'superseded' or code == DROPPED
-    if version <= last_version and not place and code >= FOREVER then code = DROPPED end
+    local is_late = version <= last_version and not place
+    if is_late and code >= FOREVER then code = DROPPED end
+    -- A late deletion may remove a newer value.
+    if is_late and code == ABSENT and exists(key) then note_gap(slot) end
   end
   if applies then
     mark(key, held and version)

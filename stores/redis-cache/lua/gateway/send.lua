@@ -62,7 +62,7 @@ end
 -- Arguments: the largest dump in bytes, or 0 for none; a digit per entry, 1 if its dump may be omitted.
 -- Result: an image of each entry and its previous version, up to where the dumps reach that size together.
 if op == 'peek' or op == 'stamp' then
-  local limit, bytes, images = tonumber(ARGV[6]), 0, {}
+  local limit, bytes, images, is_stamped = tonumber(ARGV[6]), 0, {}, false
 
   local function contents(key, rule, may_omit)
     local size = memory_of(key, FEW)
@@ -99,9 +99,14 @@ if op == 'peek' or op == 'stamp' then
     local previous = not is_ahead and version_of(key) or nil
     local rule, version, is_wanted = previous and EXACT or LOOSE, 0, false
     if op == 'stamp' then
-      if not previous and epoch < last_epoch then rule = REFUSED end
       mark(key, previous and next_version)
-      version, is_wanted = next_version, rule ~= REFUSED and not is_ahead
+      -- A refused key takes no version, which would make the new owner's images look late. It gets the lowest
+      -- one that a later image can have.
+      if not previous and epoch < last_epoch then
+        rule, version = REFUSED, last_version + 1
+      else
+        version, is_wanted, is_stamped = next_version, not is_ahead, true
+      end
     -- The owner need not merge a version that it has sent.
     elseif previous and previous ~= base_of(key) then
       version, is_wanted = previous, previous > 0
@@ -111,6 +116,6 @@ if op == 'peek' or op == 'stamp' then
       images[i] = {rule, version, deadline, dump, previous or 0}
     end
   end
-  if op == 'stamp' then raise(next_version) end
+  if is_stamped then raise(next_version) end
   return images
 end

@@ -24,6 +24,7 @@ pub(crate) use self::{
     head::{Head, Refusal},
     refill::Refill,
     state::{Fields, Open, State, moves_alone},
+    takeover::{Received, Takeover},
 };
 use crate::{
     drops::{self, Counts, Purged},
@@ -39,6 +40,7 @@ mod refill;
 mod reload;
 mod reset;
 mod state;
+mod takeover;
 
 /// The key of the Redis hash that lists the served slots and the oldest epoch that each accepts.
 pub(crate) const FENCE_KEY: &str = "annulus:fence";
@@ -404,6 +406,10 @@ impl Fence {
         let first = !marked && stored.is_empty();
         let starts_refill = self.refill.keep_entries(&state, earlier.as_mut());
         let mut plan = state.carry_over(view, self.down_epoch, earlier.as_ref(), first);
+        if clear.contains(&FENCE) {
+            // The records of received writes are gone.
+            state.takeovers.clear();
+        }
         state.lost = self.refill.loss(view, &state, earlier.as_ref(), marked);
         self.refill.hold(view, &state, &mut plan);
         if starts_refill {
@@ -535,7 +541,7 @@ impl Fence {
             stored.clear();
         }
         for field in stored.keys() {
-            // The field `v<slot>` holds a slot's write version, and is deleted with the slot.
+            // A field `v<name>` holds write versions, and is deleted with the field `<name>`.
             if !fields.contains_key(field.strip_prefix('v').unwrap_or(field)) {
                 command.arg((FENCE, field, "")).arg((COPY, field, ""));
             }

@@ -10,6 +10,7 @@ use super::{
     HEAD, holder_of,
     refill::LostSet,
     reset::{Reset, Succession},
+    takeover::Takeover,
 };
 use crate::server::Inspection;
 
@@ -58,6 +59,8 @@ pub(crate) struct State {
     down: bool,
     converting: bool,
     pub slots: BTreeMap<Slot, Open>,
+    /// The owned slots that the server has taken over from another replica.
+    pub takeovers: BTreeMap<Slot, Takeover>,
     pub reset: Option<Reset>,
 }
 
@@ -105,6 +108,7 @@ impl State {
             down: member.is_some_and(|member| member.availability == Availability::Down),
             converting: view.converting,
             slots: BTreeMap::new(),
+            takeovers: BTreeMap::new(),
             reset: None,
         }
     }
@@ -189,6 +193,14 @@ impl State {
                 let restaged = incoming && self.session != earlier.session;
                 !skipped && !restaged
             });
+            if let Some((earlier, was)) = intact.filter(|it| owns && it.0.bits == self.bits) {
+                let (term, floor) = (view.reign(slot).0, was.floor);
+                let takeover = match term > earlier.epoch {
+                    true => was.shared.then_some(Takeover { term, floor }),
+                    false => earlier.takeovers.get(&slot).copied(),
+                };
+                self.takeovers.extend(takeover.map(|it| (slot, it)));
+            }
             let mut open = Open {
                 floor: view.last_change(slot).0,
                 shared: incoming || sets.write_set().len() > 1,
@@ -257,6 +269,7 @@ impl State {
             )
         });
         slots
+            .chain(self.takeovers.iter().map(|(slot, it)| it.encode(*slot)))
             .chain(
                 self.lost
                     .iter()
@@ -287,6 +300,9 @@ impl State {
             down: number("down")? == 1,
             converting: number("converting")? == 1,
             slots: slots.collect(),
+            takeovers: (fields.iter())
+                .filter_map(|(field, value)| Takeover::decode(field, value))
+                .collect(),
             reset: fields.get("reset").and_then(|text| Reset::decode(text)),
         })
     }

@@ -39,8 +39,8 @@ pub(crate) struct Rename {
     stage: Stage,
     /// The source's deadline as last read.
     deadline: i64,
-    /// The node whose server has given up the key, as its fence names it.
-    holder: String,
+    /// The nodes whose servers have given up the key, as their fences name them. A handover can make that two.
+    holders: Vec<String>,
 }
 
 /// The step whose reply is due.
@@ -90,19 +90,19 @@ impl Ring {
         if let Err(Failure::Unknown(reason)) = &result {
             warn!(ring = %self.client.ring(), reason, "a RENAME across slots may have lost its key");
             self.context.metrics.dropped_keys.inc();
+            return result.map(|()| resp::OK);
         }
-        result?;
         for _ in 0..CONFIRM_ATTEMPTS {
             let Ok(view) = self.view() else { break };
-            let (unit, mut is_done) = (rename.confirmation(&view.lookup), true);
-            let note = |unit: Unit| is_done = matches!(unit.outcome, Outcome::Done);
-            self.exchange(&view, unit, (caller.protocol, &mut lease), note)
+            let (units, mut is_done) = (rename.confirmations(&view.lookup), true);
+            let note = |unit: Unit| is_done &= matches!(unit.outcome, Outcome::Done);
+            self.exchange(&view, units, (caller.protocol, &mut lease), note)
                 .await;
             if is_done {
                 break;
             }
         }
-        Ok(resp::OK)
+        result.map(|()| resp::OK)
     }
 }
 
@@ -116,7 +116,7 @@ impl Rename {
             limit,
             stage: Stage::Read,
             deadline: -1,
-            holder: String::new(),
+            holders: Vec::new(),
         };
         let read = rename.dump("read", Handling::Plain);
         (rename, read)
@@ -124,6 +124,9 @@ impl Rename {
 
     /// Takes a step that has its reply, and returns the next one or the command's result.
     pub(crate) fn feed(&mut self, op: Op) -> ControlFlow<Result<(), Failure>, Op> {
+        if let (Stage::Take, Some(reply)) = (&self.stage, op.command.superseded) {
+            self.holders.extend(parse_dump(reply).map(|it| it.2));
+        }
         let reply = op.command.reply.expect("the step has run");
         let reply = reply.and_then(|reply| match resp::is_error(&reply) {
             true => Err(Failure::Refused(resp::error_text(&reply))),
@@ -171,7 +174,7 @@ impl Rename {
                     Err(failure @ Failure::Unknown(_)) => return Err(lost(failure)),
                     taken => taken?,
                 };
-                self.holder = holder;
+                self.holders.push(holder);
                 let at = match deadline::is_rounded(at) {
                     true => deadline::refine(at, self.deadline),
                     false => at.max(0),
@@ -186,15 +189,18 @@ impl Rename {
         }))
     }
 
-    /// Deletes the record of a command that has succeeded. `None` if its server has left the ring.
-    pub(crate) fn confirmation(&self, lookup: &Arc<Lookup>) -> Option<Unit> {
-        let (_, name) = self.holder.split_once('/')?;
-        let mut members = lookup.snapshot().members.iter();
-        let node = members.find(|node| node.node_id.as_str() == name)?;
-        let mut unit = Unit::new(lookup.clone(), node.handle, Slot(0), Access::Reserved);
-        let bytes = resp::strings(&["HDEL", RENAMES_KEY, &self.id]);
-        unit.commands.push(Command::new(bytes, Kind::Write));
-        Some(unit)
+    /// Deletes the records of a command that has lost no key, on the servers that are still in the ring.
+    pub(crate) fn confirmations(&self, lookup: &Arc<Lookup>) -> Vec<Unit> {
+        let confirm = |holder: &String| {
+            let (_, name) = holder.split_once('/')?;
+            let mut members = lookup.snapshot().members.iter();
+            let node = members.find(|node| node.node_id.as_str() == name)?;
+            let mut unit = Unit::new(lookup.clone(), node.handle, Slot(0), Access::Reserved);
+            let bytes = resp::strings(&["HDEL", RENAMES_KEY, &self.id]);
+            unit.commands.push(Command::new(bytes, Kind::Write));
+            Some(unit)
+        };
+        self.holders.iter().filter_map(confirm).collect()
     }
 
     fn dump(&self, operation: &str, handling: Handling) -> Op {

@@ -74,10 +74,6 @@ impl Steps<'_> {
         self.receive("store", images.len(), 0, images)
     }
 
-    pub(super) fn discard(&self) -> Command {
-        self.receive("discard", self.keys.len(), 0, &[])
-    }
-
     pub(super) fn offer(&self, image: &Image, bytes: usize) -> Command {
         self.receive("offer", 1, bytes, std::slice::from_ref(image))
     }

@@ -13,7 +13,7 @@ use annulus_agent::{
     NodeView, StoreError,
     peer::{CHUNK_BYTES, CHUNK_RECORDS},
 };
-use annulus_ring::{SessionId, Slot};
+use annulus_ring::{SessionId, Slot, Step};
 use bytes::Bytes;
 
 use super::{CALL_ENTRIES, RedisStore, failed, keys::Keys};
@@ -133,6 +133,11 @@ impl Dumps {
             .bulk
             .run(|server| {
                 let view = store.inner.catalog.view().ok_or(Rejected::Unready)?;
+                // A gateway repeats a write of this step on a new owner that has no image of it. A dump must
+                // not have brought the write there too.
+                if view.step() >= Some(Step::Joint) {
+                    return Err(Rejected::Stale);
+                }
                 let dumps = server
                     .at(view.lookup.as_ref().ok_or(Rejected::Unready)?)
                     .dump(&keys)?;

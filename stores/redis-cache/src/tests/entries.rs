@@ -223,6 +223,20 @@ fn an_entry_that_was_dumped_before_a_purge_is_rejected_in_the_repeated_warm_up()
 
 #[test]
 #[ignore = "needs redis-server"]
+fn an_unfinished_copy_reads_no_entry_in_the_joint_step() {
+    for (step, is_read) in [(Step::Verified, true), (Step::Joint, false)] {
+        let (from, _to, ring) = copying();
+        from.redis.run("SET k v");
+        let (slot, view) = (ring.lookup.slot(b"k"), ring.step(step).view(A));
+        from.store.follow(EpochGuard::detached(view.clone()));
+        from.adopt(&ring.step(step));
+        let mut entries = annulus_agent::cache::CacheStore::scan(&from.store, &view, slot).unwrap();
+        assert_eq!(entries.next().unwrap().is_ok(), is_read, "{step:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn a_removed_node_clears_only_a_database_that_it_has_served() {
     for (preparation, left) in [
         ("PING", 0),

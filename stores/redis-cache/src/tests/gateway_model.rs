@@ -30,6 +30,7 @@ use crate::{
 
 mod deadlines;
 mod full;
+mod handover;
 mod history;
 mod renames;
 mod replay;
@@ -46,6 +47,15 @@ fn index(handle: Handle) -> usize {
     usize::from(handle == B)
 }
 
+/// The list whose image `unit` brings.
+fn stored_list(unit: &Unit) -> Option<String> {
+    let step = (unit.commands.first()).filter(|_| unit.access == Access::Store)?;
+    // The key is the sixth word, and a line with its length precedes each word.
+    let text = String::from_utf8_lossy(&step.bytes);
+    let key = text.lines().nth(12).filter(|it| it.starts_with("list"));
+    key.map(str::to_owned)
+}
+
 #[derive(Clone, Copy, Default)]
 struct Mode {
     /// Whether the scheduler puts servers over their memory limit.
@@ -54,6 +64,8 @@ struct Mode {
     replays: bool,
     /// Whether some gateways rename expiring keys, on servers whose clocks differ.
     renames: bool,
+    /// Whether replicas order late writes by key, as on a ring with refills.
+    orders_keys: bool,
 }
 
 struct Call {
@@ -143,7 +155,7 @@ impl World {
             dumps: Vec::new(),
             orphans: Vec::new(),
             half_written: None,
-            history: History::new(rf == 1),
+            history: History::default(),
             versions: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
@@ -157,12 +169,24 @@ impl World {
         self.rings.len() - 1
     }
 
+    fn adopt(&mut self, node: usize) {
+        let newest = self.newest();
+        if std::mem::replace(&mut self.adopted[node], newest) != newest {
+            self.nodes[node].adopt(&self.rings[newest]);
+        }
+        if self.mode.orders_keys {
+            self.nodes[node].redis.run("HSET annulus:fence refills 1");
+        }
+    }
+
     fn lead(&mut self) {
         let (newest, ring) = (self.newest(), &self.rings[self.newest()]);
         let sets = ring.lookup.sets(Slot(0));
         if self.rf == 2 {
-            if self.random.usize(..4) == 0 {
-                self.rings.push(ring.assign(&[sets.old[1], sets.old[0]]));
+            match self.random.usize(..20) {
+                0..2 => self.rings.push(ring.assign(&[sets.old[1], sets.old[0]])),
+                2 => self.rings.push(ring.next(false, |_| {})),
+                _ => {}
             }
             return;
         }
@@ -315,11 +339,18 @@ impl World {
             _ if unit.kept_since.is_some() => self.note("resumed write"),
             _ => {}
         }
+        if self.rf == 2 && stored_list(&unit).is_some() {
+            // Afterward, the field shows whether this image was dropped.
+            let _: u8 = self.nodes[node].redis.query("HDEL annulus:fence dropped");
+        }
         let (units, lease) = (vec![unit], self.lease.sibling());
         let job = self.backends[node].submit(Job { units, lease }, Protocol::Resp2);
         let unit = job.await.unwrap().units.remove(0);
         if self.mode.fills {
             self.check_drops(&unit);
+        }
+        if self.rf == 2 {
+            self.excuse_replica_drop(&unit);
         }
         if self.mode.replays && unit.access != Access::Read {
             self.check_version(&unit);
@@ -374,6 +405,9 @@ impl World {
                 }
                 self.history.acknowledge(&key, began, self.tick);
                 self.note("write");
+                if op.command.superseded.is_some() {
+                    self.note("repeated write");
+                }
             }
             (Ok(reply), _) => {
                 let values: Vec<usize> = resp::decode(&reply).unwrap();
@@ -395,10 +429,8 @@ impl World {
                 0..5 if mode.replays => {}
                 0..6 => self.lead(),
                 6..14 => {
-                    let (node, newest) = (self.random.usize(..2), self.newest());
-                    if std::mem::replace(&mut self.adopted[node], newest) != newest {
-                        self.nodes[node].adopt(&self.rings[newest]);
-                    }
+                    let node = self.random.usize(..2);
+                    self.adopt(node);
                 }
                 14..18 => self.help(),
                 18 if !self.orphans.is_empty() => {
@@ -465,20 +497,4 @@ fn with_one_replica_no_move_loses_or_repeats_an_acknowledged_command() {
         ("resumed write", 10),
     ];
     sweep(1, 40_000, Mode::default(), &expected);
-}
-
-#[test]
-#[ignore = "needs redis-server"]
-fn with_two_replicas_no_handover_repeats_a_command_or_revives_a_value() {
-    sweep(
-        2,
-        15_000,
-        Mode::default(),
-        &[
-            ("epoch", 100),
-            ("write", 300),
-            ("hit", 300),
-            ("late image", 50),
-        ],
-    );
 }

@@ -196,7 +196,20 @@ fn a_write_of_an_earlier_epoch_supersedes_none_of_a_later_one() {
     let next = ring.next(false, |_| {});
     a.adopt(&next, 0);
     a.node.write(&next, "k", "new", "4").unwrap();
-    assert_eq!(a.node.get(&next, "k"), "miss");
+    assert_eq!(a.node.get(&next, "k"), "new");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_deletion_that_is_too_late_to_order_is_reported_if_it_removes_a_value() {
+    let ring = Ring::new(&[B, A]);
+    let (mut a, slot) = (Replica::bootstrap(&ring), ring.lookup.slot(b"k").0);
+    a.node.write(&ring, "k", "", "9000000").unwrap();
+    a.node.write(&ring, "k", "", "2").unwrap();
+    assert!(a.gaps().dropped.is_empty());
+    a.node.write(&ring, "k", "new", "9000002").unwrap();
+    a.node.write(&ring, "k", "", "4").unwrap();
+    assert_eq!(a.gaps().dropped, [slot]);
 }
 
 #[test]

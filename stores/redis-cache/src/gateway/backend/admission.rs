@@ -128,10 +128,19 @@ impl Fence {
             Ok(()) if (unit.kept_since).is_some_and(|epoch| self.state.opened > epoch) => Some(
                 Outcome::Failed("it may have replaced the slot's entries".into()),
             ),
+            Ok(()) if self.has_regained(unit) => Some(Outcome::Failed(
+                "the slot has had another owner meanwhile".into(),
+            )),
             Ok(()) => None,
             Err(Refusal::Stale) => Some(refusals.refuse(Some(self), unit, STALE)),
             Err(_) => Some(refusals.refuse(Some(self), unit, UNREADY)),
         }
+    }
+
+    /// Whether the server's ownership of the slot began later than the unit requires.
+    fn has_regained(&self, unit: &Unit) -> bool {
+        let term = || self.state.takeovers.get(&unit.slot).map(|it| it.term);
+        unit.owned_since.is_some() && term() > unit.owned_since
     }
 
     fn check(&self, unit: &Unit, refusals: &mut Refusals) -> Result<(), Refusal> {

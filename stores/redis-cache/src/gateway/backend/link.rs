@@ -244,6 +244,7 @@ impl Link {
                     out.extend_from_slice(token);
                 }
             }
+            unit.is_interleaved = !in_transaction;
             if unit.writes() {
                 unit.outcome = Outcome::Unknown(String::new());
             }

@@ -45,6 +45,8 @@ pub(crate) struct Command {
     pub reply: Option<Result<Bytes, Failure>>,
     /// Whether the command did not run, and `reply` says why.
     pub is_rejected: bool,
+    /// The reply of a former owner, if the command had to run again because its slot's new owner lacked the write.
+    pub superseded: Option<Bytes>,
 }
 
 impl Command {
@@ -55,6 +57,7 @@ impl Command {
             handling: Handling::Plain,
             reply: None,
             is_rejected: false,
+            superseded: None,
         }
     }
 
@@ -121,12 +124,16 @@ pub(crate) struct Unit {
     pub access: Access,
     /// The epoch since which the server must have kept the slot's entries.
     pub kept_since: Option<u64>,
+    /// The epoch since which the server must have owned the slot.
+    pub owned_since: Option<u64>,
     /// The other nodes that must get the commands' images.
     pub peers: SmallVec<[Handle; 2]>,
     /// The keys whose versions each write must raise if it runs outside a transaction.
     pub versioned: Vec<Bytes>,
     /// Whether the commands are a client's transaction.
     pub is_atomic: bool,
+    /// Whether the commands were sent outside a transaction, so that other clients' could run between them.
+    pub is_interleaved: bool,
     /// The keys that count as load.
     pub keys: usize,
     pub commands: SmallVec<[Command; 1]>,
@@ -142,9 +149,11 @@ impl Unit {
             slot,
             access,
             kept_since: None,
+            owned_since: None,
             peers: SmallVec::new(),
             versioned: Vec::new(),
             is_atomic: false,
+            is_interleaved: false,
             keys: 0,
             commands: SmallVec::new(),
             outcome: Outcome::Pending,
@@ -166,7 +175,7 @@ impl Unit {
     }
 
     /// The commands to send.
-    pub(super) fn live(&mut self) -> impl Iterator<Item = &mut Command> {
+    pub(crate) fn live(&mut self) -> impl Iterator<Item = &mut Command> {
         self.commands.iter_mut().filter(|it| !it.is_rejected)
     }
 

@@ -1,6 +1,7 @@
 //! A write to a slot that several servers share. The owner runs the commands once, and the others get an
 //! image of each key, or replay the commands.
 
+mod handover;
 mod replies;
 
 use std::{sync::Arc, time::Duration};
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::sync::Semaphore;
 
+use self::handover::Origin;
 use super::{Clock, Flight, Op, carry::Carry, replay};
 use crate::{
     client::{is_down, member},
@@ -32,7 +34,7 @@ pub(super) struct Shared {
     /// Until the commands have run: for each key, whether they suit a replay. Empty if none do.
     replayable: Vec<bool>,
     attempt: Attempt,
-    /// Where the commands ran, once they have.
+    /// The owner that has the write, once the commands have run.
     run: Option<Run>,
 }
 
@@ -74,6 +76,10 @@ struct Run {
     epoch: u64,
     /// Whether a key has a version of its own, and so must not be dropped.
     is_exact: bool,
+    /// The commands' first run, until their slot changes owner.
+    origin: Option<Origin>,
+    /// Whether `owner` has taken the slot over without the write, and has yet to run the commands.
+    must_repeat: bool,
 }
 
 impl Attempt {
@@ -194,6 +200,9 @@ impl Shared {
     /// The first unit of an attempt. After a change of owner, the former one may hold writes whose images
     /// are still on their way.
     fn first_unit(&self, flight: &Flight, ops: &[Op]) -> Unit {
+        if self.has_new_owner() {
+            return self.takeover_unit(flight);
+        }
         let step = self.attempt.lookup.sets(flight.slot).step;
         match self.attempt.is_exact && step >= Some(Step::Switched) {
             true => self.unit(
@@ -206,12 +215,17 @@ impl Shared {
         }
     }
 
-    /// The owner's commands. If they have run before, this only takes new images, or deletes the keys on
-    /// another owner.
+    /// The owner's commands. If it has their write already, this only takes new images.
     fn owner_unit(&self, flight: &Flight, ops: &[Op], peeked: Option<&[Image]>) -> Unit {
         let (attempt, steps) = (&self.attempt, self.steps(flight));
         let sets = attempt.lookup.sets(flight.slot);
-        let may_lead = sets.old.len() > 1;
+        // Over several epochs, the slot may have left its owner and returned. Only the fence can tell.
+        let run = self.run.as_ref().filter(|run| !run.is_exact);
+        let (generation, epoch) = (attempt.lookup.snapshot().generation, attempt.lookup.epoch());
+        let owned_since = run
+            .filter(|run| run.generation == generation.0 && epoch.0 > run.epoch + 1)
+            .map(|run| run.epoch);
+        let may_lead = sets.old.len() > 1 && owned_since.is_none();
         let mut unit = flight.unit(
             &attempt.lookup,
             attempt.owner,
@@ -220,11 +234,15 @@ impl Shared {
         );
         unit.peers.clone_from(&attempt.peers);
         if let Some(run) = &self.run {
-            unit.commands.clear();
-            unit.is_atomic = false;
             unit.kept_since = run.is_exact.then_some(run.epoch);
-            if run.owner != attempt.owner_name() {
-                unit.commands.push(steps.discard());
+            unit.owned_since = owned_since;
+            if run.must_repeat {
+                unit.live().for_each(|command| {
+                    command.superseded = command.reply.take().and_then(Result::ok)
+                });
+            } else {
+                unit.commands.clear();
+                unit.is_atomic = false;
             }
         }
         if sets.write_set().len() == 1 {

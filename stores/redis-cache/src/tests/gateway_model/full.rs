@@ -12,6 +12,7 @@ const FILLING: Mode = Mode {
     fills: true,
     replays: false,
     renames: false,
+    orders_keys: false,
 };
 
 impl World {
@@ -32,14 +33,11 @@ impl World {
         if unit.lookup.sets(Slot(0)).step == Some(Step::Switched) {
             return self.note("image for a full source");
         }
-        let step = &unit.commands[0];
-        // The key is the sixth word, and a line with its length precedes each word.
-        let text = String::from_utf8_lossy(&step.bytes);
-        let key = text.lines().nth(12).unwrap();
-        if self.rf == 1 && key.starts_with("list") && step.reply == Some(Ok("$1\r\nD\r\n".into())) {
+        let is_dropped = unit.commands[0].reply == Some(Ok("$1\r\nD\r\n".into()));
+        if let Some(key) = stored_list(unit).filter(|_| self.rf == 1 && is_dropped) {
             let count: Option<u32> = self.nodes[node].redis.query("HGET annulus:copy in:full");
             assert!(count > Some(0), "tick {}: {key} is not counted", self.tick);
-            self.history.excuse(key, self.tick);
+            self.history.excuse(&key, self.tick);
             self.note("counted drop");
         }
     }
@@ -91,7 +89,7 @@ fn with_one_replica_full_servers_lose_only_the_keys_that_a_target_counts() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn with_two_replicas_no_full_server_repeats_a_command_or_revives_a_value() {
+fn with_two_replicas_full_servers_lose_only_the_keys_that_a_replica_reports() {
     let expected = [("hit", 50), ("image for a full server", 10)];
     sweep(2, 5_000, FILLING, &expected);
 }

@@ -23,18 +23,12 @@ impl Writes {
     }
 }
 
+#[derive(Default)]
 pub(super) struct History {
-    /// Whether lists must keep every acknowledged element.
-    is_exact: bool,
     keys: BTreeMap<String, Writes>,
 }
 
 impl History {
-    pub(super) fn new(is_exact: bool) -> Self {
-        let keys = BTreeMap::new();
-        Self { is_exact, keys }
-    }
-
     pub(super) fn acknowledge(&mut self, key: &str, value: usize, now: usize) {
         let writes = self.keys.entry(key.to_owned()).or_default();
         if !key.starts_with("list") {
@@ -73,7 +67,7 @@ impl History {
             assert_eq!(revived, None, "tick {now}: {key} has a removed element");
             let required = writes.acknowledged.range(writes.excused + 1..);
             let mut earlier = required.filter(|(_, at)| **at < began);
-            let lost = earlier.find(|(value, _)| self.is_exact && !distinct.contains(value));
+            let lost = earlier.find(|(value, _)| !distinct.contains(value));
             assert_eq!(lost, None, "tick {now}: {key} lost an acknowledged command");
         } else if let [value] = *values {
             let is_stale = writes.replaced.get(&value).is_some_and(|at| *at < began);

@@ -129,11 +129,11 @@ impl World {
             ControlFlow::Continue(next) => return Some(next),
             ControlFlow::Break(result) => scenario.result = Some(result),
         }
-        if scenario.result == Some(Ok(())) {
-            let unit = scenario
-                .rename
-                .confirmation(&self.rings[self.newest()].lookup);
-            self.deliver(unit.unwrap()).await;
+        if !matches!(scenario.result, Some(Err(Failure::Unknown(_)))) {
+            let lookup = self.rings[self.newest()].lookup.clone();
+            for unit in scenario.rename.confirmations(&lookup) {
+                self.deliver(unit).await;
+            }
         }
         scenario.next_read()
     }

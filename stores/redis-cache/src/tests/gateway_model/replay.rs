@@ -146,7 +146,7 @@ fn replays_keep_both_servers_equal_despite_delays_evictions_and_full_servers() {
             Mode {
                 fills,
                 replays: true,
-                renames: false,
+                ..Mode::default()
             },
             &expected,
         );

@@ -348,6 +348,19 @@ fn with_two_replicas_an_image_that_arrives_out_of_order_deletes_its_key() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn a_late_deletion_that_removes_a_newer_value_is_reported() {
+    script(2, async |mut world| {
+        let first = world.write(&["DEL", "k"], &["k".into()]).await;
+        world.send("SET k new").await;
+        world.finish_write(first).await.unwrap();
+        let replica = &world.nodes[1].redis;
+        assert!(replica.keys().is_empty());
+        assert!(replica.query::<bool>("HEXISTS annulus:fence dropped"));
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn on_a_ring_with_refills_a_late_image_is_ordered_by_its_key() {
     script(2, async |mut world| {
         for node in &world.nodes {
@@ -436,22 +449,6 @@ fn a_key_whose_size_is_overestimated_is_not_dropped() {
             assert!(!marks.iter().any(|mark| mark == "1"), "{marks:?}");
         });
     }
-}
-
-#[test]
-#[ignore = "needs redis-server"]
-fn a_key_that_a_gateway_deletes_on_its_new_owner_is_counted() {
-    script(1, async |mut world| {
-        world.move_to(Some(Step::Joint));
-        world.send("SET k old").await;
-        world.nodes[0].redis.run("DEL annulus:copy");
-        let mut call = world.write(&["SET", "k", "new"], &["k".into()]).await;
-        world.move_to(Some(Step::Switched));
-        world.drive(&mut call, None).await;
-        assert!(world.nodes[1].redis.keys().is_empty());
-        let counted: u64 = world.nodes[1].redis.query("HGET annulus:copy in:unordered");
-        assert_eq!((counted, call.flight.dropped), (1, 1));
-    });
 }
 
 #[test]

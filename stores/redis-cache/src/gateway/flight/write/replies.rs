@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
-use super::{Attempt, BUSY, Run, Shared, Stage};
+use super::{Attempt, BUSY, Origin, Run, Shared, Stage};
 use crate::{
     client::member,
     gateway::{
@@ -44,6 +45,8 @@ impl Flight {
             self.advance_carry(&mut shared.attempt, carry, &unit, clock)
         } else if unit.access == Access::Store {
             self.advance_store(&mut shared, &unit, clock)
+        } else if shared.has_new_owner() {
+            last_reply(&unit.commands).and_then(|reply| shared.follow_takeover(&reply))
         } else {
             self.advance(&mut shared, unit, ops)
         };
@@ -88,6 +91,11 @@ impl Flight {
         let letters: String =
             resp::decode(&last_reply(&unit.commands)?).ok_or("unexpected reply")?;
         self.dropped += letters.matches('D').count() as u64;
+        if letters.matches(['S', 'D']).count() == shared.keys.len()
+            && let Some(origin) = shared.run.as_mut().and_then(|run| run.origin.as_mut())
+        {
+            origin.holders.push(unit.node);
+        }
         let Stage::Stamped(images, _) = &attempt.stage else {
             return Ok(());
         };
@@ -120,7 +128,7 @@ impl Flight {
             .commands
             .into_iter()
             .partition(|it| it.kind == Kind::Step);
-        // `merge` and `discard` return a string of letters.
+        // `merge` returns a string of letters.
         let letters = steps
             .iter()
             .filter_map(reply_of)
@@ -143,12 +151,17 @@ impl Flight {
                 attempt.stage = Stage::Peeked(images);
             }
             Access::Write => {
-                last_reply(&steps)?;
+                self.keep_replies(commands.into_iter(), ops);
                 self.is_done = true;
             }
             _ => {
-                self.keep_replies(commands.into_iter(), ops);
-                self.advance_stamp(shared, &steps, ops)?;
+                // Even if the new owner rejects a command, the former one still has its effect.
+                let commands = commands.into_iter().map(|command| Command {
+                    is_rejected: command.is_rejected && command.superseded.is_none(),
+                    ..command
+                });
+                self.keep_replies(commands, ops);
+                self.advance_stamp(shared, &steps, unit.is_interleaved, ops)?;
             }
         }
         Ok(())
@@ -158,6 +171,7 @@ impl Flight {
         &mut self,
         shared: &mut Shared,
         steps: &[Command],
+        is_interleaved: bool,
         ops: &[Op],
     ) -> Result<(), String> {
         let (attempt, keys, writes) = (&mut shared.attempt, &shared.keys, self.write_ops(ops));
@@ -178,12 +192,27 @@ impl Flight {
             self.is_done = true;
             return Ok(());
         }
-        let was_exact = shared.run.as_ref().is_some_and(|run| run.is_exact);
+        let (was_exact, origin) = match shared.run.take() {
+            Some(run) => (run.is_exact, run.origin),
+            None => {
+                let version = images.iter().flatten().map(|it| it.version).min();
+                let origin = version.map(|version| Origin {
+                    lookup: attempt.lookup.clone(),
+                    version,
+                    is_interleaved,
+                    key_count: keys.len(),
+                    holders: SmallVec::new(),
+                });
+                (false, origin)
+            }
+        };
         let run = shared.run.insert(Run {
             owner: attempt.owner_name(),
             generation: attempt.lookup.snapshot().generation.0,
             epoch: attempt.lookup.epoch().0,
             is_exact: was_exact,
+            origin,
+            must_repeat: false,
         });
         let images = images?;
         run.is_exact |=

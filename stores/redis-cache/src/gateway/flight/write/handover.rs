@@ -1,0 +1,102 @@
+//! Completes a write whose slot changed owner before every replica had its images.
+//!
+//! The new owner's fence refuses the former owner's images, so the new owner has the write now or never will. If it
+//! has the write, it sends its own images. Otherwise it runs the commands, and its images replace the first run's
+//! effect wherever that has arrived.
+
+use std::sync::Arc;
+
+use annulus_ring::{Handle, Lookup, Slot, Step};
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::{Run, Shared, Stage};
+use crate::{
+    fence::{FENCE_KEY, Received, Takeover},
+    gateway::{
+        backend::{Access, Command, Kind, Unit},
+        flight::Flight,
+        resp,
+    },
+};
+
+const UNDECIDED: &str = "it has taken the slot over, and cannot tell whether it has the write";
+
+/// The first run of a write's commands.
+#[derive(Debug)]
+pub(super) struct Origin {
+    pub lookup: Arc<Lookup>,
+    /// Every image of this epoch with at least this version includes the write.
+    pub version: u64,
+    /// Whether the commands ran outside a transaction, so that an image with a lower version may include them too.
+    pub is_interleaved: bool,
+    /// The number of written keys, including those that every peer has accepted since.
+    pub key_count: usize,
+    /// The peers that have accepted the images of all keys.
+    pub holders: SmallVec<[Handle; 2]>,
+}
+
+impl Origin {
+    /// Whether `owner` had the write when it took the slot over. `None` if it had a part, or if that is unknown.
+    fn has_reached(
+        &self,
+        (owner, slot): (Handle, Slot),
+        keys: &[Bytes],
+        takeover: Takeover,
+        received: &Received<'_>,
+    ) -> Option<bool> {
+        let epoch = self.lookup.epoch().0;
+        // A third owner may have passed the write on, or replaced it.
+        if takeover.floor > epoch || received.epoch > epoch {
+            return None;
+        }
+        let has = |key: &Bytes| match received.epoch == epoch {
+            true => received.has(key, self.version),
+            false => Some(false),
+        };
+        if self.holders.contains(&owner) || keys.iter().all(|key| has(key) == Some(true)) {
+            return Some(true);
+        }
+        // The agents' bulk copy brings a key without a version, but reads none from the joint step on.
+        let sets = self.lookup.sets(slot);
+        let may_be_copied = !sets.old.contains(&owner) && sets.step < Some(Step::Joint);
+        let lacks_all =
+            keys.len() == self.key_count && keys.iter().all(|it| has(it) == Some(false));
+        (lacks_all && !may_be_copied && !self.is_interleaved).then_some(false)
+    }
+}
+
+impl Shared {
+    /// Whether the commands have run on another owner than the attempt's.
+    pub(super) fn has_new_owner(&self) -> bool {
+        let is_other = |run: &Run| run.owner != self.attempt.owner_name();
+        self.run.as_ref().is_some_and(is_other)
+    }
+
+    /// Reads the new owner's [`Takeover`], once its fence has the attempt's epoch.
+    pub(super) fn takeover_unit(&self, flight: &Flight) -> Unit {
+        let [takeover, received] = Takeover::fields(flight.slot);
+        let read = resp::strings(&["HMGET", FENCE_KEY, &takeover, &received]);
+        let read = Command::new(read, Kind::Read);
+        Unit {
+            keys: 0,
+            ..self.unit(flight, self.attempt.owner, Access::Peek, read)
+        }
+    }
+
+    /// Takes the reply to [`Self::takeover_unit`], and makes the write the new owner's.
+    pub(super) fn follow_takeover(&mut self, reply: &Bytes) -> Result<(), String> {
+        let (attempt, run) = (&mut self.attempt, self.run.as_mut().ok_or(UNDECIDED)?);
+        let place = (attempt.owner, attempt.lookup.slot(&self.keys[0]));
+        // After a second change of owner, the write could have arrived from either former one.
+        let has_write = run.origin.take().and_then(|origin| {
+            let (takeover, received): (String, String) = resp::decode(reply)?;
+            let (takeover, received) = (Takeover::parse(&takeover)?, Received::parse(&received)?);
+            origin.has_reached(place, &self.keys, takeover, &received)
+        });
+        run.must_repeat = !has_write.ok_or(UNDECIDED)?;
+        (run.owner, run.epoch) = (attempt.owner_name(), attempt.lookup.epoch().0);
+        attempt.stage = Stage::Start;
+        Ok(())
+    }
+}
