@@ -406,10 +406,7 @@ impl Fence {
         let first = !marked && stored.is_empty();
         let starts_refill = self.refill.keep_entries(&state, earlier.as_mut());
         let mut plan = state.carry_over(view, self.down_epoch, earlier.as_ref(), first);
-        if clear.contains(&FENCE) {
-            // The records of received writes are gone.
-            state.takeovers.clear();
-        }
+        state.note_terms(view, earlier.as_ref().filter(|_| !clear.contains(&FENCE)));
         state.lost = self.refill.loss(view, &state, earlier.as_ref(), marked);
         self.refill.hold(view, &state, &mut plan);
         if starts_refill {

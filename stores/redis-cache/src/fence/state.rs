@@ -60,7 +60,9 @@ pub(crate) struct State {
     converting: bool,
     pub slots: BTreeMap<Slot, Open>,
     /// The owned slots that the server has taken over from another replica.
-    pub takeovers: BTreeMap<Slot, Takeover>,
+    takeovers: BTreeMap<Slot, Takeover>,
+    /// The server has owned its other slots since this epoch at the latest.
+    owned: u64,
     pub reset: Option<Reset>,
 }
 
@@ -109,6 +111,7 @@ impl State {
             converting: view.converting,
             slots: BTreeMap::new(),
             takeovers: BTreeMap::new(),
+            owned: snapshot.epoch.0,
             reset: None,
         }
     }
@@ -193,14 +196,6 @@ impl State {
                 let restaged = incoming && self.session != earlier.session;
                 !skipped && !restaged
             });
-            if let Some((earlier, was)) = intact.filter(|it| owns && it.0.bits == self.bits) {
-                let (term, floor) = (view.reign(slot).0, was.floor);
-                let takeover = match term > earlier.epoch {
-                    true => was.shared.then_some(Takeover { term, floor }),
-                    false => earlier.takeovers.get(&slot).copied(),
-                };
-                self.takeovers.extend(takeover.map(|it| (slot, it)));
-            }
             let mut open = Open {
                 floor: view.last_change(slot).0,
                 shared: incoming || sets.write_set().len() > 1,
@@ -239,6 +234,33 @@ impl State {
         plan
     }
 
+    /// Records since when the server has owned its slots. Call it after [`Self::carry_over`]. `stored` is the state
+    /// that this one replaces in Redis, if that keeps its records of received writes.
+    pub(super) fn note_terms(&mut self, view: &NodeView, stored: Option<&Self>) {
+        let stored = stored.filter(|it| it.bits == self.bits);
+        self.owned = 0;
+        for slot in (0..1 << self.bits).map(Slot).filter(|it| view.owns(*it)) {
+            let term = view.reign(slot).0;
+            let intact = stored.filter(|_| self.slots.contains_key(&slot));
+            let takeover = intact.and_then(|stored| match term > stored.epoch {
+                true => (stored.slots.get(&slot).filter(|was| was.shared)).map(|was| Takeover {
+                    term,
+                    floor: was.floor,
+                }),
+                false => stored.takeovers.get(&slot).copied(),
+            });
+            match takeover {
+                Some(takeover) => drop(self.takeovers.insert(slot, takeover)),
+                None => self.owned = self.owned.max(term),
+            }
+        }
+    }
+
+    /// An epoch since which the server has owned `slot` without a break, if it owns the slot.
+    pub(crate) fn owned_since(&self, slot: Slot) -> u64 {
+        self.takeovers.get(&slot).map_or(self.owned, |it| it.term)
+    }
+
     pub(super) fn encode(&self) -> Fields {
         let (down, converting) = (u8::from(self.down), u8::from(self.converting));
         let cluster_and_incarnation = Vec::from_iter(self.lineage.split(' ').take(2)).join(" ");
@@ -257,6 +279,7 @@ impl State {
             ("epoch", self.epoch.to_string()),
             ("session", self.session.to_string()),
             ("opened", self.opened.to_string()),
+            ("owned", self.owned.to_string()),
             ("emptied", u8::from(self.is_emptied).to_string()),
             ("bits", self.bits.to_string()),
             ("down", down.to_string()),
@@ -294,6 +317,7 @@ impl State {
             epoch: number("epoch")?,
             session: number("session")?,
             opened: number("opened").or(number("epoch"))?,
+            owned: number("owned").or(number("epoch"))?,
             is_emptied: number("emptied") == Some(1),
             lost: fields.get("lost").and_then(|text| LostSet::decode(text)),
             bits: number("bits")?.try_into().ok()?,

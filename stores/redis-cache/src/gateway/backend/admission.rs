@@ -129,7 +129,7 @@ impl Fence {
                 Outcome::Failed("it may have replaced the slot's entries".into()),
             ),
             Ok(()) if self.has_regained(unit) => Some(Outcome::Failed(
-                "the slot has had another owner meanwhile".into(),
+                "the slot may have had another owner meanwhile".into(),
             )),
             Ok(()) => None,
             Err(Refusal::Stale) => Some(refusals.refuse(Some(self), unit, STALE)),
@@ -137,10 +137,9 @@ impl Fence {
         }
     }
 
-    /// Whether the server's ownership of the slot began later than the unit requires.
+    /// Whether the server's ownership of the slot may have begun later than the unit requires.
     fn has_regained(&self, unit: &Unit) -> bool {
-        let term = || self.state.takeovers.get(&unit.slot).map(|it| it.term);
-        unit.owned_since.is_some() && term() > unit.owned_since
+        (unit.owned_since).is_some_and(|epoch| self.state.owned_since(unit.slot) > epoch)
     }
 
     fn check(&self, unit: &Unit, refusals: &mut Refusals) -> Result<(), Refusal> {

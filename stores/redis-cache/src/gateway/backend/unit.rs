@@ -46,7 +46,7 @@ pub(crate) struct Command {
     /// Whether the command did not run, and `reply` says why.
     pub is_rejected: bool,
     /// The reply of a former owner, if the command had to run again because its slot's new owner lacked the write.
-    pub superseded: Option<Bytes>,
+    pub superseded: Option<Result<Bytes, Failure>>,
 }
 
 impl Command {

@@ -237,9 +237,8 @@ impl Shared {
             unit.kept_since = run.is_exact.then_some(run.epoch);
             unit.owned_since = owned_since;
             if run.must_repeat {
-                unit.live().for_each(|command| {
-                    command.superseded = command.reply.take().and_then(Result::ok)
-                });
+                unit.live()
+                    .for_each(|command| command.superseded = command.reply.take());
             } else {
                 unit.commands.clear();
                 unit.is_atomic = false;

@@ -202,13 +202,55 @@ fn a_write_that_ran_outside_a_transaction_does_not_run_again() {
 #[test]
 #[ignore = "needs redis-server"]
 fn a_write_that_another_owner_has_replaced_meanwhile_is_not_acknowledged() {
+    // The last fence is like that of an agent of 0.3.0.
+    for damage in [
+        "EXISTS annulus:fence",
+        "DEL annulus:fence",
+        "HDEL annulus:fence owned t0 t1",
+    ] {
+        script(2, async |mut world| {
+            let stalled = world.increment("k").await;
+            world.hand_over();
+            assert_eq!(world.count("k").await, 1);
+            world.hand_over();
+            let _: u8 = world.nodes[0].redis.query(damage);
+            world.nodes[0].store.check().unwrap();
+            world.assert_unknown(stalled).await;
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_write_outlasts_epochs_that_keep_its_owner() {
     script(2, async |mut world| {
         let stalled = world.increment("k").await;
-        world.hand_over();
-        assert_eq!(world.count("k").await, 1);
-        world.hand_over();
-        world.assert_unknown(stalled).await;
+        for _ in 0..3 {
+            let next = world.rings[world.newest()].next(true, |_| {});
+            world.rings.push(next);
+            (0..2).for_each(|node| world.adopt(node));
+        }
+        assert_eq!(world.number(stalled).await, 1);
+        assert_eq!(world.counters("k"), [Some(1); 2]);
     });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_write_that_the_new_owner_rejects_is_undone_on_the_former_one() {
+    for is_reply_kept in [true, false] {
+        script(2, async |mut world| {
+            let mut stalled = world.increment("k").await;
+            if !is_reply_kept {
+                stalled.ops[0].command.reply = Some(Err(Failure::Refused("ERR too large".into())));
+            }
+            world.hand_over();
+            world.nodes[1].redis.run("ACL SETUSER default -incr");
+            let reply = world.finish_write(stalled).await.unwrap();
+            assert!(reply.starts_with(b"-NOPERM"), "{reply:?}");
+            assert_eq!(world.counters("k"), [None; 2]);
+        });
+    }
 }
 
 #[test]
