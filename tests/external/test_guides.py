@@ -24,3 +24,10 @@ class GuidesTest(ControlCase):
         servers = page("quick-start", until="2. Create a ring")
         sidecar = page("guides/sidecar", until="Health checks")
         check_pasted(self, servers + sidecar + page("guides/haproxy"), mask=mask)
+
+    def test_the_placement_guide_prints_what_it_shows(self) -> None:
+        # Later examples need the reader's own files.
+        blocks = re.findall(
+            r"```sh\n[^`]*```\n\n```text\n[^`]*```", page("guides/placement")
+        )
+        check_pasted(self, "\n".join(blocks))

@@ -1,0 +1,41 @@
+"""With several replicas, a handover neither loses nor repeats an acknowledged write."""
+
+import os
+from functools import partial
+
+from fleet import REDIS, RING, wait_until
+from gateway_case import GatewayCase
+from gateway_ledger import DEPTH, Ledger
+from workload import repeating
+
+ROUNDS = int(os.environ.get("ANNULUS_RESTART_ROUNDS", "12"))
+
+
+class HandoverTest(GatewayCase):
+    def test_two_replicas_stay_exact(self) -> None:
+        self.hand_over_under_writes(rf=2)
+
+    def test_three_replicas_stay_exact(self) -> None:
+        self.hand_over_under_writes(rf=3)
+
+    def hand_over_under_writes(self, rf: int) -> None:
+        fleet = self.start_fleet(slot_bits=10, rf=rf)
+        nodes = fleet.add(REDIS, 3)
+        fleet.bootstrap(nodes, {})
+        ledger = Ledger(fleet, "ledger")
+        gateways = [self.gateway("--request-timeout 2m") for _ in range(3)]
+        with repeating([partial(ledger.write, self.connect(g)) for g in gateways]):
+            for index in range(ROUNDS):
+                node = nodes[index % len(nodes)]
+                fleet.run(f"node maintain {RING} {node} --for 1h --wait")
+                fleet.run(f"node maintain {RING} {node} --end")
+                wait_until("the slots to return", partial(self.owns_slots, node))
+        violations = ledger.violations(self.connect(gateways[0]))
+        self.assertEqual(violations[:10], [])
+        # A busy machine can hold a pipeline up for two epochs.
+        errors = ledger.errors
+        self.assertEqual([e for e in errors if not e.startswith("UNKNOWN")][:10], [])
+        self.assertLessEqual(len(errors), DEPTH, errors[:10])
+
+    def owns_slots(self, node: str) -> bool:
+        return node in self.fleet.owners()
