@@ -13,6 +13,7 @@ INSTANCE = uuid.uuid4().hex
 SECRETS = os.getenv("ANNULUS_HOOK_SECRET", "").split(",")  # Several during a rotation.
 lock = threading.Lock()
 counters: dict[str, tuple[int, int]] = {}  # key -> (top 32 bits of its hash, count)
+newest: dict[int, tuple[int, int]] = {}  # slot -> (generation, epoch) of its last hook
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -54,6 +55,11 @@ class Handler(BaseHTTPRequestHandler):
             with urlopen(export, timeout=30) as peer:
                 copied = json.load(peer)
         with lock:
+            if name != "export":
+                # A call that timed out can end after a newer one, and must not undo it.
+                version = (int(batch["generation"]), int(batch["epoch"]))
+                slots = {slot for slot in slots if newest.get(slot, version) <= version}
+                newest.update(dict.fromkeys(slots, version))
             held = {
                 key: entry
                 for key, entry in counters.items()
@@ -62,7 +68,9 @@ class Handler(BaseHTTPRequestHandler):
             if name in ("prepare", "lost"):
                 for key in held:
                     del counters[key]
-                counters.update(copied)
+                for key, entry in copied.items():
+                    if entry[0] >> shift in slots:
+                        counters[key] = entry
         return held if name == "export" else None
 
     def reply(self, value: object, status: int = 200) -> None:
