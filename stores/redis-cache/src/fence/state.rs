@@ -10,7 +10,7 @@ use super::{
     HEAD, holder_of,
     refill::LostSet,
     reset::{Reset, Succession},
-    takeover::Takeover,
+    takeover::{KEPT_EPOCHS, Takeover},
 };
 use crate::server::Inspection;
 
@@ -59,7 +59,7 @@ pub(crate) struct State {
     down: bool,
     converting: bool,
     pub slots: BTreeMap<Slot, Open>,
-    /// The owned slots that the server has taken over from another replica.
+    /// The owned slots that the server has recently taken over from another replica.
     takeovers: BTreeMap<Slot, Takeover>,
     /// The server has owned its other slots since this epoch at the latest.
     owned: u64,
@@ -249,7 +249,7 @@ impl State {
                 }),
                 false => stored.takeovers.get(&slot).copied(),
             });
-            match takeover {
+            match takeover.filter(|_| self.epoch < term + KEPT_EPOCHS) {
                 Some(takeover) => drop(self.takeovers.insert(slot, takeover)),
                 None => self.owned = self.owned.max(term),
             }

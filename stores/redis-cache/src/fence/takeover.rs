@@ -3,6 +3,9 @@
 
 use annulus_ring::Slot;
 
+/// For how many epochs the fence keeps a takeover. Gateways read the whole fence at every epoch, so it must not
+/// grow for good.
+pub(super) const KEPT_EPOCHS: u64 = 12;
 /// The length of a key's digest in a record. See `order_write` in `lua/fence.lua`.
 const DIGEST_LENGTH: usize = 20;
 

@@ -133,9 +133,10 @@ impl Dumps {
             .bulk
             .run(|server| {
                 let view = store.inner.catalog.view().ok_or(Rejected::Unready)?;
-                // A gateway repeats a write of this step on a new owner that has no image of it. A dump must
-                // not have brought the write there too.
-                if view.step() >= Some(Step::Joint) {
+                // From the joint step on, a gateway repeats a write on a new owner that has no image of it. A
+                // dump must not have brought the write there too.
+                let has_ended = (self.scan.session).is_some_and(|it| view.session() != Some(it));
+                if has_ended || view.step() >= Some(Step::Joint) {
                     return Err(Rejected::Stale);
                 }
                 let dumps = server

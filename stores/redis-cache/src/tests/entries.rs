@@ -223,14 +223,22 @@ fn an_entry_that_was_dumped_before_a_purge_is_rejected_in_the_repeated_warm_up()
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_unfinished_copy_reads_no_entry_in_the_joint_step() {
-    for (step, is_read) in [(Step::Verified, true), (Step::Joint, false)] {
+fn an_unfinished_copy_reads_no_entry_from_the_joint_step_on() {
+    for (step, is_read) in [
+        (Some(Step::Verified), true),
+        (Some(Step::Joint), false),
+        (None, false),
+    ] {
         let (from, _to, ring) = copying();
         from.redis.run("SET k v");
-        let (slot, view) = (ring.lookup.slot(b"k"), ring.step(step).view(A));
-        from.store.follow(EpochGuard::detached(view.clone()));
-        from.adopt(&ring.step(step));
-        let mut entries = annulus_agent::cache::CacheStore::scan(&from.store, &view, slot).unwrap();
+        let next = step.map_or_else(|| ring.assign(&[A]), |step| ring.step(step));
+        let slot = ring.lookup.slot(b"k");
+        let guard = EpochGuard::detached(ring.view(A));
+        from.store.follow(guard.clone());
+        let mut entries =
+            annulus_agent::cache::CacheStore::scan(&from.store, &ring.view(A), slot).unwrap();
+        from.adopt(&next);
+        guard.adopt(next.view(A));
         assert_eq!(entries.next().unwrap().is_ok(), is_read, "{step:?}");
     }
 }

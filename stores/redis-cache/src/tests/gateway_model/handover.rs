@@ -222,6 +222,26 @@ fn a_write_that_another_owner_has_replaced_meanwhile_is_not_acknowledged() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn a_fence_forgets_an_old_takeover() {
+    script(2, async |mut world| {
+        let stalled = world.increment("k").await;
+        world.hand_over();
+        let kept = |world: &World| -> [Option<String>; 2] {
+            world.nodes[1].redis.query("HMGET annulus:fence t0 vt0")
+        };
+        assert!(kept(&world).iter().all(Option::is_some));
+        for _ in 0..12 {
+            let next = world.rings[world.newest()].next(false, |_| {});
+            world.rings.push(next);
+            world.adopt(1);
+        }
+        assert_eq!(kept(&world), [None, None]);
+        world.assert_unknown(stalled).await;
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn a_write_outlasts_epochs_that_keep_its_owner() {
     script(2, async |mut world| {
         let stalled = world.increment("k").await;
