@@ -213,7 +213,7 @@ impl Problems {
         warnings.extend(self.drops.warnings());
         if !self.unfinished_renames.is_empty() {
             warnings.push(format!(
-                "RENAME may have lost {} key(s) in the last hour, because a gateway or server failed \
+                "RENAME may have lost {} key(s) in the last hour, because the command was interrupted \
                  between the two slots",
                 self.unfinished_renames.len()
             ));

@@ -47,6 +47,7 @@ pub(super) enum Detail {
     ReplicaRefilling {
         is_running: bool,
     },
+    ReplicaUnchecked,
     ReplicaWithoutSource,
     ReplicaIncomplete,
     ReplicaDroppedKeys,
@@ -257,7 +258,7 @@ impl Detail {
             Self::StoreReset { is_loss: true, .. } => Code::EntriesLost,
             Self::StoreReset { .. } => Code::StoreReset,
             Self::ReplicaLost => Code::ReplicaLost,
-            Self::ReplicaRefilling { .. } => Code::ReplicaRefilling,
+            Self::ReplicaRefilling { .. } | Self::ReplicaUnchecked => Code::ReplicaRefilling,
             Self::ReplicaIncomplete => Code::ReplicaIncomplete,
             Self::ReplicaDroppedKeys => Code::ReplicaDroppedKeys,
             Self::ReplicaWithoutSource | Self::RefillUnfinished | Self::RefillSkipped { .. } => {

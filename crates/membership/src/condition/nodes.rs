@@ -118,6 +118,14 @@ impl Observed<'_> {
             found.push(
                 Condition::at(node, Detail::ReplicaRefilling { is_running }).with_slots(slots),
             );
+        } else if ring.refills_replicas()
+            && self.is_connected(node)
+            && let Some(report) = current(ring, self.reports, node)
+            && report.is_unchecked
+            // A new member is unchecked too, but has adopted an epoch since it connected.
+            && report.adopted == report.connected_at_epoch
+        {
+            found.push(Condition::at(node, Detail::ReplicaUnchecked));
         }
     }
 

@@ -122,6 +122,10 @@ impl Display for Condition {
                 f,
                 "{node} lacks entries of {slots} slot(s), and waits to be refilled"
             ),
+            Detail::ReplicaUnchecked => write!(
+                f,
+                "{node} has restarted, and has not checked yet whether its entries need a refill"
+            ),
             Detail::ReplicaWithoutSource => write!(
                 f,
                 "{node} opened {slots} slot(s) cold, because no live replica had their entries"

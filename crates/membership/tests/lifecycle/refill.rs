@@ -158,6 +158,18 @@ fn maintain(world: &mut World, name: &str) -> Result<(), Rejection> {
 }
 
 #[test]
+fn a_restarted_agent_is_reported_until_it_has_checked_its_server() {
+    let mut world = cache(2);
+    world.link(&id("a")).unwrap();
+    for is_unchecked in [true, false] {
+        let mut report = world.node_report(&id("a"));
+        report.is_unchecked = is_unchecked;
+        world.reports.take(&id("a"), report, world.now_ms);
+        assert_eq!(reports(&world, Code::ReplicaRefilling), is_unchecked);
+    }
+}
+
+#[test]
 fn an_emptied_replica_gets_every_write_but_no_read_until_it_is_refilled() {
     let mut world = cache(2);
     let (slots, kind) = (Spans::of([Slot(0)]), PinKind::Owner);

@@ -22,11 +22,13 @@ pub(super) fn losses(placed: &[Placed<'_>]) -> Vec<String> {
     }
     let lines = groups.into_iter().map(|((loss, node), slots)| {
         let fate = match loss {
-            Loss::Empty => "start empty",
-            Loss::IncompleteCopy => "continue from an incomplete copy",
-            Loss::OlderCopy => "continue from a possibly outdated copy",
+            Loss::Empty => {
+                format!("start empty on {node}, unless it has their data without a record")
+            }
+            Loss::IncompleteCopy => format!("continue from an incomplete copy on {node}"),
+            Loss::OlderCopy => format!("continue from a possibly outdated copy on {node}"),
         };
-        format!("slots {} {fate} on {node}", Spans::of(slots).quote())
+        format!("slots {} {fate}", Spans::of(slots).quote())
     });
     lines.collect()
 }
