@@ -164,7 +164,7 @@ def run_phase(
 
 
 def entries(fleet: Fleet, nodes: Iterable[str]) -> int:
-    reserved = ("annulus:fence", "annulus:copy")
+    reserved = ("annulus:fence", "annulus:copy", "annulus:takeovers")
     servers = (fleet.servers[node] for node in nodes)
     return sum(server.dbsize() - server.exists(*reserved) for server in servers)
 

@@ -1,5 +1,5 @@
 -- Updates the fence, unless it has changed since the agent read it.
--- KEYS: annulus:fence, annulus:copy, annulus:revision.
+-- KEYS: annulus:fence, annulus:copy, annulus:revision, annulus:takeovers.
 -- ARGV: the expected revision, fields of annulus:copy separated by spaces, then edits as (key index, field, value).
 -- An empty field deletes the key, and an empty value deletes the field.
 -- Result: the values of those fields before the edits.
@@ -19,11 +19,11 @@ for i = 3, #ARGV, 3 do
     redis.call('UNLINK', key)
   elseif value == '' then
     redis.call('HDEL', key, field)
+  elseif key == KEYS[4] then
+    -- The same call raises the slot's floor, so this is the final record of the former owner's writes.
+    redis.call('HSET', key, field, value .. ' ' .. (redis.call('HGET', KEYS[1], 'v' .. field) or '0 0'))
   else
     redis.call('HSET', key, field, value)
-    -- The same edit raises the slot's floor, so this is the final record of the former owner's writes.
-    local taken = key == KEYS[1] and string.match(field, '^t(%d+)$')
-    if taken then redis.call('HSET', key, 'v' .. field, redis.call('HGET', key, 'v' .. taken) or '0 0') end
   end
 end
 return values

@@ -24,7 +24,7 @@ pub(crate) use self::{
     head::{Head, Refusal},
     refill::Refill,
     state::{Fields, Open, State, moves_alone},
-    takeover::{Received, Takeover},
+    takeover::{TAKEOVERS_KEY, Takeover},
 };
 use crate::{
     drops::{self, Counts, Purged},
@@ -54,9 +54,10 @@ const INCOMING: &str = "1";
 pub(crate) const REVISION_KEY: &str = "annulus:revision";
 /// The field of [`FENCE_KEY`] that each edit sets to a random value. The revision restarts at 1.
 pub(crate) const TOKEN: &str = "token";
-/// The indexes of the two keys in `lua/install.lua`.
+/// The indexes of the hashes in `lua/install.lua`.
 const FENCE: u8 = 1;
 const COPY: u8 = 2;
+const TAKEOVERS: u8 = 4;
 const REVISION: &str = "revision";
 /// Present on a ring that refills its replicas, whose scripts then order recent writes by key.
 const REFILLS: &str = "refills";
@@ -245,7 +246,9 @@ impl Fence {
         // First the fence, so that clients which have not heard of the removal stop using the server.
         retire(server, None, holder)?;
         server.with("stop tracking writes", |connection| {
-            cmd("UNLINK").arg((COPY_KEY, RENAMES_KEY)).exec(connection)
+            cmd("UNLINK")
+                .arg((COPY_KEY, RENAMES_KEY, TAKEOVERS_KEY))
+                .exec(connection)
         })?;
         Ok(server.purge(|_| true)?)
     }
@@ -406,7 +409,16 @@ impl Fence {
         let first = !marked && stored.is_empty();
         let starts_refill = self.refill.keep_entries(&state, earlier.as_mut());
         let mut plan = state.carry_over(view, self.down_epoch, earlier.as_ref(), first);
-        state.note_terms(view, earlier.as_ref().filter(|_| !clear.contains(&FENCE)));
+        // A fence that is cleared loses its records of received writes.
+        let takeovers = match earlier.as_ref().filter(|_| !clear.contains(&FENCE)) {
+            Some(stored) if takeover::has_recent_term(view, &state) => {
+                takeover::new_takeovers(view, &state, stored)
+            }
+            _ => {
+                clear.push(TAKEOVERS);
+                Vec::new()
+            }
+        };
         state.lost = self.refill.loss(view, &state, earlier.as_ref(), marked);
         self.refill.hold(view, &state, &mut plan);
         if starts_refill {
@@ -445,7 +457,9 @@ impl Fence {
             self.gaps.begin_refill(view, &state);
         }
         let role = if starts_refill { INCOMING } else { SOURCE };
-        self.write(server, stored, &state, &clear, &plan.track, role)?;
+        let tracked = plan.track.iter().map(|slot| (COPY, *slot, role));
+        let taken = takeovers.iter().map(|it| (TAKEOVERS, it.0, it.1.as_str()));
+        self.write(server, stored, &state, &clear, tracked.chain(taken))?;
         if before.as_ref() != Some(&here) {
             self.marker.write(&here)?;
         }
@@ -469,7 +483,8 @@ impl Fence {
                 count, "purged entries that may be stale"
             );
             state.slots.extend(plan.open);
-            self.write(server, stored, &state, &[], &plan.copy, INCOMING)?;
+            let copied = plan.copy.iter().map(|slot| (COPY, *slot, INCOMING));
+            self.write(server, stored, &state, &[], copied)?;
         }
         Ok(())
     }
@@ -492,15 +507,14 @@ impl Fence {
     }
 
     /// In one Lua call: deletes the Redis hashes in `clear`, changes the list of served slots from
-    /// `stored` to `state`, and lets the slots in `copy` track writes and accept copied entries.
-    fn write(
+    /// `stored` to `state`, and sets the slots' fields in the other hashes to the values in `marks`.
+    fn write<'a>(
         &mut self,
         server: &Server,
         stored: &mut Fields,
         state: &State,
         clear: &[u8],
-        copy: &[Slot],
-        role: &str,
+        marks: impl Iterator<Item = (u8, Slot, &'a str)>,
     ) -> Result<(), ServerError> {
         let revision = stored.remove(REVISION).unwrap_or_default();
         // Redis may have evicted the fence and kept the counts.
@@ -524,10 +538,11 @@ impl Fence {
         let mut command = cmd("EVAL");
         command.arg((
             include_str!("../../lua/install.lua"),
-            3,
+            4,
             FENCE_KEY,
             COPY_KEY,
             REVISION_KEY,
+            TAKEOVERS_KEY,
             revision,
             drops::FIELDS.join(" "),
         ));
@@ -538,7 +553,7 @@ impl Fence {
             stored.clear();
         }
         for field in stored.keys() {
-            // A field `v<name>` holds write versions, and is deleted with the field `<name>`.
+            // The field `v<slot>` holds a slot's write version, and is deleted with the slot.
             if !fields.contains_key(field.strip_prefix('v').unwrap_or(field)) {
                 command.arg((FENCE, field, "")).arg((COPY, field, ""));
             }
@@ -548,8 +563,8 @@ impl Fence {
                 command.arg((FENCE, field, value));
             }
         }
-        for slot in copy {
-            command.arg((COPY, slot.0, role));
+        for (key, slot, value) in marks {
+            command.arg((key, slot.0, value));
         }
         let counts: Vec<Option<String>> =
             server.with("write the fence", |connection| command.query(connection))?;

@@ -10,9 +10,10 @@ use super::{
     HEAD, holder_of,
     refill::LostSet,
     reset::{Reset, Succession},
-    takeover::{KEPT_EPOCHS, Takeover},
 };
 use crate::server::Inspection;
+
+const AGE_RADIX: u32 = 36;
 
 pub(crate) type Fields = BTreeMap<String, String>;
 
@@ -59,10 +60,9 @@ pub(crate) struct State {
     down: bool,
     converting: bool,
     pub slots: BTreeMap<Slot, Open>,
-    /// The owned slots that the server has recently taken over from another replica.
-    takeovers: BTreeMap<Slot, Takeover>,
-    /// The server has owned its other slots since this epoch at the latest.
-    owned: u64,
+    /// A digit per slot: for how many epochs it has had its owner, up to the highest digit. Released agents do not
+    /// record it.
+    ages: String,
     pub reset: Option<Reset>,
 }
 
@@ -92,6 +92,10 @@ impl State {
         let member = view.own.and_then(|own| lookup.member(own));
         let incarnation = view.incarnation.map_or(0, |incarnation| incarnation.0);
         let layout = &snapshot.layout;
+        let age = |slot| {
+            let epochs = snapshot.epoch.0.saturating_sub(view.reign(slot).0);
+            char::from_digit(epochs.min(u64::from(AGE_RADIX) - 1) as u32, AGE_RADIX)
+        };
         Self {
             run: server.identity.run.clone(),
             replid: Some(server.identity.replid.clone()),
@@ -110,8 +114,7 @@ impl State {
             down: member.is_some_and(|member| member.availability == Availability::Down),
             converting: view.converting,
             slots: BTreeMap::new(),
-            takeovers: BTreeMap::new(),
-            owned: snapshot.epoch.0,
+            ages: layout.slots.slots().filter_map(age).collect(),
             reset: None,
         }
     }
@@ -234,31 +237,11 @@ impl State {
         plan
     }
 
-    /// Records since when the server has owned its slots. Call it after [`Self::carry_over`]. `stored` is the state
-    /// that this one replaces in Redis, if that keeps its records of received writes.
-    pub(super) fn note_terms(&mut self, view: &NodeView, stored: Option<&Self>) {
-        let stored = stored.filter(|it| it.bits == self.bits);
-        self.owned = 0;
-        for slot in (0..1 << self.bits).map(Slot).filter(|it| view.owns(*it)) {
-            let term = view.reign(slot).0;
-            let intact = stored.filter(|_| self.slots.contains_key(&slot));
-            let takeover = intact.and_then(|stored| match term > stored.epoch {
-                true => (stored.slots.get(&slot).filter(|was| was.shared)).map(|was| Takeover {
-                    term,
-                    floor: was.floor,
-                }),
-                false => stored.takeovers.get(&slot).copied(),
-            });
-            match takeover.filter(|_| self.epoch < term + KEPT_EPOCHS) {
-                Some(takeover) => drop(self.takeovers.insert(slot, takeover)),
-                None => self.owned = self.owned.max(term),
-            }
-        }
-    }
-
-    /// An epoch since which the server has owned `slot` without a break, if it owns the slot.
+    /// An epoch since which `slot` has had the same owner.
     pub(crate) fn owned_since(&self, slot: Slot) -> u64 {
-        self.takeovers.get(&slot).map_or(self.owned, |it| it.term)
+        let digit = self.ages.as_bytes().get(slot.index());
+        let age = digit.and_then(|it| char::from(*it).to_digit(AGE_RADIX));
+        self.epoch.saturating_sub(age.unwrap_or(0).into())
     }
 
     pub(super) fn encode(&self) -> Fields {
@@ -279,7 +262,7 @@ impl State {
             ("epoch", self.epoch.to_string()),
             ("session", self.session.to_string()),
             ("opened", self.opened.to_string()),
-            ("owned", self.owned.to_string()),
+            ("ages", self.ages.clone()),
             ("emptied", u8::from(self.is_emptied).to_string()),
             ("bits", self.bits.to_string()),
             ("down", down.to_string()),
@@ -292,7 +275,6 @@ impl State {
             )
         });
         slots
-            .chain(self.takeovers.iter().map(|(slot, it)| it.encode(*slot)))
             .chain(
                 self.lost
                     .iter()
@@ -317,16 +299,13 @@ impl State {
             epoch: number("epoch")?,
             session: number("session")?,
             opened: number("opened").or(number("epoch"))?,
-            owned: number("owned").or(number("epoch"))?,
+            ages: fields.get("ages").cloned().unwrap_or_default(),
             is_emptied: number("emptied") == Some(1),
             lost: fields.get("lost").and_then(|text| LostSet::decode(text)),
             bits: number("bits")?.try_into().ok()?,
             down: number("down")? == 1,
             converting: number("converting")? == 1,
             slots: slots.collect(),
-            takeovers: (fields.iter())
-                .filter_map(|(field, value)| Takeover::decode(field, value))
-                .collect(),
             reset: fields.get("reset").and_then(|text| Reset::decode(text)),
         })
     }

@@ -1,75 +1,73 @@
 //! What a server had received from a slot's former owner when it became the owner itself. A gateway whose write
 //! was in flight at that moment reads this to learn whether the write has survived.
 
+use annulus_agent::NodeView;
 use annulus_ring::Slot;
 
-/// For how many epochs the fence keeps a takeover. Gateways read the whole fence at every epoch, so it must not
-/// grow for good.
-pub(super) const KEPT_EPOCHS: u64 = 12;
+use super::state::State;
+
+/// The key of the Redis hash with a [`Takeover`] per slot. It is not part of the fence, which gateways read in full
+/// at every epoch.
+pub(crate) const TAKEOVERS_KEY: &str = "annulus:takeovers";
+/// For how many epochs after the last takeover the hash is kept.
+const KEPT_EPOCHS: u64 = 12;
 /// The length of a key's digest in a record. See `order_write` in `lua/fence.lua`.
 const DIGEST_LENGTH: usize = 20;
 
-/// The start of this server's ownership of a slot that it shared with the former owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Takeover {
-    /// The first epoch of the ownership term.
+/// The slots that `state` takes over from another replica, each with the start of its field. `stored` is the fence
+/// that `state` replaces.
+pub(super) fn new_takeovers(view: &NodeView, state: &State, stored: &State) -> Vec<(Slot, String)> {
+    let takeover = |slot: &Slot| {
+        let (term, was) = (view.reign(*slot).0, stored.slots.get(slot)?);
+        let is_new = view.owns(*slot) && term > stored.epoch && was.shared;
+        is_new.then(|| (*slot, format!("{term} {}", was.floor)))
+    };
+    let slots = state.slots.keys().filter(|_| stored.bits == state.bits);
+    slots.filter_map(takeover).collect()
+}
+
+/// Whether a write can still be in flight from before one of the server's ownership terms.
+pub(super) fn has_recent_term(view: &NodeView, state: &State) -> bool {
+    let mut owned = state.slots.keys().filter(|slot| view.owns(**slot));
+    owned.any(|slot| state.epoch < view.reign(*slot).0 + KEPT_EPOCHS)
+}
+
+/// A slot's field in [`TAKEOVERS_KEY`]: `TERM FLOOR`, and then the slot's record of received writes at that moment,
+/// `EPOCH VERSION [SINCE DIGEST:VERSION ...]`.
+#[derive(Debug)]
+pub(crate) struct Takeover<'a> {
+    /// The first epoch of the ownership term. The server may have had a later term since.
     pub term: u64,
     /// The slot's floor until then. From that epoch on, the server's part in the slot did not change.
     pub floor: u64,
-}
-
-impl Takeover {
-    /// The fence's field for the takeover, and the one to which `lua/install.lua` copies the slot's record.
-    pub(crate) fn fields(slot: Slot) -> [String; 2] {
-        [format!("t{}", slot.0), format!("vt{}", slot.0)]
-    }
-
-    pub(super) fn encode(self, slot: Slot) -> (String, String) {
-        let [field, _] = Self::fields(slot);
-        (field, format!("{} {}", self.term, self.floor))
-    }
-
-    pub(super) fn decode(field: &str, value: &str) -> Option<(Slot, Self)> {
-        let slot = Slot(field.strip_prefix('t')?.parse().ok()?);
-        Some((slot, Self::parse(value)?))
-    }
-
-    pub(crate) fn parse(value: &str) -> Option<Self> {
-        let (term, floor) = value.split_once(' ')?;
-        Some(Self {
-            term: term.parse().ok()?,
-            floor: floor.parse().ok()?,
-        })
-    }
-}
-
-/// A slot's record of the writes that its server has received: `EPOCH VERSION [SINCE DIGEST:VERSION ...]`.
-#[derive(Debug)]
-pub(crate) struct Received<'a> {
-    /// The newest epoch among the writes.
-    pub epoch: u64,
+    /// The newest epoch among the received writes.
+    pub written_in: u64,
     /// `recent` has the keys of all writes of that epoch with a higher version.
     since: u64,
     recent: Vec<(&'a str, u64)>,
 }
 
-impl<'a> Received<'a> {
+impl<'a> Takeover<'a> {
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let mut words = text.split(' ');
-        let (epoch, last) = (words.next()?, words.next()?);
-        let since = words.next().unwrap_or(last);
+        let mut number = || words.next()?.parse().ok();
+        let (term, floor, written_in, last) = (number()?, number()?, number()?, number()?);
+        let since = number().unwrap_or(last);
         let item = |word: &'a str| {
             let (digest, version) = word.split_once(':')?;
             Some((digest, version.parse().ok()?))
         };
         Some(Self {
-            epoch: epoch.parse().ok()?,
-            since: since.parse().ok()?,
+            term,
+            floor,
+            written_in,
+            since,
             recent: words.map(item).collect::<Option<_>>()?,
         })
     }
 
-    /// Whether a write of `key` in [`Self::epoch`] had at least `version`. `None` if the record is too short to tell.
+    /// Whether a write of `key` in [`Self::written_in`] had at least `version`. `None` if the record is too short
+    /// to tell.
     pub(crate) fn has(&self, key: &[u8], version: u64) -> Option<bool> {
         let digest = sha1_smol::Sha1::from(key).digest().to_string();
         let mut listed = self.recent.iter();

@@ -25,7 +25,12 @@ use super::{
     ring::{Caller, Ring, View},
 };
 use crate::{
-    RedisTls, client::SERVICE, fence::COPY_KEY, renames::RENAMES_KEY, server::Server, usage::count,
+    RedisTls,
+    client::SERVICE,
+    fence::{COPY_KEY, TAKEOVERS_KEY},
+    renames::RENAMES_KEY,
+    server::Server,
+    usage::count,
 };
 
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -105,7 +110,7 @@ impl Ring {
         let info: InfoDict = resp::decode(&ask(&["INFO", "memory", "keyspace"]).await?)?;
         // The fence exists, since the server has admitted the read. A gateway's ACL may lack `EXISTS`.
         let mut reserved = 1;
-        for key in [COPY_KEY, RENAMES_KEY] {
+        for key in [COPY_KEY, RENAMES_KEY, TAKEOVERS_KEY] {
             reserved += u64::from(resp::decode::<i64>(&ask(&["PTTL", key]).await?) == Some(-1));
         }
         let url = self.context.url.replace(SERVICE, "service:6379");

@@ -206,7 +206,7 @@ fn a_write_that_another_owner_has_replaced_meanwhile_is_not_acknowledged() {
     for damage in [
         "EXISTS annulus:fence",
         "DEL annulus:fence",
-        "HDEL annulus:fence owned t0 t1",
+        "HDEL annulus:fence ages",
     ] {
         script(2, async |mut world| {
             let stalled = world.increment("k").await;
@@ -222,21 +222,45 @@ fn a_write_that_another_owner_has_replaced_meanwhile_is_not_acknowledged() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_fence_forgets_an_old_takeover() {
+fn a_server_forgets_an_old_takeover() {
     script(2, async |mut world| {
         let stalled = world.increment("k").await;
         world.hand_over();
-        let kept = |world: &World| -> [Option<String>; 2] {
-            world.nodes[1].redis.query("HMGET annulus:fence t0 vt0")
+        let is_kept = |world: &World| {
+            world.nodes[1]
+                .redis
+                .query::<bool>("EXISTS annulus:takeovers")
         };
-        assert!(kept(&world).iter().all(Option::is_some));
         for _ in 0..12 {
+            assert!(is_kept(&world));
             let next = world.rings[world.newest()].next(false, |_| {});
             world.rings.push(next);
             world.adopt(1);
         }
-        assert_eq!(kept(&world), [None, None]);
+        assert!(!is_kept(&world));
         world.assert_unknown(stalled).await;
+    });
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn the_takeover_of_an_earlier_term_repeats_no_write() {
+    script(2, async |mut world| {
+        let stalled = world.increment("k").await;
+        world.hand_over();
+        let read = format!("HGET annulus:takeovers {}", stalled.units[0].slot.0);
+        let first: String = world.nodes[1].redis.query(&read);
+        world.hand_over();
+        assert_eq!(world.count("k").await, 2);
+        // As if this term had begun under an agent of 0.3.0.
+        world.hand_over();
+        let slot = stalled.units[0].slot.0;
+        let reset = redis::cmd("HSET")
+            .arg(("annulus:takeovers", slot, first))
+            .take();
+        (world.nodes[1].server.with("set", |it| reset.exec(it))).unwrap();
+        world.assert_unknown(stalled).await;
+        assert_eq!(world.counters("k"), [Some(2); 2]);
     });
 }
 

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use super::{Run, Shared, Stage};
 use crate::{
-    fence::{FENCE_KEY, Received, Takeover},
+    fence::{TAKEOVERS_KEY, Takeover},
     gateway::{
         backend::{Access, Command, Kind, Unit},
         flight::Flight,
@@ -42,16 +42,15 @@ impl Origin {
         &self,
         (owner, slot): (Handle, Slot),
         keys: &[Bytes],
-        takeover: Takeover,
-        received: &Received<'_>,
+        takeover: &Takeover<'_>,
     ) -> Option<bool> {
         let epoch = self.lookup.epoch().0;
         // A third owner may have passed the write on, or replaced it.
-        if takeover.floor > epoch || received.epoch > epoch {
+        if takeover.floor > epoch || takeover.written_in > epoch {
             return None;
         }
-        let has = |key: &Bytes| match received.epoch == epoch {
-            true => received.has(key, self.version),
+        let has = |key: &Bytes| match takeover.written_in == epoch {
+            true => takeover.has(key, self.version),
             false => Some(false),
         };
         if self.holders.contains(&owner) || keys.iter().all(|key| has(key) == Some(true)) {
@@ -75,8 +74,7 @@ impl Shared {
 
     /// Reads the new owner's [`Takeover`], once its fence has the attempt's epoch.
     pub(super) fn takeover_unit(&self, flight: &Flight) -> Unit {
-        let [takeover, received] = Takeover::fields(flight.slot);
-        let read = resp::strings(&["HMGET", FENCE_KEY, &takeover, &received]);
+        let read = resp::strings(&["HGET", TAKEOVERS_KEY, &flight.slot.0.to_string()]);
         let read = Command::new(read, Kind::Read);
         Unit {
             keys: 0,
@@ -88,14 +86,14 @@ impl Shared {
     pub(super) fn follow_takeover(&mut self, reply: &Bytes) -> Result<(), String> {
         let (attempt, run) = (&mut self.attempt, self.run.as_mut().ok_or(UNDECIDED)?);
         let place = (attempt.owner, attempt.lookup.slot(&self.keys[0]));
+        let text: String = resp::decode(reply).ok_or(UNDECIDED)?;
+        let takeover = Takeover::parse(&text).filter(|it| it.term > run.epoch);
         // After a second change of owner, the write could have arrived from either former one.
-        let has_write = run.origin.take().and_then(|origin| {
-            let (takeover, received): (String, String) = resp::decode(reply)?;
-            let (takeover, received) = (Takeover::parse(&takeover)?, Received::parse(&received)?);
-            origin.has_reached(place, &self.keys, takeover, &received)
-        });
+        let (origin, takeover) = run.origin.take().zip(takeover).ok_or(UNDECIDED)?;
+        let has_write = origin.has_reached(place, &self.keys, &takeover);
         run.must_repeat = !has_write.ok_or(UNDECIDED)?;
-        (run.owner, run.epoch) = (attempt.owner_name(), attempt.lookup.epoch().0);
+        // The next step requires that the owner has kept the slot since then.
+        (run.owner, run.epoch) = (attempt.owner_name(), takeover.term);
         attempt.stage = Stage::Start;
         Ok(())
     }
