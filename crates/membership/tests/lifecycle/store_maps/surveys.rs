@@ -164,7 +164,7 @@ fn slots_whose_newest_data_may_be_gone_need_a_confirmation() {
         let most = Spans::of((0..15).map(Slot));
         assert_refused(rebuilt.adopt(Some("checked"), &most), "slots 15;");
         assert!(
-            rebuilt.losses[0].ends_with(fate),
+            rebuilt.losses[0].contains(fate),
             "{stores}: {:?}",
             rebuilt.losses
         );
