@@ -20,9 +20,9 @@ mod proven;
 mod refill;
 mod restart;
 mod salvage;
-mod slotless;
 mod start;
 mod tidy;
+mod unknown_joiners;
 mod warm_up;
 
 use std::{collections::BTreeSet, ops::ControlFlow};
@@ -219,7 +219,7 @@ fn priority_work(
         return ControlFlow::Break(refill::advance(state, ring, running, reports));
     }
     if let Some(transition) = &ring.transition {
-        let step = slotless::requeue(ring, transition, reports)
+        let step = unknown_joiners::requeue(ring, transition, reports)
             .or_else(|| next_transition_step(state, ring, transition, reports, now_ms));
         return ControlFlow::Break(step);
     }

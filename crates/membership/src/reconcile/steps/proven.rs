@@ -2,7 +2,7 @@
 
 use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, Step};
 
-use super::{current, slotless, warm_up};
+use super::{current, unknown_joiners, warm_up};
 use crate::{
     model::{CopyEvidence, Evidence, NodeEvidence, RingState, State, TransitionState},
     reports::{NodeReport, Reports},
@@ -53,7 +53,7 @@ pub(crate) fn gather(
     let barrier = cache::barrier(state, ring, transition, hits);
     let session = transition.session();
     let mut nodes = Vec::new();
-    let mut gaps = Vec::from_iter(slotless::gap(ring, transition, reports));
+    let mut gaps = Vec::from_iter(unknown_joiners::gap(ring, transition, reports));
     for (node, required) in &barrier.nodes {
         let mut gap = |what| {
             gaps.push(Gap {

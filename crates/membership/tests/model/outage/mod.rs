@@ -4,7 +4,7 @@ pub mod node;
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{NodeId, Slot, outage::Statement};
+use annulus_ring::{NodeId, Slot, Step, outage::Statement};
 
 use crate::{
     episode::outage::FIRST_WITH_OUTAGES,
@@ -355,6 +355,39 @@ fn a_joiner_restarts_no_slot_that_was_given_up_before_a_member_knew_of_it() {
     play(world, &format!("{TIME_PASSES}\n").repeat(3));
     play(world, "follows x0\nfollows n0");
     assert_eq!(served_keys(world), 100);
+}
+
+#[test]
+fn a_joiner_that_copies_another_slot_restarts_no_slot_that_was_given_up_meanwhile() {
+    let world = &mut ring(3, "rf=3");
+    let settle = format!("{TIME_PASSES}\n").repeat(4);
+    // Only slot 0 is on the `y` nodes, and only that slot moves in the join.
+    play(world, "agent y0 z0 1\nagent y1 z1 1\nagent y2 z2 1");
+    for changes in [
+        "join y0 accept\njoin y1 accept\njoin y2 accept",
+        "pin y0 owner 0\npin y1 member 0",
+        "pin y2 member 0",
+    ] {
+        play(world, &format!("{changes}\n{settle}"));
+    }
+    play(world, "dies n0\ndies n1\ndies n2");
+    play(world, &"clock 1000\neverybody\n".repeat(12));
+    play(world, "leads\nleads");
+    play(world, "agent x0 z0 1\nagent x1 z1 1\nagent x2 z2 1");
+    play(world, "join x0 accept\njoin x1 accept\nreplace y2 x2");
+    play(world, "leads\nacts x2\nleads");
+    let transition = world.ring_state().unwrap().transition.as_ref().unwrap();
+    assert_eq!((transition.joining.len(), transition.target.len()), (3, 1));
+    assert_eq!(transition.step, Step::Writing);
+
+    play(world, "gives-up n0\ngives-up n1\ngives-up n2");
+    assert_eq!(world.ring_state().unwrap().forced_removals().count(), 3);
+    play(world, "cuts-off y0 y1 y2\nreboots n0 n1 n2");
+    play(world, "confer n0 n1 n2 y0 y1 y2\nlink y0\nlink y1\nlink y2");
+    play(world, &settle);
+    play(world, "dies y0\ndies y1\ndies y2");
+    play(world, &format!("{settle}follows x0\nfollows n0"));
+    assert!(served_keys(world) > 50);
 }
 
 #[test]

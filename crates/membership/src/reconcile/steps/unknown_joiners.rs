@@ -1,9 +1,9 @@
-//! Joins that move no slot, and whose steps therefore need no member's ack.
+//! Joiners that no existing member has acknowledged yet.
 //!
 //! Without a leader, a slot's restarted replicas resume once all members in their saved view vouch. If none of
 //! those knew of a joiner, the slot could have restarted empty on it, and two replica sets would serve.
 
-use annulus_ring::{MemberState, Step};
+use annulus_ring::{MemberState, Slot, Step};
 
 use super::{Gap, Missing, current};
 use crate::{
@@ -12,15 +12,13 @@ use crate::{
     rules::removal,
 };
 
-/// Whether such a join is at the step in which other joins wait for the owners.
+/// Whether the transition has a joiner, and is at the step that waits for the first ack of an existing member.
 fn needs_ack(ring: &RingState, transition: &TransitionState) -> bool {
-    transition.step == Step::Writing
-        && !ring.config.is_cache()
-        && !transition.joining.is_empty()
-        && (transition.target.keys()).all(|slot| ring.sets(*slot).gainers().next().is_none())
+    transition.step == Step::Writing && !ring.config.is_cache() && !transition.joining.is_empty()
 }
 
-/// The ack that such a join lacks. Any active member can supply it; the gap names one that is up, if possible.
+/// The ack that a join lacks if it moves no slot, and so waits for no owner. Any active member can supply it;
+/// the gap names one that is up, if possible.
 pub(super) fn gap(
     ring: &RingState,
     transition: &TransitionState,
@@ -34,7 +32,11 @@ pub(super) fn gap(
             .map(|member| &member.node_id)
     };
     let has_acked = |node| current(ring, reports, node).is_some_and(|one| one.adopted >= epoch);
-    if !needs_ack(ring, transition) || active().any(has_acked) {
+    let has_incoming = |slot: &Slot| ring.sets(*slot).gainers().next().is_some();
+    if !needs_ack(ring, transition) || transition.target.keys().any(has_incoming) {
+        return None;
+    }
+    if active().any(has_acked) {
         return None;
     }
     Some(Gap {
@@ -44,8 +46,8 @@ pub(super) fn gap(
     })
 }
 
-/// Returns such a join to the queue until abandoned slots have restarted. An ack would come too late, because the
-/// member may have vouched for their replicas since they were declared stopped.
+/// Returns a join that needs its ack to the queue until abandoned slots have restarted. The ack would come too
+/// late, because the member may have vouched for their replicas since they were declared stopped.
 pub(super) fn requeue(
     ring: &RingState,
     transition: &TransitionState,
