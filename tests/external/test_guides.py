@@ -20,6 +20,25 @@ class GuidesTest(ControlCase):
         start = page("quick-start", until="8. Stop everything")
         check_pasted(self, start + page("guides/kv", until="Skewed load"), mask=mask)
 
+    def test_the_readme_prints_what_it_shows(self) -> None:
+        start = page("quick-start", until="4. Write and read")
+        start = re.sub(r"```text\n[^`]*```", "", start)
+        start = start.replace("ring create users", "ring create users --slot-bits 8")
+        add_node = page("quick-start", until="7. Remove a node").split("```sh\n")[-1]
+        changes, watch = re.findall(r"(?s)```console\n.*?```", page("../README"))
+        before = f"""```sh
+            annulus watch users > watch.log &
+            until [ -s watch.log ]; do sleep 0.2; done
+            {add_node[: add_node.index("annulus node join")]}
+        ```"""
+        # Progress is sampled, so a short step may print no line.
+        changes = re.sub(r"(?m)^(join n4: step .*)?\n", "", changes)
+        watch = watch.replace(
+            "annulus watch users",
+            "until grep -q 'left the ring' watch.log; do sleep 0.2; done; cat watch.log",
+        )
+        check_pasted(self, start + before + changes + watch, mask=mask)
+
     def test_the_sidecar_and_haproxy_guides_print_what_they_show(self) -> None:
         servers = page("quick-start", until="2. Create a ring")
         sidecar = page("guides/sidecar", until="Health checks")
