@@ -22,13 +22,21 @@ impl AdminClient {
             ..self.clone().with_deadline(deadline.left())
         };
         let status = bound.cluster_status(Read::Linearizable).await?;
-        let cluster = convert::cluster_id("cluster_id", &status.cluster_id).ok();
+        let servers = status.servers.iter().map(|server| server.endpoint.as_str());
+        self.learn_servers(&status.cluster_id, servers);
+        Ok(())
+    }
+
+    pub(super) fn learn_servers<'a>(
+        &self,
+        cluster_id: &[u8],
+        servers: impl Iterator<Item = &'a str>,
+    ) {
+        let cluster = convert::cluster_id("cluster_id", cluster_id).ok();
         *self
             .learned_from
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = cluster;
-        let servers = status.servers.iter().map(|server| server.endpoint.as_str());
         self.endpoints.learn(servers);
-        Ok(())
     }
 }

@@ -73,6 +73,7 @@ impl AdminClient {
     }
 
     /// Claims a task, if one becomes ready within `wait_ms`. That wait is added to the client's timeouts.
+    /// Also learns the current servers, as [`Self::sync_servers`] does.
     ///
     /// # Errors
     /// As [`Self::create_ring`]. After [`AdminError::Unknown`], retry with the same request ID. Otherwise a task
@@ -92,7 +93,12 @@ impl AdminClient {
         ] {
             *limit = limit.saturating_add(wait);
         }
-        patient.mutate(request, wire::claim_task).await
+        let response = patient.mutate(request, wire::claim_task).await?;
+        if !response.servers.is_empty() {
+            let servers = response.servers.iter().map(String::as_str);
+            self.learn_servers(&response.cluster_id, servers);
+        }
+        Ok(response)
     }
 
     /// Starts a claim's lease again.

@@ -696,7 +696,9 @@ type ClaimTaskRequest struct {
 	// Claim this move's task, even during its retry delay, or fail with the reason. 0 = any.
 	Move uint64 `protobuf:"varint,6,opt,name=move,proto3" json:"move,omitempty"`
 	// The newest token that this mover got from this cluster; see FinishTaskRequest.stored_token.
-	NewestToken   *MoveToken `protobuf:"bytes,7,opt,name=newest_token,json=newestToken,proto3" json:"newest_token,omitempty"`
+	NewestToken *MoveToken `protobuf:"bytes,7,opt,name=newest_token,json=newestToken,proto3" json:"newest_token,omitempty"`
+	// The `servers` of the last response. If set, the wait ends as soon as the servers differ.
+	KnownServers  []string `protobuf:"bytes,8,rep,name=known_servers,json=knownServers,proto3" json:"known_servers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -780,10 +782,21 @@ func (x *ClaimTaskRequest) GetNewestToken() *MoveToken {
 	return nil
 }
 
+func (x *ClaimTaskRequest) GetKnownServers() []string {
+	if x != nil {
+		return x.KnownServers
+	}
+	return nil
+}
+
 type ClaimTaskResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent if no task is ready.
-	Task          *MoveTask `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	Task *MoveTask `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	// The current servers' addresses, to try when the configured ones fail. Empty = unknown.
+	Servers []string `protobuf:"bytes,2,rep,name=servers,proto3" json:"servers,omitempty"`
+	// The cluster of those servers.
+	ClusterId     []byte `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -821,6 +834,20 @@ func (*ClaimTaskResponse) Descriptor() ([]byte, []int) {
 func (x *ClaimTaskResponse) GetTask() *MoveTask {
 	if x != nil {
 		return x.Task
+	}
+	return nil
+}
+
+func (x *ClaimTaskResponse) GetServers() []string {
+	if x != nil {
+		return x.Servers
+	}
+	return nil
+}
+
+func (x *ClaimTaskResponse) GetClusterId() []byte {
+	if x != nil {
+		return x.ClusterId
 	}
 	return nil
 }
@@ -2053,7 +2080,7 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x06movers\x18\x03 \x03(\tR\x06movers\x12!\n" +
 	"\ffenced_slots\x18\x04 \x01(\rR\vfencedSlots\x12%\n" +
 	"\x0eswitched_slots\x18\x05 \x01(\rR\rswitchedSlots\x12'\n" +
-	"\x0fremaining_slots\x18\x06 \x01(\rR\x0eremainingSlots\"\xdd\x01\n" +
+	"\x0fremaining_slots\x18\x06 \x01(\rR\x0eremainingSlots\"\x82\x02\n" +
 	"\x10ClaimTaskRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -2062,9 +2089,13 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\blease_ms\x18\x04 \x01(\x04R\aleaseMs\x12\x17\n" +
 	"\await_ms\x18\x05 \x01(\x04R\x06waitMs\x12\x12\n" +
 	"\x04move\x18\x06 \x01(\x04R\x04move\x128\n" +
-	"\fnewest_token\x18\a \x01(\v2\x15.annulus.v1.MoveTokenR\vnewestToken\"=\n" +
+	"\fnewest_token\x18\a \x01(\v2\x15.annulus.v1.MoveTokenR\vnewestToken\x12#\n" +
+	"\rknown_servers\x18\b \x03(\tR\fknownServers\"v\n" +
 	"\x11ClaimTaskResponse\x12(\n" +
-	"\x04task\x18\x01 \x01(\v2\x14.annulus.v1.MoveTaskR\x04task\"S\n" +
+	"\x04task\x18\x01 \x01(\v2\x14.annulus.v1.MoveTaskR\x04task\x12\x18\n" +
+	"\aservers\x18\x02 \x03(\tR\aservers\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x03 \x01(\fR\tclusterId\"S\n" +
 	"\x10RenewTaskRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12+\n" +
 	"\x05token\x18\x02 \x01(\v2\x15.annulus.v1.MoveTokenR\x05token\"\x13\n" +

@@ -18,17 +18,23 @@ use crate::{
     leader::registration::{self, HandshakeError},
 };
 
-/// The cluster ID, generation and server endpoints to send to an agent of `ring`.
-pub(super) fn origin(context: &Context, ring: Option<&RingName>) -> v1::Origin {
+/// The endpoints of the voters and learners. Empty unless this server leads, because its list may be outdated.
+pub(super) fn servers(context: &Context) -> Vec<String> {
     let standing = context.node.standing();
     let servers = standing.servers.values().filter(|_| standing.is_leader());
+    servers.map(|server| server.endpoint.clone()).collect()
+}
+
+/// The cluster ID, generation and server endpoints to send to an agent of `ring`.
+pub(super) fn origin(context: &Context, ring: Option<&RingName>) -> v1::Origin {
+    let servers = servers(context);
     context.read_state(|state| v1::Origin {
         cluster_id: state.cluster_id.map(|id| convert::id128_bytes(id.0)),
         history: state.generation_floor.0,
         generation: ring
             .and_then(|ring| state.rings.get(ring))
             .map_or(0, |ring| ring.generation.0),
-        servers: servers.map(|server| server.endpoint.clone()).collect(),
+        servers,
         revocations: None,
     })
 }

@@ -10,11 +10,12 @@ use annulus_control_plane::{
         backup::{Backup, Target},
     },
 };
-use annulus_proto::v1;
+use annulus_proto::v1::{self, from_agent, link_client::LinkClient, mover_client::MoverClient};
 use annulus_test_doubles::{
     raft_nodes::{eventually, write_ticks},
-    servers::{Admin, DEADLINE, cause, channel, until},
+    servers::{Admin, DEADLINE, cause, channel, create, hello, until, within},
 };
+use futures::{StreamExt as _, stream};
 use tokio::net::TcpSocket;
 use tonic::{Code, Status, transport::server::TcpIncoming};
 
@@ -179,6 +180,54 @@ impl Servers {
         assert!(response.waiting_for.contains("catch up"));
         self.disks[&id].set_sync(Duration::ZERO);
     }
+}
+
+#[tokio::test]
+async fn an_agent_learns_of_a_new_server_without_sending_a_heartbeat() {
+    let mut servers = Servers::cluster(1).await;
+    let both = [1, 2].map(|id| servers.address(id).to_string());
+    let mut admin = Admin::new(channel(&both[0]));
+    admin.create_ring(create("r")).await.unwrap();
+    let message = Some(from_agent::Message::Hello(hello("a")));
+    let outbound = stream::iter([v1::FromAgent { message }]).chain(stream::pending());
+    let opened = LinkClient::new(channel(&both[0])).open(outbound).await;
+    let mut inbound = opened.unwrap().into_inner();
+    let mut next_list = async || loop {
+        let message = within("a list", inbound.message()).await.unwrap();
+        if let Some(origin) = message.expect("an open stream").origin {
+            return origin.servers;
+        }
+    };
+    assert_eq!(next_list().await, both[..1]);
+
+    servers.start(2).await;
+    servers.run(Add(2)).await.unwrap();
+    assert_eq!(next_list().await, both);
+}
+
+#[tokio::test]
+async fn a_mover_that_waits_for_a_task_learns_of_a_new_server() {
+    let mut servers = Servers::cluster(1).await;
+    let both = [1, 2].map(|id| servers.address(id).to_string());
+    let ring = v1::CreateRingRequest {
+        ring: "x".to_owned(),
+        external: true,
+        ..Default::default()
+    };
+    let mut admin = Admin::new(channel(&both[0]));
+    admin.create_ring(ring).await.unwrap();
+    servers.start(2).await;
+    let claim = v1::ClaimTaskRequest {
+        ring: "x".to_owned(),
+        wait_ms: 4_000,
+        known_servers: both[..1].to_vec(),
+        ..Default::default()
+    };
+    let mut mover = MoverClient::new(channel(&both[0]));
+    let (claimed, added) = tokio::join!(mover.claim_task(claim), servers.run(Add(2)));
+    added.unwrap();
+    let claimed = claimed.unwrap().into_inner();
+    assert_eq!((claimed.task, claimed.servers), (None, both.to_vec()));
 }
 
 #[tokio::test]

@@ -1399,12 +1399,21 @@ pub struct ClaimTaskRequest {
     /// The newest token that this mover got from this cluster; see FinishTaskRequest.stored_token.
     #[prost(message, optional, tag = "7")]
     pub newest_token: ::core::option::Option<MoveToken>,
+    /// The `servers` of the last response. If set, the wait ends as soon as the servers differ.
+    #[prost(string, repeated, tag = "8")]
+    pub known_servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClaimTaskResponse {
     /// Absent if no task is ready.
     #[prost(message, optional, tag = "1")]
     pub task: ::core::option::Option<MoveTask>,
+    /// The current servers' addresses, to try when the configured ones fail. Empty = unknown.
+    #[prost(string, repeated, tag = "2")]
+    pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The cluster of those servers.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub cluster_id: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewTaskRequest {

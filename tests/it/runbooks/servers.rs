@@ -1,6 +1,6 @@
 //! Runs the procedures of `docs/operations/servers.md`.
 
-use annulus_tests::{cluster::STARTUP_TIMEOUT, wait::until_true};
+use annulus_tests::{cluster::STARTUP_TIMEOUT, process::Process, wait::until_true};
 
 use super::{
     deployment::{Deployment, logs},
@@ -81,6 +81,40 @@ async fn a_cluster_grows_from_one_server_to_five_shrinks_to_three_and_moves_one(
     site.join("n4", "z1").await;
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
+    site.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: two server changes and two joins"]
+async fn nodes_and_movers_find_new_servers_when_the_only_known_one_dies_at_once() {
+    let mut site = Deployment::with_ring(1).await;
+    for line in [
+        "ring create shards --external --slot-bits 1",
+        "node add shards db1 --address db1.invalid:1 --zone z1",
+        "ring bootstrap shards",
+        "node add shards db2 --address db2.invalid:1 --zone z1",
+    ] {
+        site.execute(line).await;
+    }
+    let line = format!(
+        "mover --ring shards --exec true --endpoints {}",
+        site.address(1)
+    );
+    let args = line.split(' ').map(str::to_owned).collect();
+    let mut mover = Process::new("mover", site.cluster.binary(), site.cluster.dir(), args);
+    mover.start();
+    logs(&mover, &["connected, waiting for tasks"]).await;
+
+    for id in [2, 3] {
+        site.serve(id, id, "").await;
+    }
+    for line in ["cluster add 2=cp2:7400", "cluster add 3=cp3:7400"] {
+        site.execute(line).await;
+    }
+    site.kill(&[1]).await;
+
+    site.join("n4", "z1").await;
+    site.cluster.run_change("join", "shards", "db2").await;
     site.cluster.assert_no_panics();
 }
 

@@ -77,6 +77,8 @@ impl Session {
         let mut rounds = self.context.confirmer.rounds();
         let stop = self.context.stop.clone();
         let closed = self.stream.closed.clone();
+        // The servers may have changed between the handshake and the subscription.
+        self.announce_servers();
         loop {
             if self.context.node.shared().level() != self.level {
                 return End::Leader;
@@ -88,7 +90,11 @@ impl Session {
                 () = stop.cancelled() => return End::Leader,
                 () = closed.cancelled() => return End::Leader,
                 changed = snapshots.changed() => match changed {
-                    Ok(()) => self.view_pending = true,
+                    // A change of the servers also wakes this channel.
+                    Ok(()) => {
+                        self.view_pending = true;
+                        self.announce_servers();
+                    }
                     Err(_) => return End::Leader,
                 },
                 room = out.reserve(), if has_pending => match room {
@@ -130,6 +136,14 @@ impl Session {
                     return End::Gone;
                 }
             }
+        }
+    }
+
+    /// Repeats the last ack if the servers have changed, because an ack carries their addresses. By its next
+    /// heartbeat, the operator may have stopped every server that the agent knows.
+    fn announce_servers(&mut self) {
+        if lineage::servers(&self.context) != self.origin.servers {
+            self.ack_pending.get_or_insert(self.acked);
         }
     }
 

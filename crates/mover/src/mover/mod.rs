@@ -5,7 +5,6 @@ mod audit;
 mod stop;
 
 use std::{
-    convert::Infallible,
     pin::pin,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -20,7 +19,7 @@ use annulus_ring::RingName;
 use futures::{TryStreamExt as _, stream};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 pub use self::audit::{Audit, Finding};
 use crate::{Metrics, Perform, Token};
@@ -32,7 +31,6 @@ const CLAIM_WAIT_MS: u64 = 1_000;
 /// How long a stop waits for a call on which no fence depends.
 const LAST_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Settings of a [`Mover`].
 #[derive(Clone, Debug)]
@@ -89,6 +87,8 @@ pub struct Mover<P> {
     /// The cluster of the last task, and the highest token from that cluster. Servers that have never given
     /// it out have lost history. A recreated ring has a higher generation, and so cannot be mistaken for that.
     newest: Mutex<Option<(String, Token)>>,
+    /// The servers that the last claim listed. The leader ends a claim's wait when they change.
+    servers: Mutex<Vec<String>>,
 }
 
 impl<P: Perform> Mover<P> {
@@ -101,6 +101,7 @@ impl<P: Perform> Mover<P> {
             metrics: Metrics::new(),
             stopping: CancellationToken::new(),
             newest: Mutex::default(),
+            servers: Mutex::default(),
         }
     }
 
@@ -131,7 +132,6 @@ impl<P: Perform> Mover<P> {
             biased;
             () = stop_timeout => Err(RunError::LeftFenced),
             result = work => result,
-            never = self.discover_servers() => match never {},
             never = Box::pin(self.audit_stores()), if P::AUDITS => match never {},
         }
     }
@@ -195,6 +195,7 @@ impl<P: Perform> Mover<P> {
     ) -> Result<Option<v1::MoveTask>, AdminError> {
         let (cluster, token) = self.newest().clone().unzip();
         request.newest_token = token.map(Into::into);
+        request.known_servers.clone_from(&self.servers());
         let claimed = self
             .client_of(&cluster.unwrap_or_default())
             .claim_task(request)
@@ -202,7 +203,13 @@ impl<P: Perform> Mover<P> {
         if matches!(&claimed, Err(error) if is_refusal(error, &[WRONG_CLUSTER])) {
             *self.newest() = None;
         }
-        Ok(claimed?.task)
+        let claimed = claimed?;
+        *self.servers() = claimed.servers;
+        Ok(claimed.task)
+    }
+
+    fn servers(&self) -> MutexGuard<'_, Vec<String>> {
+        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A client that calls only `cluster`, if that is an ID, because a token means nothing in another.
@@ -224,18 +231,6 @@ impl<P: Perform> Mover<P> {
             .is_none_or(|(known, highest)| known != cluster || *highest < token)
         {
             *newest = Some((cluster.to_owned(), token));
-        }
-    }
-
-    async fn discover_servers(&self) -> Infallible {
-        loop {
-            while !self.metrics.is_connected() {
-                sleep(RETRY_DELAY).await;
-            }
-            if let Err(error) = self.admin.sync_servers().await {
-                debug!(%error, "cannot list the servers");
-            }
-            sleep(DISCOVERY_INTERVAL).await;
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::{
     api::{
         admin::request_id_of,
         forwarding::{Access, Call, Place, await_leader, explain},
+        lineage,
         status::ApiError,
     },
     context::{Context, counters},
@@ -81,7 +82,7 @@ pub(super) async fn claim(
         let delay = loop {
             let task = hand_out(context, name, ClaimKey::Request(claimant.request));
             if task.is_some() {
-                return Ok(v1::ClaimTaskResponse { task });
+                return Ok(response(context, task));
             }
             if has_claimed {
                 let reason = "the claim ended at once, or the leader changed";
@@ -99,8 +100,11 @@ pub(super) async fn claim(
         };
         drop(turn);
         let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Ok(v1::ClaimTaskResponse { task: None });
+        let idle = response(context, None);
+        // The operator may stop the old servers as soon as a server change is complete.
+        let known = &request.known_servers;
+        if left.is_zero() || !(known.is_empty() || *known == idle.servers) {
+            return Ok(idle);
         }
         tokio::select! {
             biased;
@@ -113,6 +117,15 @@ pub(super) async fn claim(
             Ok(()) = applied.changed() => {}
             () = sleep(delay.min(left)) => {}
         }
+    }
+}
+
+fn response(context: &Context, task: Option<v1::MoveTask>) -> v1::ClaimTaskResponse {
+    let origin = lineage::origin(context, None);
+    v1::ClaimTaskResponse {
+        task,
+        servers: origin.servers,
+        cluster_id: origin.cluster_id.unwrap_or_default(),
     }
 }
 
