@@ -242,6 +242,13 @@ class HookSessionTest(ServiceTest):
         lease = {"instance": "", "asked_ms": 0, "lease_ms": 0, "later": "x"}
         self.assert_status(self.service.post("lease", lease), 200)
 
+    def test_a_lease_that_was_asked_for_in_the_future_is_refused(self) -> None:
+        asked = self.service.lease()
+        lease = {"asked_ms": asked["now_ms"] + 3_600_000, "lease_ms": 1}
+        for instance, status in [(asked["instance"], 400), ("another", 200)]:
+            call = self.service.post("lease", lease | {"instance": instance})
+            self.assert_status(call, status)
+
     def test_malformed_hooks_fail_and_change_nothing(self) -> None:
         self.serve(1)
         service, slots = self.service, [self.slot]

@@ -18,7 +18,7 @@ use crate::{
 impl<S: State> Ownership<S> {
     pub(super) async fn run_hook(self, call: Call) -> Result<Reply, Error> {
         match call {
-            Call::Lease(lease) => return Ok(self.extend_lease(&lease)),
+            Call::Lease(lease) => return self.extend_lease(&lease),
             Call::Attach(call) => return self.attach(&call).await,
             Call::Release(call) => return self.release(&call).await,
             Call::Routes(routes) => self.set_routes(routes)?,

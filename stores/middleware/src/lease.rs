@@ -9,17 +9,28 @@ use annulus_util::clock::now;
 
 use super::{
     Ownership, State,
+    error::invalid,
     table::{SharedTable, Table},
     worker,
 };
-use crate::protocol::{Lease, Reply};
+use crate::{
+    Error,
+    protocol::{Lease, Reply},
+};
 
 impl<S: State> Ownership<S> {
-    pub(super) fn extend_lease(&self, lease: &Lease) -> Reply {
+    pub(super) fn extend_lease(&self, lease: &Lease) -> Result<Reply, Error> {
+        let is_own = lease.instance == self.inner.instance;
+        if is_own && Duration::from_millis(lease.asked_ms) > now() {
+            let (asked_ms, now_ms) = (lease.asked_ms, now().as_millis());
+            return Err(invalid(format!(
+                "asked_ms is {asked_ms}, but this service's clock has only reached {now_ms}"
+            )));
+        }
         let shared = &self.inner.table;
         let mut table = shared.lock();
         let until = Duration::from_millis(lease.asked_ms.saturating_add(lease.lease_ms));
-        if lease.instance == self.inner.instance && until > table.lease {
+        if is_own && until > table.lease {
             let had_lapsed = !table.has_lease();
             table.lease = until;
             if had_lapsed {
@@ -38,7 +49,7 @@ impl<S: State> Ownership<S> {
             table.drained = Some(drained.clone());
         }
         table.problem.take_if(|(_, until)| now() >= *until);
-        Reply {
+        Ok(Reply {
             problem: table.problem.as_ref().map(|(text, _)| text.clone()),
             stopping: table.shutdown.is_some(),
             stateless: self.inner.state.is_stateless(),
@@ -49,7 +60,7 @@ impl<S: State> Ownership<S> {
             now_ms: u64::try_from(now().as_millis()).ok(),
             load: Some(table.tally.take()),
             ..Reply::default()
-        }
+        })
     }
 }
 
