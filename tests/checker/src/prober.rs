@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_client::{Client, ConfigError, Dial};
 use annulus_kv::pb::{self, kv_client::KvClient};
-use annulus_ring::{Epoch, Incarnation, NodeId, Snapshot};
+use annulus_ring::{Epoch, Incarnation, Member, NodeId, Snapshot};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
@@ -51,7 +51,19 @@ impl Prober {
             };
             let snapshot = ring.snapshot();
             for (then, served) in answers.extract_if(.., |(_, one)| one.epoch <= snapshot.epoch) {
-                if same_slots(&then, snapshot) {
+                // A response does not name its incarnation. If the node was replaced at its address in an
+                // epoch that this client had missed, either incarnation may have answered.
+                let replaces = |member: &Member| {
+                    let at_same_address = |old: &Member| {
+                        old.node_id == member.node_id && old.endpoint == member.endpoint
+                    };
+                    member.node_id == served.node
+                        && member.incarnation != served.incarnation
+                        && then.members.iter().any(at_same_address)
+                };
+                let is_ambiguous =
+                    served.epoch > then.epoch && snapshot.members.iter().any(replaces);
+                if same_slots(&then, snapshot) && !is_ambiguous {
                     self.seen.note(Observation::Served(served));
                 }
             }
