@@ -5,6 +5,7 @@ import subprocess
 
 from fleet import HOST, RING, TIMEOUT, free_port, wait_until
 from gateway_case import REDIS, Gateway
+from shown_output import shown_under, wait_for_output
 from test_gateway_access import TlsCase
 
 LOGIN = "--server-url redis://app:secret@{service}"
@@ -47,7 +48,10 @@ class LockoutTest(TlsCase):
         self.assertEqual(client.call("MSET", keys[0], 1, keys[1], 1), "OK")
         self.send("ACL SETUSER app resetpass >other")
         self.expect(gateway, usable=2, failing=2, status=200)
-        wait_until("the finding", lambda: "WRONGPASS" in self.check())
+        lines = shown_under(
+            "redis-passwords", "If a gateway still has the old password"
+        )
+        wait_for_output(lines, self.check)
         self.assertEqual(client.call("EXISTS", *keys), 2)
 
         self.send("CLIENT KILL USER app")

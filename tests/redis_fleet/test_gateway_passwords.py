@@ -5,6 +5,7 @@ import threading
 
 from fleet import wait_until
 from gateway_case import REDIS, Gateway, GatewayCase
+from shown_output import assert_output, shown_under
 
 
 class PasswordFileTest(GatewayCase):
@@ -43,6 +44,8 @@ class PasswordFileTest(GatewayCase):
         self.assertEqual(client.call("AUTH", "old"), "OK")
         install("second", "old\nnew\n")
         self.expect(gateway, "old", "new")
+        lines = shown_under("redis-passwords", "Change the applications' password")
+        assert_output(lines, gateway.get("/metrics")[1], mask=str)
         install("third", "new\n")
         self.expect(gateway, "new")
         self.assertEqual(client.call("GET", "key"), "value")

@@ -1,9 +1,11 @@
 """Restarts and recoveries keep the entries, or `check` reports their loss."""
 
+import subprocess
 import unittest
 from contextlib import suppress
 
-from fleet import REDIS, RING, Fleet, running_fleet, wait_until
+from fleet import REDIS, RING, TIMEOUT, Fleet, running_fleet, wait_until
+from shown_output import assert_output, shown_under
 
 ENTRIES = {f"user:{index}": "v" for index in range(100)}
 
@@ -44,6 +46,12 @@ class KeptEntriesTest(unittest.TestCase):
 
     def test_a_recovery_purges_only_after_its_preview_has_warned(self) -> None:
         recover = f"ring recover {RING}"
+        kept, emptied = shown_under("backup", "What happens to a cache")
+
+        def preview() -> str:
+            command = [fleet.binary, *recover.split(), "--endpoints", fleet.endpoint]
+            return subprocess.check_output(command, text=True, timeout=TIMEOUT)
+
         with running_fleet(slot_bits=4) as fleet:
             fleet.bootstrap(fleet.add(REDIS, 2), ENTRIES)
             stop_agent(fleet, "n2")
@@ -51,6 +59,7 @@ class KeptEntriesTest(unittest.TestCase):
             fleet.start_agent("n2")
             wait_until("all reports", lambda: not fleet.run(recover)["absent"])
             self.assertFalse(fleet.run(recover)["purges"])
+            assert_output([kept], preview())
             fleet.run(f"{recover} --adopt")
             fleet.wait_for_adoption()
             self.assertEqual(held(fleet), len(ENTRIES))
@@ -59,6 +68,7 @@ class KeptEntriesTest(unittest.TestCase):
             fleet.restore_control_plane()
             wait_until("n1's report", lambda: fleet.run(recover)["absent"] == ["n2"])
             self.assertTrue(fleet.run(recover)["purges"])
+            assert_output([emptied], preview())
             result = str(fleet.run(f"{recover} --adopt --absent n2"))
             self.assertIn("are being emptied", result)
             self.assertNotIn("on hold", result)

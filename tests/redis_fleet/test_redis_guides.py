@@ -5,7 +5,6 @@ import re
 import shlex
 import signal
 import subprocess
-import time
 import unittest
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -15,13 +14,10 @@ from fleet import REDIS, RING, TIMEOUT, Fleet, Processes, free_port
 from gateway_case import Gateway, frozen
 from gateway_wire import Connection
 from importer import addresses
+from shown_output import assert_output, wait_for_output
 from twemproxy import start_twemproxy
 
 GUIDES = Path(__file__).parents[2] / "docs/guides"
-# Changed wording fails only after this many seconds, so it is below `TIMEOUT`.
-OUTPUT_TIMEOUT = 40
-# The unit of a size or a time depends on the value. The 1 in `n1` is no number.
-NUMBER = r"\b\d+(?:[,.]\d+)*(?: (?:B|KiB|MiB|ms|s)\b)?"
 
 
 def shown(guide: str, text: str) -> list[str]:
@@ -31,22 +27,6 @@ def shown(guide: str, text: str) -> list[str]:
     found = [block for block in blocks if text in block]
     assert len(found) == 1, f"{len(found)} blocks of {guide}.md contain {text!r}"
     return [line.strip() for line in found[0].splitlines() if line.strip()]
-
-
-def wording(line: str) -> str:
-    """Removes what varies between runs: numbers, and the widths of columns."""
-    return " ".join(re.sub(NUMBER, "#", line).split())
-
-
-def first_missing(lines: Sequence[str], output: str) -> str | None:
-    """The lines must be in order. `...` matches anything, and `$` starts a command."""
-    rest = map(wording, output.splitlines())
-    for line in lines:
-        if line != "..." and not line.startswith("$ "):
-            pattern = ".*".join(map(re.escape, wording(line).split("...")))
-            if not any(re.fullmatch(pattern, it) for it in rest):
-                return line
-    return None
 
 
 class GuidesTest(unittest.TestCase):
@@ -77,14 +57,6 @@ class GuidesTest(unittest.TestCase):
         command = ["redis-cli", "--no-raw", "-p", str(self.gateway.port), *words]
         return subprocess.check_output(command, text=True, timeout=TIMEOUT)
 
-    def expect(self, lines: Sequence[str], read: Callable[[], str]) -> None:
-        """Calls `read` until its result has the lines."""
-        deadline = time.monotonic() + OUTPUT_TIMEOUT
-        while missing := first_missing(lines, output := read()):
-            if time.monotonic() > deadline:
-                self.fail(f"{missing!r} is missing from:\n{output}")
-            time.sleep(0.05)
-
     def fill(self, client: Connection, keys: Sequence[str], size: int = 100) -> None:
         # A dump cannot compress this value.
         value = random.Random(0).randbytes(size // 2).hex()
@@ -95,14 +67,14 @@ class GuidesTest(unittest.TestCase):
         for lines in shown("redis", "$ redis-cli"), shown("gateway", "$ redis-cli"):
             commands = [shlex.split(line) for line in lines if line.startswith("$ ")]
             output = "".join(self.redis_cli(*words[4:]) for words in commands)
-            self.assertIsNone(first_missing(lines, output), output)
+            assert_output(lines, output)
 
         def hot_keys() -> str:
             keys = ["page:home"] * 150 + ["user:42"] * 50
             self.client.pipeline([("GET", key) for key in keys])
             return self.redis_cli("INFO", "hotkeys")
 
-        self.expect(shown("gateway", "# Hotkeys"), hot_keys)
+        wait_for_output(shown("gateway", "# Hotkeys"), hot_keys)
 
     def test_join(self) -> None:
         lines = shown("redis", "$ annulus node join cache n4")
@@ -110,7 +82,7 @@ class GuidesTest(unittest.TestCase):
         # The command shows only the steps that last until it polls.
         self.fleet.add(REDIS, 1, "--throttle 20KB")
         output = self.annulus(lines[0].removeprefix("$ annulus "))
-        self.assertIsNone(first_missing(lines, output), output)
+        assert_output(lines, output)
 
     def test_import(self) -> None:
         ports = [self.processes.start_redis(REDIS) for _ in range(3)]
@@ -125,14 +97,14 @@ class GuidesTest(unittest.TestCase):
             self.fill(old, ["busy"])
             return output()
 
-        self.expect(shown("redis-import", "$ annulus"), output_under_writes)
+        wait_for_output(shown("redis-import", "$ annulus"), output_under_writes)
         lines = shown("redis-import", "interrupt:")
         with frozen(self.gateway.process):
             self.fill(old, ["last"])
             importer.send_signal(signal.SIGINT)
-            self.expect(lines[:2], output)
+            wait_for_output(lines[:2], output)
         self.assertEqual(importer.wait(TIMEOUT), 0, output())
-        self.assertIsNone(first_missing(lines, output()), output())
+        assert_output(lines, output())
 
     def test_balance(self) -> None:
         # With so few tags, one round moves enough slots.
@@ -150,7 +122,7 @@ class GuidesTest(unittest.TestCase):
             return self.annulus(f"ring balance {RING}")
 
         self.annulus(f"ring balance {RING} suggest --by bytes --every 2s")
-        self.expect(shown("redis-balance", "max/mean"), status_under_reads)
-        self.expect(shown("redis-balance", "suggested move"), balance)
+        wait_for_output(shown("redis-balance", "max/mean"), status_under_reads)
+        wait_for_output(shown("redis-balance", "suggested move"), balance)
         self.annulus(f"ring balance {RING} on")
-        self.expect(shown("redis-balance", "$ annulus"), balance)
+        wait_for_output(shown("redis-balance", "$ annulus"), balance)
