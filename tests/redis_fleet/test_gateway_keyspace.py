@@ -1,6 +1,6 @@
 """Commands that cover the whole ring, and the adoption of an existing server's keys."""
 
-from fleet import RING
+from fleet import RING, wait_until
 from gateway_case import REDIS, GatewayCase
 from gateway_move import BALLAST, Move, bootstrap
 
@@ -93,3 +93,27 @@ class AdoptionTest(GatewayCase):
             )
             self.assertEqual(values, [str(index), ["a", str(index)], str(index)])
             self.assertIn(ttl, range(8_000, 9_100))
+
+
+class RestartTest(GatewayCase):
+    def test_scan_that_spans_restarts_from_disk_returns_every_key(self) -> None:
+        fleet = self.start_fleet()
+        nodes = fleet.add(REDIS, 2, "--keep-on-restart")
+        fleet.bootstrap(nodes, {})
+        client = self.connect(self.gateway())
+        client.pipeline([("SET", *entry) for entry in BALLAST.items()])
+        # The scan stops halfway through the first server, and then the second.
+        for quarters in (1, 3):
+            cursor = "0"
+            found: set[str] = set()
+            while len(found) < len(BALLAST) * quarters // 4:
+                cursor, page = client.call("SCAN", cursor, "COUNT", 20)
+                found.update(page)
+            for node in nodes:
+                fleet.servers[node].save()
+                fleet.restart_redis(node)
+            wait_until("the entries", lambda: client.call("DBSIZE") == len(BALLAST))
+            # This gateway has never seen the earlier processes.
+            found.update(self.connect(self.gateway()).scan(cursor=cursor))
+            self.assertEqual(len(found), len(BALLAST))
+        self.assertEqual(sorted(client.scan()), sorted(BALLAST))

@@ -91,6 +91,7 @@ impl Reload {
             return Err("Redis restarted from a file without its agent's last fence");
         }
         state.run.clone_from(&server.identity.run);
+        state.reloads = state.reloads.wrapping_add(1);
         state.replid = Some(server.identity.replid.clone());
         // No other server can have taken a write of a slot that has been here alone ever since.
         let (own, epoch) = (view.own.as_slice(), state.epoch);

@@ -52,6 +52,8 @@ pub(crate) struct State {
     pub session: u64,
     /// Every listed slot has been served without a purge since this epoch.
     pub opened: u64,
+    /// How many restarts of the server the entries have survived. Each one changes the order of `SCAN`.
+    pub reloads: u64,
     /// Whether slots that move from here to a single other server have lost their entries in this session.
     pub is_emptied: bool,
     /// The purged slots that the leader has yet to record for a refill.
@@ -108,6 +110,7 @@ impl State {
             epoch: snapshot.epoch.0,
             session: view.session().map_or(0, |session| session.0),
             opened: snapshot.epoch.0,
+            reloads: 0,
             is_emptied: false,
             lost: None,
             bits: layout.slots.bits(),
@@ -179,6 +182,7 @@ impl State {
     ) -> Plan {
         let mut plan = Plan::default();
         let Some(own) = view.own else { return plan };
+        self.reloads = earlier.map_or(0, |it| it.reloads);
         self.is_emptied = earlier.is_some_and(|it| it.is_emptied && it.session == self.session);
         for slot in (0..1 << self.bits).map(Slot) {
             let sets = view.sets(slot);
@@ -262,6 +266,7 @@ impl State {
             ("epoch", self.epoch.to_string()),
             ("session", self.session.to_string()),
             ("opened", self.opened.to_string()),
+            ("reloads", self.reloads.to_string()),
             ("ages", self.ages.clone()),
             ("emptied", u8::from(self.is_emptied).to_string()),
             ("bits", self.bits.to_string()),
@@ -299,6 +304,7 @@ impl State {
             epoch: number("epoch")?,
             session: number("session")?,
             opened: number("opened").or(number("epoch"))?,
+            reloads: number("reloads").unwrap_or(0),
             ages: fields.get("ages").cloned().unwrap_or_default(),
             is_emptied: number("emptied") == Some(1),
             lost: fields.get("lost").and_then(|text| LostSet::decode(text)),

@@ -1,7 +1,8 @@
 //! The commands that cover a whole ring: `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB`.
 //!
 //! They visit the servers in turn, and start again if ownership changes, because a key could otherwise move
-//! to a server that they have passed.
+//! to a server that they have passed. They also start again if the current server restarts with its entries,
+//! because the new process scans them in another order.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -114,10 +115,18 @@ impl TourHistory {
     }
 }
 
+/// A cursor's name for the server at `index` among `servers`. The values that no index needs count the server's
+/// `reloads`, and wrap around.
+fn node_field(index: u64, servers: u64, reloads: u64) -> u64 {
+    let period = ((1 << NODE_BITS) / servers).max(1);
+    index + servers * (reloads % period)
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cursor {
     /// The epoch of the last page.
     stamp: u64,
+    /// See [`node_field`].
     node: u64,
     /// The server's own cursor.
     position: u64,
@@ -164,13 +173,20 @@ impl Page {
     }
 }
 
+/// One server's reply to a read.
+pub(super) struct Reply {
+    pub bytes: Bytes,
+    /// See [`Unit::reloads`].
+    reloads: u64,
+}
+
 impl Ring {
     /// Runs one read on the server that `choose` picks from the newest snapshot.
     pub(super) async fn ask<T>(
         &self,
         caller: Caller<'_>,
         choose: impl Fn(&View) -> Option<(Handle, Bytes, T)>,
-    ) -> Result<(std::rc::Rc<View>, T, Result<Bytes, Failure>), Failure> {
+    ) -> Result<(std::rc::Rc<View>, T, Result<Reply, Failure>), Failure> {
         let (start, mut pauses) = (Instant::now(), Backoff::new(RETRY.0, RETRY.1));
         loop {
             let view = self.view()?;
@@ -180,8 +196,11 @@ impl Ring {
             let mut unit = Unit::new(view.lookup.clone(), node, Slot(0), Access::Scan);
             unit.commands.push(Command::new(command, Kind::Read));
             let (mut outcome, mut reply) = (Outcome::Pending, None);
-            let keep =
-                |mut unit: Unit| (outcome, reply) = (unit.outcome, unit.commands[0].reply.take());
+            let keep = |mut unit: Unit| {
+                let (sent, reloads) = (unit.commands[0].reply.take(), unit.reloads);
+                reply = sent.map(|it| it.map(|bytes| Reply { bytes, reloads }));
+                outcome = unit.outcome;
+            };
             self.exchange(
                 &view,
                 [unit],
@@ -228,7 +247,7 @@ impl Ring {
             let node = nodes.find(|node| !is_down(&view.lookup, **node))?;
             Some((*node, command.clone(), ()))
         };
-        self.ask(caller, choose).await?.2
+        Ok(self.ask(caller, choose).await?.2?.bytes)
     }
 
     async fn page(
@@ -243,11 +262,11 @@ impl Ring {
             let epoch = view.lookup.epoch().0;
             let mut history = self.tours[scope as usize].borrow_mut();
             history.record(epoch, *digest);
-            let is_valid = history.contains(from.stamp) && from.node < nodes.len() as u64;
+            let is_valid = history.contains(from.stamp);
             let mut cursor = if is_valid { from } else { Cursor::default() };
             cursor.stamp = stamp_of(epoch);
             let (node, position) = (
-                *nodes.get(cursor.node as usize)?,
+                nodes[(cursor.node as usize).checked_rem(nodes.len())?],
                 cursor.position.to_string(),
             );
             let command = resp::strings(&[&[b"SCAN", position.as_bytes()], options].concat());
@@ -255,11 +274,18 @@ impl Ring {
         };
         let (view, (node, cursor, is_first), reply) = self.ask(caller, choose).await?;
         let (lookup, mut page, mut position) = (&view.lookup, Page::default(), 0);
+        let servers = Tour::of(&view, scope).nodes.len() as u64;
+        let index = cursor.node % servers;
+        let current =
+            (reply.as_ref()).map_or(cursor.node, |it| node_field(index, servers, it.reloads));
+        if cursor.position != 0 && cursor.node != current {
+            return Box::pin(self.page(Cursor::default(), scope, options, caller)).await;
+        }
         match reply {
-            Ok(reply) => {
+            Ok(Reply { bytes, .. }) => {
                 let keys: Vec<Vec<u8>>;
-                (position, keys) = resp::decode(&reply)
-                    .ok_or_else(|| Failure::Refused(resp::error_text(&reply)))?;
+                (position, keys) = resp::decode(&bytes)
+                    .ok_or_else(|| Failure::Refused(resp::error_text(&bytes)))?;
                 let is_listed = |key: &Vec<u8>| {
                     !key.starts_with(RESERVED_PREFIX)
                         && scope.nodes(lookup, lookup.slot(key)).contains(&node)
@@ -273,8 +299,8 @@ impl Ring {
                     && !Tour::of(&view, Scope::Owners).nodes.contains(&node) => {}
             Err(failure) => page.skipped = Some((failure, is_down(lookup, node))),
         }
-        let node = cursor.node + u64::from(position == 0);
-        let has_more = node < Tour::of(&view, scope).nodes.len() as u64;
+        let node = if position == 0 { index + 1 } else { current };
+        let has_more = position != 0 || node < servers;
         page.next = has_more.then_some(Cursor {
             node,
             position,
@@ -433,6 +459,18 @@ mod tests {
         let is_ahead = [32_766, 32_767, 32_768].map(|epoch| cursor.is_ahead_of(epoch));
         assert_eq!(is_ahead, [true, false, false]);
         assert!(!Cursor::default().is_ahead_of(32_766));
+    }
+
+    #[test]
+    fn a_cursor_tells_as_many_restarts_apart_as_its_node_field_has_room_for() {
+        for (servers, distinct) in [(1, 1_024), (3, 341), (120, 8), (512, 2), (1_024, 1)] {
+            let last = servers - 1;
+            let fields = BTreeSet::from_iter((0..2_000).map(|it| node_field(last, servers, it)));
+            assert_eq!(fields.len(), distinct);
+            assert!((fields.iter()).all(|it| it % servers == last && it >> NODE_BITS == 0));
+        }
+        // `KEYS` and `FLUSHDB` never encode their cursors, so they work on larger rings.
+        assert_eq!(node_field(1_500, 2_000, 7), 1_500);
     }
 
     #[test]

@@ -105,7 +105,7 @@ impl Ring {
             let choose = |view: &View| {
                 (view.lookup.member(node)).map(|_| (node, resp::strings(command), ()))
             };
-            self.ask(caller, choose).await.ok()?.2.ok()
+            Some(self.ask(caller, choose).await.ok()?.2.ok()?.bytes)
         };
         let info: InfoDict = resp::decode(&ask(&["INFO", "memory", "keyspace"]).await?)?;
         // The fence exists, since the server has admitted the read. A gateway's ACL may lack `EXISTS`.

@@ -60,6 +60,21 @@ fn entries_survive_a_restart_of_redis_and_a_reboot_that_marks_the_node_down() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn the_fence_counts_each_restart_that_the_entries_survive() {
+    let ring = Ring::new(&[A]);
+    let mut a = saved(&ring);
+    for count in 1..=2 {
+        a.redis.run("SAVE");
+        a.redis.restart();
+        a.store.check().unwrap();
+        start_agent(&mut a);
+        a.adopt(&ring);
+        assert_eq!(a.redis.query::<u64>("HGET annulus:fence reloads"), count);
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn entries_survive_a_crash_between_writing_a_fence_and_recording_it() {
     let ring = Ring::new(&[A]);
     for files in [&["fenced"][..], &["fenced", "last-fence"]] {

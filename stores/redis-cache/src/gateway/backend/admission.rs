@@ -118,6 +118,10 @@ impl Fence {
         })
     }
 
+    pub(super) fn reloads(&self) -> u64 {
+        self.state.reloads
+    }
+
     pub(super) fn shares(&self, slot: Slot) -> bool {
         self.state.slots.get(&slot).is_some_and(|open| open.shared)
     }

@@ -225,6 +225,7 @@ impl Link {
             out.extend_from_slice(&steps::LOAD);
         }
         for unit in pending(jobs) {
+            unit.reloads = self.fence.as_ref().map_or(0, Fence::reloads);
             let wrapper = (!in_transaction && unit.writes()).then(|| steps::Wrapper::of(unit));
             for command in unit.live() {
                 let (bytes, clock) = (&command.bytes, &self.target.clock);

@@ -134,6 +134,8 @@ pub(crate) struct Unit {
     pub is_atomic: bool,
     /// Whether the commands were sent outside a transaction, so that other clients' could run between them.
     pub is_interleaved: bool,
+    /// How many restarts the server's entries had survived when the commands were sent.
+    pub reloads: u64,
     /// The keys that count as load.
     pub keys: usize,
     pub commands: SmallVec<[Command; 1]>,
@@ -154,6 +156,7 @@ impl Unit {
             versioned: Vec::new(),
             is_atomic: false,
             is_interleaved: false,
+            reloads: 0,
             keys: 0,
             commands: SmallVec::new(),
             outcome: Outcome::Pending,
