@@ -7,7 +7,7 @@ use annulus_ring::{MemberState, Slot, Step};
 
 use super::{Gap, Missing, current};
 use crate::{
-    model::{RingCommand, RingState, TransitionState},
+    model::{ChangeId, RingCommand, RingState, TransitionState},
     reports::Reports,
     rules::removal,
 };
@@ -48,12 +48,23 @@ pub(super) fn gap(
 
 /// Returns a join that needs its ack to the queue until abandoned slots have restarted. The ack would come too
 /// late, because the member may have vouched for their replicas since they were declared stopped.
+///
+/// Below level 3 no command requeues a transition, so the join is aborted.
 pub(super) fn requeue(
     ring: &RingState,
     transition: &TransitionState,
     reports: &Reports,
 ) -> Option<RingCommand> {
     let is_late = needs_ack(ring, transition) && !removal::given_up(ring).is_empty();
-    let transition = transition.id;
-    (is_late && reports.by_slot).then_some(RingCommand::Requeue { transition })
+    if !is_late {
+        return None;
+    }
+    if reports.by_slot {
+        let transition = transition.id;
+        return Some(RingCommand::Requeue { transition });
+    }
+    let is_join =
+        |id: &&ChangeId| (ring.changes.get(id)).is_some_and(|it| it.change.joiner().is_some());
+    let change = *transition.changes.iter().find(is_join)?;
+    Some(RingCommand::Abort { change })
 }

@@ -9,12 +9,14 @@ use crate::{
 };
 
 pub const VERBS: &[Verb] = &[
+    // Syntax: `upgrades [LEVEL]`
     Verb {
         name: "upgrades",
         weight: 0,
         draw: |_, _| None,
-        act: |world, _| {
-            let level = FeatureLevel::NEWEST;
+        act: |world, words| {
+            let level =
+                (words.number(0)).map_or(FeatureLevel::NEWEST, |it| FeatureLevel(it as u32));
             world.apply(None, Command::RaiseLevel { level });
             world.varies_layout = true;
         },

@@ -4,7 +4,7 @@ pub mod node;
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{NodeId, Slot, Step, outage::Statement};
+use annulus_ring::{FeatureLevel, NodeId, Slot, Step, outage::Statement};
 
 use crate::{
     episode::outage::FIRST_WITH_OUTAGES,
@@ -50,12 +50,16 @@ fn play(world: &mut World, script: &str) {
 
 /// A ring of `members` nodes, and one more that can join. Client 0 has its epoch.
 fn ring(members: usize, settings: &str) -> World {
+    ring_at(FeatureLevel::NEWEST.0, members, settings)
+}
+
+fn ring_at(level: u32, members: usize, settings: &str) -> World {
     let mut world = World::new();
     let agents =
         String::from_iter((0..=members).map(|at| format!("agent n{at} z{} 100\n", at % 3)));
     let names = String::from_iter((0..members).map(|at| format!(" n{at}")));
     let script = format!(
-        "keeps-views\nupgrades\nring {settings} bits=3 soak=300 grace=300\n{agents}\
+        "keeps-views\nupgrades {level}\nring {settings} bits=3 soak=300 grace=300\n{agents}\
          found accept{names}\ngoes\ngoes\ngoes\nfollows n0"
     );
     play(&mut world, &script);
@@ -337,7 +341,11 @@ fn a_join_without_slots_needs_only_one_member() {
 
 #[test]
 fn a_joiner_restarts_no_slot_that_was_given_up_before_a_member_knew_of_it() {
-    let world = &mut ring(3, "rf=3");
+    (1..=FeatureLevel::NEWEST.0).for_each(give_up_during_a_join_without_slots);
+}
+
+fn give_up_during_a_join_without_slots(level: u32) {
+    let world = &mut ring_at(level, 3, "rf=3");
     play(world, "agent y z0 1\njoin y accept");
     play(world, &format!("{TIME_PASSES}\n").repeat(3));
     play(world, "dies n0\ndies n1\ndies n2");
@@ -359,7 +367,11 @@ fn a_joiner_restarts_no_slot_that_was_given_up_before_a_member_knew_of_it() {
 
 #[test]
 fn a_joiner_that_copies_another_slot_restarts_no_slot_that_was_given_up_meanwhile() {
-    let world = &mut ring(3, "rf=3");
+    (1..=FeatureLevel::NEWEST.0).for_each(give_up_during_a_join_of_another_slot);
+}
+
+fn give_up_during_a_join_of_another_slot(level: u32) {
+    let world = &mut ring_at(level, 3, "rf=3");
     let settle = format!("{TIME_PASSES}\n").repeat(4);
     // Only slot 0 is on the `y` nodes, and only that slot moves in the join.
     play(world, "agent y0 z0 1\nagent y1 z1 1\nagent y2 z2 1");
