@@ -83,6 +83,7 @@ fn run_command() -> ExitCode {
     if daemon {
         let _entered = runtime.enter();
         daemons::host::watch();
+        tokio::spawn(daemons::memory::release_periodically());
     }
     let result = runtime
         .block_on(commands::run(&cli.global, cli.command))
@@ -146,7 +147,13 @@ fn is_daemon(command: &Command) -> bool {
 }
 
 fn start_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    let build = || {
+        tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .thread_keep_alive(daemons::memory::THREAD_KEEP_ALIVE)
+            .build()
+    };
     // tokio panics if it cannot start a worker thread.
-    std::panic::catch_unwind(tokio::runtime::Runtime::new)
+    std::panic::catch_unwind(build)
         .unwrap_or_else(|_| Err(std::io::Error::other("no worker thread started")))
 }

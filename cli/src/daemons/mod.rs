@@ -20,6 +20,7 @@ pub mod host;
 mod join;
 pub mod keys;
 pub mod kv_node;
+pub mod memory;
 mod metrics;
 pub mod mover;
 pub mod redis;

@@ -1,0 +1,18 @@
+//! Returns the memory and threads of a burst of work to the operating system.
+
+use std::time::Duration;
+
+/// How long an idle blocking thread lives. tokio wakes those threads in turn, so with its default of 10 s a few
+/// periodic calls keep dozens of them alive, each with its own heap.
+pub const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// Long enough that a busy process rarely gives up pages that it is about to use again.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Releases freed memory until the runtime ends. Without this, mimalloc keeps much of it, and a node grows with
+/// each round of handovers.
+pub async fn release_periodically() {
+    loop {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        mimalloc::collect(true);
+    }
+}
