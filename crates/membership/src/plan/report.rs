@@ -219,6 +219,8 @@ impl Moves {
         }
         if let (Some(owner), Some(successor)) = (old.first(), new.first())
             && owner != successor
+            // Otherwise no replica stays to take over, and the switch itself changes the owner.
+            && old.contains(successor)
         {
             *self.leaving.entry((*owner, *successor)).or_default() += 1;
         }

@@ -22,7 +22,7 @@ pub(super) fn warnings(
     // The members of an external ring report nothing, and its owners change only within a transition.
     let has_agents = !ring.config.external;
     if has_agents {
-        disks(outlook, &mut warnings);
+        disks(outlook, ring, &mut warnings);
         parties(outlook, plan, facts, &mut warnings);
     }
     if outlook.nodes.iter().any(|node| node.gained > 0) {
@@ -116,7 +116,7 @@ fn layout(outlook: &Outlook, base: &Base<'_>, rf: u8, warnings: &mut Vec<String>
     }
 }
 
-fn disks(outlook: &Outlook, warnings: &mut Vec<String>) {
+fn disks(outlook: &Outlook, ring: &RingState, warnings: &mut Vec<String>) {
     for node in outlook.nodes.iter().filter(|node| node.lacking_bytes > 0) {
         warnings.push(format!(
             "{} has too little disk space: it will receive about {} and has {} free, including its \
@@ -132,7 +132,8 @@ fn disks(outlook: &Outlook, warnings: &mut Vec<String>) {
         .filter(|node| node.gained > 0 && node.free_bytes.is_none())
         .map(|node| &node.node)
         .collect();
-    if !unseen.is_empty() {
+    // Redis servers and services keep their data in memory, and never report a disk.
+    if !unseen.is_empty() && !ring.config.is_cache() {
         warnings.push(format!(
             "free disk space has not been reported yet by: {}",
             names(&unseen)
