@@ -51,6 +51,11 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
             }
             if node.maintenance_left_ms.is_some() {
                 maintained += 1;
+                // Maintenance excuses a stopped store only if other members own its slots.
+                if node.owned_ranges > 0 && is_running(ring, node) {
+                    problem(&mut check, ring, node);
+                }
+                data_loss(&mut check, ring, node);
             } else if liveness(&mut check, ring, node) {
                 up += 1;
                 if probe {
@@ -123,17 +128,12 @@ async fn connect(endpoint: &str) -> io::Result<()> {
         .map(drop)
 }
 
-/// Records findings about a member's liveness, disk and reported problems. Returns whether it is up.
-fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
-    if ring.is_external() {
-        return super::external::availability(check, ring, node);
-    }
-    let running = is_running(ring, node);
+/// Records the problem that a member reports about its disk, store or service.
+fn problem(check: &mut Check, ring: &RingView, node: &NodeView) {
     let stalled = conditions(ring).find(|(code, condition)| {
         *code == Code::DiskStalled && condition.node.as_ref() == Some(&node.node)
     });
-    let view = ring;
-    let (name, ring) = (&node.node, Some(view.ring.as_str()));
+    let (name, ring) = (&node.node, Some(ring.ring.as_str()));
     if let Some((_, condition)) = stalled {
         let remedy = "check the disk and the kernel log; if the disk has failed, stop the node and see \
                       `annulus node replace --help`";
@@ -143,6 +143,10 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         let remedy = "follow the message, or check its log and the store or service behind it";
         check.warn("node_problem", ring, message, remedy);
     }
+}
+
+fn data_loss(check: &mut Check, ring: &RingView, node: &NodeView) {
+    let (name, ring) = (&node.node, Some(ring.ring.as_str()));
     if let Some(loss) = &node.data_loss {
         let remedy = format!(
             "write the data of those slots again, for example with `annulus kv import RING FILE`, then run \
@@ -151,6 +155,18 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         let message = format!("{name} may have lost acknowledged writes: {loss}");
         check.add(Status::Critical, "data_loss", ring, message, remedy);
     }
+}
+
+/// Records findings about a member's liveness, disk and reported problems. Returns whether it is up.
+fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
+    if ring.is_external() {
+        return super::external::availability(check, ring, node);
+    }
+    problem(check, ring, node);
+    data_loss(check, ring, node);
+    let running = is_running(ring, node);
+    let view = ring;
+    let (name, ring) = (&node.node, Some(view.ring.as_str()));
     if is_presumed_up(node) {
         let message = format!(
             "{name} at {} has sent no heartbeat to the current leader",
@@ -240,6 +256,30 @@ mod tests {
         let (check, _) = check(&cluster, true).await;
         assert_eq!(check.codes(), ["node_unreachable"]);
         assert!(!format!("{check:?}").contains("annulus node"), "{check:?}");
+    }
+
+    #[tokio::test]
+    async fn maintenance_hides_neither_data_loss_nor_an_owners_problem() {
+        for (owned_ranges, codes) in [(0, &["data_loss"][..]), (1, &["node_problem", "data_loss"])]
+        {
+            let node = NodeView {
+                member: true,
+                owned_ranges,
+                linked: Some(true),
+                heard_ms_ago: Some(10.into()),
+                maintenance_left_ms: Some(60_000.into()),
+                problem: Some("connection refused".to_owned()),
+                data_loss: Some("slot 7".to_owned()),
+                ..NodeView::default()
+            };
+            let mut cluster = ClusterView::default();
+            cluster.rings.push(RingView {
+                nodes: vec![node],
+                ..RingView::default()
+            });
+            cluster.freshness.linearizable = true;
+            assert_eq!(check(&cluster, false).await.0.codes(), codes);
+        }
     }
 
     #[test]

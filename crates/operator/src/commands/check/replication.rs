@@ -17,6 +17,8 @@ pub const NAME: &str = "replication";
 /// The most nodes that a remedy names.
 const NAMED: usize = 5;
 const MAKE_ROOM: &str = "free up space on the node or grow its disk; it then resumes by itself";
+const FINISH_MAINTENANCE: &str =
+    "start the nodes in maintenance and their stores; `annulus node list RING` shows those nodes";
 const AWAIT_REFILL: &str = "the node refills each slot from its owner. If the count does not fall, as with an \
     agent of 0.3.0 or earlier, stop the node and see `annulus node rebuild --help`";
 
@@ -68,7 +70,19 @@ fn unconfirmed(ring: &RingView) -> impl Iterator<Item = &NodeView> {
     ring.nodes
         .iter()
         .filter(|node| node.replica_ranges > 0 && !node.down && !is_away(node))
-        .filter(|node| node.linked == Some(false) || node.word.as_deref() == Some("suspect"))
+        .filter(|node| {
+            node.linked == Some(false)
+                || node.word.as_deref() == Some("suspect")
+                || is_suspect_owner(ring, node)
+        })
+}
+
+/// Whether a member in maintenance still owns slots that it may not be serving. The leader never calls such
+/// a member suspect.
+fn is_suspect_owner(ring: &RingView, node: &NodeView) -> bool {
+    node.word.as_deref() == Some("maintenance")
+        && node.owned_ranges > 0
+        && (node.problem.is_some() || !is_running(ring, node))
 }
 
 /// Whether a suspect member still sends heartbeats, so that the cause is the problem that it reports.
@@ -84,6 +98,11 @@ fn is_away(node: &NodeView) -> bool {
         && node.maintenance_left_ms.is_some()
         && node.owned_ranges == 0
         && node.replica_ranges > 0
+}
+
+/// Whether a node that is down is in maintenance, and its agent or its store has yet to start.
+fn is_planned_stop(ring: &RingView, node: &NodeView) -> bool {
+    node.maintenance_left_ms.is_some() && (!is_running(ring, node) || is_store_down(ring, node))
 }
 
 /// Whether a node that is down would bring usable replicas back once it is up.
@@ -109,6 +128,8 @@ fn restore_replicas(ring: &RingView, replicas: &[&NodeView]) -> String {
     let stopped = Vec::from_iter(stopped.map(|node| node.node.as_str()));
     if ring.is_external() {
         "resolve the findings about fenced slots and members that are down".to_owned()
+    } else if down().next().is_some() && down().all(|node| is_planned_stop(ring, node)) {
+        FINISH_MAINTENANCE.to_owned()
     } else if !stopped.is_empty() {
         let mut names = stopped[..stopped.len().min(NAMED)].join(", ");
         if stopped.len() > NAMED {
@@ -133,6 +154,8 @@ fn restore_replicas(ring: &RingView, replicas: &[&NodeView]) -> String {
         "free up space on the nodes whose disks are full; they then resume by themselves".to_owned()
     } else if conditions(ring).any(|(code, _)| code == Code::NodeDeclaredDead) {
         "wait for the forced removal; `annulus status RING` shows what it waits for".to_owned()
+    } else if down().next().is_none() && replicas.iter().any(|node| is_away(node)) {
+        FINISH_MAINTENANCE.to_owned()
     } else if ring.exclusive {
         "fix the cause that `annulus status RING` reports for each failing service. As a last resort, restart the \
          service or run `annulus node remove RING NODE --dead`; both lose the state in its memory"
@@ -199,7 +222,7 @@ fn slots(check: &mut Check, ring: &RingView, snapshot: Option<&Snapshot>) {
         unconfirmed(ring).partition(|node| is_store_down(ring, node));
     if let count @ 1.. = failing.len() {
         let message = format!(
-            "slots may be unavailable: {count} member(s) report that their store or service is down but are not yet marked down"
+            "slots may be unavailable: {count} member(s) report a problem with their store or service but are not yet marked down"
         );
         let remedy = "resolve the problems that they report, then retry";
         check.warn("incomplete", name, message, remedy);
@@ -389,7 +412,7 @@ mod tests {
     #[test]
     fn a_live_agent_with_a_dead_server_is_not_called_out_of_contact() {
         for (heard_ms, cause) in [
-            (0_u64, "store or service is down"),
+            (0_u64, "problem with their store or service"),
             (60_000, "out of contact"),
         ] {
             let node = NodeView {
@@ -407,6 +430,26 @@ mod tests {
     }
 
     #[test]
+    fn an_owner_in_maintenance_is_reported_as_soon_as_it_fails() {
+        for (heard_ms, problem, codes) in [
+            (0_u64, None, &[][..]),
+            (0, Some("connection refused"), &["incomplete"]),
+            (60_000, None, &["incomplete"]),
+        ] {
+            let node = NodeView {
+                replica_ranges: 1,
+                owned_ranges: 1,
+                linked: Some(true),
+                word: Some("maintenance".to_owned()),
+                heard_ms_ago: Some(heard_ms.into()),
+                problem: problem.map(str::to_owned),
+                ..NodeView::default()
+            };
+            assert_eq!(checked(vec![node], None).codes(), codes);
+        }
+    }
+
+    #[test]
     fn a_restart_is_advised_only_for_nodes_that_do_not_run() {
         let blocked = Some((Code::OwnerDown, false));
         for (nodes, advice) in [
@@ -417,6 +460,27 @@ mod tests {
             let check = checked(nodes, blocked);
             assert!(format!("{check:?}").contains(advice), "{check:?}");
         }
+    }
+
+    #[test]
+    fn a_node_that_is_stopped_for_maintenance_is_neither_called_running_nor_failed() {
+        let away = NodeView {
+            replica_ranges: 3,
+            linked: Some(false),
+            ready: Some(false),
+            maintenance_left_ms: Some(60_000.into()),
+            ..NodeView::default()
+        };
+        let mut ring = RingView {
+            nodes: vec![away, down("b", false)],
+            ..RingView::default()
+        };
+        assert!(remedy(&ring).contains("that are down (b)"));
+        ring.nodes.pop();
+        assert_eq!(remedy(&ring), FINISH_MAINTENANCE);
+        // A cache's node is marked down as soon as it stops.
+        ring.nodes[0].down = true;
+        assert_eq!(remedy(&ring), FINISH_MAINTENANCE);
     }
 
     #[test]
