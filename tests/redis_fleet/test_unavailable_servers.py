@@ -130,3 +130,27 @@ class OccupiedServerTest(GatewayCase):
         self.assertIn("30 min", findings(fleet)["auto_remove_blocked"]["message"])
         fleet.start_agent("n1")
         wait_until("the entry", lambda: client.call("GET", key) == "v")
+
+    def test_check_and_scan_notice_a_server_that_stops_in_maintenance(self) -> None:
+        fleet = self.start_fleet()
+        fleet.bootstrap(fleet.add(REDIS, 2, "--keep-on-restart"), {})
+        client, keys = self.connect(self.gateway()), {f"k{it}" for it in range(500)}
+        client.pipeline([("SET", key, "v") for key in keys])
+        fleet.run(f"ring liveness {RING} --down-after 60s")
+        fleet.run(f"node maintain {RING} n1 --for 5m --accept")
+        fleet.wait_for_adoption()
+        fleet.servers["n1"].save()
+        fleet.redis_process("n1").kill()
+        fleet.redis_process("n1").wait()
+        early = {"incomplete", "node_problem"}
+        wait_until("the warnings", lambda: early <= findings(fleet).keys())
+
+        fleet.run(f"ring liveness {RING} --down-after 3s")
+        wait_until("a page", lambda: isinstance(client.call("SCAN", 0), list))
+        self.assertIn("in maintenance", findings(fleet)["slots_degraded"]["remedy"])
+        cursor, page = client.call("SCAN", 0)
+        fleet.restart_redis("n1")
+        wait_until("n1 to be up", lambda: "slots_degraded" not in findings(fleet))
+        fleet.wait_for_adoption()
+        wait_until("the entries", lambda: client.call("DBSIZE") == len(keys))
+        self.assertEqual(len({*page, *client.scan(cursor=cursor)}), len(keys))

@@ -51,7 +51,7 @@ impl Scope {
 /// The servers to visit.
 pub(super) struct Tour {
     nodes: Vec<Handle>,
-    /// Of the slots' assignment to servers.
+    /// Of the slots' assignment to servers, and of which servers are marked down.
     digest: [u8; 20],
 }
 
@@ -76,6 +76,8 @@ impl Tour {
             // A handle alone does not identify a server.
             for node in &nodes {
                 digest.update(addressee(lookup.snapshot(), member(lookup, *node)).as_bytes());
+                // A scan skips a node that is down, but the node's keys can return with it.
+                digest.update(&[u8::from(is_down(lookup, *node))]);
             }
             Self {
                 nodes: nodes.into_iter().collect(),
