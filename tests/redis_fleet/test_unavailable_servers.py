@@ -139,6 +139,7 @@ class OccupiedServerTest(GatewayCase):
         fleet.run(f"ring liveness {RING} --down-after 60s")
         fleet.run(f"node maintain {RING} n1 --for 5m --accept")
         fleet.wait_for_adoption()
+        cursor, page = client.call("SCAN", 0)
         fleet.servers["n1"].save()
         fleet.redis_process("n1").kill()
         fleet.redis_process("n1").wait()
@@ -146,11 +147,14 @@ class OccupiedServerTest(GatewayCase):
         wait_until("the warnings", lambda: early <= findings(fleet).keys())
 
         fleet.run(f"ring liveness {RING} --down-after 3s")
-        wait_until("a page", lambda: isinstance(client.call("SCAN", 0), list))
+        wait_until("n1 to be down", lambda: "slots_unavailable" in findings(fleet))
         self.assertIn("in maintenance", findings(fleet)["slots_degraded"]["remedy"])
-        cursor, page = client.call("SCAN", 0)
+        # A new gateway is sure to know that the node is down.
+        informed = self.connect(self.gateway())
+        for command in [("SCAN", 0, "COUNT", 10_000), ("KEYS", "*"), ("DBSIZE",)]:
+            self.assertRegex(str(informed.call(*command)), "UNAVAILABLE.*node n1")
         fleet.restart_redis("n1")
         wait_until("n1 to be up", lambda: "slots_degraded" not in findings(fleet))
         fleet.wait_for_adoption()
         wait_until("the entries", lambda: client.call("DBSIZE") == len(keys))
-        self.assertEqual(len({*page, *client.scan(cursor=cursor)}), len(keys))
+        self.assertEqual({*page, *client.scan(cursor=cursor)}, keys)

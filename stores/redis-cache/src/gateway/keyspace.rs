@@ -51,7 +51,7 @@ impl Scope {
 /// The servers to visit.
 pub(super) struct Tour {
     nodes: Vec<Handle>,
-    /// Of the slots' assignment to servers, and of which servers are marked down.
+    /// Of the slots' assignment to servers.
     digest: [u8; 20],
 }
 
@@ -76,8 +76,6 @@ impl Tour {
             // A handle alone does not identify a server.
             for node in &nodes {
                 digest.update(addressee(lookup.snapshot(), member(lookup, *node)).as_bytes());
-                // A scan skips a node that is down, but the node's keys can return with it.
-                digest.update(&[u8::from(is_down(lookup, *node))]);
             }
             Self {
                 nodes: nodes.into_iter().collect(),
@@ -161,16 +159,16 @@ struct Page {
     next: Option<Cursor>,
     /// Whether this is the first page.
     is_first: bool,
-    /// Why the server was skipped, and whether its node is marked down.
-    skipped: Option<(Failure, bool)>,
+    /// Why the server was skipped.
+    skipped: Option<Failure>,
 }
 
 impl Page {
-    /// Fails if a server was skipped, unless reads treat it as empty too.
+    /// Fails if a server was skipped, even one that is marked down: its keys can return with it.
     fn whole(self) -> Result<Self, Failure> {
         match self.skipped {
-            Some((failure, false)) => Err(failure),
-            _ => Ok(self),
+            Some(failure) => Err(failure),
+            None => Ok(self),
         }
     }
 }
@@ -299,7 +297,7 @@ impl Ring {
             Err(_)
                 if is_down(lookup, node)
                     && !Tour::of(&view, Scope::Owners).nodes.contains(&node) => {}
-            Err(failure) => page.skipped = Some((failure, is_down(lookup, node))),
+            Err(failure) => page.skipped = Some(failure),
         }
         let node = if position == 0 { index + 1 } else { current };
         let has_more = position != 0 || node < servers;
@@ -410,7 +408,7 @@ impl Ring {
             }));
             self.run(&mut ops, false, caller).await;
             let replies = ops.into_iter().filter_map(|op| op.command.reply);
-            let mut replies = replies.chain(page.skipped.map(|(failure, _)| Err(failure)));
+            let mut replies = replies.chain(page.skipped.map(Err));
             let failed = replies.find(|reply| reply.as_ref().map_or(true, |it| resp::is_error(it)));
             (result, next) = (failed.unwrap_or(result), page.next);
         }
