@@ -6,3 +6,4 @@ mod grpcurl;
 pub mod redis;
 mod relay;
 pub mod sidecar;
+mod store;

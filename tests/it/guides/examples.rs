@@ -52,7 +52,7 @@ async fn the_quick_start_runs_as_written() {
     assert!(stdout.contains("draining"), "{stdout}");
 }
 
-fn example(name: &str) -> PathBuf {
+pub fn example(name: &str) -> PathBuf {
     Path::new(crate::BINARY)
         .with_file_name("examples")
         .join(name)
