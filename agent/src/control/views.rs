@@ -237,10 +237,10 @@ impl Views {
     /// This node's cluster and newest epoch, for a handshake.
     pub(super) fn lineage(&self, shared: &Shared, with_view: bool) -> v1::Lineage {
         let known = shared.identity.get();
-        let acknowledged = (known.generation, known.adopted);
+        let used = shared.marks.get().newest_used_view(&known);
         let newest = self.stored.as_ref().or(self.received.as_deref());
-        let newest = newest.filter(|newest| newest.view.order() >= acknowledged);
-        let (generation, epoch) = newest.map_or(acknowledged, |newest| newest.view.order());
+        let newest = newest.filter(|newest| newest.view.order() >= used);
+        let (generation, epoch) = newest.map_or(used, |newest| newest.view.order());
         let policy = self.received.as_ref().map(|received| received.view.terms);
         v1::Lineage {
             cluster_id: known.cluster_id.map(|id| convert::id128_bytes(id.0)),

@@ -12,12 +12,12 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use annulus_ring::{Incarnation, NodeId};
+use annulus_ring::{Epoch, Generation, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::{
-    IdentityError,
+    Identity, IdentityError,
     disk::Disk,
     integrity::{DamageRecord, ScrubProgress},
     io_error,
@@ -56,9 +56,39 @@ pub(crate) struct Marks {
     /// Whether an agent that repairs a cache's replicas has run on this directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub repairs_cache: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    used_view: Option<UsedView>,
+}
+
+/// A view that the node has acted on, but may have neither saved nor acknowledged.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct UsedView {
+    /// The data-directory ID, because the marks outlast the data that was written under the view.
+    #[serde(with = "super::hex128")]
+    birth: u128,
+    order: (Generation, Epoch),
 }
 
 impl Marks {
+    /// Records that the node is about to act on a view that the view file alone may not prove.
+    pub(crate) fn use_view(&mut self, known: &Identity, order: (Generation, Epoch)) {
+        if let Some(oldest) = &mut self.resume.oldest_view {
+            *oldest = order.max(*oldest);
+        }
+        self.used_view = Some(UsedView {
+            birth: known.birth,
+            order: order.max(self.newest_used_view(known)),
+        });
+    }
+
+    /// The newest view that was acknowledged, or passed to [`Self::use_view`].
+    pub(crate) fn newest_used_view(&self, known: &Identity) -> (Generation, Epoch) {
+        let acknowledged = (known.generation, known.adopted);
+        // Without a cluster ID, any cluster would take the view for lost history of its own.
+        let is_own = |used: &UsedView| used.birth == known.birth && known.cluster_id.is_some();
+        (self.used_view.filter(is_own)).map_or(acknowledged, |used| used.order.max(acknowledged))
+    }
+
     fn start(&mut self) {
         let before = self.own;
         let jump = JUMP.0 + simulated::unique() as u64 % (JUMP.1 - JUMP.0);
@@ -158,6 +188,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let marks = Vec::from_iter((0..JUMPS + 5).map(|_| run(dir.path())));
         assert!(marks.iter().all(|mark| accounts_for(dir.path(), *mark)));
+    }
+
+    #[test]
+    fn a_used_view_outlasts_a_rejection_but_not_the_data() {
+        let mut known = Identity::new("r".parse().unwrap(), "a".parse().unwrap());
+        let (mut marks, used) = (Marks::default(), (Generation(1), Epoch(7)));
+        marks.use_view(&known, used);
+        assert_eq!(marks.newest_used_view(&known).1, Epoch(0));
+        known.cluster_id = Some(annulus_ring::ClusterId(1));
+        marks.resume.oldest_view = None;
+        assert_eq!(marks.newest_used_view(&known), used);
+        known.be_reborn();
+        assert_eq!(marks.newest_used_view(&known).1, Epoch(0));
     }
 
     #[test]

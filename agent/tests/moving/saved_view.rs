@@ -76,6 +76,14 @@ fn marks_in(file: &[u8]) -> serde_json::Value {
     values.next().and_then(Result::ok).unwrap_or_default()
 }
 
+/// The epoch that node a reports to the next leader, from which a recovery would continue.
+async fn epoch_in_next_handshake(ring: &Ring) -> u64 {
+    ring.leader.freeze(&["a"]);
+    ring.leader.lead(true);
+    let reported = (ring.leader).until("a", "a handshake", |one| !one.hellos.is_empty());
+    reported.await.hellos[0].lineage.as_ref().unwrap().epoch
+}
+
 async fn resumes(ring: &Ring) {
     // With a leader's first view it checks its directory again, and a store would retry the write meanwhile.
     let node = ring.node("a");
@@ -214,6 +222,7 @@ async fn a_node_that_could_not_save_a_fetched_view_does_not_resume_from_the_one_
     let unblock = |dir: &Path| fs::remove_dir(dir.join("view.tmp")).unwrap();
     restart_with(&mut ring, "a", unblock).await;
     stays_out(&ring, "the view is outdated").await;
+    assert_eq!(epoch_in_next_handshake(&ring).await, newest);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -229,6 +238,7 @@ async fn a_node_that_lost_a_fetched_view_does_not_resume_from_the_one_before() {
     let lose = |dir: &Path| fs::write(dir.join("view"), old).unwrap();
     restart_with(&mut ring, "a", lose).await;
     stays_out(&ring, "the view is outdated").await;
+    assert_eq!(epoch_in_next_handshake(&ring).await, newest);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -409,4 +419,21 @@ async fn a_loss_is_reported_if_a_late_peer_rejects_a_write_before_it_sends_its_m
         (one.problem.as_ref()).is_some_and(|problem| problem.data_loss.is_some())
     };
     ring.leader.until("a", "the loss", reports_a_loss).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_reports_a_view_that_it_used_but_neither_saved_nor_acknowledged() {
+    let mut ring = Ring::of_three().await;
+    let fail_rewrites = |dir: &Path| fs::create_dir(dir.join("view.tmp")).unwrap();
+    restart_with(&mut ring, "a", fail_rewrites).await;
+    let has_view = || ring.node("a").guard.view().lookup.is_some();
+    eventually("the leader sends its view", has_view).await;
+    ring.node("a").store.hooks.lock().unwrap().failing = Some("commit");
+    ring.leader.freeze(&["b", "c", "g"]);
+    let newest = ring.leader.publish(|_| {});
+    eventually("a uses the view", || epoch(ring.node("a")).0 == newest).await;
+    let closed = take(&mut ring, "a").close().await;
+    lose_the_leader(&ring).await;
+    start(&mut ring, closed);
+    assert_eq!(epoch_in_next_handshake(&ring).await, newest);
 }

@@ -39,16 +39,15 @@ impl Adopter {
         self.direct().await
     }
 
-    /// Makes the view durable, or else keeps a later process from resuming from an older one.
+    /// Makes the view durable, or else keeps a later process from serving or reporting an older one.
     async fn save(&mut self, view: &View) -> Result<(), StepError> {
         let shared = self.shared.clone();
         let Err(error) = simulated::blocking(move || shared.view_log.sync()).await? else {
             self.record_fetched(view).await;
             return Ok(());
         };
-        if let Some(oldest) = &mut self.shared.marks.get().resume.oldest_view {
-            *oldest = view.order().max(*oldest);
-        }
+        let known = self.shared.identity.get();
+        self.shared.marks.get().use_view(&known, view.order());
         // A node with a full disk must still adopt epochs, or it could not be drained. The marks are
         // overwritten in place, so they need no space.
         if self.shared.save_marks().await.is_err() && view.is_provisional {
@@ -62,13 +61,11 @@ impl Adopter {
     /// view's record would let a later process resume from the view before it.
     async fn record_fetched(&mut self, view: &View) {
         let known = self.shared.identity.get();
-        if !view.is_provisional || view.order() <= (known.generation, known.adopted) {
+        if !view.is_provisional || view.order() <= self.shared.marks.get().newest_used_view(&known)
+        {
             return;
         }
-        match &mut self.shared.marks.get().resume.oldest_view {
-            Some(oldest) if *oldest < view.order() => *oldest = view.order(),
-            _ => return,
-        }
+        self.shared.marks.get().use_view(&known, view.order());
         if let Err(error) = self.shared.save_marks().await {
             warn!(%error, epoch = %view.epoch(), "cannot record the epoch of a saved view");
         }
