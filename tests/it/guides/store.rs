@@ -36,9 +36,13 @@ impl CacheNode {
 
     async fn request(&mut self, line: String) -> String {
         let input = self.process.stdin.as_mut().expect("a pipe");
-        input.write_all((line + "\n").as_bytes()).await.unwrap();
+        let sent = input.write_all((line + "\n").as_bytes()).await;
+        sent.expect("the node runs");
         let response = timeout(CHANGE_TIMEOUT, self.responses.next_line()).await;
-        response.expect("a response").unwrap().expect("a line")
+        response
+            .expect("a response")
+            .expect("text")
+            .expect("a line")
     }
 
     async fn get(&mut self, key: usize) -> String {
@@ -54,7 +58,7 @@ async fn the_cache_example_responds_as_the_guide_shows() {
     let run = async |line: &str| {
         assert!(page.contains(&format!("annulus {line}")), "{line}");
         let args = Vec::from_iter(line.split(' '));
-        cluster.annulus(&args).await.done();
+        let _ = cluster.annulus(&args).await.done();
     };
     run("ring create demo --kind cache --rf 1 --warm-up 1m").await;
     let mut n1 = CacheNode::start(&cluster, "n1").await;
