@@ -227,6 +227,13 @@ impl Link {
         for unit in pending(jobs) {
             unit.reloads = self.fence.as_ref().map_or(0, Fence::reloads);
             let wrapper = (!in_transaction && unit.writes()).then(|| steps::Wrapper::of(unit));
+            let has_own_transaction = !in_transaction && unit.needs_transaction();
+            if has_own_transaction {
+                // These are only reads, so the token at the batch's end validates them.
+                resp::put_strings(out, &["UNWATCH"]);
+                resp::put_strings(out, &["MULTI"]);
+                self.is_watched = false;
+            }
             for command in unit.live() {
                 let (bytes, clock) = (&command.bytes, &self.target.clock);
                 let bytes = match command.handling {
@@ -245,6 +252,9 @@ impl Link {
                     out.extend_from_slice(token);
                 }
             }
+            if has_own_transaction {
+                resp::put_strings(out, &["EXEC"]);
+            }
             unit.is_interleaved = !in_transaction;
             if unit.writes() {
                 unit.outcome = Outcome::Unknown(String::new());
@@ -255,26 +265,50 @@ impl Link {
 
     async fn read_replies(&mut self, jobs: &mut [Job]) -> io::Result<()> {
         for Job { units, lease } in jobs {
-            for command in sent(units).flat_map(Unit::live) {
-                let reply = match command.kind {
-                    // Without its images, a write would leave the other servers outdated.
-                    Kind::Step => Ok(self.wire.reply().await?),
-                    _ if command.handling == Handling::Take => Ok(self.wire.reply().await?),
-                    _ => self.wire.paid_reply(lease).await?,
-                };
-                let what = if command.writes() {
-                    WRITE_REPLY
-                } else {
-                    "reply"
-                };
-                command.reply = Some(match (reply, command.handling) {
-                    (Ok(reply), Handling::Cursor) => cursor::to_client(reply, &self.identity.run),
-                    (Ok(reply), handling @ (Handling::ReadImages | Handling::Take)) => {
-                        Ok(deadlines::to_gateway(&reply, handling, &self.target.clock))
-                    }
-                    (reply, _) => reply.map_err(|limit| Failure::Limit(limit, what)),
-                });
+            for unit in sent(units) {
+                if unit.is_interleaved && unit.needs_transaction() {
+                    self.read_transaction_start(unit).await?;
+                }
+                for command in unit.live() {
+                    let reply = match command.kind {
+                        // Without its images, a write would leave the other servers outdated.
+                        Kind::Step => Ok(self.wire.reply().await?),
+                        _ if command.handling == Handling::Take => Ok(self.wire.reply().await?),
+                        _ => self.wire.paid_reply(lease).await?,
+                    };
+                    let what = if command.writes() {
+                        WRITE_REPLY
+                    } else {
+                        "reply"
+                    };
+                    command.reply = Some(match (reply, command.handling) {
+                        (Ok(reply), Handling::Cursor) => {
+                            cursor::to_client(reply, &self.identity.run)
+                        }
+                        (Ok(reply), handling @ (Handling::ReadImages | Handling::Take)) => {
+                            Ok(deadlines::to_gateway(&reply, handling, &self.target.clock))
+                        }
+                        (reply, _) => reply.map_err(|limit| Failure::Limit(limit, what)),
+                    });
+                }
             }
+        }
+        Ok(())
+    }
+
+    /// Reads what precedes the results of a unit's own transaction. Rejects the unit if the server did.
+    async fn read_transaction_start(&mut self, unit: &mut Unit) -> io::Result<()> {
+        let (commands, mut refusal) = (unit.live().count(), None);
+        for _ in 0..["UNWATCH", "MULTI"].len() + commands {
+            let reply = self.wire.reply().await?;
+            refusal = refusal.or(resp::is_error(&reply).then_some(reply));
+        }
+        match self.wire.executed().await? {
+            Ok(count) if count == commands => {}
+            Err(reply) if resp::error_code(&reply) == b"EXECABORT" => {
+                unit.reject(&refusal.unwrap_or_else(|| cause_of_abort(reply)));
+            }
+            _ => return Err(out_of_step()),
         }
         Ok(())
     }

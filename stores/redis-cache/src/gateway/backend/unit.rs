@@ -170,6 +170,11 @@ impl Unit {
         )
     }
 
+    /// Whether the commands need a transaction of their own if their batch has none.
+    pub(super) fn needs_transaction(&self) -> bool {
+        self.is_atomic && self.commands.len() > 1
+    }
+
     /// Whether deadlines may leave or reach the server.
     pub(super) fn needs_clock(&self) -> bool {
         let renames = |it: &Command| matches!(it.handling, Handling::Take | Handling::Restore);

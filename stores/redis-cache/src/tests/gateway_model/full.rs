@@ -189,3 +189,20 @@ fn a_full_new_owner_merges_a_key_before_it_writes_it() {
         assert_eq!(world.nodes[1].redis.query::<u8>("LLEN k"), 1);
     });
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_full_server_never_runs_the_reads_of_a_transaction_singly() {
+    script(1, async |mut world| {
+        world.set_full(0, true);
+        let read = || Command::new(resp::strings(&["LLEN", "k"]), Kind::Read);
+        let mut call = world.call(0, [read(), read()], &["k".into()]);
+        call.next(&world.rings[0]);
+        call.units[0].is_atomic = true;
+        world.drive(&mut call, None).await;
+        for op in call.ops {
+            let reply = op.command.reply.unwrap().unwrap();
+            assert_eq!(resp::error_code(&reply), b"OOM", "{reply:?}");
+        }
+    });
+}
