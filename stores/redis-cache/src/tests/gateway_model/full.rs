@@ -202,7 +202,7 @@ fn a_full_server_never_runs_the_reads_of_a_transaction_singly() {
         world.drive(&mut call, None).await;
         for op in call.ops {
             let reply = op.command.reply.unwrap().unwrap();
-            assert_eq!(resp::error_code(&reply), b"OOM", "{reply:?}");
+            assert!(reply.starts_with(b"-OOM"), "{reply:?}");
         }
     });
 }
