@@ -59,6 +59,8 @@ async fn follow_views(shared: &Arc<Shared>) {
     let (mut running, mut started, mut cold) = (FuturesUnordered::new(), BTreeSet::new(), 0);
     let mut is_starting = views.borrow().lookup.is_none();
     loop {
+        // Read before the view, because the leader's first view is installed before this flag is cleared.
+        let awaits_leader = guard.trust().resumed.is_some();
         let (view, trust) = (views.borrow_and_update().clone(), guard.trust());
         let owned = trust.repairs_cache.then(|| guard.owned_slots());
         for slot in owned.into_iter().flatten() {
@@ -74,7 +76,7 @@ async fn follow_views(shared: &Arc<Shared>) {
                 running.push(async move { (slot, term, heir.run(permits).await) });
             }
         }
-        is_starting &= view.lookup.is_none();
+        is_starting &= view.lookup.is_none() || awaits_leader || trust.resumed.is_some();
         let mut ended = tokio::select! {
             biased;
             Some(first) = running.next() => vec![first],
@@ -134,7 +136,7 @@ struct Heir<'a> {
     slot: Slot,
     term: Epoch,
     since: Instant,
-    /// Whether this process has owned the slot since its first view.
+    /// Whether an earlier process may have written in this term, which began no later than the leader's first view.
     is_starting: bool,
 }
 
@@ -200,7 +202,8 @@ impl Heir<'_> {
         // Writes may be in flight if the slot has just gained replicas, so read the watermark after theirs.
         let held = self.held().await?;
         let newest = survey.filled.iter().map(|one| one.held).max();
-        // If the directory was restored, an absent replica may hold the next positions.
+        // If the directory was restored, an absent replica may hold the next positions, even of a term that
+        // this store has yet to begin.
         let may_be_old = self.is_starting && survey.has_absent;
         if held.is_some_and(|held| held.reign == term) && held >= newest && !may_be_old {
             return Ok(Some(Outcome::Complete));
@@ -212,7 +215,7 @@ impl Heir<'_> {
             .max(newest)
             .filter(|at| at.reign == term)
             .map(|at| at.seq);
-        let through = if is_warm && held.is_some() && written.is_none() {
+        let through = if is_warm && held.is_some() && written.is_none() && !may_be_old {
             Position::new(term, 0)
         } else {
             let gaps = (written.unwrap_or(0) / POSITION_GAP + 2).max(view.epoch().0 - term.0 + 1);

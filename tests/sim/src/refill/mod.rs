@@ -52,6 +52,8 @@ pub enum Scenario {
     OldStore,
     /// The same with the owner's whole directory.
     OldDirectory,
+    /// The same with a directory from before the node became the owner.
+    OldTerm,
 }
 
 impl Scenario {
@@ -67,6 +69,7 @@ impl Scenario {
             Self::Reported,
             Self::OldStore,
             Self::OldDirectory,
+            Self::OldTerm,
         ];
         all[seed as usize % all.len()]
     }
@@ -100,6 +103,7 @@ pub fn run(seed: u64, scenario: Scenario, record: Record) -> Run {
         Scenario::Reported => ("refill", (3, 1), true, reported),
         Scenario::OldStore => ("restored cache store", (3, 2), either, old_store),
         Scenario::OldDirectory => ("restored cache directory", (3, 2), either, old_directory),
+        Scenario::OldTerm => ("cache directory of an old term", (3, 2), either, old_term),
     };
     let layouts = Layouts {
         warms_up,
@@ -256,8 +260,32 @@ fn old_store(world: &mut World<'_>, random: &mut Rng) -> Outcome {
 }
 
 fn old_directory(world: &mut World<'_>, random: &mut Rng) -> Outcome {
-    let (client, [owner, outdated, third]) = miss_writes(world, random)?;
+    let (client, nodes) = miss_writes(world, random)?;
     world.back_up();
+    restore_owner(world, random, &client, nodes)
+}
+
+fn old_term(world: &mut World<'_>, random: &mut Rng) -> Outcome {
+    let client = fill(world)?;
+    world.back_up();
+    let slot = read(world, |ring| random.u32(..ring.slots.slot_count() as u32));
+    let replicas = |world: &World<'_>| read(world, |ring| readers(ring, Slot(slot)));
+    let former = replicas(world).remove(0);
+    kill(world, random, &former);
+    client.run(world, Task::Write)?;
+    let mut others = replicas(world);
+    others.retain(|node| *node != former);
+    let [owner, third] = others.try_into().map_err(|_| "VACUOUS: too few replicas")?;
+    restore_owner(world, random, &client, [owner, former, third])
+}
+
+/// Restores the owner's backup while the only other replica with its later writes is down.
+fn restore_owner(
+    world: &mut World<'_>,
+    random: &mut Rng,
+    client: &Client,
+    [owner, outdated, third]: [String; 3],
+) -> Outcome {
     client.run(world, Task::Write)?;
     client.run(world, Task::Write)?;
     run_for(world, MARK_EXCHANGE)?;

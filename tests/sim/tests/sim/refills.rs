@@ -59,3 +59,8 @@ fn a_restored_store_serves_no_old_value() {
 fn a_restored_directory_is_reported_and_keeps_later_writes() {
     holds(Scenario::OldDirectory);
 }
+
+#[test]
+fn an_owner_that_is_restored_to_an_earlier_term_reuses_no_position() {
+    holds(Scenario::OldTerm);
+}
