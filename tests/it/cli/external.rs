@@ -246,6 +246,34 @@ async fn an_abort_waits_until_a_partial_joiner_is_drained() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_abort_fails_if_a_down_joiner_keeps_its_slots() {
+    let it = Operator::with_ring(1, "db0 db1").await;
+    let join = it.cluster.change("join", "shards", "db2").await;
+    it.finish(it.work_until("fence").await).await;
+    it.work_until("copy").await;
+    it.ok("node down shards db2").await;
+    let abort_and_follow_advice = async {
+        let advice = ["node up shards db2", "node drain shards db2"];
+        it.run(&format!("node abort shards {join}"))
+            .await
+            .ended_with(1, &["db2 still holds", advice[0], advice[1]]);
+        for line in advice {
+            it.ok(line).await;
+        }
+    };
+    let work = async {
+        it.shows("move list shards", "cancel").await;
+        it.work().await;
+    };
+    tokio::select! {
+        () = abort_and_follow_advice => {}
+        () = work => {}
+    }
+    let joiner = it.run("node show shards db2 -o json").await.json();
+    assert_eq!(joiner["replica_ranges"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_joiner_is_aborted_and_forgotten_as_advised() {
     let it = Operator::with_ring(1, "db0 db1").await;
     let join = it.cluster.change("join", "shards", "db2").await;
@@ -371,6 +399,7 @@ async fn a_stopped_owner_is_critical_before_it_is_marked_down() {
         "CRITICAL owner_unreachable",
         "owns 16 slot(s): 0-15",
         "node down shards db0",
+        "replication   CRITICAL",
         "unavailable: at least 16",
     ] {
         assert!(

@@ -108,24 +108,57 @@ pub(super) async fn follow_abort(
     }
     progress::announce(global, "the abort is accepted", ring, response);
     for &id in changes {
-        let waited = progress::wait(global, admin, ring, id).await;
-        // That wait reports an aborted change as a failure. Only an interruption matters here.
-        if waited
-            .as_ref()
-            .is_err_and(|failure| failure.kind() == Kind::Unknown)
-        {
-            waited?;
-        }
-        let view = ring_view(admin, ring).await?;
-        let joiner = view.change(id).and_then(ChangeView::joiner);
-        let reversal = view
-            .changes
-            .iter()
-            .find(|one| one.is_open() && one.kind == "drain" && Some(one.node.as_str()) == joiner);
-        if let Some(drain) = reversal {
-            progress::wait(global, admin, ring, drain.id.0).await?;
+        let view = wait_for_end(global, admin, ring, id).await?;
+        if let Some(drain) = drain_of_joiner(&view, id) {
+            let view = wait_for_end(global, admin, ring, drain.id.0).await?;
+            check_drained(&view, id, drain.id.0)?;
         }
     }
     response.epoch = ring_view(admin, ring).await?.epoch.0;
     Ok("aborted")
+}
+
+/// Waits until a change has ended in any way, and returns the ring. Fails if the user interrupts the wait.
+async fn wait_for_end(
+    global: &Global,
+    admin: &AdminClient,
+    ring: &RingName,
+    change: u64,
+) -> Result<RingView> {
+    match progress::wait(global, admin, ring, change).await {
+        Err(failure) if failure.kind() == Kind::Unknown => Err(failure),
+        _ => Ok(ring_view(admin, ring).await?),
+    }
+}
+
+/// The drain that follows the aborted change `join`. The leader may have refused that drain already.
+fn drain_of_joiner(view: &RingView, join: u64) -> Option<&ChangeView> {
+    let joiner = view.change(join)?.joiner()?;
+    let later = view.changes.iter().filter(|one| one.id.0 > join);
+    later
+        .filter(|one| one.kind == "drain" && one.node == joiner)
+        .max_by_key(|one| (one.is_open(), one.id.0))
+}
+
+/// Fails if `drain` ended without taking back the slots that the aborted change `join` had switched.
+fn check_drained(view: &RingView, join: u64, drain: u64) -> Result {
+    let Some(drain) = view.change(drain).filter(|one| one.state != "done") else {
+        return Ok(());
+    };
+    let (ring, name) = (&view.ring, &drain.node);
+    let mut nodes = view.nodes.iter();
+    let Some(node) = nodes.find(|one| one.node == *name && one.replica_ranges > 0) else {
+        return Ok(());
+    };
+    let message = format!(
+        "change {join} is aborted, but {name} still holds {} slot(s), because its drain (change {}) was {}",
+        node.replica_ranges, drain.id, drain.state
+    );
+    let first = if node.down {
+        format!("once its store serves, run `annulus node up {ring} {name}`")
+    } else {
+        format!("see `annulus change show {ring} {}`", drain.id)
+    };
+    let next = format!("{first}, then run `annulus node drain {ring} {name}`");
+    Err(Failure::failed(message, next))
 }

@@ -116,6 +116,11 @@ impl Check {
         });
     }
 
+    /// Makes this check critical because of a finding that another check lists.
+    pub fn mark_critical(&mut self) {
+        self.status = Status::Critical;
+    }
+
     /// Records a failed call, so that missing data does not pass as healthy.
     pub fn incomplete(&mut self, ring: Option<&str>, error: impl Display) {
         let message = format!("the {} check is incomplete: {error}", self.name);
