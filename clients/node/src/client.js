@@ -22,7 +22,7 @@ import { Malformed } from './wire.js';
  */
 
 const BYE = new Map([
-  [1, 'it stops'],
+  [1, 'it is shutting down'],
   [2, 'it has lost its leader'],
   [3, 'the ring is not known there'],
   [4, 'it has not reached our epoch yet'],

@@ -20,7 +20,7 @@ from .waiting import Waiters
 from .wire import Malformed
 
 _BYE = {
-    1: "it stops",
+    1: "it is shutting down",
     2: "it has lost its leader",
     3: "the ring is not known there",
     4: "it has not reached our epoch yet",

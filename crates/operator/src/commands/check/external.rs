@@ -184,7 +184,10 @@ pub fn obstacles(check: &mut Check, ring: &RingView) {
                 Warning,
                 "fix the cause, and a mover retries the task; `annulus move list RING` prints the whole error",
             ),
-            Code::MoveBlocked => (Warning, "follow the message, or abort the change"),
+            Code::MoveBlocked => (
+                Warning,
+                "follow the message; if a change is waiting, you can also abort it",
+            ),
             _ => continue,
         };
         check.add(
