@@ -1,6 +1,7 @@
 //! `annulus agent`: a sidecar that makes any service a member of a cache ring.
 
 mod membership;
+mod outdated;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -10,7 +11,10 @@ use clap::Args;
 use serde::{Deserialize, Deserializer};
 use tokio::net::TcpListener;
 
-use self::membership::{Identity, Membership, MembershipArgs};
+use self::{
+    membership::{Identity, Membership, MembershipArgs},
+    outdated::OutdatedState,
+};
 use super::{
     advertise, cannot_start,
     closing::Closing,
@@ -223,17 +227,22 @@ pub async fn run(global: &Global, args: &AgentArgs) -> Result {
     let (flags, node) = (&args.membership, &args.node);
     let mut joiner = Joiner::new(&flags.joining, &args.daemon.global, &node.ring, &node.id);
     let mut closing = Closing::listen()?;
+    let outdated = OutdatedState::beside(&args.identity_dir());
     loop {
         let sidecar = args.start().await?;
         let end = tokio::select! {
             end = serve(args, &sidecar, &membership, &mut joiner, &mut closing) => end,
             reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
+            Err(failure) = outdated.delete(&sidecar) => Err(failure),
         };
         sidecar.shutdown().await;
         match end? {
             End::Exit(Identity::Keep) => return Ok(()),
             End::Exit(Identity::Delete) => return rejoin::delete(&args.identity_dir()),
-            End::StartOver => rejoin::delete(&args.identity_dir())?,
+            End::StartOver => {
+                outdated.record()?;
+                rejoin::delete(&args.identity_dir())?;
+            }
         }
     }
 }
@@ -261,6 +270,8 @@ async fn serve(
         return Ok(End::Exit(Identity::Keep));
     };
     eprintln!("{why}: draining; send the signal again to stop at once");
+    // A node that was removed in its absence may have no view, so `release` cannot name its slots.
+    let was_removed = sidecar.status().refused.is_some();
     sidecar.announce_stop();
     let patience = args.daemon.until_stdin_closes.then_some(ORPHAN_PATIENCE);
     let identity = tokio::select! {
@@ -270,6 +281,9 @@ async fn serve(
             format!("start the agent again, and check `annulus status {}`", args.node.ring),
         )),
     };
+    if identity == Identity::Delete && was_removed {
+        OutdatedState::beside(&args.identity_dir()).record()?;
+    }
     if identity == Identity::Delete || !sidecar.has_joined() {
         tokio::select! {
             () = sidecar.release() => {}
@@ -302,11 +316,12 @@ async fn stay_in(
     requests: Option<&StopRequests>,
 ) {
     let identity = args.identity_dir();
+    let outdated = OutdatedState::beside(&identity);
     loop {
         let joining = joiner.reconcile(
             &identity,
             || sidecar.status(),
-            || sidecar.is_healthy(),
+            || sidecar.is_healthy() && (sidecar.status().refused.is_some() || !outdated.remains()),
             |message| sidecar.report_loss(message),
         );
         let Some(requests) = requests else {

@@ -104,6 +104,9 @@ impl<S: Service> Hooks<S> {
                 Ok(0) => {
                     backoff.reset();
                     self.shared.released.send_replace(input.left);
+                    if input.is_outdated && input.healthy {
+                        (self.shared.input).send_modify(|input| input.is_outdated = false);
+                    }
                     inputs.changed().await.expect("self holds the sender");
                 }
                 Ok(_) => {}
@@ -120,7 +123,7 @@ impl<S: Service> Hooks<S> {
         if self.shared.guard.wait().is_exclusive() {
             return Ok(0);
         }
-        self.was_member |= view.own.is_some();
+        self.was_member |= view.own.is_some() || input.is_outdated;
         let Some(lookup) = view.lookup.as_ref().filter(|_| self.was_member) else {
             return Ok(0);
         };

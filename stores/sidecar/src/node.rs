@@ -18,7 +18,12 @@ use tokio::{
 };
 use tonic::transport::server::Connected;
 
-use crate::{Service, StopRequests, exclusive, hooks::Hooks, monitor, probe, shared::Shared};
+use crate::{
+    Service, StopRequests, exclusive,
+    hooks::Hooks,
+    monitor, probe,
+    shared::{Input, Shared},
+};
 
 /// Why a sidecar did not start.
 #[derive(Debug, thiserror::Error)]
@@ -169,6 +174,25 @@ impl Sidecar {
         self.shared.input.send_modify(|input| input.left = true);
         let mut released = self.shared.released.subscribe();
         drop(released.wait_for(|released| *released).await);
+    }
+
+    /// Call this before a removed node joins again with the same service, whose state has missed updates. Waits until
+    /// [`Service::lost`] has succeeded for every slot that the node does not hold.
+    ///
+    /// On an exclusive ring it calls no hook, because every move replaces the slot's state.
+    pub async fn delete_outdated_state(&self) {
+        let mut input = self.shared.input.subscribe();
+        let has_map = |input: &Input| {
+            input
+                .view
+                .as_ref()
+                .is_some_and(|view| view.lookup.is_some())
+        };
+        drop(input.wait_for(has_map).await);
+        if !self.server.agent().guard().is_exclusive() {
+            (self.shared.input).send_modify(|input| input.is_outdated = true);
+            drop(input.wait_for(|input| !input.is_outdated).await);
+        }
     }
 
     /// Serves `/metrics`, `/livez` and `/readyz` on `listener` until the node stops.

@@ -131,6 +131,8 @@ pub(crate) struct Input {
     /// How many times the service has restarted or recovered, and so may have lost its state.
     pub restarts: u64,
     pub left: bool,
+    /// The service's state is from an earlier membership, and the `lost` hook has not deleted it yet.
+    pub is_outdated: bool,
 }
 
 impl Input {

@@ -214,3 +214,49 @@ async fn sidecar_failures_show_in_status_and_hooks_are_called_again_after_a_rest
     cluster.registered(RING, &["n1"]).await;
     cluster.run_change("join", RING, "n1").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs haproxy and python3"]
+async fn a_service_deletes_its_state_before_it_rejoins_after_an_automatic_removal() {
+    let (cluster, _nodes) = bootstrap("--slot-bits 4 --soak 0s").await;
+    let mut n3 = Node::start(&cluster, "n3", "--hooks /annulus --join --drain-on-exit");
+    wait_until_active(&cluster, "n3").await;
+    let auto_remove = format!("ring auto-remove {RING} --after 1s");
+    let _ = run(&cluster, &auto_remove).await.done();
+    let proxy = Proxy::start(&cluster).await;
+    let keys = (0..200).map(|index| format!("user:{index}"));
+    let held = Vec::from_iter(
+        keys.filter(|key| request(proxy.port, "POST /", key).expect(key)["port"] == n3.port),
+    );
+    assert!(!held.is_empty());
+
+    n3.agent.kill().await;
+    let has_n3 = |show: &Value| {
+        let mut nodes = show["nodes"].as_array().into_iter().flatten();
+        nodes.any(|found| found["node"] == "n3")
+    };
+    wait_for(&cluster, "the removal", |show| !has_n3(show)).await;
+
+    // The sidecar gets its new identity, and is killed before the service has deleted anything.
+    let nowhere = format!("http://{}", ports::free_endpoint());
+    n3.agent.set_option("--hooks", &nowhere);
+    n3.agent.start();
+    until_true(CHANGE_TIMEOUT, "a failed hook", || {
+        n3.agent.log().contains("the lost hook failed")
+    })
+    .await;
+    n3.agent.kill().await;
+    n3.agent.set_option("--hooks", "/annulus");
+    n3.agent.start();
+    wait_until_active(&cluster, "n3").await;
+
+    let read = |key: &String| request(proxy.port, "GET /", key);
+    until_true(STARTUP_TIMEOUT, "a key to return to n3", || {
+        let mut replies = held.iter().flat_map(read);
+        replies.any(|reply| reply["port"] == n3.port)
+    })
+    .await;
+    for key in &held {
+        assert_eq!(read(key).expect(key)["count"], 0, "{key}");
+    }
+}

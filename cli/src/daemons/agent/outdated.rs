@@ -1,0 +1,48 @@
+//! Remembers, across restarts of the sidecar, that its service holds state from before a removal.
+
+use std::{
+    convert::Infallible,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use annulus_sidecar::Sidecar;
+
+use crate::{
+    daemons::rejoin,
+    exit::{Failure, Result},
+};
+
+/// A file beside the identity's directory, so that it outlives the identity.
+pub(super) struct OutdatedState(PathBuf);
+
+impl OutdatedState {
+    pub fn beside(identity: &Path) -> Self {
+        Self(identity.with_file_name("outdated-state"))
+    }
+
+    /// Call this before deleting the identity.
+    pub fn record(&self) -> Result {
+        fs::File::create(&self.0)
+            .and_then(|file| file.sync_all())
+            .map_err(|error| {
+                Failure::failed(
+                    format!("cannot create {}: {error}", self.0.display()),
+                    "make its directory writable, and restart the process",
+                )
+            })
+    }
+
+    pub fn remains(&self) -> bool {
+        self.0.exists()
+    }
+
+    /// Has the service delete the state, if there is any. Returns only on an error.
+    pub async fn delete(&self, sidecar: &Sidecar) -> Result<Infallible> {
+        if self.remains() {
+            sidecar.delete_outdated_state().await;
+            rejoin::delete(&self.0)?;
+        }
+        std::future::pending().await
+    }
+}
