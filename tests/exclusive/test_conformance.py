@@ -224,6 +224,12 @@ class HookSessionTest(ServiceTest):
         self.serve()
         self.assert_unknown_outcome(call)
 
+    def test_request_fails_if_its_slot_is_gained_in_a_new_term(self) -> None:
+        self.serve()
+        call = self.slow_request()
+        self.service.call("gained", [self.slot], 6)
+        self.assert_unknown_outcome(call)
+
     def test_abandoned_lost_does_not_delete_state_in_the_next_session(self) -> None:
         self.serve(1)
         call = self.slow_request()

@@ -89,7 +89,9 @@ func (s *slot) fence() {
 
 // serve requires mu.
 func (s *slot) serve(generation, term decimal) {
-	if s.generation != uint64(generation) || s.term != uint64(term) {
+	if s.term != uint64(term) {
+		s.fence()
+	} else if s.generation != uint64(generation) {
 		// What runs has an outdated token.
 		s.signal()
 	}

@@ -61,10 +61,11 @@ pub trait State: Send + Sync + 'static {
         async { Ok(Bytes::new()) }
     }
 
-    /// Loads another node's nonempty export into a slot that has just been deleted.
+    /// Loads another node's nonempty export into a slot that has just been deleted. The default fails, so that
+    /// the state stays on the other node.
     fn import(&self, slot: Slot, bytes: Bytes) -> impl Future<Output = Result<(), Error>> + Send {
         let _ = (slot, bytes);
-        async { Ok(()) }
+        async { Err("the source exported state, but this service has no `State::import`".into()) }
     }
 
     /// Whether all state is in a database, so that a restart loses none. A loss is reported otherwise.

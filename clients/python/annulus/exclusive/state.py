@@ -312,7 +312,10 @@ class State:
             if worker := self._workers.get(owned.slot):
                 worker.is_over |= worker.ownership != owned
             for admission in self.admissions(owned.slot):
-                if admission.ownership != owned:
+                if admission.ownership.term != owned.term:
+                    admission.revoked = True
+                    admission.cut_off()
+                elif admission.ownership != owned:
                     admission.signal()
             self._start_worker(owned.slot)
         self.notify()

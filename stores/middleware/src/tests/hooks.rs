@@ -225,3 +225,12 @@ async fn a_lease_reports_the_cost_of_the_requests_that_ended_since_the_previous_
     let load = a.grant("", 0, 0).await.load.unwrap();
     assert_eq!((load.costs, load.requests), (vec![40], 1));
 }
+
+#[tokio::test]
+async fn a_service_without_import_refuses_state_instead_of_dropping_it() {
+    struct ExportsOnly;
+    impl crate::State for ExportsOnly {}
+
+    let imported = crate::State::import(&ExportsOnly, super::slot(), "state".into()).await;
+    assert!(imported.is_err_and(|error| error.to_string().contains("State::import")));
+}
