@@ -99,3 +99,29 @@ async fn a_second_operator_is_told_which_change_or_maintenance_they_override() {
         assert_contains(&told, &format!("{verb} the maintenance of b with "));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_cannot_catch_up_does_not_claim_that_a_request_was_already_done() {
+    let cluster = Cluster::three().await;
+    let _agents = cluster.founded().await;
+    let follower = cluster.follower().await;
+    let settle = || v1::SettleRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+    };
+    let status = cluster
+        .admin(follower)
+        .settle_transition(settle())
+        .await
+        .unwrap_err();
+    assert_eq!(cause(&status).0, "NothingToSettle");
+
+    // The follower still forwards the request, but cannot tell whether the last change was aborted.
+    annulus_control_plane::raft::testing::diverge(cluster.server(follower).node()).await;
+    let status = cluster
+        .admin(follower)
+        .settle_transition(settle())
+        .await
+        .unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable, "{status:?}");
+}

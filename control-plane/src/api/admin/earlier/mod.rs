@@ -88,6 +88,13 @@ impl Notes {
 /// Records a failed mutation in the audit trail, and returns its status. The message names the earlier
 /// requests that explain a rejection; the code and the reason name do not change.
 pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> Status {
+    // An outdated history could hide a conflict, so the caller must try another server.
+    if rejected::may_conflict(&error)
+        && !context.node.standing().is_leader()
+        && let Err(unavailable) = call.linearize(context).await
+    {
+        return audit::failed(context, call, unavailable).await;
+    }
     let explanation = match &error {
         ApiError::Rejected(_) | ApiError::Servers(_) | ApiError::Init(_) => {
             read(context, call, |history| rejected::explain(history, &error)).await

@@ -51,6 +51,18 @@ pub(super) fn explain(history: &History<'_>, error: &ApiError) -> Option<Explana
     })
 }
 
+/// Whether callers take `error` for the success of an earlier attempt, unless [`opposite`] finds a conflict.
+pub(super) fn may_conflict(error: &ApiError) -> bool {
+    matches!(
+        error,
+        ApiError::Rejected(
+            Rejection::NothingToSettle
+                | Rejection::PlanCommitted { .. }
+                | Rejection::NotRepartitioning
+        )
+    )
+}
+
 /// The earlier outcome, if there is nothing left to do because it was the opposite of the request.
 fn opposite(history: &History<'_>, rejection: &Rejection) -> Option<String> {
     let ring = history.ring?;
