@@ -85,4 +85,7 @@ class RollTest(unittest.TestCase):
             self.assertIn(WAITS, roll(fleet))
             self.assertIn(WARNS, roll(fleet, "--wait", "1"))
             fleet.run(f"ring set {RING} --warm-up off")
-            self.assertIn(REFUSES, roll(fleet, STRICT))
+            refusal = roll(fleet, STRICT)
+            self.assertIn(REFUSES, refusal)
+            self.assertNotIn("node weight", refusal)
+            self.assertIn(f"ring set {RING} --warm-up", refusal)
