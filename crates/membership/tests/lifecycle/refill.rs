@@ -585,6 +585,18 @@ fn a_new_owner_that_fails_in_the_soak_is_succeeded_by_a_replica_with_all_keys() 
     }
 }
 
+#[test]
+fn a_rollback_to_an_emptied_replica_refills_it() {
+    let mut world = cache(2);
+    let change = world.drain("a").unwrap();
+    until_step(&mut world, Step::Switched);
+    empty(&mut world, "a");
+    world.ring_command(RingCommand::Abort { change }).unwrap();
+    finish(&mut world);
+    assert!(world.ring_state().members.contains_key(&id("a")));
+    assert!(is_whole(&world));
+}
+
 /// Makes a replica of an intact ring lack keys of slot 0, and has it or the owner ask for a refill.
 fn open_gap(world: &mut World, is_offered: bool) {
     let ring = world.ring_state();
