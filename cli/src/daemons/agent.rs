@@ -270,8 +270,6 @@ async fn serve(
         return Ok(End::Exit(Identity::Keep));
     };
     eprintln!("{why}: draining; send the signal again to stop at once");
-    // A node that was removed in its absence may have no view, so `release` cannot name its slots.
-    let was_removed = sidecar.status().refused.is_some();
     sidecar.announce_stop();
     let patience = args.daemon.until_stdin_closes.then_some(ORPHAN_PATIENCE);
     let identity = tokio::select! {
@@ -281,9 +279,6 @@ async fn serve(
             format!("start the agent again, and check `annulus status {}`", args.node.ring),
         )),
     };
-    if identity == Identity::Delete && was_removed {
-        OutdatedState::beside(&args.identity_dir()).record()?;
-    }
     if identity == Identity::Delete || !sidecar.has_joined() {
         tokio::select! {
             () = sidecar.release() => {}

@@ -131,7 +131,9 @@ impl<S: Service> Hooks<S> {
         if std::mem::replace(&mut self.basis, basis) != basis {
             self.delivered.clear();
         }
-        let (own, warming) = (view.own.filter(|_| !input.left), input.warming());
+        // An operator can join the node before its outdated state is gone, so `lost` comes first even for its own slots.
+        let own = view.own.filter(|_| !input.left && !input.is_outdated);
+        let warming = input.warming();
         self.shared.prepared.send_if_modified(|prepared| {
             prepared.retain(|(session, slot)| {
                 self.delivered.get(slot) == Some(&Hook::Prepare(*session))

@@ -177,7 +177,7 @@ impl Sidecar {
     }
 
     /// Call this before a removed node joins again with the same service, whose state has missed updates. Waits until
-    /// [`Service::lost`] has succeeded for every slot that the node does not hold.
+    /// [`Service::lost`] has succeeded for every slot.
     ///
     /// On an exclusive ring it calls no hook, because every move replaces the slot's state.
     pub async fn delete_outdated_state(&self) {

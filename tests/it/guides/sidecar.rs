@@ -218,6 +218,10 @@ async fn sidecar_failures_show_in_status_and_hooks_are_called_again_after_a_rest
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs haproxy and python3"]
 async fn a_service_deletes_its_state_before_it_rejoins_after_an_automatic_removal() {
+    tokio::join!(rejoin_after_removal(false), rejoin_after_removal(true));
+}
+
+async fn rejoin_after_removal(by_hand: bool) {
     let (cluster, _nodes) = bootstrap("--slot-bits 4 --soak 0s").await;
     let mut n3 = Node::start(&cluster, "n3", "--hooks /annulus --join --drain-on-exit");
     wait_until_active(&cluster, "n3").await;
@@ -237,6 +241,19 @@ async fn a_service_deletes_its_state_before_it_rejoins_after_an_automatic_remova
     };
     wait_for(&cluster, "the removal", |show| !has_n3(show)).await;
 
+    if by_hand {
+        // Without its service's health, the sidecar does not rejoin, and gives up its identity when it stops.
+        n3.agent
+            .set_option("--health", &format!("http://{}", ports::free_endpoint()));
+        n3.agent.start();
+        until_true(STARTUP_TIMEOUT, "the second start", || {
+            n3.agent.log().matches("listening on").count() == 2
+        })
+        .await;
+        assert!(n3.agent.stop().await.success());
+        n3.agent.set_option("--health", "/health");
+    }
+
     // The sidecar gets its new identity, and is killed before the service has deleted anything.
     let nowhere = format!("http://{}", ports::free_endpoint());
     n3.agent.set_option("--hooks", &nowhere);
@@ -245,11 +262,20 @@ async fn a_service_deletes_its_state_before_it_rejoins_after_an_automatic_remova
         n3.agent.log().contains("the lost hook failed")
     })
     .await;
+    if by_hand {
+        cluster.run_change("join", RING, "n3").await;
+    }
+    let gained = n3.calls("gained");
     n3.agent.kill().await;
     n3.agent.set_option("--hooks", "/annulus");
     n3.agent.start();
     wait_until_active(&cluster, "n3").await;
 
+    let marker = cluster.dir().join("n3/outdated-state");
+    until_true(STARTUP_TIMEOUT, "the hooks", || {
+        !marker.exists() && n3.calls("gained") > gained
+    })
+    .await;
     let read = |key: &String| request(proxy.port, "GET /", key);
     until_true(STARTUP_TIMEOUT, "a key to return to n3", || {
         let mut replies = held.iter().flat_map(read);

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::Settings;
+use super::{Settings, outdated::OutdatedState};
 use crate::{
     admin::survey,
     daemons::{
@@ -76,6 +76,7 @@ pub(super) struct Membership<'a> {
     ring: &'a RingName,
     node: &'a NodeId,
     last_join: LastJoin,
+    outdated: OutdatedState,
 }
 
 impl<'a> Membership<'a> {
@@ -96,6 +97,7 @@ impl<'a> Membership<'a> {
             ring,
             node,
             last_join: LastJoin::in_directory(&args.identity_dir()),
+            outdated: OutdatedState::beside(&args.identity_dir()),
         })
     }
 
@@ -210,6 +212,12 @@ impl<'a> Membership<'a> {
                 *followed = Some(change_id);
             }
             Step::Follow(change) => *followed = Some(change),
+            // A node that left the ring in its absence may have no view, so it cannot call `lost` before it exits.
+            Step::End(Identity::Delete) if followed.is_none() && !ring.exclusive => {
+                if ring.nodes.iter().all(|one| one.node_id != own.0) {
+                    self.outdated.record()?;
+                }
+            }
             Step::Wait | Step::Aborted | Step::End(_) => {}
         }
         Ok(step)

@@ -25,6 +25,7 @@ impl OutdatedState {
     pub fn record(&self) -> Result {
         fs::File::create(&self.0)
             .and_then(|file| file.sync_all())
+            .and_then(|()| fs::File::open(self.0.with_file_name("."))?.sync_all())
             .map_err(|error| {
                 Failure::failed(
                     format!("cannot create {}: {error}", self.0.display()),
