@@ -168,7 +168,7 @@ async fn examine_unboxed(
     let unreachable = external::unreachable_owners(admin, &mut reachability, &owners).await;
     if unreachable > 0 {
         // The leader's counts treat these owners as up.
-        replication.mark_critical();
+        replication.raise_to(&reachability);
         replication.summary = format!(
             "{} ring(s); slots unavailable: at least {unreachable}",
             cluster.rings.len()

@@ -116,9 +116,9 @@ impl Check {
         });
     }
 
-    /// Makes this check critical because of a finding that another check lists.
-    pub fn mark_critical(&mut self) {
-        self.status = Status::Critical;
+    /// Makes this check at least as severe as `other`, which lists a finding that concerns both.
+    pub fn raise_to(&mut self, other: &Self) {
+        self.status = self.status.max(other.status);
     }
 
     /// Records a failed call, so that missing data does not pass as healthy.
