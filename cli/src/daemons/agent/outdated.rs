@@ -2,7 +2,6 @@
 
 use std::{
     convert::Infallible,
-    fs,
     path::{Path, PathBuf},
 };
 
@@ -23,9 +22,8 @@ impl OutdatedState {
 
     /// Call this before deleting the identity.
     pub fn record(&self) -> Result {
-        fs::File::create(&self.0)
-            .and_then(|file| file.sync_all())
-            .and_then(|()| fs::File::open(self.0.with_file_name("."))?.sync_all())
+        annulus_util::write_atomically(&self.0, &self.0.with_extension("tmp"), |_| Ok(()))
+            .map(drop)
             .map_err(|error| {
                 Failure::failed(
                     format!("cannot create {}: {error}", self.0.display()),
