@@ -199,7 +199,11 @@ impl Settings {
             values::endpoints(&self.daemon.global.endpoints, "--endpoints")?,
         );
         config.dial = self.daemon.tls.clone().into();
-        let sidecar = Sidecar::start(config, listener, remote).map_err(cannot_start)?;
+        let start = match OutdatedState::beside(&self.identity_dir()).remains() {
+            true => Sidecar::start_outdated,
+            false => Sidecar::start,
+        };
+        let sidecar = start(config, listener, remote).map_err(cannot_start)?;
         if self.membership.joining.join {
             sidecar.require_membership();
         }

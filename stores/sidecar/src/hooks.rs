@@ -104,7 +104,8 @@ impl<S: Service> Hooks<S> {
                 Ok(0) => {
                     backoff.reset();
                     self.shared.released.send_replace(input.left);
-                    if input.is_outdated && input.healthy {
+                    let has_map = input.view.is_some_and(|view| view.lookup.is_some());
+                    if input.is_outdated && input.healthy && has_map {
                         (self.shared.input).send_modify(|input| input.is_outdated = false);
                     }
                     inputs.changed().await.expect("self holds the sender");

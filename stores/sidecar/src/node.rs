@@ -55,10 +55,32 @@ impl Sidecar {
         listener: TcpListener,
         service: impl Service,
     ) -> Result<Self, StartError> {
-        let sidecar = Self::assemble(config, service)?;
-        let check = sidecar.readiness();
-        sidecar.server.serve(listener, Services::default(), check);
-        Ok(sidecar)
+        Ok(Self::assemble(config, service, Input::default())?.listen(listener))
+    }
+
+    /// As [`Self::start`], for a node that was removed and whose service has kept its state. The sidecar calls
+    /// [`Service::lost`] for every slot, and a join waits until those calls have succeeded.
+    ///
+    /// On an exclusive ring it calls no hook, because every move replaces the slot's state.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start_outdated(
+        config: AgentConfig,
+        listener: TcpListener,
+        service: impl Service,
+    ) -> Result<Self, StartError> {
+        let input = Input {
+            is_outdated: true,
+            ..Input::default()
+        };
+        Ok(Self::assemble(config, service, input)?.listen(listener))
+    }
+
+    fn listen(self, listener: TcpListener) -> Self {
+        let check = self.readiness();
+        self.server.serve(listener, Services::default(), check);
+        self
     }
 
     /// As [`Self::start`], on the connections of a simulated network.
@@ -78,7 +100,7 @@ impl Sidecar {
         IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
         assert!(config.dial.credentials().is_none(), "TLS needs a listener");
-        let sidecar = Self::assemble(config, service)?;
+        let sidecar = Self::assemble(config, service, Input::default())?;
         let check = sidecar.readiness();
         sidecar
             .server
@@ -92,12 +114,17 @@ impl Sidecar {
     }
 
     /// Starts everything but the listener.
-    fn assemble(config: AgentConfig, service: impl Service) -> Result<Self, StartError> {
+    fn assemble(
+        config: AgentConfig,
+        service: impl Service,
+        input: Input,
+    ) -> Result<Self, StartError> {
         let gate = config.gate(Limits::default())?;
         let shared = Arc::new(Shared {
             address: Some(service.address()),
             supports_exclusive: service.supports_exclusive(),
             dir: config.dir.clone(),
+            input: tokio::sync::watch::Sender::new(input),
             ..Shared::default()
         });
         let dir = config.dir.clone();
@@ -176,23 +203,10 @@ impl Sidecar {
         drop(released.wait_for(|released| *released).await);
     }
 
-    /// Call this before a removed node joins again with the same service, whose state has missed updates. Waits until
-    /// [`Service::lost`] has succeeded for every slot.
-    ///
-    /// On an exclusive ring it calls no hook, because every move replaces the slot's state.
-    pub async fn delete_outdated_state(&self) {
+    /// After [`Self::start_outdated`], waits until the service has deleted its old state.
+    pub async fn outdated_state_deleted(&self) {
         let mut input = self.shared.input.subscribe();
-        let has_map = |input: &Input| {
-            input
-                .view
-                .as_ref()
-                .is_some_and(|view| view.lookup.is_some())
-        };
-        drop(input.wait_for(has_map).await);
-        if !self.server.agent().guard().is_exclusive() {
-            (self.shared.input).send_modify(|input| input.is_outdated = true);
-            drop(input.wait_for(|input| !input.is_outdated).await);
-        }
+        drop(input.wait_for(|input| !input.is_outdated).await);
     }
 
     /// Serves `/metrics`, `/livez` and `/readyz` on `listener` until the node stops.
@@ -224,6 +238,9 @@ async fn call_hooks(
         _ = assignments.wait_for(Option::is_some) => {}
         () = Hooks::new(service.clone(), shared.clone()).run() => {}
     }
+    shared
+        .input
+        .send_if_modified(|input| std::mem::take(&mut input.is_outdated));
     exclusive::run(service, shared, agent, dir).await;
 }
 

@@ -67,6 +67,13 @@ impl CacheStore for Shared {
         if let Some(error) = self.check_error.borrow().clone() {
             return Health::Down(error);
         }
+        if self.input.borrow().is_outdated {
+            let waiting = "the service has not deleted its state from before its removal";
+            return Health::Blocked(match &*self.hook_error.borrow() {
+                Some(error) => format!("{waiting}: {error}"),
+                None => waiting.to_owned(),
+            });
+        }
         let faults = [&self.lease_fault, &self.slots_fault, &self.routes_fault];
         let fault = match faults
             .map(|fault| fault.borrow().clone())

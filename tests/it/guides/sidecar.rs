@@ -263,7 +263,18 @@ async fn rejoin_after_removal(by_hand: bool) {
     })
     .await;
     if by_hand {
-        cluster.run_change("join", RING, "n3").await;
+        cluster.change("join", RING, "n3").await;
+        wait_for(&cluster, "the join to wait for the hook", |show| {
+            let mut nodes = show["nodes"].as_array().into_iter().flatten();
+            assert!(!nodes.any(|found| found["node"] == "n3" && found["state"] == "active"));
+            let transition = show["transition"].to_string();
+            transition.contains("the lost hook failed")
+        })
+        .await;
+        for key in &held {
+            let reply = request(proxy.port, "GET /", key).expect(key);
+            assert_ne!(reply["port"], n3.port, "{key}");
+        }
     }
     let gained = n3.calls("gained");
     n3.agent.kill().await;

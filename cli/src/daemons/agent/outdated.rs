@@ -36,10 +36,10 @@ impl OutdatedState {
         self.0.exists()
     }
 
-    /// Has the service delete the state, if there is any. Returns only on an error.
+    /// Deletes the record once the service has deleted the state. Returns only on an error.
     pub async fn delete(&self, sidecar: &Sidecar) -> Result<Infallible> {
         if self.remains() {
-            sidecar.delete_outdated_state().await;
+            sidecar.outdated_state_deleted().await;
             rejoin::delete(&self.0)?;
         }
         std::future::pending().await
