@@ -238,6 +238,7 @@ pub async fn run(global: &Global, args: &AgentArgs) -> Result {
             end = serve(args, &sidecar, &membership, &mut joiner, &mut closing) => end,
             reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
             Err(failure) = outdated.delete(&sidecar) => Err(failure),
+            never = membership.warn_of_kept_state(&sidecar, args.hooks.is_some()) => match never {},
         };
         sidecar.shutdown().await;
         match end? {

@@ -296,4 +296,18 @@ async fn rejoin_after_removal(by_hand: bool) {
     for key in &held {
         assert_eq!(read(key).expect(key)["count"], 0, "{key}");
     }
+
+    let warning = "the service can return old values";
+    assert!(!n3.agent.log().contains(warning));
+    if !by_hand {
+        // Without its directory, the sidecar has no record of the removal.
+        n3.agent.kill().await;
+        wait_for(&cluster, "the second removal", |show| !has_n3(show)).await;
+        std::fs::remove_dir_all(cluster.dir().join("n3")).expect("the sidecar has stopped");
+        n3.agent.start();
+        until_true(STARTUP_TIMEOUT, "the warning", || {
+            n3.agent.log().contains(warning)
+        })
+        .await;
+    }
 }

@@ -1,6 +1,6 @@
 //! `--drain-on-exit`.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
 use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1::{self, ChangeState, MemberState};
@@ -121,6 +121,27 @@ impl<'a> Membership<'a> {
             return Ok(());
         }
         Err(failure)
+    }
+
+    /// Warns if the node returns after a removal, and no `lost` hook will delete what its service has kept. The sidecar
+    /// cannot tell that state from data that was loaded on purpose.
+    pub async fn warn_of_kept_state(&self, sidecar: &Sidecar, has_hooks: bool) -> Infallible {
+        let is_deleted = has_hooks && self.outdated.remains();
+        sidecar.ready().await;
+        if !is_deleted && !sidecar.has_joined() && sidecar.status().incarnation.0 > 1 {
+            let is_clean = |ring: v1::RingStatus| {
+                let last = rejoin::last_done(&ring, self.node.as_str());
+                ring.exclusive || (has_hooks && last.is_some_and(|one| one.kind == "drain"))
+            };
+            let ring = self.admin.ring(self.ring, Read::Linearizable).await;
+            if !ring.is_ok_and(is_clean) {
+                warn!(
+                    "this node may have been a member before; if its service has kept state from that time, \
+                     clear it, or the service can return old values"
+                );
+            }
+        }
+        std::future::pending().await
     }
 
     /// Drains `sidecar`, but never another process with the same name. An outage of the control plane is waited
