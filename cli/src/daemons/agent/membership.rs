@@ -125,8 +125,13 @@ impl<'a> Membership<'a> {
 
     /// Warns if the node returns after a removal, and no `lost` hook will delete what its service has kept. The sidecar
     /// cannot tell that state from data that was loaded on purpose.
-    pub async fn warn_of_kept_state(&self, sidecar: &Sidecar, has_hooks: bool) -> Infallible {
-        let is_deleted = has_hooks && self.outdated.remains();
+    pub async fn warn_of_kept_state(
+        &self,
+        sidecar: &Sidecar,
+        has_hooks: bool,
+        was_outdated: bool,
+    ) -> Infallible {
+        let is_deleted = has_hooks && was_outdated;
         sidecar.ready().await;
         if !is_deleted && !sidecar.has_joined() && sidecar.status().incarnation.0 > 1 {
             let is_clean = |ring: v1::RingStatus| {
