@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 
 use self::{
     membership::{Identity, Membership, MembershipArgs},
-    outdated::OutdatedState,
+    outdated::{BeforeStart, OutdatedState},
 };
 use super::{
     advertise, cannot_start,
@@ -233,14 +233,13 @@ pub async fn run(global: &Global, args: &AgentArgs) -> Result {
     let mut closing = Closing::listen()?;
     let outdated = OutdatedState::beside(&args.identity_dir());
     loop {
-        // Read this first: a running sidecar can delete the record before the warning is first polled.
-        let was_outdated = outdated.remains();
+        let before = BeforeStart::read(&args.identity_dir());
         let sidecar = args.start().await?;
         let end = tokio::select! {
             end = serve(args, &sidecar, &membership, &mut joiner, &mut closing) => end,
             reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
             Err(failure) = outdated.delete(&sidecar) => Err(failure),
-            never = membership.warn_of_kept_state(&sidecar, args.hooks.is_some(), was_outdated) => match never {},
+            never = membership.warn_of_kept_state(&sidecar, args.hooks.is_some(), before) => match never {},
         };
         sidecar.shutdown().await;
         match end? {

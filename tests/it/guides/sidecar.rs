@@ -299,15 +299,28 @@ async fn rejoin_after_removal(by_hand: bool) {
 
     let warning = "the service can return old values";
     assert!(!n3.agent.log().contains(warning));
-    if !by_hand {
-        // Without its directory, the sidecar has no record of the removal.
-        n3.agent.kill().await;
-        wait_for(&cluster, "the second removal", |show| !has_n3(show)).await;
-        std::fs::remove_dir_all(cluster.dir().join("n3")).expect("the sidecar has stopped");
-        n3.agent.start();
-        until_true(STARTUP_TIMEOUT, "the warning", || {
-            n3.agent.log().contains(warning)
+
+    // Without its directory, the sidecar has no record of the removal.
+    n3.agent.kill().await;
+    wait_for(&cluster, "the second removal", |show| !has_n3(show)).await;
+    std::fs::remove_dir_all(cluster.dir().join("n3")).expect("the sidecar has stopped");
+    if by_hand {
+        n3.service = None;
+    }
+    n3.agent.start();
+    if by_hand {
+        // The join begins before the first health check has passed.
+        cluster.registered(RING, &["n3"]).await;
+        cluster.change("join", RING, "n3").await;
+        wait_for(&cluster, "the join to wait for the service", |show| {
+            let transition = show["transition"].to_string();
+            transition.contains("the health check failed")
         })
         .await;
+        n3.start_service();
     }
+    until_true(STARTUP_TIMEOUT, "the warning", || {
+        n3.agent.log().contains(warning)
+    })
+    .await;
 }

@@ -12,7 +12,10 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::{Settings, outdated::OutdatedState};
+use super::{
+    Settings,
+    outdated::{BeforeStart, OutdatedState},
+};
 use crate::{
     admin::survey,
     daemons::{
@@ -129,11 +132,13 @@ impl<'a> Membership<'a> {
         &self,
         sidecar: &Sidecar,
         has_hooks: bool,
-        was_outdated: bool,
+        before: BeforeStart,
     ) -> Infallible {
-        let is_deleted = has_hooks && was_outdated;
+        let is_deleted = has_hooks && before.was_outdated;
         sidecar.ready().await;
-        if !is_deleted && !sidecar.has_joined() && sidecar.status().incarnation.0 > 1 {
+        // An operator's join can begin before the service is healthy.
+        let is_arriving = !before.had_identity || !sidecar.has_joined();
+        if !is_deleted && is_arriving && sidecar.status().incarnation.0 > 1 {
             let is_clean = |ring: v1::RingStatus| {
                 let last = rejoin::last_done(&ring, self.node.as_str());
                 ring.exclusive || (has_hooks && last.is_some_and(|one| one.kind == "drain"))

@@ -12,6 +12,22 @@ use crate::{
     exit::{Failure, Result},
 };
 
+/// What the data directory held before the sidecar started. A running sidecar changes both facts.
+#[derive(Clone, Copy)]
+pub(super) struct BeforeStart {
+    pub had_identity: bool,
+    pub was_outdated: bool,
+}
+
+impl BeforeStart {
+    pub fn read(identity: &Path) -> Self {
+        Self {
+            had_identity: identity.exists(),
+            was_outdated: OutdatedState::beside(identity).remains(),
+        }
+    }
+}
+
 /// A file beside the identity's directory, so that it outlives the identity.
 pub(super) struct OutdatedState(PathBuf);
 
