@@ -236,7 +236,7 @@ pub async fn run(global: &Global, args: &AgentArgs) -> Result {
         let before = BeforeStart::read(&args.identity_dir());
         let sidecar = args.start().await?;
         let end = tokio::select! {
-            end = serve(args, &sidecar, &membership, &mut joiner, &mut closing) => end,
+            end = serve(args, &sidecar, before, &membership, &mut joiner, &mut closing) => end,
             reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
             Err(failure) = outdated.delete(&sidecar) => Err(failure),
             never = membership.warn_of_kept_state(&sidecar, args.hooks.is_some(), before) => match never {},
@@ -257,6 +257,7 @@ pub async fn run(global: &Global, args: &AgentArgs) -> Result {
 async fn serve(
     args: &Settings,
     sidecar: &Sidecar,
+    before: BeforeStart,
     membership: &Membership<'_>,
     joiner: &mut Joiner,
     closing: &mut Closing,
@@ -269,7 +270,7 @@ async fn serve(
     let why = tokio::select! {
         why = closing.wait(args.daemon.until_stdin_closes) => why,
         () = stay_in(args, sidecar, membership, joiner, requests.as_ref()) => return Ok(End::StartOver),
-        Err(failure) = membership.check_self_service(sidecar), if flags.joining.join || flags.drain_on_exit => return Err(failure),
+        Err(failure) = membership.check_self_service(sidecar, before), if flags.joining.join || flags.drain_on_exit => return Err(failure),
     };
     let Some(requests) = requests else {
         eprintln!("{why}: stopping");

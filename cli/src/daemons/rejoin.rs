@@ -136,7 +136,8 @@ impl Joiner {
             delay = match self.step(&status, &last, &report_loss).await {
                 Ok(Step::StartOver) => {
                     return info!(
-                        "this node was drained or removed, joining again as a new incarnation"
+                        "this node was drained or removed, joining again as a new incarnation; there is no need to \
+                         stop this process or to empty its directory"
                     );
                 }
                 Ok(Step::StayOut(reason)) => {

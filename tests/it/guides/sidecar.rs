@@ -14,6 +14,8 @@ use serde_json::Value;
 
 use self::fleet::{Node, Proxy, RING, request, run};
 
+const OLD_STATE_WARNING: &str = "the service can return old values";
+
 async fn bootstrap(flags: &str) -> (Cluster, [Node; 2]) {
     let cluster = Cluster::start(crate::BINARY).await;
     let _ = run(
@@ -216,6 +218,26 @@ async fn sidecar_failures_show_in_status_and_hooks_are_called_again_after_a_rest
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python3"]
+async fn a_member_that_has_rejoined_restarts_without_a_warning_of_old_state() {
+    let (cluster, [mut n1, _n2]) = bootstrap("--soak 0s").await;
+    n1.agent.signal("TERM");
+    assert!(n1.agent.ends(CHANGE_TIMEOUT).await.success());
+    n1.agent.start();
+    cluster.registered(RING, &["n1"]).await;
+    cluster.run_change("join", RING, "n1").await;
+
+    for _ in 0..3 {
+        n1.agent.kill().await;
+        let gained = n1.calls("gained");
+        n1.agent.start();
+        until_true(STARTUP_TIMEOUT, "a replay", || n1.calls("gained") > gained).await;
+    }
+    let log = n1.agent.log();
+    assert!(!log.contains(OLD_STATE_WARNING), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs haproxy and python3"]
 async fn a_service_deletes_its_state_before_it_rejoins_after_an_automatic_removal() {
     tokio::join!(rejoin_after_removal(false), rejoin_after_removal(true));
@@ -297,8 +319,7 @@ async fn rejoin_after_removal(by_hand: bool) {
         assert_eq!(read(key).expect(key)["count"], 0, "{key}");
     }
 
-    let warning = "the service can return old values";
-    assert!(!n3.agent.log().contains(warning));
+    assert!(!n3.agent.log().contains(OLD_STATE_WARNING));
 
     // Without its directory, the sidecar has no record of the removal.
     n3.agent.kill().await;
@@ -320,7 +341,7 @@ async fn rejoin_after_removal(by_hand: bool) {
         n3.start_service();
     }
     until_true(STARTUP_TIMEOUT, "the warning", || {
-        n3.agent.log().contains(warning)
+        n3.agent.log().contains(OLD_STATE_WARNING)
     })
     .await;
 }

@@ -1,9 +1,17 @@
 //! What a node's own certificate may change.
 
 use annulus_proto::v1::{self, admin_client::AdminClient};
+use annulus_tests::{
+    cluster::{Cluster, Setup},
+    ports,
+};
 use tonic::{Code, Status};
 
-use super::{RING, deployment::Deployment};
+use super::{
+    RING,
+    deployment::{Deployment, logs},
+};
+use crate::guides::sidecar::fleet::{daemon, run};
 
 fn is_denied<T>(outcome: Result<T, Status>) -> bool {
     outcome.is_err_and(|status| status.code() == Code::PermissionDenied)
@@ -77,5 +85,39 @@ async fn a_node_joins_and_drains_only_itself_and_only_if_its_ring_allows_it() {
             ];
             assert_eq!(never, [true; 7], "{mode} at {}", server.identity);
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts real processes"]
+async fn a_restarted_member_keeps_running_although_it_may_no_longer_drain_itself() {
+    let cluster = Cluster::start_with(crate::BINARY, Setup::secure()).await;
+    let ring = async |command: &str, arguments: &str| {
+        let line = format!("ring {command} {RING} {arguments}");
+        let _ = run(&cluster, &line).await.done();
+    };
+    ring("create", "--kind cache --rf 1").await;
+    ring("self-service", "on").await;
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let service = listener.local_addr().expect("an address");
+    let listen = ports::free_endpoint();
+    let line = format!(
+        "agent --ring {RING} --node n1 --zone z1 --service {service} --listen {listen} --drain-on-exit"
+    );
+    let mut agent = daemon(&cluster, "n1", &line);
+    agent.set_option("--data-dir", &cluster.dir().join("n1").to_string_lossy());
+    cluster.secure(&mut agent, &format!("node/n1?ring={RING}"), &listen);
+    agent.start();
+    cluster.registered(RING, &["n1"]).await;
+    ring("bootstrap", "n1").await;
+    cluster.adopted(RING).await;
+    ring("self-service", "off").await;
+
+    for _ in 0..3 {
+        agent.kill().await;
+        agent.clear_log();
+        agent.start();
+        logs(&agent, &["this node cannot drain itself"]).await;
+        assert!(agent.is_running());
     }
 }

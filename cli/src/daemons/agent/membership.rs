@@ -29,6 +29,8 @@ use crate::{
 
 /// How long a refused drain is requested again while the service runs. Another node may join or recover meanwhile.
 const REFUSAL_PATIENCE: Duration = Duration::from_secs(20);
+/// How long a restarted node has to learn that it is a member.
+const VIEW_PATIENCE: Duration = Duration::from_secs(10);
 const POLL_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(500));
 
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -106,7 +108,7 @@ impl<'a> Membership<'a> {
 
     /// Fails if a node's certificate is used on a ring that does not allow it, so that this shows before the first
     /// drain. A member only warns, because it has slots to serve.
-    pub async fn check_self_service(&self, sidecar: &Sidecar) -> Result {
+    pub async fn check_self_service(&self, sidecar: &Sidecar, before: BeforeStart) -> Result {
         if !join::is_node_certificate(&self.global, self.node)? {
             return Ok(());
         }
@@ -119,6 +121,12 @@ impl<'a> Membership<'a> {
             return Ok(());
         }
         let failure = join::not_allowed(format_args!("node/{}", self.node), self.ring);
+        // A restarted member is connected before it has the view that names it.
+        let deadline = Instant::now() + VIEW_PATIENCE;
+        let had_view = before.had_identity && !sidecar.status().adopted.is_zero();
+        while had_view && !sidecar.has_joined() && Instant::now() < deadline {
+            tokio::time::sleep(POLL_DELAY.0).await;
+        }
         if sidecar.has_joined() {
             warn!(%failure, "this node cannot drain itself");
             return Ok(());
@@ -135,10 +143,12 @@ impl<'a> Membership<'a> {
         before: BeforeStart,
     ) -> Infallible {
         let is_deleted = has_hooks && before.was_outdated;
-        sidecar.ready().await;
-        // An operator's join can begin before the service is healthy.
-        let is_arriving = !before.had_identity || !sidecar.has_joined();
-        if !is_deleted && is_arriving && sidecar.status().incarnation.0 > 1 {
+        let is_new = !before.had_identity || sidecar.status().incarnation.is_zero();
+        // Only the process that registers the node warns, so it must not wait for a healthy service.
+        while sidecar.status().incarnation.is_zero() {
+            tokio::time::sleep(POLL_DELAY.0).await;
+        }
+        if !is_deleted && is_new && sidecar.status().incarnation.0 > 1 {
             let is_clean = |ring: v1::RingStatus| {
                 let last = rejoin::last_done(&ring, self.node.as_str());
                 ring.exclusive || (has_hooks && last.is_some_and(|one| one.kind == "drain"))
