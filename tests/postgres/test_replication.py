@@ -149,6 +149,27 @@ class Replication(PostgresCase):
         self.await_rows(merged, self.source)
         self.task("fence", self.source, self.target, [0])
 
+    def test_a_fence_waits_for_a_disconnected_subscriber_unless_its_slot_is_allowed(
+        self,
+    ) -> None:
+        self.start_with_target(NEWEST, "reports", "own_db1")
+        self.source.sql(PUBLISH)
+        merged, own = self.replica("merged", SCHEMA), self.replica("own", SCHEMA)
+        self.subscribe(merged, self.source, ", origin = none")
+        self.subscribe(own, self.source)
+        for task in ["copy", "catch_up"]:
+            self.task(task, self.source, self.target, [0])
+        own.sql("ALTER SUBSCRIPTION own_db1 DISABLE")
+        merged.sql("ALTER SUBSCRIPTION merged_db1 DISABLE")
+        active = "SELECT 1 FROM pg_replication_slots WHERE active"
+        wait_until("both to disconnect", lambda: not self.source.sql(active))
+        self.source.sql("INSERT INTO notes VALUES (0, 100)")
+        error = self.task("fence", self.source, self.target, [0], code=1)
+        self.assertIn("replication slot merged_db1 of db1", error)
+        merged.sql("ALTER SUBSCRIPTION merged_db1 ENABLE")
+        self.await_rows(merged, self.source)
+        self.task("fence", self.source, self.target, [0])
+
     def test_a_replica_of_all_tables_takes_any_row_and_serves_no_slot(self) -> None:
         self.start_with_target(OLDEST, "reports")
         replica = self.replica("replica", self.target.dump("--schema-only"))

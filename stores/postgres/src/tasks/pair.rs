@@ -27,7 +27,7 @@ const RESERVE_SPACE: &str = "SET LOCAL work_mem = '64kB';
 pub(super) type Checked = ([String; 2], Catalog);
 
 pub(super) struct Pair<'a> {
-    config: &'a TablesFile,
+    pub config: &'a TablesFile,
     pub source: &'a Session,
     pub target: &'a Session,
     pub catalog: Catalog,

@@ -283,7 +283,10 @@ impl Pair<'_> {
     }
 
     async fn await_standbys(&self) -> Result {
-        try_join!(self.source.await_standbys(), self.target.await_standbys())?;
+        try_join!(
+            self.source.await_standbys_and_subscribers(self.config),
+            self.target.await_standbys()
+        )?;
         Ok(())
     }
 }
