@@ -36,7 +36,8 @@ impl Reports {
             (self.loads.activity, self.loads.activity_since_ms) = (activity, now_ms);
         }
         if matches!(self.loads.activity, Activity::Waiting(_)) {
-            self.loads.own_round = None;
+            // The round's remaining moves may have waited for this refill.
+            (self.loads.own_round).take_if(|_| !self.repairs.is_recent());
             // Its figures would describe a ring that has changed.
             self.loads.plan = None;
         }

@@ -78,6 +78,7 @@ impl Reports {
         self.promotes_incoming = state.rules().promotes_incoming;
         self.recovers_cache = crate::rules::cache::recovers_by_itself(state, ring);
         self.warm_up.see(ring, now_ms);
+        self.repairs.see(ring, now_ms);
         self.foreign_keys.see(ring);
         self.stored_keys
             .retain(|node, _| ring.registered(node).is_some());

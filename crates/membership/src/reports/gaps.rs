@@ -85,6 +85,15 @@ impl<'a> RingGaps<'a> {
         self.members.get(&member).is_some_and(|gaps| test(gaps))
     }
 
+    pub(crate) fn has_any_dropped(&self) -> bool {
+        self.members.values().any(|gaps| !gaps.dropped.is_empty())
+    }
+
+    /// Whether `member` has dropped a write to `slot` since its last copy began.
+    pub(crate) fn has_dropped(&self, member: Handle, slot: Slot) -> bool {
+        self.has(member, |gaps| gaps.dropped.contains(&slot))
+    }
+
     /// The replicas of `slot` that the next refill should copy to. At least one reader remains as the source.
     pub(crate) fn targets(&self, slot: Slot) -> Vec<Handle> {
         let mut readers = self.readers(slot);

@@ -16,6 +16,7 @@ mod pace;
 mod probes;
 mod problems;
 mod refusals;
+mod repairs;
 mod retries;
 pub(crate) mod sizes;
 mod stops;
@@ -109,6 +110,7 @@ pub struct Reports {
     /// Whether the ring is a plain cache whose lost servers the leader works around.
     pub(crate) recovers_cache: bool,
     pub(crate) warm_up: warm_up::Attempts,
+    pub(crate) repairs: repairs::Repairs,
     /// The last known number of keys in each node's store.
     pub(crate) stored_keys: BTreeMap<NodeId, u64>,
     pub(crate) foreign_keys: foreign_keys::ForeignKeys,

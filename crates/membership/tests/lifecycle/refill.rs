@@ -529,15 +529,30 @@ fn rebalancing_gives_no_slot_to_a_replica_whose_refill_skipped_keys() {
     assert!(share(&world, "a").1 > 0);
 }
 
-#[test]
-fn the_load_balancer_gives_no_slot_to_a_replica_that_lacks_keys() {
+/// Runs the load balancer for 15 s, under traffic that goes mostly to the slots of b.
+fn balance_load(world: &mut World) {
     use annulus_membership::balance::Mode;
 
     use crate::balance::{Traffic, set_mode};
 
+    let traffic = Traffic::hot_at(world.ring_state(), "b");
+    world.ring_command(set_mode(Mode::On)).unwrap();
+    for _ in 0..60 {
+        world.now_ms += 250;
+        world.nodes_act();
+        let ring = &world.state.rings[&world.ring];
+        for node in ring.members.keys() {
+            let report = traffic.report(ring, node, world.now_ms);
+            world.reports.take_load(ring, node, &report, world.now_ms);
+        }
+        world.leader_acts();
+    }
+}
+
+#[test]
+fn the_load_balancer_gives_no_slot_to_a_replica_that_lacks_keys() {
     for has_gaps in [false, true] {
         let mut world = cache(2);
-        let traffic = Traffic::hot_at(world.ring_state(), "b");
         let before = share(&world, "a").1;
         let slots = world
             .ring_state()
@@ -546,17 +561,7 @@ fn the_load_balancer_gives_no_slot_to_a_replica_that_lacks_keys() {
             .filter(|_| has_gaps)
             .collect();
         entries(&mut world, "a").gaps.skipped = slots;
-        world.ring_command(set_mode(Mode::On)).unwrap();
-        for _ in 0..60 {
-            world.now_ms += 250;
-            world.nodes_act();
-            let ring = &world.state.rings[&world.ring];
-            for node in ring.members.keys() {
-                let report = traffic.report(ring, node, world.now_ms);
-                world.reports.take_load(ring, node, &report, world.now_ms);
-            }
-            world.leader_acts();
-        }
+        balance_load(&mut world);
         assert_eq!(share(&world, "a").1 > before, !has_gaps);
     }
 }
@@ -595,6 +600,101 @@ fn a_rollback_to_an_emptied_replica_refills_it() {
     finish(&mut world);
     assert!(world.ring_state().members.contains_key(&id("a")));
     assert!(is_whole(&world));
+}
+
+/// Makes every replica but the owners drop keys of all of its slots. Returns the owners.
+fn drop_keys(world: &mut World) -> Vec<Option<Handle>> {
+    let ring = world.ring_state().clone();
+    for slot in ring.slots.slots() {
+        for replica in &ring.sets(slot).read_set()[1..] {
+            let entries = entries(world, ring.by_handle(*replica).unwrap().node_id.as_str());
+            entries.missing.insert(slot);
+            entries.gaps.dropped.insert(slot);
+        }
+    }
+    world.nodes_act();
+    owners(world)
+}
+
+fn owners(world: &World) -> Vec<Option<Handle>> {
+    let ring = world.ring_state();
+    let owner = |slot| ring.sets(slot).owner();
+    ring.slots.slots().map(owner).collect()
+}
+
+fn owners_are_whole(world: &World) -> bool {
+    let ring = world.ring_state();
+    let owners = ring.slots.slots().zip(owners(world).into_iter().flatten());
+    { owners }
+        .all(|(slot, one)| world.nodes[&ring.by_handle(one).unwrap().node_id].has_entries(slot))
+}
+
+#[test]
+fn a_planned_change_of_owner_first_brings_over_the_keys_that_a_replica_has_dropped() {
+    for rf in [2, 3] {
+        for event in ["drain", "join", "maintenance", "in a soak", "load"] {
+            let mut world = cache(rf);
+            if event == "in a soak" {
+                world.join("x").unwrap();
+                until_step(&mut world, Step::Switched);
+            }
+            let before = drop_keys(&mut world);
+            match event {
+                "drain" => drop(world.drain("a").unwrap()),
+                "join" => drop(world.join("x").unwrap()),
+                "load" => balance_load(&mut world),
+                _ => maintain(&mut world, "a").unwrap(),
+            }
+            world.run_until("the new owners", |world| {
+                assert!(owners_are_whole(world), "{event} at rf {rf}");
+                let ring = world.ring_state();
+                ring.transition.is_none()
+                    && ring.changes.values().all(|one| one.phase.ended())
+                    && match event {
+                        "join" => world.owns(&id("x")),
+                        "load" => true,
+                        _ => !world.owns(&id("a")),
+                    }
+            });
+            assert_ne!(owners(&world), before, "{event} at rf {rf}");
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_keeps_dropping_keys_delays_a_handover_by_one_refill() {
+    let mut world = cache(2);
+    let last = world.ring_state().last_transition;
+    drop_keys(&mut world);
+    maintain(&mut world, "a").unwrap();
+    until_step(&mut world, Step::CatchingUp);
+    world.run_until("the refill's end", |world| world.step().is_none());
+    drop_keys(&mut world);
+    world.run_until("the handover", |world| !world.owns(&id("a")));
+    assert_eq!(world.ring_state().last_transition, last.next());
+}
+
+#[test]
+fn a_failover_does_not_wait_for_dropped_keys() {
+    let duration = |has_dropped: bool, is_leaving: bool| {
+        let mut world = cache(2);
+        if has_dropped {
+            drop_keys(&mut world);
+        }
+        if is_leaving {
+            world.nodes.values_mut().for_each(|one| one.slow = true);
+            world.drain("a").unwrap();
+            until_step(&mut world, Step::Copying);
+        }
+        let began = world.now_ms;
+        until_down(&mut world, "a");
+        world.now_ms - began
+    };
+    for is_leaving in [false, true] {
+        let [with, without] = [true, false].map(|it| duration(it, is_leaving));
+        // Stopping the refill takes one log entry.
+        assert!(with <= without + 100, "{with} > {without} ms");
+    }
 }
 
 /// Makes a replica of an intact ring lack keys of slot 0, and has it or the owner ask for a refill.
@@ -638,6 +738,10 @@ fn episode(seed: u64, careful: bool) {
             25..40 if is_running => world.node_acts(&id(name)),
             40..65 => world.nodes_act(),
             65..70 if careful => open_gap(&mut world, rng.bool()),
+            70..73 => {
+                let slots = world.ring_state().slots.slots().collect();
+                entries(&mut world, name).gaps.dropped = slots;
+            }
             _ => drop(world.leader_acts()),
         }
     }

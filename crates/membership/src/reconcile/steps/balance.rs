@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_balance::{Node, Plan, Ring};
 use annulus_ring::{Handle, List, Member, MemberState, Slot};
 
-use super::{batch, cache_round, start_batches};
+use super::{batch, cache_round, repair};
 use crate::{
     health::Purpose,
     model::{
@@ -46,7 +46,8 @@ pub(super) fn next_step(
         reports.loads.own_round = None;
         return None;
     }
-    start_batches(state, ring, batch::round(ring, reports, handovers, now_ms))
+    let batches = batch::round(ring, reports, handovers, now_ms);
+    repair::balance(state, ring, reports, batches)
 }
 
 fn start_round(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {

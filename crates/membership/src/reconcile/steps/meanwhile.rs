@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_ring::{Handle, Slot};
 
-use super::{start_batches, tidy};
+use super::{repair, start_batches, tidy};
 use crate::{
     model::{RingCommand, RingState, State},
     reports::{Reports, Tidied},
@@ -36,10 +36,14 @@ pub(super) fn rebalance(
     if reports.loads.replaces_counts(ring) {
         keep_refills(ring, &mut reports.loads.refilling, &mut handovers);
     }
-    if handovers.is_empty() {
+    let is_even = handovers.is_empty();
+    let batches = tidy::round(ring, reports, handovers, now_ms);
+    // A refill for the sake of balance waits for the change's end.
+    let (ready, lacking) = repair::split(ring, reports, batches);
+    if is_even || (ready.is_empty() && !lacking.is_empty()) {
         reports.note_tidied(ring, Tidied::Meanwhile);
     }
-    start_batches(state, ring, tidy::round(ring, reports, handovers, now_ms))
+    start_batches(state, ring, ready)
 }
 
 /// Keeps only the handovers to members that were found owning nothing. The others would undo the load

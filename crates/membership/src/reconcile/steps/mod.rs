@@ -18,6 +18,7 @@ mod meanwhile;
 mod overtaken;
 mod proven;
 mod refill;
+mod repair;
 mod restart;
 mod salvage;
 mod start;

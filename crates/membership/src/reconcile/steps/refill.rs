@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, Member, NodeId, Slot, Step};
 
-use super::{current, gather};
+use super::{current, gather, repair};
 use crate::{
     health::Fault,
     model::{
@@ -39,7 +39,9 @@ pub(super) fn urgent(state: &State, ring: &RingState, reports: &Reports) -> Opti
             avoided,
         }));
     }
-    let start = start(ring).or_else(|| close_gaps(ring, reports))?;
+    let start = start(ring)
+        .or_else(|| close_gaps(ring, reports))
+        .or_else(|| repair::before_transition(ring, reports))?;
     let soaks = |one| soak_left_ms(ring, one, state.ring_time_ms) > 0;
     if ring.paused.is_none() && ring.transition.as_ref().is_some_and(soaks) {
         return Some(RingCommand::Settle);
@@ -66,27 +68,36 @@ fn close_gaps(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     if ring.transition.is_some() || ring.paused.is_some() || !ring.batches.is_empty() {
         return None;
     }
-    let can_copy = |member: &Member| {
-        let (health, report) = (
-            reports.health(ring, member),
-            current(ring, reports, &member.node_id),
-        );
-        report.is_some_and(|one| one.loss.is_some() && !one.is_unchecked)
-            && !health.has(Fault::NotConnected)
-            && !health.has(Fault::Stopping)
+    let is_ready = |member: &Member| {
+        can_copy(ring, reports, member) && !reports.health(ring, member).has(Fault::Stopping)
     };
     let gaps = RingGaps::new(ring, reports);
     let mut targets: BTreeMap<Handle, Vec<Slot>> = BTreeMap::new();
     for slot in gaps.requested() {
         let readers = gaps.readers(slot);
         if readers.first().copied() == ring.sets(slot).owner()
-            && (readers.iter()).all(|one| ring.by_handle(*one).is_some_and(can_copy))
+            && (readers.iter()).all(|one| ring.by_handle(*one).is_some_and(is_ready))
         {
             for member in gaps.targets(slot) {
                 targets.entry(member).or_default().push(slot);
             }
         }
     }
+    start_for(ring, targets)
+}
+
+/// Whether the agent of `member` can take part in a refill.
+pub(super) fn can_copy(ring: &RingState, reports: &Reports, member: &Member) -> bool {
+    let report = current(ring, reports, &member.node_id);
+    report.is_some_and(|one| one.loss.is_some() && !one.is_unchecked)
+        && !reports.health(ring, member).has(Fault::NotConnected)
+}
+
+/// The command that refills these serving replicas, if there are any.
+pub(super) fn start_for(
+    ring: &RingState,
+    targets: BTreeMap<Handle, Vec<Slot>>,
+) -> Option<RingCommand> {
     let losses = BTreeMap::from_iter(targets.into_iter().filter_map(|(member, slots)| {
         let node = &ring.by_handle(member)?.node_id;
         // The ID stays, because this answers no reported loss.
@@ -108,7 +119,7 @@ fn new_losses(ring: &RingState, reports: &Reports) -> BTreeMap<NodeId, Loss> {
 }
 
 /// Whether a refill may start ahead of the running transition and the queued changes.
-fn may_go_first(ring: &RingState) -> bool {
+pub(super) fn may_go_first(ring: &RingState) -> bool {
     // The slots of a dead member may be unavailable until its removal ends.
     let may_interrupt =
         ring.refills.interruptions < MAX_INTERRUPTIONS && ring.forced_removals().next().is_none();

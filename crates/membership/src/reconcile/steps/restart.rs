@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, Slot, Step};
 
-use super::{batch, current, start_batches, tidy};
+use super::{batch, current, repair, tidy};
 use crate::{
     health::{Fault, Purpose},
     model::{MAX_RESTART_MS, RingCommand, RingState, State},
@@ -98,7 +98,8 @@ pub(super) fn hand_over(
         return None;
     }
     let handovers = choose(ring, reports, choices);
-    start_batches(state, ring, batch::round(ring, reports, handovers, now_ms))
+    let batches = batch::round(ring, reports, handovers, now_ms);
+    repair::leave(state, ring, reports, batches, now_ms)
 }
 
 /// Picks each slot's successor. It is the one that rebalancing would pick, unless another can start sooner, or

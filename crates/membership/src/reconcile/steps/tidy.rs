@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_ring::{Handle, Slot, place};
 
-use super::{balance, batch, start_batches};
+use super::{balance, batch, repair};
 use crate::{
     decide::{check_target, reordered},
     health::Purpose,
@@ -26,7 +26,10 @@ pub(super) fn tidy(
     }
     match complete_replica_sets(ring) {
         Some(start) => ring.batches.is_empty().then_some(start),
-        None => start_batches(state, ring, rebalance_owners(ring, reports, now_ms)),
+        None => {
+            let batches = rebalance_owners(ring, reports, now_ms);
+            repair::balance(state, ring, reports, batches)
+        }
     }
 }
 

@@ -66,6 +66,7 @@ impl Entries {
                 (Some(step), _) if step == Step::Prepared || (step == Step::Writing && is_new) => {
                     self.accepting.insert(slot);
                     self.gaps.wanted.remove(&slot);
+                    self.gaps.dropped.remove(&slot);
                 }
                 (Some(Step::Copying), Some(copyable)) if self.accepting.contains(&slot) => {
                     self.accepting.remove(&slot);

@@ -1,0 +1,54 @@
+//! What the leader remembers of refills, so that each planned change of owner waits for at most one.
+
+use std::collections::BTreeSet;
+
+use annulus_ring::{Handle, Slot, TransitionId};
+
+use crate::model::RingState;
+
+/// How long after its refill a replica counts as complete whatever it reports, in ms. A Redis agent lets gateways
+/// drop a large key again only after a longer time.
+const FRESH_MS: u64 = 10_000;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Repairs {
+    /// The running or last refill, and the replicas that it copies to.
+    refill: TransitionId,
+    refilled: BTreeSet<(Handle, Slot)>,
+    fresh_until_ms: u64,
+    /// When the running transition first kept a leaving owner from its refill.
+    blocked_since_ms: Option<u64>,
+}
+
+impl Repairs {
+    pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
+        self.blocked_since_ms.take_if(|_| ring.transition.is_none());
+        let Some(refill) = ring.running_refill() else {
+            if now_ms >= self.fresh_until_ms {
+                self.refilled.clear();
+            }
+            return;
+        };
+        if std::mem::replace(&mut self.refill, refill.id) != refill.id {
+            self.refilled.clear();
+            for slot in refill.target.keys() {
+                (self.refilled).extend(ring.sets(*slot).gainers().map(|one| (one, *slot)));
+            }
+        }
+        self.fresh_until_ms = now_ms + FRESH_MS;
+    }
+
+    /// Whether a refill is running, or has just ended.
+    pub(crate) fn is_recent(&self) -> bool {
+        !self.refilled.is_empty()
+    }
+
+    pub(crate) fn is_fresh(&self, member: Handle, slot: Slot) -> bool {
+        self.refilled.contains(&(member, slot))
+    }
+
+    /// The time since the first call during the running transition.
+    pub(crate) fn blocked_ms(&mut self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(*self.blocked_since_ms.get_or_insert(now_ms))
+    }
+}
