@@ -6,6 +6,7 @@ local call, try, entries = redis.call, redis.pcall, #KEYS - 2
 -- Results: the measure, then a dump, deadline and value of that measure per entry. The measure is IDLETIME or FREQ,
 -- whichever the eviction policy tracks, or empty. The deadline is PEXPIRETIME's, or -3 if the entry is too large.
 if op == 'dump' then
+  if call('HEXISTS', fence, 'copied') == 1 then return {STALE, fenced} end
   local limit, budget, measure = tonumber(ARGV[5]), tonumber(ARGV[6]), ''
   for _, name in ipairs({'FREQ', 'IDLETIME'}) do
     if not failed(try('OBJECT', name, fence)) then measure = name end

@@ -6,7 +6,7 @@
 -- by which this server's clock is ahead of the gateway's; the token of the fence that the gateway has checked.
 local call, try = redis.call, redis.pcall
 local fence, copy, op, count = KEYS[1], KEYS[2], ARGV[1], #KEYS - 2
-local head = call('HMGET', fence, 'token', 'epoch', 'session')
+local head = call('HMGET', fence, 'token', 'epoch', 'session', 'refills')
 if head[1] ~= ARGV[#ARGV] then return redis.error_reply('TRYAGAIN the fence has changed') end
 
 -- Lua passes fewer than 8,000 arguments to a function.
@@ -45,15 +45,20 @@ end
 if op == 'call' and count == 0 then return run_command() end
 
 -- An image is a rule, a version, a deadline on the gateway's clock, and a dump.
-local EXACT, LOOSE, REFUSED = 'E', 'L', 'R'
+-- A replica may drop a LOOSE image's key. For a KEYED one, it asks for another image instead.
+local EXACT, KEYED, LOOSE, REFUSED = 'E', 'K', 'L', 'R'
 -- In place of a deadline. The last two have the key's size in place of its dump: a LARGE dump does not fit,
 -- and an OMITTED one is probably not needed.
 local FOREVER, ABSENT, DROPPED, LARGE, OMITTED = -1, -2, -3, -4, -5
 local MIB = 1048576
 local slot, epoch, clock_offset = ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[#ARGV - 1])
-local marks = call('HEXISTS', copy, slot) == 1
+-- The owner of a replicated slot sets this role, so that every client marks its writes.
+local BASED, slot_role = 'based', call('HGET', copy, slot)
+local marks, is_based = slot_role ~= false, slot_role == BASED
+-- The agent then bounds the size of annulus:copy at rest.
+local keeps_bases = head[4] == '2'
 local is_moving = ARGV[4] ~= '0' and ARGV[4] == head[3]
-local tracks = marks and is_moving
+local tracks = marks and is_moving and not is_based
 local last_epoch, last_version = string.match(call('HGET', fence, 'v' .. slot) or '0 0', '(%d+) (%d+)')
 last_epoch, last_version = tonumber(last_epoch), tonumber(last_version)
 
@@ -94,6 +99,7 @@ end
 local function mark(key, version)
   if not marks then return end
   local field, prefix = mark_of(key)
+  if is_based then return call('HDEL', copy, field) end
   call('HSET', copy, field, version and prefix .. digits(version) or 1)
 end
 
@@ -122,12 +128,36 @@ end
 -- A dump starts with its type. Later types include hashes with field TTLs, which change without a command.
 local LAST_PLAIN_TYPE = 21
 
+local function suits_replays(dump)
+  return #dump >= tonumber(ARGV[5]) and string.byte(dump) <= LAST_PLAIN_TYPE
+end
+
 local function note_dump(key, version, dump)
-  if #dump >= tonumber(ARGV[5]) and string.byte(dump) <= LAST_PLAIN_TYPE then
+  if suits_replays(dump) then
     set_base(key, version, #dump)
   else
     clear_base(key)
   end
+end
+
+-- With several replicas, a key's version counts only in its own epoch, because the owner may change in the next.
+-- The owner keeps it in the key's mark, which any other writer replaces, and a replica under that name after an r.
+-- Returns the version or 0, and whether the key suits replays.
+local function keyed_version(name, key)
+  local field, prefix = mark_of(key)
+  local pattern = '^' .. prefix .. digits(epoch) .. ' (%d+) (%d)$'
+  local version, suits = string.match(call('HGET', copy, name .. field) or '', pattern)
+  return tonumber(version or 0), suits == '1'
+end
+
+local function set_keyed_version(name, key, version, suits)
+  local field, prefix = mark_of(key)
+  call('HSET', copy, name .. field, prefix .. digits(epoch) .. ' ' .. digits(version) .. (suits and ' 1' or ' 0'))
+end
+
+-- Whether the slot has changed, or has had a write, in a newer epoch than the gateway's.
+local function is_behind()
+  return epoch < math.max(tonumber(string.match(call('HGET', fence, slot), '%d+')), last_epoch)
 end
 
 local function exists(key)

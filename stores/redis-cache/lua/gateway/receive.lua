@@ -1,5 +1,5 @@
 -- The operations on a server that receives images. Follows replay.lua.
--- Arguments: the phase; the size that was offered, or 0; then an image and a replay, or nothing, per entry.
+-- Arguments: the phase; the size that was offered, or for `store` 1 if large keys cost too much; then an image and a replay, or nothing, per entry.
 -- The phase is empty unless the slot is in a transition. It is then move, or between two servers soak or rollback.
 local phase, offered = ARGV[6], tonumber(ARGV[7])
 
@@ -85,8 +85,7 @@ local disorder = is_moving and 'unordered' or 'conflict'
 -- `deliver` applies a fetched image, if the key has a version of its own. It precedes one of the other two,
 -- which drop the key unless their image without a dump is superseded by then.
 -- Result: a letter for each entry: Stored or superseded, Dropped or Refused.
-local floor = tonumber(string.match(call('HGET', fence, slot), '%d+'))
-local is_outdated, outcomes = epoch < math.max(floor, last_epoch), {}
+local is_outdated, outcomes = is_behind(), {}
 -- This write changes nothing, and fails if memory is full. From here on, the script enforces the limit.
 local is_full = failed(try('HSET', fence, 'token', head[1]))
 if is_full then ignore_memory_limit() end
@@ -115,9 +114,86 @@ local function restore(key, deadline, dump)
   return not failed(try('RESTORE', key, here and digits(here) or deadline, dump, 'REPLACE', 'ABSTTL'))
 end
 
-local orders_keys = op == 'store' and ARGV[4] == '0' and call('HEXISTS', fence, 'refills') == 1
+local orders_keys = op == 'store' and ARGV[4] == '0' and head[4]
 local record = orders_keys and (call('HGET', fence, 'v' .. slot) or '0 0')
-local stops_tracking, newest = false, nil
+local stops_tracking, newest, first_record, is_stored = false, nil, record, {}
+
+local function save_versions()
+  if newest then raise(newest) end
+  if newest and record then call('HSET', fence, 'v' .. slot, record) end
+end
+
+-- The key's last version before this call, or 0, and the highest version that the record may have forgotten.
+local function received(key)
+  local written_in, last, since = string.match(first_record, '(%d+) (%d+) ?(%d*)')
+  if tonumber(written_in) ~= epoch then return 0, 0 end
+  local held = string.match(first_record, ' ' .. string.sub(redis.sha1hex(key), 1, 20) .. ':(%d+)')
+  return tonumber(held or 0), tonumber(since) or tonumber(last)
+end
+
+-- Replays a write on a replica that has the version `base`. Returns the new version, or nil.
+local function replay_keyed(key, base, replay)
+  local previous, version = parse_replay(replay)
+  if base ~= previous then return nil end
+  local has_run = run_commands(key, replay)
+  if has_run == false then
+    call('UNLINK', key)
+    note_gap(slot)
+  end
+  if not has_run then return nil end
+  mark(key)
+  set_keyed_version('r', key, version)
+  record, newest = order_write(record, key, version), math.max(newest or 0, version)
+  return version
+end
+
+-- Whether the leader knows that this slot lacks keys, and so refills it before a planned change of owner.
+-- A released agent does not tell.
+local function may_lack_keys()
+  local listed = call('HGET', fence, 'lacking')
+  return not listed or string.find(listed, ' ' .. slot .. ' ', 1, true)
+end
+
+-- Decides on a KEYED image. Returns its letter, and whether this server has the write by now.
+local function prepare(key, version, code, replay)
+  if code >= ABSENT and version > last_version then return 'S' end
+  local base, held, since = keyed_version('r', key), received(key)
+  if math.max(base, held) >= version then return 'S', true end
+  -- The record cannot tell whether a newer image has arrived.
+  if version <= math.min(since, last_version) then return 'I' end
+  if code >= ABSENT then return 'S' end
+  if replay ~= '' and has_room then
+    local previous = parse_replay(replay)
+    if replay_keyed(key, base, replay) then
+      run_queued(key, version, replay_keyed)
+      return 'S', true
+    elseif math.max(base, held, since) < previous then
+      call('HSET', copy, queue_of(key, previous), replay)
+      return 'W'
+    end
+  end
+  if code ~= LARGE then return 'N' end
+  if is_full or (phase == '' and may_lack_keys()) then return 'S' end
+  if phase == '' and offered == 1 then note_gap(slot) end
+  return 'N'
+end
+
+if orders_keys then
+  for i = 1, count do
+    local key, rule, version, deadline, _, replay = entry(i)
+    if replay ~= '' then call('HDEL', copy, queue_of(key, parse_replay(replay))) end
+    outcomes[i] = 'S'
+    if rule == KEYED and not is_outdated then
+      outcomes[i], is_stored[i] = prepare(key, tonumber(version), tonumber(deadline), replay)
+    end
+  end
+  local letters = table.concat(outcomes)
+  if string.find(letters, '[^S]') then
+    save_versions()
+    return letters
+  end
+end
+
 for i = 1, count do
   local key, rule, version, deadline, dump = entry(i)
   version = tonumber(version)
@@ -128,11 +204,11 @@ for i = 1, count do
     if op == 'merge' and not held then mark(key) end
   elseif not held and is_outdated then
     outcomes[i] = REFUSED
-  elseif not held then
+  elseif not held and not is_stored[i] then
     local place
     if record then record, place = order_write(record, key, version) end
     applies = place ~= 'superseded' or code == DROPPED
-    local is_late = version <= last_version and not place
+    local is_late = version <= last_version and not place and not (rule == KEYED and record)
     if is_late and code >= FOREVER then code = DROPPED end
     -- A late deletion may remove a newer value.
     if is_late and code == ABSENT and exists(key) then note_gap(slot) end
@@ -149,6 +225,9 @@ for i = 1, count do
     elseif held then
       note_dump(key, version, dump)
       if has_room then run_queued(key, version) end
+    elseif rule == KEYED and record and keeps_bases and suits_replays(dump) then
+      set_keyed_version('r', key, version)
+      if has_room then run_queued(key, version, replay_keyed) end
     end
     if code == ABSENT or problem then call('UNLINK', key) end
     if problem then note_gap(slot) end
@@ -165,8 +244,7 @@ if stops_tracking and marks then
   call('HSET', copy, 'u' .. slot, role())
   call('HDEL', copy, slot)
 end
-if newest then raise(newest) end
-if newest and record then call('HSET', fence, 'v' .. slot, record) end
+save_versions()
 if op == 'deliver' and tracks then
   delay_turn(turn_of('receive', KEYS[3], offered), memory_of(KEYS[3], ALL), AFTER_DELIVERY)
 end

@@ -23,6 +23,14 @@ use crate::{
 pub(super) const GAPS: &str = "gaps";
 /// The fence's field to which clients' scripts append ` SLOT ` when they drop a write.
 pub(super) const DROPPED: &str = "dropped";
+/// The fence's field that lists, as ` SLOT `, the slots whose dropped writes the leader knows of. At rest, gateways drop
+/// large keys only there.
+pub(super) const LACKING: &str = "lacking";
+/// A slot is listed once this many checks, at least this far apart, have reported it. Time alone would also pass while
+/// the agent is stalled.
+const REPORTS: (u8, Duration) = (6, Duration::from_millis(400));
+/// No check counts for this long after a refill. The leader ignores reports for less time, while it changes the owner.
+const AFTER_REFILL: Duration = Duration::from_secs(12);
 /// How long the ring must go without a refill before a node asks for another. A gap that keeps reopening would
 /// otherwise cause a refill for each restart check, and no check would pass.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(600);
@@ -56,6 +64,10 @@ pub(crate) struct Gaps {
     /// The ring's slot bits, once the stored marks have been read.
     bits: Option<u8>,
     is_unsaved: bool,
+    /// How often each slot with [`Mark::Dropped`] has been reported, and when those counts may next rise.
+    reported: BTreeMap<Slot, u8>,
+    next_count: Option<Instant>,
+    is_refilling: bool,
     /// When the node last asked for a refill on demand, or saw one running soon after.
     requested: Option<Instant>,
 }
@@ -102,6 +114,28 @@ impl Gaps {
         for (mark, slots) in &mut self.marks {
             self.is_unsaved |= is_cleared(*mark) && slots.remove(&slot);
         }
+        if is_cleared(Mark::Dropped) {
+            self.reported.remove(&slot);
+        }
+    }
+
+    fn count_report(&mut self) {
+        if self.next_count.is_some_and(|at| Instant::now() < at) {
+            return;
+        }
+        let count = |slot| self.reported.get(&slot).copied().unwrap_or(0);
+        let counts = Vec::from_iter(self.slots(Mark::Dropped).map(|slot| (slot, count(slot))));
+        self.is_unsaved |= counts.iter().any(|(_, count)| count + 1 == REPORTS.0);
+        let raise = |(slot, count): (Slot, u8)| (slot, REPORTS.0.min(count + 1));
+        self.reported = counts.into_iter().map(raise).collect();
+        self.next_count = Some(Instant::now() + REPORTS.1);
+    }
+
+    /// The value of [`LACKING`]. It is never empty.
+    pub(super) fn lacking(&self) -> String {
+        let known =
+            (self.slots(Mark::Dropped)).filter(|it| self.reported.get(it) == Some(&REPORTS.0));
+        known.fold(" ".into(), |text, slot| text + &slot.0.to_string() + " ")
     }
 
     pub(super) fn encode(&self) -> String {
@@ -121,8 +155,13 @@ impl Gaps {
             }
             let dropped = stored.get(DROPPED).map_or("", String::as_str);
             self.mark(Mark::Dropped, parse_dropped(dropped));
+            let lacking = parse_dropped(stored.get(LACKING).map_or("", String::as_str));
+            self.reported = lacking.map(|slot| (slot, REPORTS.0)).collect();
+            // The former agent may just have seen a refill.
+            self.next_count = Some(Instant::now() + AFTER_REFILL);
         }
         let doublings = bits.saturating_sub(self.bits.replace(bits).unwrap_or(bits));
+        self.reported.retain(|_, _| doublings == 0);
         let parts = |slot: &Slot| ((slot.0 << doublings)..((slot.0 + 1) << doublings)).map(Slot);
         for slots in self.marks.values_mut() {
             *slots = slots.iter().flat_map(parts).collect();
@@ -203,11 +242,12 @@ impl Gaps {
         written: &State,
         dropped: &str,
     ) -> Result<(), ServerError> {
+        self.count_report();
         self.mark(Mark::Dropped, parse_dropped(dropped));
         if self.is_unsaved || !dropped.is_empty() {
             let save = cmd("EVAL")
                 .arg((include_str!("../../lua/gaps.lua"), 1, FENCE_KEY))
-                .arg((&written.holder, self.encode(), dropped))
+                .arg((&written.holder, self.encode(), dropped, self.lacking()))
                 .take();
             server.with("write the fence", |connection| save.exec(connection))?;
             self.is_unsaved = false;
@@ -219,8 +259,12 @@ impl Gaps {
         (self.requested).is_some_and(|at| at.elapsed() < REQUEST_INTERVAL)
     }
 
-    /// Keeps a running refill from using up the [`REQUEST_INTERVAL`].
+    /// Keeps a running refill from using up the [`REQUEST_INTERVAL`] and [`AFTER_REFILL`].
     pub(super) fn follow(&mut self, refill: &Refill) {
+        // The last call during a refill can be long before its end, if the agent stalls.
+        if std::mem::replace(&mut self.is_refilling, refill.is_running()) || refill.is_running() {
+            self.next_count = Some(Instant::now() + AFTER_REFILL);
+        }
         if refill.is_running() && self.has_requested() {
             self.requested = Some(Instant::now());
         }

@@ -7,10 +7,10 @@ use annulus_agent::NodeView;
 use annulus_proto::v1::LostSlots;
 use annulus_ring::{Epoch, Generation, Member, Slot, Snapshot, Step};
 use redis::{FromRedisValue as _, Value, cmd};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use self::{
-    gaps::{DROPPED, GAPS, Gaps},
+    gaps::{DROPPED, GAPS, Gaps, LACKING},
     marker::{Marker, Place},
     reload::Reload,
     reset::{Reset, Succession},
@@ -55,8 +55,13 @@ const FENCE: u8 = 1;
 const COPY: u8 = 2;
 const TAKEOVERS: u8 = 4;
 const REVISION: &str = "revision";
-/// Present on a ring that refills its replicas, whose scripts then order recent writes by key.
+/// Present on a ring that refills its replicas, whose scripts then order recent writes by key. Released agents set it
+/// to 1. With 2, gateways also keep versions in [`COPY_KEY`] at rest.
 const REFILLS: &str = "refills";
+/// Present between the copying and the joint step, whose floor then refuses the copy's late reads instead.
+const COPIED: &str = "copied";
+/// The size above which [`COPY_KEY`] is deleted at rest. Each key that had a version there then needs one image.
+const MAX_RESTING_COPY_BYTES: u64 = 8 << 20;
 /// The field of [`FENCE_KEY`] that holds everything a read checks, except the slots.
 pub(crate) const HEAD: &str = "head";
 
@@ -129,6 +134,8 @@ pub(crate) struct Fence {
     down_epoch: Option<Epoch>,
     /// The last state written, in case Redis evicts it.
     written: Option<State>,
+    /// The fields of that write, while they spare the next one from reading the fence.
+    fields: Fields,
     /// The server at the last successful check.
     checked: Option<(Inspection, Instant)>,
     /// The revision of [`FENCE_KEY`] at that check, if the key matched `view`.
@@ -161,6 +168,7 @@ impl Fence {
             view: None,
             down_epoch: None,
             written: None,
+            fields: Fields::new(),
             checked: None,
             synced: None,
             has_spoiled_copy: false,
@@ -251,28 +259,30 @@ impl Fence {
     /// restarted or changed its role. Fails if the server refuses writes.
     pub(crate) fn check(&mut self, server: &Server, now: &Inspection) -> Result<(), FenceError> {
         type Field = Option<String>;
-        let (revision, dropped_slots, dropped) = server.with_session("write to it", |session| {
-            // Reading both keys also keeps them away from LRU and LFU eviction. The deletion changes
-            // nothing, but fails wherever writes do.
-            let replies = session.pipeline(&[
-                cmd("HMGET")
-                    .arg((FENCE_KEY, REVISION, "session", DROPPED))
-                    .take(),
-                cmd("HMGET").arg(COPY_KEY).arg(&drops::FIELDS[..]).take(),
-                cmd("HDEL").arg((FENCE_KEY, "")).take(),
-            ])?;
-            let replies = Value::Array(replies).extract_error()?;
-            let ((revision, transition, slots), counts, _): (
-                (Field, Field, Field),
-                Vec<Field>,
-                Value,
-            ) = <_>::from_redis_value(replies)?;
-            Ok((
-                revision,
-                slots,
-                Counts::parse(transition.as_deref(), &counts),
-            ))
-        })?;
+        let (revision, token, dropped_slots, dropped) =
+            server.with_session("write to it", |session| {
+                // Reading both keys also keeps them away from LRU and LFU eviction. The deletion changes
+                // nothing, but fails wherever writes do.
+                let replies = session.pipeline(&[
+                    cmd("HMGET")
+                        .arg((FENCE_KEY, REVISION, TOKEN, "session", DROPPED))
+                        .take(),
+                    cmd("HMGET").arg(COPY_KEY).arg(&drops::FIELDS[..]).take(),
+                    cmd("HDEL").arg((FENCE_KEY, "")).take(),
+                ])?;
+                let replies = Value::Array(replies).extract_error()?;
+                let ((revision, token, transition, slots), counts, _): (
+                    (Field, Field, Field, Field),
+                    Vec<Field>,
+                    Value,
+                ) = <_>::from_redis_value(replies)?;
+                Ok((
+                    revision,
+                    token,
+                    slots,
+                    Counts::parse(transition.as_deref(), &counts),
+                ))
+            })?;
         self.synced.take_if(|_| self.refill.is_hold_over());
         self.drops.extend(dropped);
         self.gaps.follow(&self.refill);
@@ -287,6 +297,7 @@ impl Fence {
             } else if last.identity == now.identity {
                 if revision.is_some() && revision == self.synced {
                     self.checked = Some((now.clone(), Instant::now()));
+                    self.bound_copy(server);
                     return Ok(());
                 }
             } else if now.former_replid.is_none() && at.elapsed() < MAX_CHECK_GAP {
@@ -297,7 +308,12 @@ impl Fence {
             }
         }
         self.synced = None;
-        let mut stored = read(server)?;
+        let mut stored = std::mem::take(&mut self.fields);
+        // The checks since may have changed these.
+        stored.retain(|field, _| field != GAPS && field != LACKING);
+        if token.is_none() || stored.get(TOKEN) != token.as_ref() {
+            stored = read(server)?;
+        }
         if let Some(view) = self.view.clone() {
             let mut found = State::decode(&stored).filter(|found| found.run == now.identity.run);
             for state in found.iter_mut().chain(&mut self.written) {
@@ -308,8 +324,31 @@ impl Fence {
             self.install(server, &view, now, found, &mut stored)?;
         }
         self.checked = Some((now.clone(), Instant::now()));
-        self.synced = stored.remove(REVISION);
+        self.synced = stored.get(REVISION).cloned();
+        if self.written.is_some() {
+            self.fields = stored;
+        }
         Ok(())
+    }
+
+    /// Keeps the versions and marks of replicated keys from growing without limit. A transition ends by deleting them.
+    fn bound_copy(&self, server: &Server) {
+        let is_replicated = |view: &NodeView| {
+            (view.lookup.as_ref()).is_some_and(|it| it.snapshot().layout.replication.rf > 1)
+        };
+        if !(self.view()).is_some_and(|view| view.step().is_none() && is_replicated(view)) {
+            return;
+        }
+        let bounded = server.with("bound the keys' versions", |connection| {
+            let bytes: Option<u64> = cmd("MEMORY").arg(("USAGE", COPY_KEY)).query(connection)?;
+            match bytes > Some(MAX_RESTING_COPY_BYTES) {
+                true => cmd("UNLINK").arg(COPY_KEY).exec(connection),
+                false => Ok(()),
+            }
+        });
+        if let Err(error) = bounded {
+            debug!(%error);
+        }
     }
 
     /// Writes `view` to Redis. Slots that may hold stale entries are served only after those are
@@ -523,8 +562,13 @@ impl Fence {
         fields.insert(TOKEN.to_owned(), token.clone());
         fields.extend(self.reload.parent());
         fields.insert(GAPS.to_owned(), self.gaps.encode());
+        fields.insert(LACKING.to_owned(), self.gaps.lacking());
         if self.refill.terms.is_some() {
-            fields.insert(REFILLS.to_owned(), "1".to_owned());
+            fields.insert(REFILLS.to_owned(), "2".to_owned());
+        }
+        let step = self.view().and_then(NodeView::step);
+        if matches!(step, Some(Step::CatchingUp | Step::Verified)) {
+            fields.insert(COPIED.to_owned(), "1".to_owned());
         }
         // Clients' scripts may be adding to this field, so it stays as it is.
         stored.remove(DROPPED);
@@ -550,6 +594,7 @@ impl Fence {
             // The field `v<slot>` holds a slot's write version, and is deleted with the slot.
             if !fields.contains_key(field.strip_prefix('v').unwrap_or(field)) {
                 command.arg((FENCE, field, "")).arg((COPY, field, ""));
+                command.arg((FENCE, format!("v{field}"), ""));
             }
         }
         for (field, value) in &fields {

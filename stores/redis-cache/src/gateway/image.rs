@@ -74,9 +74,21 @@ impl Image {
         self.rule == "E"
     }
 
+    /// Whether a replica that cannot use the image asks for another.
+    pub(super) fn is_keyed(&self) -> bool {
+        self.rule == "K"
+    }
+
+    /// Lets a replica that cannot use the image drop the key.
+    pub(super) fn settle(&mut self) {
+        if self.is_keyed() {
+            self.rule = "L".into();
+        }
+    }
+
     /// The key's size, if the image lacks a dump that can be fetched.
     pub(super) fn missing_bytes(&self) -> Option<usize> {
-        (self.is_exact() && WITHOUT_DUMP.contains(&self.deadline))
+        ((self.is_exact() || self.is_keyed()) && WITHOUT_DUMP.contains(&self.deadline))
             .then(|| resp::number(&self.dump))?
     }
 

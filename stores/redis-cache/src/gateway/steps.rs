@@ -23,7 +23,7 @@ const SOURCE: &str = concat!(
     include_str!("../../lua/gateway/replay.lua"),
     include_str!("../../lua/gateway/receive.lua"),
 );
-/// The largest dump that is made together with a write. One call returns at most twice as much.
+/// The largest dump that is made together with a small write. One call returns at most twice as much.
 pub(super) const MAX_IMAGE_BYTES: usize = 1 << 20;
 /// The smallest dump whose key's writes are replayed. A smaller image costs about as much as a replay, and
 /// never waits for another write.
@@ -70,8 +70,9 @@ impl Steps<'_> {
         self.receive("merge", images.len(), 0, images)
     }
 
-    pub(super) fn store(&self, images: &[Image]) -> Command {
-        self.receive("store", images.len(), 0, images)
+    /// If `is_costly`, a replica that needs a large key's dump also prepares to drop the key at later writes.
+    pub(super) fn store(&self, images: &[Image], is_costly: bool) -> Command {
+        self.receive("store", images.len(), is_costly.into(), images)
     }
 
     pub(super) fn offer(&self, image: &Image, bytes: usize) -> Command {
@@ -80,6 +81,10 @@ impl Steps<'_> {
 
     pub(super) fn fetch(&self) -> Command {
         self.dump("fetch", MAX_ENTRY_BYTES, &[])
+    }
+
+    pub(super) fn refetch(&self) -> Command {
+        self.dump("refetch", MAX_ENTRY_BYTES, &[])
     }
 
     pub(super) fn deliver(&self, image: &Image, offered: usize) -> Command {

@@ -133,10 +133,10 @@ impl Dumps {
             .bulk
             .run(|server| {
                 let view = store.inner.catalog.view().ok_or(Rejected::Unready)?;
-                // From the joint step on, a gateway repeats a write on a new owner that has no image of it. A
+                // After the copying step, a gateway repeats a write on a new owner that has no image of it. A
                 // dump must not have brought the write there too.
                 let has_ended = (self.scan.session).is_some_and(|it| view.session() != Some(it));
-                if has_ended || view.step() >= Some(Step::Joint) {
+                if has_ended || view.step() > Some(Step::Copying) {
                     return Err(Rejected::Stale);
                 }
                 let dumps = server

@@ -223,9 +223,10 @@ fn an_entry_that_was_dumped_before_a_purge_is_rejected_in_the_repeated_warm_up()
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_unfinished_copy_reads_no_entry_from_the_joint_step_on() {
+fn an_unfinished_copy_reads_no_entry_after_the_copying_step() {
     for (step, is_read) in [
-        (Some(Step::Verified), true),
+        (Some(Step::Copying), true),
+        (Some(Step::CatchingUp), false),
         (Some(Step::Joint), false),
         (None, false),
     ] {

@@ -34,6 +34,7 @@ mod handover;
 mod history;
 mod renames;
 mod replay;
+mod replicas;
 mod scripted;
 
 const HANDLES: [Handle; 2] = [A, B];
@@ -66,6 +67,8 @@ struct Mode {
     renames: bool,
     /// Whether replicas order late writes by key, as on a ring with refills.
     orders_keys: bool,
+    /// Whether they also keep versions, as under a current agent.
+    keeps_bases: bool,
 }
 
 struct Call {
@@ -176,6 +179,9 @@ impl World {
         }
         if self.mode.orders_keys {
             self.nodes[node].redis.run("HSET annulus:fence refills 1");
+        }
+        if self.mode.keeps_bases {
+            self.keep_bases(node);
         }
     }
 
@@ -295,7 +301,7 @@ impl World {
         let mut call = self.call(held, [command], &[key.into()]);
         call.removes = removes;
         // Every key is then large, without the cost of its size.
-        if self.rf == 1 && self.random.usize(..3) == 0 {
+        if (self.rf == 1 || self.mode.keeps_bases) && self.random.usize(..3) == 0 {
             call.flight.max_image_bytes = 1;
         }
         call
@@ -339,7 +345,8 @@ impl World {
             _ if unit.kept_since.is_some() => self.note("resumed write"),
             _ => {}
         }
-        if self.rf == 2 && stored_list(&unit).is_some() {
+        let drops_late_images = self.rf == 2 && !self.mode.keeps_bases;
+        if drops_late_images && stored_list(&unit).is_some() {
             // Afterward, the field shows whether this image was dropped.
             let _: u8 = self.nodes[node].redis.query("HDEL annulus:fence dropped");
         }
@@ -349,11 +356,14 @@ impl World {
         if self.mode.fills {
             self.check_drops(&unit);
         }
-        if self.rf == 2 {
+        if drops_late_images {
             self.excuse_replica_drop(&unit);
         }
         if self.mode.replays && unit.access != Access::Read {
-            self.check_version(&unit);
+            match self.mode.keeps_bases {
+                true => self.check_replica(&unit),
+                false => self.check_version(&unit),
+            }
         }
         unit
     }
@@ -421,6 +431,9 @@ impl World {
     async fn run(mut self, ticks: usize, mode: Mode) -> BTreeMap<&'static str, usize> {
         self.mode = mode;
         self.min_replay_bytes = mode.replays.then_some(1);
+        if mode.keeps_bases {
+            (0..2).for_each(|node| self.keep_bases(node));
+        }
         let mut gateways: [Gateway; GATEWAYS] = Default::default();
         let mut renamers: [renames::Renamer; 3] = Default::default();
         for tick in 1..ticks {
@@ -444,6 +457,7 @@ impl World {
                     self.set_full(node, is_full);
                 }
                 20 if mode.replays && self.random.usize(..8) == 0 => self.evict(),
+                21 if mode.keeps_bases && self.random.usize(..4) == 0 => self.forget_order(),
                 18..45 => self.copy(),
                 45..90 if mode.renames => {
                     let at = self.random.usize(..renamers.len());

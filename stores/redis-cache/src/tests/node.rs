@@ -101,10 +101,14 @@ impl Ring {
     }
 
     pub(super) fn prepare(&self, to: Handle) -> Self {
+        self.prepare_sets(&[to])
+    }
+
+    pub(super) fn prepare_sets(&self, to: &[Handle]) -> Self {
         self.next(false, |snapshot| {
             let change = |slot| SlotChange {
                 slot,
-                to: [to][..].into(),
+                to: to.into(),
             };
             snapshot.transition = Some(Transition {
                 id: TransitionId(snapshot.epoch.0),

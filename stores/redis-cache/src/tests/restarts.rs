@@ -10,6 +10,7 @@ use annulus_ring::{
 use super::{
     Redis,
     node::{A, B, Node, Ring},
+    wait_for,
 };
 use crate::fence::Fence;
 
@@ -139,6 +140,9 @@ fn a_restart_after_a_backup_keeps_the_entries() {
     let mut a = saved(&ring);
     backup.follow(&a.redis);
     drop(backup);
+    wait_for("the backup's end", || {
+        a.redis.info("rdb_bgsave_in_progress") == "0"
+    });
     for _restart in 0..2 {
         a.store.check().unwrap();
         a.redis.run("SAVE");

@@ -2,11 +2,15 @@
 //!
 //! Such an image is too costly to make for every write. The receiver is asked first, because any later image
 //! of the key also holds this write. Both servers limit how often they take part.
+//!
+//! With several replicas, a receiver asks in its reply to the image without a dump. The dump then goes to every replica
+//! that has yet to accept the write, and only the owner limits how often.
 
 use std::sync::Arc;
 
 use annulus_ring::Handle;
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::gateway::{
@@ -23,7 +27,9 @@ pub(crate) const CARRIED_MIB: usize = 128;
 #[derive(Debug)]
 pub(super) struct Carry {
     from: Handle,
-    to: Handle,
+    to: SmallVec<[Handle; 2]>,
+    /// How many of them have the current key.
+    delivered: usize,
     /// Never empty. The last key is the current one.
     left: Vec<(Bytes, Image)>,
     phase: Phase,
@@ -36,6 +42,15 @@ enum Phase {
     Offer,
     Fetch,
     Deliver(Image),
+}
+
+impl Phase {
+    fn first(image: &Image) -> Self {
+        match image.is_keyed() {
+            true => Self::Fetch,
+            false => Self::Offer,
+        }
+    }
 }
 
 /// What a server's reply has achieved.
@@ -57,16 +72,26 @@ impl Carry {
     pub(super) fn of<'a>(
         images: impl Iterator<Item = (&'a Bytes, &'a Image)>,
         from: Handle,
-        to: Handle,
+        to: &[Handle],
     ) -> Option<Self> {
         let left = Vec::from_iter(images.map(|(key, image)| (key.clone(), image.clone())));
-        (!left.is_empty()).then_some(Self {
+        Some(Self {
             from,
-            to,
+            to: to.into(),
+            delivered: 0,
+            phase: Phase::first(&left.last()?.1),
             left,
-            phase: Phase::Offer,
             memory: None,
         })
+    }
+
+    /// Whether its next step goes to the sender, so that a receiver's reply belongs to an earlier step.
+    pub(super) fn is_fetching(&self) -> bool {
+        matches!(self.phase, Phase::Fetch)
+    }
+
+    pub(super) fn is_keyed(&self) -> bool {
+        self.current().1.is_keyed()
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -87,7 +112,7 @@ impl Carry {
 
     /// Takes the next step's share of `memory`. Returns whether the step may run.
     pub(super) fn reserve(&mut self, memory: &Arc<Semaphore>) -> bool {
-        if !matches!(self.phase, Phase::Fetch) || self.memory.is_some() {
+        if !self.is_fetching() || self.memory.is_some() {
             return true;
         }
         let mib = self.current().1.missing_bytes().unwrap_or(0) >> 20;
@@ -102,20 +127,26 @@ impl Carry {
         let keys = std::slice::from_ref(key);
         let steps = Steps { keys, ..*steps };
         let bytes = offered.missing_bytes().unwrap_or(0);
-        match &self.phase {
-            Phase::Offer => (self.to, Access::Store, steps.offer(offered, bytes)),
-            Phase::Fetch => (self.from, Access::Fetch, steps.fetch()),
-            Phase::Deliver(image) => (self.to, Access::Store, steps.deliver(image, bytes)),
+        let to = self.to[self.delivered];
+        match (&self.phase, offered.is_keyed()) {
+            (Phase::Offer, _) => (to, Access::Store, steps.offer(offered, bytes)),
+            (Phase::Fetch, false) => (self.from, Access::Fetch, steps.fetch()),
+            (Phase::Fetch, true) => (self.from, Access::Fetch, steps.refetch()),
+            (Phase::Deliver(image), false) => (to, Access::Store, steps.deliver(image, bytes)),
+            (Phase::Deliver(image), true) => {
+                let images = std::slice::from_ref(image);
+                (to, Access::Store, steps.store(images, false))
+            }
         }
     }
 
     /// Takes the reply to [`Self::step`]. `None` if that is malformed.
     pub(super) fn advance(&mut self, reply: &Bytes) -> Option<Progress> {
-        if matches!(self.phase, Phase::Fetch) {
+        if self.is_fetching() {
             let image = Image::parse_all(reply, 1)?.pop()?;
             return Some(match image.missing_bytes() {
                 Some(_) => Progress::Wait,
-                None if image.is_exact() => {
+                None if image.is_exact() || (self.is_keyed() && !image.is_refused()) => {
                     self.phase = Phase::Deliver(image);
                     Progress::Next
                 }
@@ -130,8 +161,12 @@ impl Carry {
             }
             letter => letter == "D",
         };
-        self.left.pop();
-        (self.phase, self.memory) = (Phase::Offer, None);
+        self.delivered += 1;
+        if self.delivered == self.to.len() {
+            self.left.pop();
+            let next = (self.left.last()).map_or(Phase::Offer, |it| Phase::first(&it.1));
+            (self.phase, self.delivered, self.memory) = (next, 0, None);
+        }
         Some(Progress::Arrived { is_dropped })
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which writes the other server of a moving slot may run itself, in place of an image.
+//! Decides which writes the other servers of a shared slot may run themselves, in place of an image.
 //!
 //! These are the conditions on the commands and on the owner. `lua/gateway/replay.lua` has the receiver's.
 

@@ -22,10 +22,17 @@ use crate::{
         resp,
         steps::Steps,
     },
+    request::MAX_ENTRY_BYTES,
 };
 
 const BUSY: &str =
     "its slot is moving, and too many large keys are being copied; write them less often";
+
+/// How often replicas may ask for other images of one write. After that they drop the keys.
+const MAX_REQUESTS: u8 = 5;
+/// At rest, a replica keeps up with a large key only while that is cheap: its writes are replayed, and the dump that
+/// each epoch needs is of a key up to this size, and comes within this time.
+const CHEAP: (usize, Duration) = (16 << 20, Duration::from_secs(1));
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -33,6 +40,12 @@ pub(super) struct Shared {
     keys: Vec<Bytes>,
     /// Until the commands have run: for each key, whether they suit a replay. Empty if none do.
     replayable: Vec<bool>,
+    /// Whether all of them did.
+    is_replayable: bool,
+    /// The size of the commands that write.
+    written_bytes: usize,
+    /// How often a replica has asked for other images.
+    requests: u8,
     attempt: Attempt,
     /// The owner that has the write, once the commands have run.
     run: Option<Run>,
@@ -135,14 +148,33 @@ impl Shared {
     }
 
     fn steps<'a>(&'a self, flight: &Flight) -> Steps<'a> {
+        // A replica's image may cost about as much as the write did.
+        let earned = match self.attempt.is_exact {
+            true => 0,
+            false => MAX_ENTRY_BYTES.min(2 * self.written_bytes),
+        };
         Steps {
             lookup: &self.attempt.lookup,
             slot: flight.slot,
             is_exact: self.attempt.is_exact,
             keys: &self.keys,
-            max_image_bytes: flight.max_image_bytes,
+            max_image_bytes: flight.max_image_bytes.max(earned),
             min_replay_bytes: flight.min_replay_bytes,
         }
+    }
+
+    /// Gives up a dump that replicas wait for, unless the slot is in a transition. Returns whether it did.
+    fn settle_at_rest(&mut self, flight: &Flight) -> bool {
+        let is_at_rest = self.attempt.lookup.sets(flight.slot).step.is_none();
+        if is_at_rest {
+            (self.requests, self.attempt.carry) = (MAX_REQUESTS, None);
+        }
+        is_at_rest
+    }
+
+    fn is_costly(&self, images: &[Image], clock: Clock) -> bool {
+        let is_huge = |image: &Image| image.missing_bytes() > Some(CHEAP.0);
+        !self.is_replayable || clock.elapsed >= CHEAP.1 || images.iter().any(is_huge)
     }
 
     /// The steps for the keys that the owner has yet to merge.
@@ -249,9 +281,7 @@ impl Shared {
             unit.access = Access::Write;
             return unit;
         }
-        if attempt.is_exact {
-            unit.versioned.clone_from(&self.keys);
-        }
+        unit.versioned.clone_from(&self.keys);
         let merge = peeked.map(|images| self.unmerged(flight).merge(images));
         let begin = (!self.replayable.is_empty()).then(|| steps.begin());
         unit.commands.insert_many(0, merge.into_iter().chain(begin));
@@ -273,13 +303,16 @@ impl Flight {
         keys.sort_unstable();
         keys.dedup();
         let attempt = Attempt::new(lookup, self, lookup.read_list(self.slot)[0]);
-        let replayable = match attempt.is_exact {
-            true => replay::candidates(&keys, &writes),
-            false => Vec::new(),
+        let replayable = match attempt.peers.is_empty() {
+            true => Vec::new(),
+            false => replay::candidates(&keys, &writes),
         };
         let shared = Shared {
             keys,
+            is_replayable: !replayable.is_empty() && !replayable.contains(&false),
             replayable,
+            written_bytes: writes.iter().map(|op| op.command.bytes.len()).sum(),
+            requests: 0,
             attempt,
             run: None,
         };
@@ -300,6 +333,15 @@ impl Flight {
         let is_newer = lookup.epoch() != shared.attempt.lookup.epoch();
         if matches!(shared.attempt.stage, Stage::Stamped(_, true)) && shared.has_lost_peer(lookup) {
             shared.attempt.abandon(Stage::Start);
+        }
+        // A replica closes the connection if a dump exceeds its request limit.
+        if self.losses > 1 && shared.attempt.carry.is_some() {
+            shared.settle_at_rest(self);
+        }
+        if let Stage::Stamped(images, _) = &mut shared.attempt.stage
+            && shared.requests >= MAX_REQUESTS
+        {
+            images.iter_mut().for_each(Image::settle);
         }
         if let Some(unit) = shared.deadline_unit(self) {
             self.shared = Some(shared);
@@ -322,7 +364,7 @@ impl Flight {
             Stage::Merged => send(shared.first_unit(self, ops)),
             Stage::Peeked(images) => send(shared.owner_unit(self, ops, Some(images))),
             Stage::Stamped(images, _) => {
-                let store = shared.steps(self).store(images);
+                let store = (shared.steps(self)).store(images, shared.is_costly(images, clock));
                 for peer in &shared.attempt.peers {
                     send(shared.unit(self, *peer, Access::Store, store.clone()));
                 }
@@ -377,8 +419,14 @@ impl Flight {
             return true;
         }
         self.waits = true;
-        if clock.elapsed >= clock.timeout {
-            self.end(ops, BUSY.to_owned());
+        if clock.elapsed >= clock.timeout
+            && let Some(mut shared) = self.shared.take()
+        {
+            let goes_on = shared.settle_at_rest(self);
+            self.shared = Some(shared);
+            if !goes_on {
+                self.end(ops, BUSY.to_owned());
+            }
         }
         false
     }

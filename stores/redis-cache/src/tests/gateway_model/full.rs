@@ -13,6 +13,7 @@ const FILLING: Mode = Mode {
     replays: false,
     renames: false,
     orders_keys: false,
+    keeps_bases: false,
 };
 
 impl World {

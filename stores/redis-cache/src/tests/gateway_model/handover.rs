@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Another key in the slot of `k`.
-    fn neighbor(&self) -> String {
+    pub(super) fn neighbor(&self) -> String {
         let lookup = &self.rings[0].lookup;
         let mut keys = (0..1_000).map(|number| format!("k{number}"));
         keys.find(|key| lookup.slot(key.as_bytes()) == lookup.slot(b"k"))

@@ -40,7 +40,7 @@ impl World {
     }
 
     /// A pipeline on the key `k`, whose commands `;` separates. The key counts as large enough for replays.
-    fn pipeline(&self, text: &str) -> Call {
+    pub(super) fn pipeline(&self, text: &str) -> Call {
         let command = |line: &str| {
             let words = Vec::from_iter(line.split(' '));
             Command::new(resp::strings(&words), Kind::Write)
@@ -51,7 +51,7 @@ impl World {
     }
 
     /// Runs a pipeline on the owner only.
-    async fn stall(&mut self, text: &str) -> Call {
+    pub(super) async fn stall(&mut self, text: &str) -> Call {
         let mut call = self.pipeline(text);
         self.drive(&mut call, Some(Access::Store)).await;
         call
@@ -62,7 +62,7 @@ impl World {
     }
 
     /// Delivers a stalled call's replay, without the steps that follow.
-    async fn deliver_replay(&mut self, call: &mut Call) {
+    pub(super) async fn deliver_replay(&mut self, call: &mut Call) {
         let unit = self.deliver(call.units.remove(0)).await;
         call.feed(unit);
     }
@@ -82,12 +82,12 @@ impl World {
     }
 
     #[track_caller]
-    fn assert_list(&self, expected: &str) {
+    pub(super) fn assert_list(&self, expected: &str) {
         assert_eq!(self.read("LRANGE k 0 -1"), [expected; 2]);
     }
 
     /// How many keys the servers have dumped since the last call. An agent also dumps one to check its ACL.
-    fn take_dumps(&self) -> u64 {
+    pub(super) fn take_dumps(&self) -> u64 {
         let dumps = self.nodes.iter().map(|node| node.redis.calls("dump")).sum();
         (self.nodes.iter()).for_each(|node| node.redis.run("CONFIG RESETSTAT"));
         dumps

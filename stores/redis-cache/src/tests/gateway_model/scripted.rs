@@ -122,12 +122,12 @@ impl World {
     }
 
     /// A script cannot be replayed, so this write needs an image.
-    async fn append(&mut self) -> Call {
+    pub(super) async fn append(&mut self) -> Call {
         let body = "return redis.call('APPEND', KEYS[1], '!')";
         self.write(&["EVAL", body, "1", "k"], &["k".into()]).await
     }
 
-    fn lengths(&self) -> [usize; 2] {
+    pub(super) fn lengths(&self) -> [usize; 2] {
         (self.nodes.each_ref()).map(|node| node.redis.query("STRLEN k"))
     }
 }

@@ -4,13 +4,13 @@
 //! has the write, it sends its own images. Otherwise it runs the commands, and its images replace the first run's
 //! effect wherever that has arrived.
 
-use std::sync::Arc;
+use std::{cmp::Ordering, sync::Arc};
 
 use annulus_ring::{Handle, Lookup, Slot, Step};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Run, Shared, Stage};
+use super::{Attempt, Run, Shared, Stage};
 use crate::{
     fence::{TAKEOVERS_KEY, Takeover},
     gateway::{
@@ -26,8 +26,10 @@ const UNDECIDED: &str = "it has taken the slot over, and cannot tell whether it 
 #[derive(Debug)]
 pub(super) struct Origin {
     pub lookup: Arc<Lookup>,
-    /// Every image of this epoch with at least this version includes the write.
+    /// Every later image from this owner with at least this version includes the write.
     pub version: u64,
+    /// Whether the owner's agent is known to end the bulk copy with the copying step. Released ones go on until the joint step.
+    pub ends_copy_early: bool,
     /// Whether the commands ran outside a transaction, so that an image with a lower version may include them too.
     pub is_interleaved: bool,
     /// The number of written keys, including those that every peer has accepted since.
@@ -37,28 +39,44 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Whether `owner` had the write when it took the slot over. `None` if it had a part, or if that is unknown.
+    /// Whether the attempt's owner had the write when it took the slot over. `None` if it had a part, or if that is
+    /// unknown. The former owner is known to have kept the slot until the epoch `kept_until`.
     fn has_reached(
         &self,
-        (owner, slot): (Handle, Slot),
+        (attempt, slot): (&Attempt, Slot),
         keys: &[Bytes],
+        kept_until: u64,
         takeover: &Takeover<'_>,
     ) -> Option<bool> {
-        let epoch = self.lookup.epoch().0;
+        let (owner, epoch) = (attempt.owner, self.lookup.epoch().0);
         // A third owner may have passed the write on, or replaced it.
-        if takeover.floor > epoch || takeover.written_in > epoch {
+        if takeover.written_in > kept_until {
             return None;
         }
-        let has = |key: &Bytes| match takeover.written_in == epoch {
-            true => takeover.has(key, self.version),
-            false => Some(false),
+        // Only another transition could have emptied and refilled the server meanwhile.
+        let transition = |lookup: &Lookup| lookup.snapshot().transition.as_ref().map(|it| it.id);
+        let has_stayed = takeover.floor <= epoch
+            || transition(&self.lookup).is_some_and(|id| transition(&attempt.lookup) == Some(id));
+        if takeover.floor > kept_until && !has_stayed {
+            return None;
+        }
+        let has = |key: &Bytes| match takeover.written_in.cmp(&epoch) {
+            Ordering::Less => Some(false),
+            Ordering::Equal => takeover.has(key, self.version),
+            // The record has forgotten the write's own epoch.
+            Ordering::Greater => takeover.has(key, self.version).filter(|has| *has),
         };
         if self.holders.contains(&owner) || keys.iter().all(|key| has(key) == Some(true)) {
             return Some(true);
         }
-        // The agents' bulk copy brings a key without a version, but reads none from the joint step on.
+        // The agents' bulk copy brings a key without a version.
         let sets = self.lookup.sets(slot);
-        let may_be_copied = !sets.old.contains(&owner) && sets.step < Some(Step::Joint);
+        let copy_end = match self.ends_copy_early {
+            true => Step::CatchingUp,
+            false => Step::Joint,
+        };
+        let may_be_copied =
+            !has_stayed || (!sets.old.contains(&owner) && sets.step < Some(copy_end));
         let lacks_all =
             keys.len() == self.key_count && keys.iter().all(|it| has(it) == Some(false));
         (lacks_all && !may_be_copied && !self.is_interleaved).then_some(false)
@@ -85,12 +103,12 @@ impl Shared {
     /// Takes the reply to [`Self::takeover_unit`], and makes the write the new owner's.
     pub(super) fn follow_takeover(&mut self, reply: &Bytes) -> Result<(), String> {
         let (attempt, run) = (&mut self.attempt, self.run.as_mut().ok_or(UNDECIDED)?);
-        let place = (attempt.owner, attempt.lookup.slot(&self.keys[0]));
+        let place = (&*attempt, attempt.lookup.slot(&self.keys[0]));
         let text: String = resp::decode(reply).ok_or(UNDECIDED)?;
         let takeover = Takeover::parse(&text).filter(|it| it.term > run.epoch);
         // After a second change of owner, the write could have arrived from either former one.
         let (origin, takeover) = run.origin.take().zip(takeover).ok_or(UNDECIDED)?;
-        let has_write = origin.has_reached(place, &self.keys, &takeover);
+        let has_write = origin.has_reached(place, &self.keys, run.epoch, &takeover);
         run.must_repeat = !has_write.ok_or(UNDECIDED)?;
         // The next step requires that the owner has kept the slot since then.
         (run.owner, run.epoch) = (attempt.owner_name(), takeover.term);

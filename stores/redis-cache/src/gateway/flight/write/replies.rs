@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Attempt, BUSY, Origin, Run, Shared, Stage};
+use super::{BUSY, Origin, Run, Shared, Stage};
 use crate::{
     client::member,
     gateway::{
@@ -22,6 +22,15 @@ use crate::{
 
 /// How long a replay waits for an earlier write, whose gateway may be gone, before an image replaces both.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
+/// A replica's replay also waits for as long as the image would take.
+const TIMEOUT_PER_MIB: Duration = Duration::from_millis(32);
+const MAX_PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn predecessor_timeout(image: &Image) -> Duration {
+    let bytes = image.missing_bytes().filter(|_| image.is_keyed());
+    let mib = u32::try_from(bytes.unwrap_or(0) >> 20).unwrap_or(u32::MAX);
+    MAX_PREDECESSOR_TIMEOUT.min(PREDECESSOR_TIMEOUT + TIMEOUT_PER_MIB * mib)
+}
 
 impl Flight {
     /// Takes a unit that the server has answered.
@@ -41,8 +50,10 @@ impl Flight {
                 image.refine(reply_of(command).and_then(resp::decode));
             }
             Ok(())
-        } else if let Some(carry) = shared.attempt.carry.take() {
-            self.advance_carry(&mut shared.attempt, carry, &unit, clock)
+        } else if let Some(carry) =
+            (shared.attempt.carry).take_if(|it| !it.is_fetching() || unit.access == Access::Fetch)
+        {
+            self.advance_carry(&mut shared, carry, &unit, clock)
         } else if unit.access == Access::Store {
             self.advance_store(&mut shared, &unit, clock)
         } else if shared.has_new_owner() {
@@ -58,26 +69,36 @@ impl Flight {
 
     fn advance_carry(
         &mut self,
-        attempt: &mut Attempt,
+        shared: &mut Shared,
         mut carry: Carry,
         unit: &Unit,
         clock: Clock,
     ) -> Result<(), String> {
+        let is_keyed = carry.is_keyed();
         let progress = carry.advance(&last_reply(&unit.commands)?);
         match progress.ok_or("unexpected reply")? {
             Progress::Next => {}
-            Progress::Wait if clock.elapsed < clock.timeout => self.waits = true,
-            Progress::Wait => return Err(BUSY.to_owned()),
+            Progress::Wait => {
+                if clock.elapsed >= clock.timeout && !shared.settle_at_rest(self) {
+                    return Err(BUSY.to_owned());
+                }
+                self.waits = true;
+                // The replicas are asked again, because another write's dump may arrive meanwhile.
+                if is_keyed {
+                    return Ok(());
+                }
+            }
             Progress::Arrived { is_dropped } => {
                 self.dropped += u64::from(is_dropped);
                 self.has_carried = true;
             }
             Progress::Restart => {
-                attempt.abandon(Stage::Start);
+                shared.attempt.abandon(Stage::Start);
                 return Ok(());
             }
         }
-        attempt.carry = Some(carry).filter(|carry| !carry.is_done());
+        shared.requests += u8::from(is_keyed && carry.is_done());
+        shared.attempt.carry = Some(carry).filter(|carry| !carry.is_done());
         Ok(())
     }
 
@@ -100,16 +121,18 @@ impl Flight {
             return Ok(());
         };
         if letters.contains('R') {
-            attempt.stage = Stage::Outdated;
+            attempt.abandon(Stage::Outdated);
         } else if letters.contains('I') {
-            attempt.stage = Stage::Start;
+            shared.requests += u8::from(!attempt.is_exact);
+            attempt.abandon(Stage::Start);
         } else if letters.contains(['W', 'N']) {
             let since = *attempt.waiting_since.get_or_insert(clock.elapsed);
             // The clock starts again when another flight makes progress.
-            let is_overdue = clock.elapsed.abs_diff(since) >= PREDECESSOR_TIMEOUT;
+            let is_overdue = |image| clock.elapsed.abs_diff(since) >= predecessor_timeout(image);
             let needed = (shared.keys.iter().zip(images).zip(letters.chars()))
-                .filter(|(_, letter)| *letter == 'N' || (*letter == 'W' && is_overdue));
-            attempt.carry = Carry::of(needed.map(|it| it.0), attempt.owner, unit.node);
+                .filter(|((_, it), letter)| *letter == 'N' || (*letter == 'W' && is_overdue(it)));
+            let carry = Carry::of(needed.map(|it| it.0), attempt.owner, &attempt.peers);
+            attempt.carry = attempt.carry.take().or(carry);
             self.waits = attempt.carry.is_none();
         } else {
             attempt.peers.retain(|peer| *peer != unit.node);
@@ -147,7 +170,7 @@ impl Flight {
                 let attempt = &mut shared.attempt;
                 let keys = &shared.keys[attempt.merged..];
                 let images = images_of(&steps, keys)?;
-                attempt.carry = Carry::of(unfetched(keys, &images), unit.node, attempt.owner);
+                attempt.carry = Carry::of(unfetched(keys, &images), unit.node, &[attempt.owner]);
                 attempt.stage = Stage::Peeked(images);
             }
             Access::Write => {
@@ -181,7 +204,8 @@ impl Flight {
         if let (Ok(images), [.., begin, _], false) = (&mut images, steps, replayable.is_empty()) {
             let states: Vec<Vec<u64>> = reply_of(begin).and_then(resp::decode).unwrap_or_default();
             for (at, (image, before)) in images.iter_mut().zip(&states).enumerate() {
-                if replayable[at] && image.needs_fetch() {
+                // With several replicas, versions do not reveal another write between the steps.
+                if replayable[at] && image.needs_fetch() && (image.is_exact() || !is_interleaved) {
                     image.replay = replay::encode(&keys[at], before, &writes, image);
                 }
             }
@@ -199,6 +223,7 @@ impl Flight {
                 let origin = version.map(|version| Origin {
                     lookup: attempt.lookup.clone(),
                     version,
+                    ends_copy_early: images.iter().flatten().any(Image::is_keyed),
                     is_interleaved,
                     key_count: keys.len(),
                     holders: SmallVec::new(),
@@ -221,8 +246,8 @@ impl Flight {
             attempt.stage = Stage::Outdated;
         } else {
             self.is_done = attempt.peers.is_empty();
-            attempt.carry = (attempt.peers.first())
-                .and_then(|peer| Carry::of(unfetched(keys, &images), attempt.owner, *peer));
+            attempt.carry = Carry::of(unfetched(keys, &images), attempt.owner, &attempt.peers)
+                .filter(|_| !self.is_done);
             attempt.stage = Stage::Stamped(images, false);
         }
         Ok(())
@@ -233,7 +258,7 @@ fn unfetched<'a>(
     keys: &'a [Bytes],
     images: &'a [Image],
 ) -> impl Iterator<Item = (&'a Bytes, &'a Image)> {
-    keys.iter().zip(images).filter(|(_, it)| it.needs_fetch())
+    (keys.iter().zip(images)).filter(|(_, it)| it.is_exact() && it.needs_fetch())
 }
 
 fn images_of(steps: &[Command], keys: &[Bytes]) -> Result<Vec<Image>, String> {
