@@ -19,6 +19,7 @@ pub(crate) use self::{
     head::{Head, Refusal},
     refill::Refill,
     state::{Fields, Open, State, moves_alone},
+    summary::{SUMMARY, Summary},
     takeover::{TAKEOVERS_KEY, Takeover},
 };
 use crate::{
@@ -36,6 +37,7 @@ mod refill;
 mod reload;
 mod reset;
 mod state;
+mod summary;
 mod takeover;
 
 /// The key of the Redis hash that lists the served slots and the oldest epoch that each accepts.
@@ -561,6 +563,8 @@ impl Fence {
         let token = format!("{:016x}", fastrand::u64(..));
         fields.insert(TOKEN.to_owned(), token.clone());
         fields.extend(self.reload.parent());
+        let summary = Summary::of(state).encode(&token);
+        fields.extend(summary.map(|text| (SUMMARY.to_owned(), text)));
         fields.insert(GAPS.to_owned(), self.gaps.encode());
         fields.insert(LACKING.to_owned(), self.gaps.lacking());
         if self.refill.terms.is_some() {

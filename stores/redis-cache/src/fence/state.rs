@@ -18,7 +18,7 @@ const AGE_RADIX: u32 = 36;
 pub(crate) type Fields = BTreeMap<String, String>;
 
 /// A slot that the server serves.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Open {
     /// The oldest epoch that requests may carry.
     pub floor: u64,
@@ -242,7 +242,7 @@ impl State {
     }
 
     /// An epoch since which `slot` has had the same owner.
-    pub(crate) fn owned_since(&self, slot: Slot) -> u64 {
+    pub(super) fn owned_since(&self, slot: Slot) -> u64 {
         let digit = self.ages.as_bytes().get(slot.index());
         let age = digit.and_then(|it| char::from(*it).to_digit(AGE_RADIX));
         self.epoch.saturating_sub(age.unwrap_or(0).into())

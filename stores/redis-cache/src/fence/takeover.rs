@@ -6,8 +6,8 @@ use annulus_ring::Slot;
 
 use super::state::State;
 
-/// The key of the Redis hash with a [`Takeover`] per slot. It is not part of the fence, which gateways read in full
-/// at every epoch.
+/// The key of the Redis hash with a [`Takeover`] per slot. It is not part of the fence, which released gateways read
+/// in full at every epoch.
 pub(crate) const TAKEOVERS_KEY: &str = "annulus:takeovers";
 /// For how many epochs after the last takeover the hash is kept.
 const KEPT_EPOCHS: u64 = 12;

@@ -12,7 +12,7 @@ use tracing::warn;
 use super::unit::{Access, Outcome, Unit};
 use crate::{
     client::is_down,
-    fence::{Fields, HEAD, Head, Refusal, State, TOKEN},
+    fence::{Fields, HEAD, Head, Refusal, State, Summary, TOKEN},
     gateway::resp,
     session::Identity,
 };
@@ -36,7 +36,7 @@ pub(super) struct Fence {
     /// The token, as the server sends it.
     pub token: Bytes,
     head: Head,
-    state: State,
+    state: Summary,
     /// The last epoch at which the fence was found to admit all of its node's slots.
     whole_at: Cell<Option<u64>>,
 }
@@ -110,14 +110,29 @@ impl Fence {
         let fields: Fields = resp::decode(reply).ok_or_else(|| resp::error_text(reply))?;
         let state = State::decode(&fields).ok_or(UNFENCED)?;
         let token = fields.get(TOKEN).ok_or(NO_TOKEN)?;
-        let head = fields.get(HEAD).and_then(|head| Head::parse(head));
-        let head = head.filter(|head| head.belongs_to(identity, Some(addressee)));
-        Ok(Self {
+        let head = fields.get(HEAD).ok_or(UNFENCED)?;
+        let fence = Self::new(token, head, Summary::of(&state));
+        Ok((fence.filter(|it| it.belongs_to(identity, addressee))).ok_or(UNFENCED)?)
+    }
+
+    /// Reads the reply to an `HMGET` of the token, the head and the summary. Released agents write no summary.
+    pub(super) fn parse_summary(reply: &Bytes) -> Option<Self> {
+        let (token, head, summary): (String, String, String) = resp::decode(reply)?;
+        Self::new(&token, &head, Summary::decode(&summary, &token)?)
+    }
+
+    fn new(token: &str, head: &str, state: Summary) -> Option<Self> {
+        Some(Self {
             token: resp::string(token),
-            head: head.ok_or(UNFENCED)?,
+            head: Head::parse(head)?,
             state,
             whole_at: Cell::new(None),
         })
+    }
+
+    /// Whether it was written to this server in its current role, and for this node.
+    pub(super) fn belongs_to(&self, identity: &Identity, addressee: &str) -> bool {
+        self.head.belongs_to(identity, Some(addressee))
     }
 
     pub(super) fn reloads(&self) -> u64 {
@@ -125,7 +140,7 @@ impl Fence {
     }
 
     pub(super) fn shares(&self, slot: Slot) -> bool {
-        self.state.slots.get(&slot).is_some_and(|open| open.shared)
+        self.state.open(slot).is_some_and(|open| open.shared)
     }
 
     /// `None` if the unit may run.
@@ -145,14 +160,14 @@ impl Fence {
 
     /// Whether the server's ownership of the slot may have begun later than the unit requires.
     fn has_regained(&self, unit: &Unit) -> bool {
-        (unit.owned_since).is_some_and(|epoch| self.state.owned_since(unit.slot) > epoch)
+        (unit.owned_since).is_some_and(|epoch| self.state.owned_since(unit.slot) > Some(epoch))
     }
 
     fn check(&self, unit: &Unit, refusals: &mut Refusals) -> Result<(), Refusal> {
         let lookup: &Lookup = &unit.lookup;
         let (epoch, down) = (lookup.epoch().0, is_down(lookup, unit.node));
         self.head.check(lookup.snapshot())?;
-        let open = |slot| self.state.slots.get(&slot).copied();
+        let open = |slot| self.state.open(slot);
         let check = |slot| self.head.check_slot(open(slot), epoch, down);
         let is_ahead = epoch > self.head.epoch;
         let waits = match unit.access {

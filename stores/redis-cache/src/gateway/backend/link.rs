@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     deadline::offset_of,
-    fence::{FENCE_KEY, REVISION_KEY, TOKEN},
+    fence::{FENCE_KEY, HEAD, REVISION_KEY, SUMMARY, TOKEN},
     gateway::{
         failure::Failure,
         resp::{self, Protocol},
@@ -50,7 +50,7 @@ pub(super) struct Link {
     /// When the last check of the role was sent, and the one before it.
     role_checked: [Instant; 2],
     /// The fence, or why there is none.
-    fence: Result<Fence, String>,
+    fence: Result<Rc<Fence>, String>,
     /// Whether the fence had this token after the last `WATCH`.
     is_watched: bool,
     _counted: Rc<()>,
@@ -148,7 +148,7 @@ impl Link {
     }
 
     fn refuse(&self, unit: &Unit, reason: &str) -> Outcome {
-        (self.target.refusals.borrow_mut()).refuse(self.fence.as_ref().ok(), unit, reason)
+        (self.target.refusals.borrow_mut()).refuse(self.fence.as_deref().ok(), unit, reason)
     }
 
     fn has_token(&self, reply: &[u8]) -> bool {
@@ -161,19 +161,38 @@ impl Link {
         self.put_watch();
         let checks_role = self.flush().await?;
         self.wire.reply().await?;
-        let watched = self.read_watch().await?;
+        let (watched, token) = self.read_watch().await?;
         self.read_role(checks_role).await?;
         if resp::is_error(&watched) {
             self.fence = Err(resp::error_text(&watched));
         } else if !self.is_watched {
-            self.wire.put(&["HGETALL", FENCE_KEY]);
-            self.wire.flush().await?;
-            let fields = self.wire.reply().await?;
-            self.fence = Fence::parse(&fields, &self.identity, &self.target.addressee);
+            self.fence = self.read_fence(&token).await?;
             self.is_watched = self.fence.is_ok();
             (self.target.context.has_seen_fence).update(|seen| seen || self.is_watched);
         }
         Ok(())
+    }
+
+    /// Takes the fence with `token` from another connection, or else reads the summary, or else all fields.
+    async fn read_fence(&mut self, token: &Bytes) -> io::Result<Result<Rc<Fence>, String>> {
+        let (identity, addressee) = (&self.identity, &self.target.addressee);
+        let mut known = (self.target.fence.borrow().clone()).filter(|it| it.token == token);
+        if known.is_none() {
+            self.wire.put(&["HMGET", FENCE_KEY, TOKEN, HEAD, SUMMARY]);
+            self.wire.flush().await?;
+            known = Fence::parse_summary(&self.wire.reply().await?).map(Rc::new);
+        }
+        let fence = match known {
+            Some(fence) if fence.belongs_to(identity, addressee) => Ok(fence),
+            Some(_) => Err(UNFENCED.into()),
+            None => {
+                self.wire.put(&["HGETALL", FENCE_KEY]);
+                self.wire.flush().await?;
+                Fence::parse(&self.wire.reply().await?, identity, addressee).map(Rc::new)
+            }
+        };
+        self.target.fence.replace(fence.clone().ok());
+        Ok(fence)
     }
 
     fn put_watch(&mut self) {
@@ -181,14 +200,14 @@ impl Link {
         self.wire.out.extend_from_slice(&READ_TOKEN);
     }
 
-    /// Returns the reply to `WATCH`.
-    async fn read_watch(&mut self) -> io::Result<Bytes> {
+    /// Returns the reply to `WATCH`, and the token after it.
+    async fn read_watch(&mut self) -> io::Result<(Bytes, Bytes)> {
         let (watched, token) = (self.wire.reply().await?, self.wire.reply().await?);
         if watched != resp::OK && !resp::is_error(&watched) {
             return Err(out_of_step());
         }
         self.is_watched = watched == resp::OK && self.has_token(&token);
-        Ok(watched)
+        Ok((watched, token))
     }
 
     /// Sends the buffered commands, and a check of the server's role if one is due.
@@ -225,7 +244,7 @@ impl Link {
 
     /// Buffers the pending commands, after the script if they need it loaded. Returns whether they do.
     fn put_commands(&mut self, jobs: &mut [Job], in_transaction: bool, is_loaded: bool) -> bool {
-        let Ok(Fence { token, .. }) = &self.fence else {
+        let Ok(Fence { token, .. }) = self.fence.as_deref() else {
             return false;
         };
         // Outside a transaction, only the script can make a write depend on the fence.
@@ -237,7 +256,7 @@ impl Link {
             out.extend_from_slice(&steps::LOAD);
         }
         for unit in pending(jobs) {
-            unit.reloads = self.fence.as_ref().map_or(0, Fence::reloads);
+            unit.reloads = self.fence.as_ref().map_or(0, |it| it.reloads());
             let wrapper = (!in_transaction && unit.writes()).then(|| steps::Wrapper::of(unit));
             let has_own_transaction = !in_transaction && unit.needs_transaction();
             if has_own_transaction {

@@ -30,7 +30,11 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use self::{admission::Refusals, link::Link, reports::Reports};
+use self::{
+    admission::{Fence, Refusals},
+    link::Link,
+    reports::Reports,
+};
 pub(crate) use self::{
     probe::Probe,
     unit::{Access, Command, Handling, Job, Kind, Outcome, Unit},
@@ -60,6 +64,8 @@ struct Target {
     /// Each open connection holds a clone.
     links: Rc<()>,
     clock: Clock,
+    /// The fence that a connection has read last.
+    fence: RefCell<Option<Rc<Fence>>>,
     refusals: RefCell<Refusals>,
     reports: RefCell<Reports>,
 }
@@ -97,6 +103,7 @@ impl Backend {
             answers: Cell::new(0),
             links: Rc::default(),
             clock: Clock::default(),
+            fence: RefCell::default(),
             refusals: RefCell::new(Refusals::of(server.url())),
             reports: RefCell::default(),
         });
