@@ -363,6 +363,17 @@ fn slots(check: &mut Check, ring: &RingView, snapshot: Option<&Snapshot>) {
                 own_remedy = unblock(&[condition]);
                 (Critical, "no_write_quorum", own_remedy.as_str())
             }
+            Code::OwnerDown if (ring.mode(), ring.rf) == ("cache", 1) && !condition.recoverable => {
+                let (slots, node) = (condition.slot_count, condition.node.as_deref());
+                let message = format!(
+                    "{slots} slot(s) may take no writes: their only node {} is down. If just its agent has \
+                     stopped, a Redis server still serves them, but is not monitored",
+                    node.unwrap_or_default()
+                );
+                let remedy = unblock(&[condition]);
+                check.add(Critical, "failover_blocked", name, message, remedy);
+                continue;
+            }
             _ if code.is_outage() && !condition.recoverable => {
                 own_remedy = unblock(&[condition]);
                 (Critical, "failover_blocked", own_remedy.as_str())
