@@ -64,6 +64,7 @@ pub fn of(area: Area, percent: u64, directory: &Path) -> Result<Vec<Step>> {
             let others = [
                 "old_clients",
                 "redis_upgrade",
+                "redis_replicas_upgrade",
                 "postgres_upgrade",
                 "go_api",
                 "rust_api",
