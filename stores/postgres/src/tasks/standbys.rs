@@ -25,7 +25,8 @@ impl Session {
         if config.allow_consumers.is_empty() {
             return self.await_standbys().await;
         }
-        let allowed = Vec::from_iter(config.allow_consumers.iter().map(|it| literal(it))).join(", ");
+        let allowed =
+            Vec::from_iter(config.allow_consumers.iter().map(|it| literal(it))).join(", ");
         self.await_followers(&format!(
             "current_setting('server_version_num')::integer >= 160000
              AND EXISTS (SELECT FROM pg_publication WHERE pubname IN ({allowed}))
