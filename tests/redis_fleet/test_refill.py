@@ -124,7 +124,14 @@ class GapTest(RefillCase):
         epoch = self.fleet.run(f"ring show {RING}")["epoch"]
         self.wait_for_refill()
         self.client.call("SET", "large", os.urandom(1 << 20).hex())
-        wait_until("the notice", lambda: "replica_dropped_keys" in self.conditions())
+        self.wait_for_copies(["large"])
+
+        def is_dropped() -> bool:
+            self.client.call("EXPIRE", "large", 3_600)
+            return not all(one.exists("large") for one in self.fleet.servers.values())
+
+        wait_until("the replica to give the key up", is_dropped)
+        self.assertIn("replica_dropped_keys", self.conditions())
         self.assertEqual(self.fleet.run(f"ring show {RING}")["epoch"], epoch)
         self.restart_in_turn()
         self.assertEqual(self.client.call("STRLEN", "large"), 2 << 20)
@@ -135,7 +142,8 @@ class GapTest(RefillCase):
         holder = self.fleet.client.lookup(b"large").owner.node_id
         (peer,) = set(self.nodes) - {holder}
         self.fleet.servers[peer].config_set("proto-max-bulk-len", "1mb")
-        self.client.call("SET", "large", os.urandom(1 << 20).hex())
+        reply = self.client.call("SET", "large", os.urandom(1 << 20).hex())
+        self.assertEqual(reply, "OK")
         self.assertFalse(self.may_restart(holder))
         wait_until("the refill", lambda: "replica_cold" in self.conditions())
         self.assertFalse(self.may_restart(holder))

@@ -172,6 +172,15 @@ impl Shared {
         is_at_rest
     }
 
+    /// Whether replicas may be getting a dump above the usual limit.
+    fn sends_large_dump(&self, flight: &Flight) -> bool {
+        let attempt = &self.attempt;
+        let has_earned = self.steps(flight).max_image_bytes > flight.max_image_bytes;
+        !attempt.is_exact
+            && matches!(attempt.stage, Stage::Stamped(..))
+            && (has_earned || attempt.carry.is_some())
+    }
+
     fn is_costly(&self, images: &[Image], clock: Clock) -> bool {
         let is_huge = |image: &Image| image.missing_bytes() > Some(CHEAP.0);
         !self.is_replayable || clock.elapsed >= CHEAP.1 || images.iter().any(is_huge)
@@ -335,8 +344,9 @@ impl Flight {
             shared.attempt.abandon(Stage::Start);
         }
         // A replica closes the connection if a dump exceeds its request limit.
-        if self.losses > 1 && shared.attempt.carry.is_some() {
-            shared.settle_at_rest(self);
+        if self.losses > 1 && shared.sends_large_dump(self) {
+            (shared.requests, shared.written_bytes) = (MAX_REQUESTS, 0);
+            shared.attempt.abandon(Stage::Start);
         }
         if let Stage::Stamped(images, _) = &mut shared.attempt.stage
             && shared.requests >= MAX_REQUESTS
