@@ -172,6 +172,8 @@ if op == 'peek' or op == 'stamp' then
     if is_unmovable then return {LOOSE, version, deadline, dump, 0} end
     local suits = is_omitted or (deadline >= FOREVER and suits_replays(dump))
     if suits or deadline == LARGE then own(key, version, suits) end
+    -- Tells the agent that a write from before the end of the bulk copy may take long.
+    if deadline == LARGE and call('HEXISTS', fence, 'copied') == 0 then call('HSET', copy, 'slow', 1) end
     return {KEYED, version, deadline, dump, is_omitted and base or 0}
   end
 

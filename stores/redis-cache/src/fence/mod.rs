@@ -103,6 +103,13 @@ fn read(server: &Server) -> Result<Fields, ServerError> {
     })
 }
 
+/// Whether a gateway has written a large replicated key during the transition's copy. True only once.
+pub(crate) fn take_slow_writes(server: &Server) -> bool {
+    let take = cmd("HDEL").arg((COPY_KEY, "slow")).take();
+    // A failure costs only the wait, and the next check reports it.
+    (server.with("write to it", |connection| take.query(connection))).unwrap_or(false)
+}
+
 /// How requests and the fence's head name `node`.
 pub(crate) fn addressee(snapshot: &Snapshot, node: &Member) -> String {
     format!(

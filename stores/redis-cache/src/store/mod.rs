@@ -41,6 +41,8 @@ mod sizes;
 const CALL_ENTRIES: usize = 200;
 /// The hit ratio of incoming slots is reported only after this many lookups.
 const MIN_PROBES: u64 = 100;
+/// How long a write to a large replicated key normally waits for its transfer, at most.
+const SLOW_WRITE_TIME: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Why a store did not open.
 #[derive(Debug, thiserror::Error)]
@@ -400,7 +402,12 @@ impl CacheStore for RedisStore {
             .filter(|_| view.step() < Some(Step::Switched));
         lock(&self.inner.scan).take_if(|scan| scan.session != copying);
         let preflight = matches!(view.step(), Some(Step::Prepared | Step::Writing));
-        self.update_fence(preflight, Some(view))
+        self.update_fence(preflight, Some(view))?;
+        // A gateway cannot tell whether the copy has brought a write, so such writes should end before the switch.
+        if view.step() == Some(Step::CatchingUp) && fence::take_slow_writes(self.server()) {
+            std::thread::sleep(SLOW_WRITE_TIME);
+        }
+        Ok(())
     }
 
     fn usage(&self) -> Option<Usage> {

@@ -315,6 +315,27 @@ fn a_write_that_outlasts_a_transitions_last_steps_counts_once() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn a_write_that_outlasts_a_copy_and_a_handover_counts_once_unless_another_copy_fits_between() {
+    for (idle_epochs, is_known) in [(0, true), (1, false)] {
+        script(2, async |mut world| {
+            world.with_replicated_list().await;
+            world.publish(|ring| ring.prepare_sets(&[A, B]));
+            for step in [Step::Writing, Step::Copying, Step::CatchingUp] {
+                world.publish(|ring| ring.step(step));
+            }
+            let stalled = world.stall("RPUSH k d").await;
+            (0..=idle_epochs).for_each(|_| world.publish(|ring| ring.assign(&[A, B])));
+            world.publish(|ring| ring.assign(&[B, A]));
+            assert_eq!(world.finish_write(stalled).await.is_ok(), is_known);
+            if is_known {
+                world.assert_list("a b c d");
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn a_replica_keeps_a_large_key_whose_writes_are_cheap() {
     script(2, async |mut world| {
         let size = world.with_replicated_string().await;

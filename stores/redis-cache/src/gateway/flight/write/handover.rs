@@ -55,7 +55,10 @@ impl Origin {
         }
         // Only another transition could have emptied and refilled the server meanwhile.
         let transition = |lookup: &Lookup| lookup.snapshot().transition.as_ref().map(|it| it.id);
+        // That takes over two epochs, which suffice to end a refill and hand the slot over.
+        let is_copied = self.lookup.sets(slot).step >= Some(Step::CatchingUp);
         let has_stayed = takeover.floor <= epoch
+            || (is_copied && takeover.term <= epoch + 2)
             || transition(&self.lookup).is_some_and(|id| transition(&attempt.lookup) == Some(id));
         if takeover.floor > kept_until && !has_stayed {
             return None;
