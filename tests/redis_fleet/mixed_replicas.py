@@ -57,16 +57,20 @@ class MixedReplicasTest(GatewayCase):
                     unknown.append(board)
             time.sleep(PAUSE_SECONDS)
 
+        def wait_for_writes() -> None:
+            goals = [(score, score.total() + 100) for score in scores]
+            wait_until("writes", lambda: all(it.total() >= goal for it, goal in goals))
+
         clients = [self.connect(gateway) for gateway in self.gateways]
         writers = [partial(write, *one) for one in zip(clients, scores, strict=True)]
         for verb, node in (("join", "n2"), ("join", "n4"), ("drain", "n1")):
             with repeating(writers):
-                time.sleep(1)
+                wait_for_writes()
                 fleet.run(f"node {verb} {RING} {node} --detach")
                 wait_until("the soak", lambda: current_step(fleet) == SWITCHED)
                 fleet.run(f"change settle {RING}")
                 wait_until("the end of the change", lambda: not current_step(fleet))
-                time.sleep(2)
+                wait_for_writes()
             self.assertEqual(ledger.violations(clients[0])[:10], [])
             for board in BOARDS:
                 total = sum(scores, Counter[tuple[str, str]]())

@@ -70,6 +70,7 @@ class PlannedChangeTest(GatewayCase):
         self.plain = self.enterContext(closing(plain))
         self.random = random.Random(SEED)
         self.differences: list[str] = []
+        self.large_writes = 0
         # Holds off the requests, and the pauses, while a process must be stopped.
         self.traffic, self.other_traffic, self.pauses = (
             threading.Lock() for _ in range(3)
@@ -139,6 +140,7 @@ class PlannedChangeTest(GatewayCase):
 
     def write_large_keys(self) -> None:
         self.compare(self.large.write())
+        self.large_writes += 1
         time.sleep(0.05)
 
     def pause_an_agent(self) -> None:
@@ -160,7 +162,8 @@ class PlannedChangeTest(GatewayCase):
         fleet = self.fleet
         change = fleet.run(f"node {verb} {RING} {node} --detach")["change_id"]
         wait_until("the soak", lambda: current_step(fleet) == SWITCHED)
-        time.sleep(1)
+        goal = self.large_writes + 5
+        wait_until("writes in the soak", lambda: self.large_writes >= goal)
         if rolls_back:
             self.repeat(f"change abort {RING} {change}")
         else:
