@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_ring::{Handle, Slot, TransitionId};
+use annulus_ring::{Handle, Slot, Step, TransitionId};
 
 use crate::model::RingState;
 
@@ -16,6 +16,9 @@ pub(crate) struct Repairs {
     refill: TransitionId,
     refilled: BTreeSet<(Handle, Slot)>,
     fresh_until_ms: u64,
+    /// Whether a transition was last seen in its first step, and how many refills in a row have interrupted one there.
+    is_prepared: bool,
+    delays: u8,
     /// When the running transition first kept a leaving owner from its refill.
     blocked_since_ms: Option<u64>,
 }
@@ -23,19 +26,31 @@ pub(crate) struct Repairs {
 impl Repairs {
     pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
         self.blocked_since_ms.take_if(|_| ring.transition.is_none());
+        let step = ring.transition.as_ref().map(|one| one.step);
+        let was_prepared = std::mem::replace(&mut self.is_prepared, step == Some(Step::Prepared));
         let Some(refill) = ring.running_refill() else {
             if now_ms >= self.fresh_until_ms {
                 self.refilled.clear();
             }
+            let is_idle = ring.open_changes().next().is_none() && !self.is_recent();
+            if step.map_or(is_idle, |step| step > Step::Prepared) {
+                self.delays = 0;
+            }
             return;
         };
         if std::mem::replace(&mut self.refill, refill.id) != refill.id {
+            self.delays = self.delays.saturating_add(was_prepared.into());
             self.refilled.clear();
             for slot in refill.target.keys() {
                 (self.refilled).extend(ring.sets(*slot).gainers().map(|one| (one, *slot)));
             }
         }
         self.fresh_until_ms = now_ms + FRESH_MS;
+    }
+
+    /// How many refills have kept the next transition from leaving its first step.
+    pub(crate) fn delays(&self) -> u8 {
+        self.delays
     }
 
     /// Whether a refill is running, or has just ended.

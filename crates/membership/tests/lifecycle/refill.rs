@@ -631,13 +631,18 @@ fn owners_are_whole(world: &World) -> bool {
 
 #[test]
 fn a_planned_change_of_owner_first_brings_over_the_keys_that_a_replica_has_dropped() {
-    for rf in [2, 3] {
-        for event in ["drain", "join", "maintenance", "in a soak", "load"] {
+    for (rf, interruptions) in [(2, 0), (3, 0), (2, u8::MAX)] {
+        for event in ["drain", "join", "maintenance", "in a soak", "in a copy", "load"] {
             let mut world = cache(rf);
+            if event == "in a copy" {
+                world.join("x").unwrap();
+                until_step(&mut world, Step::Copying);
+            }
             if event == "in a soak" {
                 world.join("x").unwrap();
                 until_step(&mut world, Step::Switched);
             }
+            world.edit_ring(|ring| ring.refills.interruptions = interruptions);
             let before = drop_keys(&mut world);
             match event {
                 "drain" => drop(world.drain("a").unwrap()),
@@ -672,6 +677,27 @@ fn a_replica_that_keeps_dropping_keys_delays_a_handover_by_one_refill() {
     drop_keys(&mut world);
     world.run_until("the handover", |world| !world.owns(&id("a")));
     assert_eq!(world.ring_state().last_transition, last.next());
+}
+
+#[test]
+fn a_replica_that_keeps_dropping_keys_delays_a_slow_transition_by_three_refills() {
+    let mut world = cache(2);
+    let mut refills = BTreeSet::new();
+    world.drain("a").unwrap();
+    while world.step() <= Some(Step::Prepared) || world.ring_state().running_refill().is_some() {
+        match world.ring_state().running_refill() {
+            Some(refill) => drop(refills.insert(refill.id)),
+            None => {
+                drop_keys(&mut world);
+                // The last refill no longer counts as recent.
+                world.now_ms += 5_000;
+            }
+        }
+        world.nodes_act();
+        world.leader_acts();
+        assert!(refills.len() <= 3);
+    }
+    assert_eq!(refills.len(), 3);
 }
 
 #[test]

@@ -23,6 +23,7 @@ use crate::{
 };
 
 mod client;
+mod dropped;
 
 use client::{Client, Task};
 
@@ -54,6 +55,8 @@ pub enum Scenario {
     OldDirectory,
     /// The same with a directory from before the node became the owner.
     OldTerm,
+    /// Replicas report dropped writes as Redis agents do, and an owner is drained.
+    Dropped,
 }
 
 impl Scenario {
@@ -70,6 +73,7 @@ impl Scenario {
             Self::OldStore,
             Self::OldDirectory,
             Self::OldTerm,
+            Self::Dropped,
         ];
         all[seed as usize % all.len()]
     }
@@ -101,6 +105,7 @@ pub fn run(seed: u64, scenario: Scenario, record: Record) -> Run {
         ),
         Scenario::MissedInMove => ("outdated copy in a cache", (1, 1), true, missed_in_move),
         Scenario::Reported => ("refill", (3, 1), true, reported),
+        Scenario::Dropped => ("drain after dropped writes", (3, 1), true, dropped::drain),
         Scenario::OldStore => ("restored cache store", (3, 2), either, old_store),
         Scenario::OldDirectory => ("restored cache directory", (3, 2), either, old_directory),
         Scenario::OldTerm => ("cache directory of an old term", (3, 2), either, old_term),
@@ -373,12 +378,17 @@ fn missed_in_move(world: &mut World<'_>, random: &mut Rng) -> Outcome {
     client.run(world, Task::ExpectAll)
 }
 
-fn reported(world: &mut World<'_>, random: &mut Rng) -> Outcome {
+/// Makes each node report its losses, so that the leader may refill it.
+fn enable_reports(world: &mut World<'_>) {
     let losses = world
         .node_hosts()
         .into_iter()
         .map(|node| (node, v1::LostSlots::default()));
     world.shared.with(|state| state.losses = losses.collect());
+}
+
+fn reported(world: &mut World<'_>, random: &mut Rng) -> Outcome {
+    enable_reports(world);
     let client = fill(world)?;
     for node in members(world) {
         let served = |ring: &RingState| {

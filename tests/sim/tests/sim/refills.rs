@@ -64,3 +64,8 @@ fn a_restored_directory_is_reported_and_keeps_later_writes() {
 fn an_owner_that_is_restored_to_an_earlier_term_reuses_no_position() {
     holds(Scenario::OldTerm);
 }
+
+#[test]
+fn a_drain_first_refills_the_replicas_that_become_owners() {
+    holds(Scenario::Dropped);
+}

@@ -39,9 +39,10 @@ pub(super) fn urgent(state: &State, ring: &RingState, reports: &Reports) -> Opti
             avoided,
         }));
     }
-    let start = start(ring)
-        .or_else(|| close_gaps(ring, reports))
-        .or_else(|| repair::before_transition(ring, reports))?;
+    if let Some(repair) = repair::before_transition(ring, reports) {
+        return Some(repair);
+    }
+    let start = start(ring).or_else(|| close_gaps(ring, reports))?;
     let soaks = |one| soak_left_ms(ring, one, state.ring_time_ms) > 0;
     if ring.paused.is_none() && ring.transition.as_ref().is_some_and(soaks) {
         return Some(RingCommand::Settle);
@@ -119,10 +120,14 @@ fn new_losses(ring: &RingState, reports: &Reports) -> BTreeMap<NodeId, Loss> {
 }
 
 /// Whether a refill may start ahead of the running transition and the queued changes.
-pub(super) fn may_go_first(ring: &RingState) -> bool {
+fn may_go_first(ring: &RingState) -> bool {
+    may_interrupt(ring, ring.refills.interruptions < MAX_INTERRUPTIONS)
+}
+
+/// The same for a refill whose caller limits how often it delays other work.
+pub(super) fn may_interrupt(ring: &RingState, is_within_limit: bool) -> bool {
     // The slots of a dead member may be unavailable until its removal ends.
-    let may_interrupt =
-        ring.refills.interruptions < MAX_INTERRUPTIONS && ring.forced_removals().next().is_none();
+    let may_interrupt = is_within_limit && ring.forced_removals().next().is_none();
     let is_paused = ring.paused.is_some();
     match &ring.transition {
         None => may_interrupt || is_paused || ring.open_changes().next().is_none(),

@@ -20,6 +20,9 @@ const MAX_KEYS_OF_STOPPING_SOURCE: u64 = 100_000;
 /// How long a leaving owner waits for the end of a transition that a refill can no longer interrupt, in ms.
 const MAX_BLOCKED_MS: u64 = 10_000;
 
+/// How many refills a transition waits for. A replica that is out of memory drops keys again after each.
+const MAX_DELAYS: u8 = 3;
+
 /// Slots by their next owner.
 type Successors = BTreeMap<Handle, Vec<Slot>>;
 
@@ -58,6 +61,9 @@ fn lacking(
 /// The refill that must precede the transition which has just started.
 pub(super) fn before_transition(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     let target = &ring.transition_at(Step::Prepared)?.target;
+    if reports.repairs.delays() >= MAX_DELAYS || !refill::may_interrupt(ring, true) {
+        return None;
+    }
     let owners = (target.iter()).filter_map(|(slot, new)| Some((*slot, *new.first()?)));
     refill::start_for(ring, lacking(ring, reports, owners))
 }
@@ -112,7 +118,8 @@ pub(super) fn leave(
     if waiting.is_empty() || !ready.is_empty() || !ring.batches.is_empty() {
         return start_batches(state, ring, ready);
     }
-    if refill::may_go_first(ring) {
+    // Each refill lets the owner give up slots, so it cannot delay a transition without end.
+    if refill::may_interrupt(ring, true) {
         return refill::start_for(ring, waiting);
     }
     let switched = (ring.transition.as_ref()).filter(|one| one.step >= Step::Switched);
