@@ -1,5 +1,5 @@
 -- The gateway's steps in a write to a slot that several servers share. See docs/internals/gateway.md.
--- One script consists of deadline.lua, this file, send.lua, replay.lua and receive.lua.
+-- One script consists of deadline.lua and the files of this folder, in the order of src/gateway/steps.rs.
 -- KEYS: annulus:fence, annulus:copy, then the entries, which are all in one slot.
 -- ARGV: the operation; the slot; the gateway's epoch; the transition, or 0 unless the slot is moving from one
 -- server to another; the smallest dump whose writes are replayed; the operation's arguments; the milliseconds

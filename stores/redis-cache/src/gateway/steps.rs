@@ -20,8 +20,12 @@ const SOURCE: &str = concat!(
     include_str!("../../lua/deadline.lua"),
     include_str!("../../lua/gateway/common.lua"),
     include_str!("../../lua/gateway/send.lua"),
+    include_str!("../../lua/gateway/keyed_send.lua"),
+    include_str!("../../lua/gateway/stamp.lua"),
     include_str!("../../lua/gateway/replay.lua"),
     include_str!("../../lua/gateway/receive.lua"),
+    include_str!("../../lua/gateway/keyed_receive.lua"),
+    include_str!("../../lua/gateway/store.lua"),
 );
 /// The largest dump that is made together with a small write. One call returns at most twice as much.
 pub(super) const MAX_IMAGE_BYTES: usize = 1 << 20;
