@@ -1,6 +1,7 @@
 //! Maintains the *fence*: a hash in Redis that lists the slots served there and the oldest epoch that
 //! each accepts. A Lua script checks every request against it. See `docs/internals/redis.md`.
 
+use self::edits::{COPY, Edits, FENCE, TAKEOVERS};
 use std::{cell::Cell, io, path::Path, time::Instant};
 
 use annulus_agent::NodeView;
@@ -30,6 +31,7 @@ use crate::{
     session::MAX_CHECK_GAP,
 };
 
+mod edits;
 mod gaps;
 mod head;
 mod marker;
@@ -52,10 +54,6 @@ const INCOMING: &str = "1";
 pub(crate) const REVISION_KEY: &str = "annulus:revision";
 /// The field of [`FENCE_KEY`] that each edit sets to a random value. The revision restarts at 1.
 pub(crate) const TOKEN: &str = "token";
-/// The indexes of the hashes in `lua/install.lua`.
-const FENCE: u8 = 1;
-const COPY: u8 = 2;
-const TAKEOVERS: u8 = 4;
 const REVISION: &str = "revision";
 /// Present on a ring that refills its replicas, whose scripts then order recent writes by key. Released agents set it
 /// to 1. With 2, gateways also keep versions in [`COPY_KEY`] at rest.
@@ -595,27 +593,27 @@ impl Fence {
             revision,
             drops::FIELDS.join(" "),
         ));
-        for key in clear {
-            command.arg((*key, "", ""));
-        }
         if clear.contains(&FENCE) {
             stored.clear();
         }
+        let mut edits = Edits::clearing(clear);
         for field in stored.keys() {
             // The field `v<slot>` holds a slot's write version, and is deleted with the slot.
             if !fields.contains_key(field.strip_prefix('v').unwrap_or(field)) {
-                command.arg((FENCE, field, "")).arg((COPY, field, ""));
-                command.arg((FENCE, format!("v{field}"), ""));
+                edits.delete(FENCE, field.clone());
+                edits.delete(COPY, field.clone());
+                edits.delete(FENCE, format!("v{field}"));
             }
         }
         for (field, value) in &fields {
             if stored.get(field) != Some(value) {
-                command.arg((FENCE, field, value));
+                edits.set(FENCE, field.clone(), value);
             }
         }
         for (key, slot, value) in marks {
-            command.arg((key, slot.0, value));
+            edits.set(key, slot.0.to_string(), value);
         }
+        edits.append_to(&mut command);
         let counts: Vec<Option<String>> =
             server.with("write the fence", |connection| command.query(connection))?;
         if clear.contains(&COPY) {
