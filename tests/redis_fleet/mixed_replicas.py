@@ -86,7 +86,12 @@ class MixedReplicasTest(GatewayCase):
         """The agents n1 and n2 are old, and the others are new."""
         cls = type(self)
         cls.processes = cls.enterClassContext(Processes())
-        fleet = cls.fleet = Fleet(cls.processes, 8, 2, "--soak 1h")
+        fleet = cls.fleet = Fleet(cls.processes, 8, 2, "--soak 1h", binary=OLD)
+        # An upgrade starts with the control plane, which keeps its feature level.
+        fleet.voters[1].terminate()
+        fleet.voters[1].wait()
+        fleet.binary = NEW
+        fleet.start_voter(1)
         fleet.acls = {
             "agent": f"{COMMON} {AGENT}",
             "gateway": f"{COMMON} {GATEWAY} {APPLICATION}",

@@ -22,7 +22,7 @@ impl AffectedSlots {
         wall_ms: u64,
     ) -> Self {
         let mut affected = Self::by_committed_liveness(ring);
-        if ring.config.external {
+        if ring.capabilities().has_movers {
             affected.unavailable = external_outage(ring, wall_ms);
         } else if let Some(reports) = reports.filter(|_| ring.founded) {
             let outages = outages(ring, reports, now_ms);

@@ -65,7 +65,9 @@ pub(super) fn claimed(
 
 /// The survey of an external ring in recovery. The mover sets its target.
 pub(super) fn survey(state: &State, name: &RingName, ring: &RingState) -> Option<v1::MoveTask> {
-    let survey_token = ring.survey_token().filter(|_| ring.config.external)?;
+    let survey_token = ring
+        .survey_token()
+        .filter(|_| ring.capabilities().has_movers)?;
     let nodes = ring
         .roster
         .keys()

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use annulus_membership::{
-    Change, ChangePhase, ChangeRecord, NodeReport, PinKind, Reports, RingState, Spans, State,
-    TransitionState, condition, external::Task, fold,
+    Change, ChangePhase, ChangeRecord, Feature, Mode, NodeReport, PinKind, Reports, RingState,
+    Spans, State, TransitionState, condition, external::Task, fold,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step};
@@ -30,7 +30,7 @@ pub(super) fn ring(
     let recovery = context.recoveries.reason(state, name);
     let load = RingLoad::of(context, name, ring);
     let wall_ms = context.node.wall_ms();
-    let has_agents = !ring.config.external;
+    let has_agents = ring.capabilities().has_agents;
     let mut status = context.streams.while_leading(name, |reports| {
         // A ring that is not bootstrapped has no replica sets, so no slot is under-replicated.
         let shortfall = if ring.founded {
@@ -133,7 +133,7 @@ pub(super) fn ring(
             held: ring.held.as_ref().map(|control| control.reason.clone()),
             recovery,
             pins: pins(ring),
-            kind: ring.config.kind.to_string(),
+            kind: ring.mode().kind().to_string(),
             warm_up: (!ring.config.warm_up.is_none()).then(|| v1::WarmUp {
                 limit_ms: ring.config.warm_up.limit_ms(),
                 hit_ratio_permille: ring
@@ -144,11 +144,11 @@ pub(super) fn ring(
             }),
             serve_when_isolated: ring.config.serve_when_isolated,
             safety_window_ms: ring.config.safety_window_ms,
-            exclusive: ring.config.exclusive,
+            exclusive: ring.mode() == Mode::Exclusive,
             suspect_ms: has_agents.then_some(ring.config.liveness.suspect_ms),
             down_ms: has_agents.then_some(ring.config.liveness.down_ms),
             auto_remove_ms: has_agents.then_some(ring.auto_remove_ms.unwrap_or(0)),
-            self_service: (has_agents && state.feature_level.0 >= 4)
+            self_service: (has_agents && Feature::SelfService.is_in(state.feature_level))
                 .then_some(ring.sidecars.self_service),
             state_losses: (ring.sidecars.losses.iter())
                 .filter(|(_, loss)| loss.is_recent(wall_ms))
@@ -285,7 +285,7 @@ fn pins(ring: &RingState) -> Vec<v1::PinStatus> {
 /// Counts members by adopted epoch. Epoch 0 counts those that have not reported to this leader.
 pub(crate) fn adopted(ring: &RingState, reports: &Reports) -> BTreeMap<u64, u32> {
     let mut counts = BTreeMap::new();
-    if ring.config.external {
+    if !ring.capabilities().has_agents {
         return counts;
     }
     for member in ring.members.values() {
@@ -390,7 +390,7 @@ pub(crate) fn liveness(
     member: &Member,
     now_ms: u64,
 ) -> &'static str {
-    if ring.config.external {
+    if !ring.capabilities().has_agents {
         match member.availability {
             Availability::Up => "up",
             Availability::Down => "down",
@@ -504,7 +504,7 @@ pub(crate) fn progress(
     running: &TransitionState,
     reports: Option<&Reports>,
 ) -> Progress {
-    if ring.config.external {
+    if ring.capabilities().has_movers {
         return move_progress(ring, running);
     }
     let mut progress = Progress::default();
@@ -531,7 +531,7 @@ pub(crate) fn progress(
             );
         }
     }
-    if ring.config.is_cache() {
+    if !ring.capabilities().verifies_copies {
         let copies = reports.map(|reports| condition::cache_copies(ring, running, reports));
         (progress.copied, progress.verified) = (copies.unwrap_or_default().copied, 0);
     }

@@ -1,5 +1,6 @@
 //! Audit records for what the leader does by itself.
 
+use annulus_membership::Feature;
 use annulus_membership::{
     ChangeId, Command, RingCommand,
     audit::{AUTO_BALANCE, Action, SYSTEM},
@@ -17,7 +18,7 @@ pub(super) fn automatic(context: &Context, command: Command) -> Command {
     };
     let (name, details, reason) = match own {
         RingCommand::Change { change, .. } | RingCommand::Requested { change, .. }
-            if !context.node.shared().level().is_first() =>
+            if Feature::Audit.is_in(context.node.shared().level()) =>
         {
             let node = change.node().map(|node| format!("node={node}"));
             let name = format!("auto_{}", change.kind());

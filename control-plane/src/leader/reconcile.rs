@@ -3,6 +3,7 @@
 //! Every pass asks [`next`] for the step, so a leader can crash at any point and its successor continues.
 //! The loop itself only keeps one proposal per ring in flight and rate-limits epochs.
 
+use annulus_membership::Feature;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -460,9 +461,13 @@ impl Reconciler {
 }
 
 fn is_brisk(state: &State, name: &RingName) -> bool {
-    let ring = state.rings.get(name).filter(|ring| ring.config.exclusive);
+    let ring = state
+        .rings
+        .get(name)
+        .filter(|ring| ring.capabilities().switches_by_batch);
     let transition = ring.and_then(|ring| ring.transition.as_ref());
-    state.feature_level.0 >= 4 && transition.is_some_and(|one| !one.balances)
+    Feature::RollingUpdates.is_in(state.feature_level)
+        && transition.is_some_and(|one| !one.balances)
 }
 
 /// Logs a proposal's outcome. Returns whether the ring should back off.
@@ -589,7 +594,7 @@ fn running_timers(state: &State) -> BTreeSet<(RingName, Timer)> {
         }
         if let Some(transition) = &ring.transition
             && transition.step == Step::Copying
-            && ring.config.is_cache()
+            && ring.capabilities().warms_up
         {
             running.insert((name.clone(), Timer::WarmUp(transition.id.0)));
         }
@@ -601,7 +606,7 @@ fn running_timers(state: &State) -> BTreeSet<(RingName, Timer)> {
             .filter(|one| ring.recovery.is_none() && one.left_ms(state.ring_time_ms) > 0);
         running.extend(counted.map(|one| (name.clone(), Timer::Removal(one.counts_until_ms))));
         let mut kept = ring.retained.iter().filter(|one| !one.kept.is_empty());
-        if !ring.config.external {
+        if !ring.capabilities().has_movers {
             running.extend(kept.map(|one| (name.clone(), Timer::Grace(one.session.0))));
         } else if ring.recovery.is_none()
             && kept.any(|one| one.grace_left_ms(ring.config.grace_ms, state.ring_time_ms) > 0)

@@ -1,13 +1,14 @@
 //! Checks an agent's `Hello` against the registered nodes: registers the node, records its new address,
 //! or rejects it.
 
+use annulus_membership::Feature;
 use std::time::Duration;
 
 use annulus_membership::{
     Command, HandshakeAction, Hello, Outcome, Registration, Rejection, RingCommand,
     check_rebuild_sources, handshake,
 };
-use annulus_ring::{Endpoint, FeatureLevel, Incarnation, NodeId, RingName};
+use annulus_ring::{Endpoint, Incarnation, NodeId, RingName};
 
 use crate::{
     context::{Context, counters},
@@ -64,7 +65,10 @@ pub(crate) async fn admit(
                         .await?;
                 }
                 let rebuilt = context.read_state(|state| {
-                    let known = state.rings.get(ring).filter(|one| !one.config.is_cache())?;
+                    let known = state
+                        .rings
+                        .get(ring)
+                        .filter(|one| one.capabilities().protects_writes)?;
                     Some(known.registered(node)?.rebuilding)
                 });
                 return Ok(Welcome {
@@ -133,7 +137,7 @@ async fn publish_service(
 ) -> Result<(), HandshakeError> {
     let shared = context.node.shared();
     let known = shared.read(|state, _| state.rings.get(ring)?.registered(node)?.service.clone());
-    if known == service || shared.level().is_first() {
+    if known == service || !Feature::ServiceAddresses.is_in(shared.level()) {
         return Ok(());
     }
     let command = RingCommand::SetService {
@@ -153,7 +157,7 @@ async fn record_keep_on_restart(
     keeps: bool,
 ) -> Result<(), HandshakeError> {
     let known = context.read_state(|state| Some(state.rings.get(ring)?.keeps_on_restart(node)));
-    if known == Some(keeps) || context.node.shared().level() < FeatureLevel(5) {
+    if known == Some(keeps) || !Feature::KeepOnRestart.is_in(context.node.shared().level()) {
         return Ok(());
     }
     let command = RingCommand::SetKeepOnRestart {

@@ -19,7 +19,7 @@
 //! | Folder | Contents |
 //! |---|---|
 //! | `model/` | Data types: [`state`], [`command`], [`event`], [`rejection`]; [`State::hash`] |
-//! | `rules/` | Rules on committed state: preflight checks, [`evidence`], feature levels, snapshots ([`view`]) |
+//! | `rules/` | Rules on committed state: preflight checks, [`evidence`], feature levels, kinds of ring ([`Mode`]), snapshots ([`view`]) |
 //! | `evolve/` | Applies a command's events |
 //! | `decide/` | Validates a command |
 //! | `reports/` | What the leader keeps in memory ([`reports`]) |
@@ -81,5 +81,8 @@ pub use reports::{
 pub use rules::{
     balancing, conversion, evidence, expected,
     external::{SlotGroup, Wait},
-    fold, removal, view,
+    fold,
+    levels::Feature,
+    modes::{Capabilities, Mode, Support},
+    removal, view,
 };

@@ -50,7 +50,7 @@ pub(super) async fn set(
         let ring = state
             .rings
             .get(&name)
-            .filter(|ring| is_new && !ring.config.external)?;
+            .filter(|ring| is_new && ring.capabilities().has_agents)?;
         let streams = &admin.context.streams;
         streams.while_leading(&name, |reports| reports?.loads().immovable(ring))
     });

@@ -102,7 +102,10 @@ pub(super) async fn abort(
         let check = |state: &State| {
             // Skip the safety check if this request ID was already answered or the ring is unknown. The
             // proposal below gives the right response in both cases. An external ring undoes no switch.
-            let ring = state.rings.get(&name).filter(|ring| !ring.config.external);
+            let ring = state
+                .rings
+                .get(&name)
+                .filter(|ring| ring.capabilities().rolls_back);
             let (None, Some(ring)) = (state.answer(request_id), ring) else {
                 return Ok(());
             };

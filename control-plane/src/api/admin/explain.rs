@@ -68,7 +68,7 @@ pub(super) async fn range(
         let has_slot = |span: &v1::SlotSpan| (span.first..=span.last).contains(&slot.0);
         moves.retain(|one| one.slots.iter().any(has_slot));
         Ok(v1::ExplainRangeResponse {
-            external: ring.config.external,
+            external: ring.capabilities().has_movers,
             moves,
             freshness: Some(freshness),
             epoch: ring.epoch.0,
@@ -172,7 +172,7 @@ pub(super) async fn retained(
         Ok::<_, ApiError>(admin.context.streams.while_leading(&name, |reports| {
             let reports = reports.unwrap_or(&no_reports);
             let copies = why_kept(state, ring, reports, node.as_ref(), slot);
-            (copies, ring.config.external)
+            (copies, ring.capabilities().has_movers)
         }))
     })?;
     Ok(v1::WhyKeptResponse {

@@ -18,7 +18,7 @@ const GENERATION_LIMIT: u64 = 1 << 52;
 /// The ring with this name, which must be external.
 pub(super) fn ring<'a>(state: &'a State, name: &RingName) -> Result<&'a RingState, ApiError> {
     let ring = state.rings.get(name).ok_or_else(|| unknown_ring(name))?;
-    if !ring.config.external {
+    if !ring.capabilities().has_movers {
         return Err(Rejection::NotExternal { ring: name.clone() }.into());
     }
     Ok(ring)
@@ -26,7 +26,7 @@ pub(super) fn ring<'a>(state: &'a State, name: &RingName) -> Result<&'a RingStat
 
 /// Fails if `ring` is external. `what` names the request, and why it does not apply.
 pub(crate) fn require_agents(ring: &RingState, what: &str) -> Result<(), Rejection> {
-    if ring.config.external {
+    if !ring.capabilities().has_agents {
         let what = what.to_owned();
         return Err(Rejection::NotForExternal { what });
     }

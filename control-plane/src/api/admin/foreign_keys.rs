@@ -3,13 +3,14 @@
 //! The counts come from heartbeats, so this runs before a command is proposed and never in `decide`. The
 //! reconciler checks a queued change again before it starts.
 
+use annulus_membership::Feature;
 use std::{collections::BTreeSet, time::Duration};
 
 use annulus_membership::{
     Change, ChangePhase, Command, Founder, Request, RequestId, RingCommand, RingState,
 };
 use annulus_proto::v1;
-use annulus_ring::{FeatureLevel, NodeId, RingName};
+use annulus_ring::{NodeId, RingName};
 use tokio::time::{Instant, sleep};
 
 use super::Admin;
@@ -44,8 +45,8 @@ pub(super) async fn check(
         _ => false,
     };
     let context = &admin.context;
-    let is_cache = |ring: &RingState| ring.config.is_cache();
-    if !adds_nodes || !context.read_state(|state| state.rings.get(name).is_some_and(is_cache)) {
+    let is_checked = |ring: &RingState| ring.capabilities().checks_foreign_keys;
+    if !adds_nodes || !context.read_state(|state| state.rings.get(name).is_some_and(is_checked)) {
         return Ok(());
     }
     // A follower may lack the node's registration, or the answer to an earlier try.
@@ -113,10 +114,10 @@ pub(super) fn needs_mark(admin: &Admin, name: &RingName, command: &RingCommand) 
         return false;
     };
     // The bootstrap checks the joins that precede it.
-    let applies =
-        |ring: &RingState| ring.founded && ring.config.is_cache() && !ring.config.exclusive;
+    let applies = |ring: &RingState| ring.founded && ring.capabilities().may_drop_entries;
     admin.context.read_state(|state| {
-        state.feature_level >= FeatureLevel(5) && state.rings.get(name).is_some_and(applies)
+        Feature::KeepingForeignKeys.is_in(state.feature_level)
+            && state.rings.get(name).is_some_and(applies)
     })
 }
 
@@ -129,7 +130,7 @@ pub(super) fn check_bootstrap(
     founders: &[Founder],
     accept: bool,
 ) -> Result<Vec<String>, ApiError> {
-    if !ring.config.is_cache() {
+    if !ring.capabilities().checks_foreign_keys {
         return Ok(Vec::new());
     }
     let is_queued = |node: &NodeId| {

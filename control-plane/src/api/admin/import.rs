@@ -27,7 +27,7 @@ pub(super) async fn bootstrap(
     let (command, notes) = run_blocking(move || {
         let known = match state.rings.get(&name) {
             None => return Err(Rejection::UnknownRing { ring: name }),
-            Some(known) if !known.config.external => {
+            Some(known) if !known.capabilities().has_movers => {
                 return Err(Rejection::NotExternal { ring: name });
             }
             Some(known) if known.founded => return Err(Rejection::AlreadyFounded { ring: name }),

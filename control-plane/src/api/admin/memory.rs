@@ -26,7 +26,8 @@ pub(super) async fn warnings(
         _ => false,
     };
     let context = &admin.context;
-    let copies = |ring: &RingState| !ring.config.warm_up.is_none() && !ring.config.exclusive;
+    let copies =
+        |ring: &RingState| !ring.config.warm_up.is_none() && ring.capabilities().may_drop_entries;
     if !is_planned || !context.read_state(|state| state.rings.get(name).is_some_and(copies)) {
         return None;
     }

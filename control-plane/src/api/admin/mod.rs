@@ -33,6 +33,7 @@ mod task;
 pub(super) mod upgrade;
 mod verify;
 
+use annulus_membership::Feature;
 use std::sync::Arc;
 
 use annulus_membership::{Change, Command, Outcome, RequestId, RingCommand};
@@ -41,7 +42,7 @@ use annulus_proto::{
     snapshot::{Expect, verify_and_decode},
     v1,
 };
-use annulus_ring::{Epoch, FeatureLevel, RingName, Snapshot};
+use annulus_ring::{Epoch, RingName, Snapshot};
 use rand::RngExt as _;
 
 use super::{
@@ -116,8 +117,9 @@ impl Admin {
     fn checks_formats(&self, ring: &RingName) -> bool {
         self.context.read_state(|state| {
             let config = state.rings.get(ring).map(|ring| &ring.config);
-            state.feature_level >= FeatureLevel(5)
-                && config.is_some_and(|it| !it.warm_up.is_none() && !it.exclusive)
+            Feature::FormatChecks.is_in(state.feature_level)
+                && config
+                    .is_some_and(|it| !it.warm_up.is_none() && it.capabilities().may_drop_entries)
         })
     }
 
@@ -142,7 +144,7 @@ impl Admin {
         let earlier = earlier::Notes::before(&self.context, call, request_id, &command).await;
         // At feature level 1 only this server knows that a ring is in recovery, so check here. At higher
         // levels the state machine rejects the command.
-        if self.context.node.shared().level().is_first() {
+        if !Feature::LoggedRecovery.is_in(self.context.node.shared().level()) {
             check_not_recovering(&self.context, &ring)?;
         }
         let warnings = Box::pin(memory::warnings(self, call, &ring, &command)).await;

@@ -1,5 +1,6 @@
 //! Calls about nodes, zones and their membership changes.
 
+use annulus_membership::Feature;
 use std::collections::BTreeSet;
 
 use annulus_membership::{Blocked, Change, ForcedRemoval, Restart, RingCommand, restart};
@@ -113,7 +114,7 @@ fn replace_command(request: &v1::ReplaceNodeRequest, level: FeatureLevel) -> Dec
         return Ok(RingCommand::Rebuild { node, stopped });
     }
     // Lower levels cannot record the consent, and do not check for keys again.
-    let accept = request.accept && level >= FeatureLevel(4);
+    let accept = request.accept && Feature::ReplacementConsent.is_in(level);
     let change = Change::Replace {
         node,
         by,

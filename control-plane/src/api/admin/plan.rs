@@ -237,7 +237,7 @@ fn outlook_message(ring_name: &str, ring: &RingState, outlook: Outlook) -> v1::P
         leaving_waves: outlook.hand_overs.leaving_waves,
         evening_hand_overs: outlook.hand_overs.evening,
         copy_ms: outlook.copy_ms,
-        external: ring.config.external,
+        external: ring.capabilities().has_movers,
         soak_ms: ring.config.soak_ms,
         grace_ms: ring.config.grace_ms,
         undo: outlook.undo.into_iter().map(undo).collect(),

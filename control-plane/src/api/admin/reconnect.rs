@@ -46,7 +46,10 @@ fn first_missing(
     is_needed: &dyn Fn(&RingName, &NodeId) -> bool,
 ) -> Option<NodeId> {
     context.read_state(|state| {
-        let mut rings = state.rings.iter().filter(|(_, ring)| !ring.config.external);
+        let mut rings = state
+            .rings
+            .iter()
+            .filter(|(_, ring)| ring.capabilities().has_agents);
         rings.find_map(|(name, ring)| {
             context.streams.while_leading(name, |reports| {
                 let missing = ring.members.iter().find(|&(node, member)| {

@@ -1,5 +1,6 @@
 //! Calls about a ring as a whole.
 
+use annulus_membership::{Feature, Mode};
 use annulus_membership::{
     MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command,
     external::ExternalCommand, founders,
@@ -95,7 +96,8 @@ pub(super) async fn convert(
         let new_hash = hash.is_some_and(|hash| hash != config.hash);
         // Changing a durable ring's hash needs a repartition, which feature level 1 lacks. There the
         // command goes to the state machine, which rejects it with the same error reason as version 0.1.0.
-        let copies = !config.is_cache() && !admin.context.node.shared().level().is_first();
+        let copies = config.capabilities().rehashes_by_copying
+            && Feature::Repartitions.is_in(admin.context.node.shared().level());
         if new_seed || (new_hash && copies) {
             return super::repartition::start(admin, call, request_id, name, hash, request).await;
         }
@@ -357,17 +359,16 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
             .parse()
             .map_err(|error: UnknownKind| ApiError::field("kind", error.to_string()))?,
     };
-    let defaults = match kind {
-        RingKind::Durable if request.external => RingConfig {
+    let defaults = match Mode::of(kind, request.exclusive, request.external) {
+        Mode::External => RingConfig {
             slot_bits: 8,
             replication: Replication { rf: 1, w: 1, r: 1 },
             soak_ms: 0,
             ..RingConfig::default()
         },
-        RingKind::Durable => RingConfig::default(),
+        Mode::Durable => RingConfig::default(),
         // During the soak, a drained service forwards the requests of routers that lag.
-        RingKind::Cache if request.exclusive => RingConfig {
-            kind,
+        Mode::Exclusive => RingConfig {
             replication: Replication { rf: 1, w: 1, r: 1 },
             soak_ms: 10_000,
             grace_ms: 0,
@@ -376,8 +377,7 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
             ..RingConfig::default()
         },
         // A cache can afford to lose data, so by default it has no soak or grace period.
-        RingKind::Cache => RingConfig {
-            kind,
+        Mode::Cache => RingConfig {
             soak_ms: 0,
             grace_ms: 0,
             ..RingConfig::default()

@@ -114,7 +114,10 @@ pub(super) async fn check(
     let changes = context.read_state(|state| changes_of(state, name, command));
     for (node, removal) in changes.iter().filter_map(Change::forced_removal) {
         let recorded = context.read_state(|state| {
-            let ring = state.rings.get(name).filter(|ring| !ring.config.external)?;
+            let ring = state
+                .rings
+                .get(name)
+                .filter(|ring| ring.capabilities().has_agents)?;
             annulus_membership::slots_at_risk(ring, node).ok()
         });
         // The proposal gives the reason why the node cannot be removed. An external ring has no reports.

@@ -1,5 +1,6 @@
 //! Lets a node's own certificate join and drain that node, on a ring that allows it.
 
+use annulus_membership::Feature;
 use annulus_membership::{Change, ChangeId, Requester, RingCommand, RingState};
 use annulus_proto::v1;
 use annulus_ring::{FeatureLevel, RingName};
@@ -92,7 +93,7 @@ pub(super) fn on_exit(command: RingCommand, level: FeatureLevel) -> RingCommand 
         RingCommand::Change {
             change,
             expected_layout_epoch,
-        } if level >= FeatureLevel(4) => RingCommand::Requested {
+        } if Feature::SelfService.is_in(level) => RingCommand::Requested {
             by: Requester::Node,
             change,
             expected_layout_epoch,

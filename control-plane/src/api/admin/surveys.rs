@@ -31,7 +31,7 @@ pub(super) fn apply_to(state: &State, name: &RingName, request: &v1::AdoptRingRe
     state
         .rings
         .get(name)
-        .is_some_and(|ring| ring.config.external)
+        .is_some_and(|ring| ring.capabilities().has_movers)
         || request.dry_run
         || request.stopped.is_some()
         || !request.surveys.is_empty()

@@ -198,7 +198,11 @@ async fn survey(context: &Context) -> v1::UpgradeStatus {
 fn agents(context: &Context) -> Vec<Agent> {
     let mut agents = Vec::new();
     context.read_state(|state| {
-        for (name, ring) in state.rings.iter().filter(|(_, ring)| !ring.config.external) {
+        for (name, ring) in state
+            .rings
+            .iter()
+            .filter(|(_, ring)| ring.capabilities().has_agents)
+        {
             for node in ring.roster.keys() {
                 let build = context.streams.build(name, node);
                 let build = build.or_else(|| context.recoveries.build(name, node));

@@ -97,7 +97,7 @@ pub(super) async fn run_stream(
     };
     let is_exclusive = context.read_state(|state| {
         let known = state.rings.get(&hello.ring);
-        known.is_some_and(|known| known.config.exclusive)
+        known.is_some_and(|known| known.capabilities().has_leases)
     });
     if is_exclusive && !supports_exclusive {
         let node = hello.node_id.clone();

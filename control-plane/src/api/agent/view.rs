@@ -1,5 +1,6 @@
 //! Builds the view of a ring that the leader sends to one agent.
 
+use annulus_membership::Mode;
 use std::collections::BTreeSet;
 
 use annulus_membership::RingState;
@@ -26,11 +27,11 @@ impl Session {
             let known = self.ring(state)?;
             let mut view = v1::View {
                 terms: Some(v1::RingTerms {
-                    kind: known.config.kind.to_string(),
-                    copies: !known.config.is_cache() || !known.config.warm_up.is_none(),
+                    kind: known.mode().kind().to_string(),
+                    copies: !known.capabilities().warms_up || !known.config.warm_up.is_none(),
                     serves_when_isolated: known.config.serve_when_isolated,
                     safety_window_ms: known.config.safety_window_ms,
-                    exclusive: known.config.exclusive,
+                    exclusive: known.mode() == Mode::Exclusive,
                     warm_up_limit_ms: known.config.warm_up.limit_ms(),
                     refill: (state.wants_losses(known) || known.running_refill().is_some())
                         .then(|| refill(known, &self.hello.node_id)),

@@ -69,7 +69,7 @@ impl Observed<'_> {
     /// The copies that a plain cache lacks, while an abort can still keep their sources.
     pub(super) fn missing_copies(self, transition: &TransitionState) -> Option<Condition> {
         let (ring, step) = (self.ring, transition.step);
-        let is_warmed = !ring.config.exclusive && !ring.config.warm_up.is_none();
+        let is_warmed = ring.capabilities().may_drop_entries && !ring.config.warm_up.is_none();
         if !is_warmed || !(Step::Copying..=Step::Switched).contains(&step) {
             return None;
         }

@@ -146,7 +146,7 @@ pub fn conditions(
     };
     let mut found = Vec::new();
     observed.operations(state, &mut found);
-    if ring.config.external {
+    if ring.capabilities().has_movers {
         observed.external(state, &mut found);
         return found;
     }

@@ -43,7 +43,7 @@ impl Observed<'_> {
             && let Some(node) = chain::blocker(ring)
             && !ring.is_force_removed(node)
         {
-            let stopped = !ring.config.external && !self.allows(node, Purpose::Running);
+            let stopped = ring.capabilities().has_agents && !self.allows(node, Purpose::Running);
             let blocked = Condition::at(node, Detail::ChainBlocked { stopped });
             found.push(blocked.with_since(self.unresponsive_since(node)));
         }

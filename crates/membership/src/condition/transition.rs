@@ -240,7 +240,9 @@ impl Observed<'_> {
         if let Some(down) = pair.find(|node| self.ring.is_down(node)) {
             return Some(HandoverDelay::MarkedDown(down.clone()));
         }
-        if self.ring.maintenance.contains_key(successor) && !self.ring.config.exclusive {
+        if self.ring.maintenance.contains_key(successor)
+            && !self.ring.capabilities().switches_by_batch
+        {
             return Some(HandoverDelay::InMaintenance);
         }
         let report = current(self.ring, self.reports, successor)?;

@@ -76,7 +76,7 @@ pub(super) fn requeue(ring: &RingState, id: TransitionId) -> Result<Decision, Re
         Step::FlippingBack => Err(Rejection::FlipsBack),
         // The new owners of single replicas already serve. Only an operator moves those slots back.
         step @ Step::Switched if ring.seals_at_switch() => Err(Rejection::TooLateToReplan { step }),
-        Step::Switched if !(transition.balances && ring.config.exclusive) => {
+        Step::Switched if !(transition.balances && ring.capabilities().switches_by_batch) => {
             Ok(vec![Event::RollbackBegun].into())
         }
         _ => {

@@ -49,7 +49,7 @@ pub(crate) fn decide(
             _ => "change recorded: it runs after the ring is bootstrapped",
         };
         notes.push(note.to_owned());
-    } else if ring.config.exclusive && change.forced_removal().is_some() {
+    } else if ring.capabilities().has_leases && change.forced_removal().is_some() {
         notes.push(
             "its slots start empty on other nodes once its safety window has expired".to_owned(),
         );

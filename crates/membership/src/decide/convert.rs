@@ -23,7 +23,7 @@ pub(super) fn begin(
 ) -> Result<Decision, Rejection> {
     let now = ring.coordinates();
     if let Some(layout) = layout.filter(|layout| *layout != LAYOUT) {
-        if ring.config.is_cache() {
+        if !ring.capabilities().rehashes_by_copying {
             let layout = layout.to_owned();
             return Err(Rejection::OnlySlots { layout });
         }
@@ -37,7 +37,7 @@ pub(super) fn begin(
     if to == now {
         return Err(Rejection::SameCoordinates);
     }
-    if to.hash != now.hash && !ring.config.is_cache() {
+    if to.hash != now.hash && ring.capabilities().rehashes_by_copying {
         let what = format!("hash {} to {}", now.hash, to.hash);
         return Err(Rejection::OtherCoordinates { what });
     }
@@ -79,9 +79,9 @@ pub(super) fn begin(
          stopped within {} s",
         CONVERSION_BUDGET_MS / 1000
     )];
-    if ring.config.is_cache() {
+    if !ring.capabilities().rehashes_by_copying {
         let note = if to.hash == now.hash {
-            "a Redis cache keeps its entries; other caches may start cold"
+            "the cache keeps its entries if its store can renumber its slots, and otherwise starts cold"
         } else {
             "the cache starts cold"
         };

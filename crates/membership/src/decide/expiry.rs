@@ -30,7 +30,10 @@ pub(super) fn reassign(
     lists: &[SlotChange],
     loses_state: bool,
 ) -> Result<Decision, Rejection> {
-    let record = ring.changes.get(&change).filter(|_| ring.config.exclusive);
+    let record = ring
+        .changes
+        .get(&change)
+        .filter(|_| ring.capabilities().has_leases);
     let expired = record.filter(|record| record.ran_out);
     let Some((dead, _)) = expired.and_then(|record| record.removal()) else {
         return Err(Rejection::NoWindow { change });

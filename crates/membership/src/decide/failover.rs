@@ -58,7 +58,7 @@ pub(super) fn promote_incoming(
     for slot in slots {
         let sets = ring.sets(*slot);
         let owner = sets.owner().and_then(|owner| ring.by_handle(owner));
-        let fault = if ring.config.seals_handovers() || sets.step != Some(Step::Switched) {
+        let fault = if ring.capabilities().seals_handovers || sets.step != Some(Step::Switched) {
             BatchFault::OtherKind
         } else if !sets.new.contains(&next) {
             BatchFault::NotInTarget
@@ -89,7 +89,7 @@ pub(super) fn intend(
     in_order(ring, slots, MAX_FAILOVER)?;
     let fault = |slot: Slot, reason| Err(Rejection::BadWave { slot, reason });
     let is_down = ring.is_down(owner);
-    if !is_down && (!by_slot || ring.config.is_cache()) {
+    if !is_down && (!by_slot || !ring.capabilities().fences_failovers) {
         return fault(slots[0], BatchFault::OwnerUp);
     }
     if ring.is_down(successor) {

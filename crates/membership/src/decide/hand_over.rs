@@ -42,7 +42,8 @@ pub(super) fn decide_all(
         events.extend(step(ring, hand_over, Some(state.rules()))?.events);
     }
     for event in &mut events {
-        let seals = matches!(event, Event::BatchStarted { .. }) && ring.config.seals_handovers();
+        let seals =
+            matches!(event, Event::BatchStarted { .. }) && ring.capabilities().seals_handovers;
         match event {
             Event::BatchStarted { batch } | Event::FailoverBegun { batch } => {
                 if let Some(slot) = batch.slots.iter().find(|slot| !busy.insert(**slot)) {
@@ -136,14 +137,16 @@ fn begin(
 ) -> Result<Decision, Rejection> {
     let while_moving = concurrent.is_some_and(|rules| rules.plans_restarts);
     // A cache fails over by a plain handover, which must not wait for a pause or a transition.
-    let fails_over = concurrent.is_some() && !ring.config.seals_handovers() && ring.is_down(owner);
-    let rolls_back = ring.config.exclusive && ring.transition_at(Step::FlippingBack).is_some();
+    let fails_over =
+        concurrent.is_some() && !ring.capabilities().seals_handovers && ring.is_down(owner);
+    let rolls_back =
+        ring.capabilities().switches_by_batch && ring.transition_at(Step::FlippingBack).is_some();
     if !fails_over && !rolls_back {
         super::suspension::moves(ring)?;
     }
     let (old, new) = (ring.member(owner)?.handle, ring.member(successor)?.handle);
-    let is_large =
-        ring.config.exclusive && concurrent.is_some_and(|rules| rules.hands_over_at_exit);
+    let is_large = ring.capabilities().switches_by_batch
+        && concurrent.is_some_and(|rules| rules.hands_over_at_exit);
     in_order(
         ring,
         slots,
@@ -159,7 +162,7 @@ fn begin(
         if sets.old.first() != Some(&old) {
             return fault(BatchFault::NotOwner);
         }
-        if ring.config.exclusive {
+        if ring.capabilities().switches_by_batch {
             let running = ring.transition.as_ref();
             if old == new || sets.new != [new] || !running.is_some_and(|one| one.switches_batches())
             {
@@ -227,7 +230,7 @@ pub(crate) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, L
 
 /// The decision that makes `successor` the owner of the batch's slots.
 pub(super) fn committed(ring: &RingState, batch: &HandoverBatch, successor: Handle) -> Decision {
-    let reorder = |slot: &Slot| match ring.config.exclusive {
+    let reorder = |slot: &Slot| match ring.capabilities().switches_by_batch {
         true => (*slot, List::from_slice(&[successor])),
         false => reordered(ring, *slot, successor),
     };
@@ -253,7 +256,7 @@ fn commit(
     }
     let successor = ring.members[&batch.successor].handle;
     let done = Ok(committed(ring, batch, successor));
-    if !ring.config.seals_handovers() {
+    if !ring.capabilities().seals_handovers {
         // A cache ring seals nothing, so there are no positions to compare.
         return done;
     }

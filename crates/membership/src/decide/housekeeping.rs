@@ -57,11 +57,11 @@ pub(super) fn set_times(
 }
 
 pub(super) fn set_warm_up(ring: &RingState, warm_up: WarmUp) -> Result<Decision, Rejection> {
-    if !ring.config.is_cache() {
+    if !ring.capabilities().warms_up {
         let setting = "a warm-up".to_owned();
         return Err(Rejection::NotACache { setting });
     }
-    if ring.config.exclusive && warm_up.is_none() {
+    if !ring.capabilities().may_drop_entries && warm_up.is_none() {
         let what = "moves without a warm-up".to_owned();
         return Err(Rejection::NotForExclusive { what });
     }

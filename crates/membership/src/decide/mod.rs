@@ -184,6 +184,7 @@ impl State {
                 found: config.slot_bits,
             });
         }
+        config.check_mode()?;
         crate::rules::external::check(config)?;
         exclusive::check(config)?;
         crate::rules::cache::check(config)?;
@@ -191,7 +192,7 @@ impl State {
         window::check(config)?;
         config.liveness.checked()?;
         // Weak quorums are acceptable for a cache: the cost is a miss, or a stale entry until it expires.
-        let accept = accept || config.is_cache();
+        let accept = accept || !config.capabilities().protects_writes;
         window::quorums(config.safety_window_ms, config.replication, accept)?;
         let config = config.clone();
         Ok(vec![Event::RingCreated { config }].into())
@@ -218,7 +219,7 @@ fn decide_ring(
         return Err(Rejection::Converting);
     }
     exclusive::check_command(state, ring, command)?;
-    match ring.config.external {
+    match ring.capabilities().has_movers {
         true => external::decide(state, name, ring, command),
         false => decide_shared(state, name, ring, command),
     }

@@ -54,7 +54,7 @@ pub(super) fn permit(
     if left_ms > 0 {
         return not(first, PermitFault::Grace(left_ms));
     }
-    if ring.config.is_cache() {
+    if !ring.capabilities().verifies_copies {
         // A deleted cache entry only causes a miss, so no evidence is needed.
         if let Some(slot) = copies.slots.iter().find(|slot| !known.kept.contains(slot)) {
             return Err(no_such(copies, *slot));

@@ -100,7 +100,7 @@ pub(crate) fn adopt(
         ));
     }
     let surveyed = ring.survey_token().map(|token| token.generation);
-    if ring.config.external && surveyed != Some(adopted.generation) {
+    if ring.capabilities().has_movers && surveyed != Some(adopted.generation) {
         return Err(cannot_adopt(
             "the recovery has begun again since the survey; survey every store again",
         ));
@@ -113,12 +113,7 @@ pub(crate) fn adopt(
     for copies in &mut adopted.retained {
         copies.since_ms = state.ring_time_ms;
     }
-    let purges = purges_redis(&adopted);
-    let reason = if purges && state.rules().keeps_recovered_entries {
-        "the ring was recovered, which emptied any Redis servers"
-    } else {
-        "the ring was recovered"
-    };
+    let reason = (state.rules().recovery_reason)(&adopted);
     for suspension in [&mut adopted.paused, &mut adopted.held] {
         suspension.get_or_insert_with(|| Suspension {
             reason: reason.to_owned(),
@@ -134,8 +129,8 @@ pub(crate) fn adopt(
         adopted.balance.settings.by = None;
     }
     adopted.published_at_ms = state.wall_ms;
-    let effect = if purges {
-        "any Redis servers of the ring are being emptied, and movement is paused"
+    let effect = if adopted.empties_servers() {
+        "the ring's cache servers are being emptied, and movement is paused"
     } else {
         "movement is paused and deletion is on hold"
     };
@@ -146,19 +141,6 @@ pub(crate) fn adopt(
              `annulus ring unhold {name}`"
         )],
     })
-}
-
-/// Whether a recovered ring may have Redis agents that purge their servers. Those publish a service address, as
-/// sidecars do and key-value nodes do not.
-pub(crate) fn purges_redis(ring: &RingState) -> bool {
-    let has_service = |node| {
-        ring.registered(node)
-            .is_some_and(|one| one.service.is_some())
-    };
-    ring.config.is_cache()
-        && !ring.config.exclusive
-        && ring.kept_generation.is_zero()
-        && ring.members.keys().any(has_service)
 }
 
 /// Refuses a state that could not be published, or that refers to slots it does not have.

@@ -7,7 +7,7 @@ use crate::model::{Event, Rejection, RingState, refill::RefillCommand};
 
 /// A pause rejects none of them: they move no data, and an unfilled owner would overwrite its peers' entries.
 pub(super) fn decide(ring: &RingState, command: &RefillCommand) -> Result<Decision, Rejection> {
-    if ring.config.seals_handovers() {
+    if ring.capabilities().seals_handovers {
         let setting = "a refill".to_owned();
         return Err(Rejection::NotACache { setting });
     }

@@ -20,7 +20,7 @@ pub(super) fn begin(
     if (hash, seed) == (config.hash, config.seed) {
         return Err(Rejection::SameCoordinates);
     }
-    if config.is_cache() {
+    if !config.capabilities().rehashes_by_copying {
         let setting = crate::model::rejection::REPARTITION.to_owned();
         return Err(Rejection::NotDurable { setting });
     }

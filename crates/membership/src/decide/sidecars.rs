@@ -40,7 +40,7 @@ pub(super) fn renew_terms(
 ) -> Result<Decision, Rejection> {
     registered(ring, node, incarnation)?;
     let is_done = (ring.sidecars.instances.get(node)).is_some_and(|known| known == instance);
-    if is_done || !ring.config.exclusive {
+    if is_done || !ring.capabilities().has_leases {
         return Ok(Decision::default());
     }
     // Its batches rely on the earlier process's state, and on seals of the earlier terms.

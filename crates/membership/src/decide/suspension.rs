@@ -53,7 +53,7 @@ pub(super) fn auto_remove(
     ring: &RingState,
     after_ms: Option<u64>,
 ) -> Result<Decision, Rejection> {
-    let limit = match ring.config.exclusive || recovers_by_itself(state, ring) {
+    let limit = match ring.capabilities().has_leases || recovers_by_itself(state, ring) {
         true => MIN_REASSIGN_MS,
         false => MIN_AUTO_REMOVE_MS,
     };

@@ -42,7 +42,11 @@ impl RingState {
     pub(super) fn commit_batch(&mut self, batch: BatchId, lists: &[(Slot, List)]) {
         for (slot, list) in lists {
             self.slots.set(*slot, list);
-            if let Some(transition) = self.transition.as_mut().filter(|_| self.config.exclusive) {
+            if let Some(transition) = self
+                .transition
+                .as_mut()
+                .filter(|_| self.config.capabilities().switches_by_batch)
+            {
                 transition.target.remove(slot);
                 self.begun_empty.remove(slot);
             }

@@ -38,7 +38,9 @@ impl RingState {
         }
         self.last_transition = *id;
         self.layout_epoch = self.epoch;
-        let switching = target.iter().filter(|_| self.config.exclusive);
+        let switching = target
+            .iter()
+            .filter(|_| self.capabilities().switches_by_batch);
         let origin = switching.map(|one| (one.slot, self.slots.list(one.slot)[0]));
         let target = target.iter().map(|one| (one.slot, one.to.clone()));
         self.transition = Some(TransitionState {
@@ -69,7 +71,7 @@ impl RingState {
     }
 
     pub(super) fn roll_back(&mut self, change: ChangeId, now_ms: u64) {
-        if self.config.exclusive {
+        if self.capabilities().switches_by_batch {
             self.reverse_target();
         }
         self.enter(Step::FlippingBack, now_ms);
@@ -90,7 +92,9 @@ impl RingState {
                 self.last_changes[slot.index()] = self.epoch;
             }
         }
-        if matches!(step, Step::Switched | Step::FlippingBack) && !self.config.exclusive {
+        if matches!(step, Step::Switched | Step::FlippingBack)
+            && !self.config.capabilities().switches_by_batch
+        {
             // The owner changes here on a cache ring, and where no replica stays.
             for (slot, new) in &transition.target {
                 if new.first() != self.slots.list(*slot).first() {
@@ -148,7 +152,7 @@ impl RingState {
                     kept.entry(node).or_default().insert(*slot);
                 }
             }
-            if transition.balances && !self.config.exclusive {
+            if transition.balances && !self.capabilities().switches_by_batch {
                 self.credit_round(*slot, new[0]);
             }
             self.slots.set(*slot, new);

@@ -210,7 +210,7 @@ impl Reports {
         for node in needed {
             // A cache drops the entries that writers have skipped only when it sees itself marked down.
             let is_current = (self.node(&node)).is_some_and(|report| report.adopted >= ring.epoch);
-            if !ring.config.seals_handovers() && !is_current {
+            if !ring.capabilities().seals_handovers && !is_current {
                 continue;
             }
             let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);

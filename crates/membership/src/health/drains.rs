@@ -15,7 +15,7 @@ impl RingState {
     /// Whether a drain ends hold-downs. A stopping member of an exclusive ring may be waiting for an operator's drain.
     #[must_use]
     pub fn is_drain_urgent(&self, on_exit: bool) -> bool {
-        self.config.exclusive || (on_exit && self.config.is_cache())
+        self.capabilities().has_leases || (on_exit && self.capabilities().hurries_exits)
     }
 }
 

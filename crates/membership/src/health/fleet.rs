@@ -102,7 +102,7 @@ impl<'a> Fleet<'a> {
             .first()
             .filter(|next| sets.old.first() != Some(next))?;
         self.get(*next)
-            .filter(|_| config.is_cache() && !config.exclusive)
+            .filter(|_| config.capabilities().recovers_lost_servers)
     }
 
     /// Whether no member has a fault, so that no slot needs to be examined.
@@ -133,7 +133,7 @@ impl<'a> Fleet<'a> {
         // replicates, such as `kv`, needs its quorums on a cache ring too, and reports failed calls.
         let owner = sets.owner().and_then(|owner| self.get(owner));
         let replicates = owner.is_some_and(|owner| owner.has(Fault::LastCallFailed));
-        (self.ring.config.is_cache() && !replicates)
+        (!self.ring.capabilities().writes_to_quorum && !replicates)
             || (sets.groups(self.quorums).iter())
                 .all(|group| group.list.iter().filter(counts).count() >= group.need)
     }

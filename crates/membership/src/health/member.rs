@@ -78,7 +78,7 @@ impl<'a> Health<'a> {
             Fault::NotServing => {
                 self.has(Fault::DetectedDown)
                     || reports.restarts.absent.contains(node)
-                    || (ring.config.exclusive && self.has(Fault::Failing))
+                    || (ring.capabilities().has_leases && self.has(Fault::Failing))
             }
             Fault::DeclaredDead => ring.is_force_removed(node),
             Fault::OperatorMaintenance => {

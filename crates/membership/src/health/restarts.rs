@@ -21,7 +21,7 @@ impl Reports {
     /// Not on a cache ring, whose clients fail their writes until a stopped replica is marked down.
     pub(crate) fn excuse(&mut self, ring: &RingState, now_ms: u64) {
         self.restarts.absent.clear();
-        if ring.maintenance.is_empty() || ring.config.is_cache() {
+        if ring.maintenance.is_empty() || !ring.capabilities().writes_to_quorum {
             return;
         }
         let lists = ring.slots.slots().map(|slot| ring.slots.list(slot));
@@ -50,8 +50,9 @@ impl Reports {
     /// Finds the replicas of a cache that writers should skip without waiting for the down time.
     pub(crate) fn find_announced_stops(&mut self, state: &State, ring: &RingState) {
         let config = &ring.config;
-        let applies =
-            state.rules().marks_down_at_exit && config.is_cache() && config.replication.rf > 1;
+        let applies = state.rules().marks_down_at_exit
+            && !config.capabilities().writes_to_quorum
+            && config.replication.rf > 1;
         let stopping = (ring.members.values())
             .filter(|member| applies && self.stops_as_announced(ring, member));
         self.restarts.announced = stopping.map(|member| member.node_id.clone()).collect();

@@ -19,7 +19,7 @@ use crate::{
 pub fn slots_at_risk(ring: &RingState, node: &NodeId) -> Result<(Spans, Spans), Rejection> {
     let member = ring.member(node)?;
     removal::check_down(ring, member)?;
-    if ring.config.is_cache() {
+    if !ring.capabilities().protects_writes {
         return Ok(Default::default());
     }
     let at_risk = removal::AtRisk::about(ring, member);
@@ -36,7 +36,7 @@ pub fn at_risk_from_old_replicas(ring: &RingState, reports: &Reports, dead: &Mem
         let counts = ring.is_intact(member.handle) && !report.untrusted.is_empty();
         counts.then_some((member.handle, &report.untrusted))
     }));
-    if old.is_empty() || ring.config.is_cache() {
+    if old.is_empty() || !ring.capabilities().protects_writes {
         return Vec::new();
     }
     let w = ring.replication().w;
@@ -70,7 +70,11 @@ pub fn check_rebuild_sources(
     node: &NodeId,
     now_ms: u64,
 ) -> Result<(), Rejection> {
-    let Some(member) = ring.members.get(node).filter(|_| !ring.config.is_cache()) else {
+    let Some(member) = ring
+        .members
+        .get(node)
+        .filter(|_| ring.capabilities().protects_writes)
+    else {
         return Ok(());
     };
     let is_present = |other: &&Member| {
@@ -127,17 +131,15 @@ pub fn check_abort(
     }
     let is_switched = transition.step == Step::Switched;
     // Only a node's report shows whether it has been emptied, and a new leader has none at first.
-    let needs_report = is_switched
-        && ring.replication().rf == 1
-        && ring.config.is_cache()
-        && !ring.config.exclusive;
+    let needs_report =
+        is_switched && ring.replication().rf == 1 && ring.capabilities().may_drop_entries;
     for member in ring.members.values() {
         let node = &member.node_id;
         let health = reports.health(ring, member).at(now_ms);
         let dead =
             !health.allows(Purpose::Restoring) || needs_report && health.has(Fault::Unreported);
         let leaves = transition.draining.contains(node) || record.change.vacates() == Some(node);
-        if dead && ring.config.exclusive {
+        if dead && ring.capabilities().switches_by_batch {
             // The switched slots cannot move back to it, so the rollback would wait.
             let switched = ring.switched_slots();
             let ranges = switched

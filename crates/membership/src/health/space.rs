@@ -244,7 +244,7 @@ fn is_urgent(ring: &RingState, change: &Change) -> bool {
 /// What the nodes receive when the layout's table is recomputed for twice the slots. Doubles `ring`.
 fn realigned_after_doubling(ring: &mut RingState, sizes: &[u64]) -> Option<Incoming> {
     // The `slots` layout keeps its table, and a cache starts cold.
-    if ring.config.strategy.is_slots() || ring.config.is_cache() {
+    if ring.config.strategy.is_slots() || !ring.capabilities().rehashes_by_copying {
         return None;
     }
     // The state machine refuses to double a busy ring, or one that has the most slots.

@@ -320,7 +320,7 @@ pub fn outlook(
         pairs,
         nodes,
     };
-    outlook.undo = undo::ways(&outlook, ring.config.external);
+    outlook.undo = undo::ways(&outlook, ring.capabilities().rolls_back);
     outlook.warnings = warn::warnings(&outlook, base, plan, ring, facts);
     outlook
 }

@@ -48,7 +48,7 @@ pub struct Undo {
 }
 
 /// One row per step, in order, with a row before the first and one after the last.
-pub(super) fn ways(outlook: &Outlook, is_external: bool) -> Vec<Undo> {
+pub(super) fn ways(outlook: &Outlook, rolls_back: bool) -> Vec<Undo> {
     let nothing = Some(Held::default());
     let mut ways = vec![Undo {
         step: None,
@@ -58,7 +58,7 @@ pub(super) fn ways(outlook: &Outlook, is_external: bool) -> Vec<Undo> {
         words: "nothing has started".to_owned(),
     }];
     let lost: u32 = outlook.nodes.iter().map(|node| node.lost).sum();
-    let words = if is_external {
+    let words = if !rolls_back {
         ways.push(Undo {
             step: Some(Step::CatchingUp),
             way: UndoMethod::Abort,

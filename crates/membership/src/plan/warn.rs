@@ -20,7 +20,7 @@ pub(super) fn warnings(
     let mut warnings = Vec::new();
     layout(outlook, base, plan.rf(base.rf), &mut warnings);
     // The members of an external ring report nothing, and its owners change only within a transition.
-    let has_agents = !ring.config.external;
+    let has_agents = ring.capabilities().has_agents;
     if has_agents {
         disks(outlook, ring, &mut warnings);
         parties(outlook, plan, facts, &mut warnings);
@@ -133,7 +133,7 @@ fn disks(outlook: &Outlook, ring: &RingState, warnings: &mut Vec<String>) {
         .map(|node| &node.node)
         .collect();
     // Redis servers and services keep their data in memory, and never report a disk.
-    if !unseen.is_empty() && !ring.config.is_cache() {
+    if !unseen.is_empty() && ring.capabilities().protects_writes {
         warnings.push(format!(
             "free disk space has not been reported yet by: {}",
             names(&unseen)

@@ -178,7 +178,10 @@ pub fn why_kept(
     let asked = |one: &Slot| slot.is_none_or(|slot| slot == *one);
     let room = PossibleSpread::of(ring);
     let unproven = cutover_lacks(ring, &room, reports);
-    let gate = ring.config.external.then(|| Gate::new(state, ring));
+    let gate = ring
+        .capabilities()
+        .has_movers
+        .then(|| Gate::new(state, ring));
     let mut all = Vec::new();
     for copies in &ring.retained {
         if node.is_some_and(|node| *node != copies.node) {

@@ -77,7 +77,7 @@ pub fn directive(
     let (reports, assignments) = (&*reports, &reports.assignments);
     let own = ring.handle(node);
     // A cache ring's handovers need no seal, so nodes get no orders for them.
-    let sealing = own.filter(|_| ring.config.seals_handovers());
+    let sealing = own.filter(|_| ring.capabilities().seals_handovers);
     let ids = sealing.map_or(&[][..], |own| reports.batches.of(own));
     let batches = ids.iter().map(|id| {
         let batch = &ring.batches[id];
@@ -92,7 +92,7 @@ pub fn directive(
             cursor: exclusive::progress(ring, reports, &batch.owner, batch)
                 .filter(|_| succeeds)
                 .and_then(|released| released.cursor.clone()),
-            hold_ms: match ring.config.exclusive {
+            hold_ms: match ring.capabilities().switches_by_batch {
                 true => reports.pace.hold_ms(batch),
                 false => 0,
             },
@@ -108,7 +108,7 @@ pub fn directive(
         .map_or(ring.last_batch, |oldest| BatchId(oldest.id.0 - 1));
     let concurrent = state.rules().concurrent_batches;
     let collects = state.rules().collects_tombstones
-        && !ring.config.is_cache()
+        && ring.capabilities().collects_tombstones
         && ring.paused.is_none()
         && ring.held.is_none()
         && ring.repartition.is_none();
@@ -117,13 +117,14 @@ pub fn directive(
         dead: ring.dead_handles(),
         ready: reports.node(node).is_some_and(|report| report.ready),
         may_exit: reports.node(node).is_some_and(|report| report.may_exit),
-        service_instance: (ring.config.exclusive && state.rules().hands_over_at_exit).then(|| {
-            ring.sidecars
-                .instances
-                .get(node)
-                .cloned()
-                .unwrap_or_default()
-        }),
+        service_instance: (ring.capabilities().has_leases && state.rules().hands_over_at_exit)
+            .then(|| {
+                ring.sidecars
+                    .instances
+                    .get(node)
+                    .cloned()
+                    .unwrap_or_default()
+            }),
         everyone_adopted: reports.everyone_adopted,
         batches: batches.collect(),
         last_batch: if concurrent {

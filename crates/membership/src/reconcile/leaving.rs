@@ -46,7 +46,7 @@ pub(crate) fn exit(ring: &RingState, reports: &Reports, slot: Slot) -> Exit {
         Exit::None
     } else if may_succeed_while_moving(sets, outgoing[0]) {
         Exit::HandOver(outgoing)
-    } else if ring.config.is_cache() {
+    } else if ring.capabilities().switch_changes_owner {
         // The switch changes the owner by itself.
         Exit::None
     } else {

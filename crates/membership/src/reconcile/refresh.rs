@@ -14,7 +14,7 @@ impl Reports {
     /// itself.
     pub fn see(&mut self, state: &State, ring: &RingState, now_ms: u64) {
         self.refreshed_ms = now_ms;
-        if ring.config.external {
+        if ring.capabilities().has_movers {
             return self.movers.see(ring, now_ms);
         }
         self.liveness = ring.config.liveness;

@@ -102,7 +102,7 @@ pub fn assess(
     view: Option<&HeldView>,
 ) -> Result<Assessment, Rejection> {
     let known = state.rings.get(name).filter(|ring| !ring.epoch.is_zero());
-    if known.is_some_and(|ring| ring.config.external) {
+    if known.is_some_and(|ring| ring.capabilities().has_movers) {
         return Err(cannot_adopt(
             "an external ring needs the surveys of its stores",
         ));

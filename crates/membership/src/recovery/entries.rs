@@ -11,17 +11,14 @@ use std::{
 use annulus_ring::{Generation, NodeId};
 
 use super::{NodeState, ViewId};
-use crate::{
-    decide::recovery::purges_redis,
-    model::{RingState, State},
-};
+use crate::model::{RingState, State};
 
 /// What a recovery does to the entries of a plain cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entries {
     /// Every node keeps them.
     Kept,
-    /// Redis agents delete them, for this reason.
+    /// The agents of cache servers delete them, for this reason.
     Purged(String),
 }
 
@@ -31,7 +28,7 @@ impl Display for Entries {
             Self::Kept => f.write_str("the nodes keep their entries"),
             Self::Purged(reason) => write!(
                 f,
-                "adopting empties every Redis server of the ring, because {reason}; services behind \
+                "adopting empties every cache server of the ring, because {reason}; services behind \
                  sidecars keep their state"
             ),
         }
@@ -46,7 +43,7 @@ pub(super) fn decide(
     nodes: &[NodeState],
     reported: &BTreeSet<NodeId>,
 ) -> Option<Entries> {
-    if !ring.config.is_cache() || ring.config.exclusive {
+    if !ring.capabilities().may_drop_entries {
         return None;
     }
     let doubt = doubt(state, ring, nodes, reported);
@@ -56,7 +53,7 @@ pub(super) fn decide(
         // An earlier value stays, because a server may have been unreachable since the last recovery.
         ring.kept_generation = ring.generation;
     }
-    let reason = doubt.filter(|_| purges_redis(ring));
+    let reason = doubt.filter(|_| ring.empties_servers());
     Some(reason.map_or(Entries::Kept, Entries::Purged))
 }
 

@@ -49,7 +49,7 @@ pub fn rebuild(
     let Some(known) = state.rings.get(name) else {
         return Err(Rejection::UnknownRing { ring });
     };
-    if !known.config.external {
+    if !known.capabilities().has_movers {
         return Err(Rejection::NotExternal { ring });
     }
     let token = known

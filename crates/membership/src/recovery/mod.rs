@@ -18,7 +18,8 @@ mod manifest;
 mod roster;
 mod standing;
 
-use annulus_ring::{FeatureLevel, Generation};
+use crate::rules::levels::Feature;
+use annulus_ring::Generation;
 
 pub use assess::{Assessment, NodeState, assess, newest};
 pub use entries::Entries;
@@ -43,7 +44,7 @@ impl State {
         let used = generations.fold(self.generation_floor, Ord::max);
         let floor = used.next().max(clock_generation(now_ms));
         self.generation_floor = floor;
-        self.feature_level = self.feature_level.max(FeatureLevel(2));
+        self.feature_level = self.feature_level.max(Feature::LoggedRecovery.level());
         for ring in self.rings.values_mut() {
             ring.recovery = Some(Recovery::new(
                 "the control plane was restored",

@@ -77,7 +77,7 @@ impl Assignments {
 
     /// Schedules digest comparisons for the slots that have a retained replica past its grace period.
     fn compare(&mut self, state: &State, ring: &RingState) {
-        if ring.config.is_cache() {
+        if !ring.capabilities().verifies_copies {
             return;
         }
         let over = ring
@@ -109,7 +109,7 @@ impl Assignments {
             for incoming in sets.gainers() {
                 self.joint.add(incoming, *slot);
             }
-            if sets.stayers_must_prove(quorums) && !ring.config.is_cache() {
+            if sets.stayers_must_prove(quorums) && ring.capabilities().verifies_copies {
                 let stays = |one: &&Handle| sets.owner() != Some(**one) && sets.old.contains(one);
                 for stayer in sets.new.iter().filter(stays) {
                     self.verify.add(*stayer, *slot);

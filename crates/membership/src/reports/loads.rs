@@ -151,8 +151,10 @@ impl Loads {
     #[must_use]
     pub fn immovable(&self, ring: &RingState) -> Option<Unsupported> {
         let mut samples = self.last_samples.iter();
-        let counts =
-            |node| !ring.config.exclusive && (!ring.founded || ring.members.contains_key(node));
+        let counts = |node| {
+            !ring.capabilities().switches_by_batch
+                && (!ring.founded || ring.members.contains_key(node))
+        };
         let immovable = samples.find(|(node, last)| last.immovable && counts(*node));
         immovable.map(|(node, _)| Unsupported::Immovable(node.clone()))
     }

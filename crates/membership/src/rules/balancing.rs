@@ -49,7 +49,7 @@ impl Unsupported {
             return Some(Self::Layout(ring.config.strategy.name()));
         }
         match by {
-            _ if ring.config.replication.rf > 1 || ring.config.exclusive => None,
+            _ if ring.config.replication.rf > 1 || ring.capabilities().switches_by_batch => None,
             None => Some(Self::SingleReplica),
             Some(_) => ring.config.warm_up.is_none().then_some(Self::NoWarmUp),
         }
@@ -70,7 +70,7 @@ impl fmt::Display for Unsupported {
                 "with one replica and no warm-up, a moved slot would lose its entries; set a warm-up first",
             ),
             Self::BySize => f.write_str(
-                "bytes and keys can be balanced only on a Redis ring with one replica; balance by requests instead",
+                "bytes and keys can be balanced only on a cache ring with one replica; balance by requests instead",
             ),
             Self::Unmeasured(node) => write!(
                 f,
@@ -123,7 +123,8 @@ impl RingState {
 
     /// The running transition, if it is the balancer's on a plain cache.
     pub(crate) fn cache_round(&self) -> Option<&TransitionState> {
-        (self.transition.as_ref()).filter(|one| one.balances && !self.config.exclusive)
+        (self.transition.as_ref())
+            .filter(|one| one.balances && !self.capabilities().switches_by_batch)
     }
 
     /// Credits the last round with the move of `slot` from its owner in the table to `to`.

@@ -23,7 +23,7 @@ use crate::{
 
 /// Checks that cache settings are valid, and are set only on a cache ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
-    if !config.is_cache() {
+    if !config.capabilities().warms_up {
         let setting = match (config.warm_up.is_none(), config.serve_when_isolated) {
             (false, _) => "a warm-up",
             (true, false) => "not serving when isolated",
@@ -39,9 +39,20 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     }
 }
 
+impl RingState {
+    /// Whether this ring's recovery left no entry valid, and some member keeps its entries in another process. Its agent
+    /// cannot repair those.
+    pub(crate) fn empties_servers(&self) -> bool {
+        let has_service = |node| (self.registered(node)).is_some_and(|one| one.service.is_some());
+        self.capabilities().may_drop_entries
+            && self.kept_generation.is_zero()
+            && self.members.keys().any(has_service)
+    }
+}
+
 /// Whether the ring is a plain cache, at a feature level at which the leader works around its lost servers.
 pub(crate) fn recovers_by_itself(state: &State, ring: &RingState) -> bool {
-    state.rules().recovers_caches && ring.config.is_cache() && !ring.config.exclusive
+    state.rules().recovers_caches && ring.capabilities().recovers_lost_servers
 }
 
 /// The changes of `transition` that an unreadable entry aborts.
@@ -52,7 +63,7 @@ pub(crate) fn aborted_if_unreadable(
     let records = (transition.changes.iter()).filter_map(|id| Some((*id, ring.changes.get(id)?)));
     // A removal restores availability, and may need the changes that run with it.
     let removes = records.clone().any(|(_, one)| one.removal().is_some());
-    if removes || !ring.config.is_cache() || ring.config.exclusive {
+    if removes || !ring.capabilities().may_drop_entries {
         return Vec::new();
     }
     records
@@ -64,7 +75,7 @@ pub(crate) fn aborted_if_unreadable(
 
 /// The ring time left in the warm-up, in ms.
 pub(crate) fn warm_up_left_ms(ring: &RingState, transition: &TransitionState, now_ms: u64) -> u64 {
-    if !ring.config.is_cache() || transition.step != Step::Copying {
+    if !ring.capabilities().warms_up || transition.step != Step::Copying {
         return 0;
     }
     (transition.step_since_ms + ring.config.warm_up.limit_ms()).saturating_sub(now_ms)
@@ -79,7 +90,7 @@ pub(crate) fn barrier(
     hits: impl Fn(&NodeId) -> Option<u16>,
 ) -> Barrier {
     let mut barrier = evidence::barrier(ring, transition);
-    if !ring.config.is_cache() {
+    if ring.capabilities().verifies_copies {
         return barrier;
     }
     if state.rules().skips_stopped_cache_owners {
@@ -92,7 +103,7 @@ pub(crate) fn barrier(
             }
         }
     }
-    if state.rules().skips_dead_cache_members && !ring.config.exclusive {
+    if state.rules().skips_dead_cache_members && ring.capabilities().recovers_lost_servers {
         skip_dead_members(ring, transition, &mut barrier);
         // Slots may be waiting for the rollback, and a failover would not wait for such a member either.
         if transition.step == Step::FlippingBack {

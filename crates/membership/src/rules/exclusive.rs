@@ -8,13 +8,11 @@ use annulus_ring::{
     Availability, Handle, List, Member, MemberState, NodeId, Slot, SlotChange, Step, Strategy,
 };
 
+use super::modes::Mode;
 use crate::model::{
     Change, ChangeId, ChangePhase, ChangeRecord, Rejection, Requester, RingCommand, RingConfig,
     RingState, State, TargetFault, TransitionState,
 };
-
-const ONE_REPLICA: &str = "more than one replica, because sidecars do not replicate state";
-const NO_JUMP: &str = "the jump layout, which cannot remove every dead node";
 
 fn unsupported<T>(what: &str) -> Result<T, Rejection> {
     Err(Rejection::NotForExclusive {
@@ -24,14 +22,13 @@ fn unsupported<T>(what: &str) -> Result<T, Rejection> {
 
 /// Checks the settings of a new ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
-    if !config.exclusive {
+    let mode = config.mode();
+    if mode != Mode::Exclusive {
         Ok(())
-    } else if !config.is_cache() {
-        unsupported("the durable kind")
     } else if config.replication.rf != 1 {
-        unsupported(ONE_REPLICA)
+        mode.require(|it| it.rf_changes)
     } else if config.strategy == Strategy::Jump {
-        unsupported(NO_JUMP)
+        mode.require(|it| it.jump_layout)
     } else if config.safety_window_ms.is_none() {
         unsupported("serving without a safety window, which limits its leases")
     } else if config.warm_up.hit_ratio_permille().is_some() {
@@ -45,9 +42,9 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
 
 pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     match change {
-        _ if !ring.config.exclusive => Ok(()),
-        Change::Replication { .. } => unsupported(ONE_REPLICA),
-        Change::Layout { to: Strategy::Jump } => unsupported(NO_JUMP),
+        _ if ring.mode() != Mode::Exclusive => Ok(()),
+        Change::Replication { .. } => ring.mode().require(|it| it.rf_changes),
+        Change::Layout { to: Strategy::Jump } => ring.mode().require(|it| it.jump_layout),
         _ => Ok(()),
     }
 }
@@ -59,14 +56,12 @@ pub(crate) fn check_command(
     command: &RingCommand,
 ) -> Result<(), Rejection> {
     match command {
-        _ if !ring.config.exclusive => Ok(()),
+        _ if ring.mode() != Mode::Exclusive => Ok(()),
         RingCommand::Requeue { .. } if state.rules().yields_to_later_changes => Ok(()),
         RingCommand::Convert { .. } | RingCommand::Repartition { .. } => {
-            unsupported("another hash or slot count, because services keep their state by slot")
+            ring.mode().require(|it| it.conversions)
         }
-        RingCommand::Rebuild { .. } => unsupported(
-            "rebuilding a node; remove it with `annulus node remove RING NODE --dead`, then join it",
-        ),
+        RingCommand::Rebuild { .. } => ring.mode().require(|it| it.rebuilds),
         RingCommand::Requeue { .. } | RingCommand::Replan { .. } if ring.has_switched_slots() => {
             unsupported("restarting a transition that has switched slots")
         }
@@ -93,7 +88,7 @@ impl RingState {
     /// The member of an exclusive ring that asked for this drain, because its process is stopping.
     pub(crate) fn exiting(&self, record: &ChangeRecord) -> Option<&Member> {
         match (&record.change, record.by) {
-            (Change::Drain { node }, Requester::Node) if self.config.exclusive => {
+            (Change::Drain { node }, Requester::Node) if self.capabilities().has_leases => {
                 self.members.get(node)
             }
             _ => None,
@@ -104,7 +99,9 @@ impl RingState {
     /// the member's slots away also ends it.
     #[must_use]
     pub fn automatic_removal(&self, node: &NodeId) -> Option<ChangeId> {
-        let mut open = self.open_changes().filter(|_| self.config.exclusive);
+        let mut open = self
+            .open_changes()
+            .filter(|_| self.capabilities().has_leases);
         let found = open.find(|(_, one)| one.removal().is_some_and(|(dead, _)| dead == node));
         found
             .filter(|(_, one)| one.by == Requester::Leader)

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use annulus_ring::{Generation, Handle, List, Member, NodeId, Slot};
 
+use super::modes::Mode;
 use crate::{
     model::{
         Change, ForcedRemoval, Rejection, RingConfig, RingState, Spans, State,
@@ -13,7 +14,6 @@ use crate::{
 };
 
 pub(crate) const NO_SOAK: &str = "a soak, because each switch is final";
-const SLOTS_ONLY: &str = "any layout but slots";
 
 pub(crate) fn unsupported<T>(what: &str) -> Result<T, Rejection> {
     let what = what.to_owned();
@@ -22,14 +22,13 @@ pub(crate) fn unsupported<T>(what: &str) -> Result<T, Rejection> {
 
 /// Checks the settings of a new ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
-    if !config.external {
+    let mode = config.mode();
+    if mode != Mode::External {
         Ok(())
-    } else if config.is_cache() || config.exclusive {
-        unsupported("the cache or exclusive kind, whose moves may drop data")
     } else if !config.strategy.is_slots() {
-        unsupported(SLOTS_ONLY)
+        mode.require(|it| it.computed_layouts)
     } else if config.safety_window_ms.is_some() {
-        unsupported("a safety window, because its members run no agent")
+        mode.require(|it| it.safety_window)
     } else if config.soak_ms > 0 {
         unsupported(NO_SOAK)
     } else {
@@ -39,11 +38,9 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
 
 pub(crate) fn check_change(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     match change {
-        _ if !ring.config.external => Ok(()),
-        Change::Replication { .. } => {
-            unsupported("replication changes, because the store replicates")
-        }
-        Change::Layout { .. } => unsupported(SLOTS_ONLY),
+        _ if ring.mode() != Mode::External => Ok(()),
+        Change::Replication { .. } => ring.mode().require(|it| it.rf_changes),
+        Change::Layout { .. } => ring.mode().require(|it| it.computed_layouts),
         _ => Ok(()),
     }
 }

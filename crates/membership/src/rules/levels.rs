@@ -5,12 +5,87 @@
 //! - To change a rule, add a field to [`Rules`] and keep the old value (or function) in the rows
 //!   of released levels. `decide` and `evolve` read [`State::rules`]; they never compare levels.
 //! - To add a command or a command field, give its level in [`Command::level`].
+//! - To use a feature outside the state machine, name it in [`Feature`].
 //! - A new state or snapshot field must be omitted while it has its default value, and only a
 //!   command or rule of the new level may set it.
 
 use annulus_ring::{ASSIGNER_VERSION, FeatureLevel};
 
-use crate::model::{Change, Command, Entry, HandOver, Rejection, RingCommand, State};
+use super::modes::Mode;
+use crate::model::{Change, Command, Entry, HandOver, Rejection, RingCommand, RingState, State};
+
+/// What the servers and the CLI may use only from some level on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// The audit trail.
+    Audit,
+    /// The log records that a ring is in recovery.
+    LoggedRecovery,
+    /// Changing a durable ring's hash or seed.
+    Repartitions,
+    /// Nodes publish the addresses of their services.
+    ServiceAddresses,
+    /// Forgetting nodes that have left.
+    Forgetting,
+    /// Changing the soak, the grace period and the failure-detection times.
+    TimeSettings,
+    /// Exclusive rings.
+    ExclusiveRings,
+    /// The load balancer.
+    Balancing,
+    /// Nodes join and drain themselves, and changes record who asked for them.
+    SelfService,
+    /// An exclusive ring's transitions move large batches without a pause between them.
+    RollingUpdates,
+    /// A cache removes a dead member within seconds.
+    QuickRemoval,
+    /// A replacement records the consent to delete the new node's keys.
+    ReplacementConsent,
+    /// A join records that it may keep foreign keys.
+    KeepingForeignKeys,
+    /// An unreadable key aborts a cache's change.
+    FormatChecks,
+    /// Nodes declare that they keep their entries across a restart.
+    KeepOnRestart,
+    /// Changing a warm-up.
+    WarmUpChanges,
+    /// Choosing what the balancer evens out.
+    BalanceMeasures,
+    /// External rings.
+    ExternalRings,
+}
+
+impl Feature {
+    /// The level that introduced it.
+    #[must_use]
+    pub const fn level(self) -> FeatureLevel {
+        FeatureLevel(match self {
+            Self::Audit
+            | Self::LoggedRecovery
+            | Self::Repartitions
+            | Self::ServiceAddresses
+            | Self::Forgetting
+            | Self::TimeSettings => 2,
+            Self::ExclusiveRings | Self::Balancing => 3,
+            Self::SelfService
+            | Self::RollingUpdates
+            | Self::QuickRemoval
+            | Self::ReplacementConsent => 4,
+            Self::KeepingForeignKeys
+            | Self::FormatChecks
+            | Self::KeepOnRestart
+            | Self::WarmUpChanges
+            | Self::BalanceMeasures
+            | Self::ExternalRings => 5,
+        })
+    }
+
+    /// Whether a cluster at `level` has it.
+    #[must_use]
+    pub fn is_in(self, level: FeatureLevel) -> bool {
+        level >= self.level()
+    }
+}
 
 /// The behavior of the state machine at one level.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +146,19 @@ pub(crate) struct Rules {
     pub(crate) refills_replicas: bool,
     /// Whether the balancer can be turned on for a plain cache with one replica.
     pub(crate) balances_by_copying: bool,
+    /// The stored reason for the pause and the deletion hold of a ring that has just been recovered.
+    pub(crate) recovery_reason: fn(&RingState) -> &'static str,
+}
+
+fn recovered(_: &RingState) -> &'static str {
+    "the ring was recovered"
+}
+
+fn recovered_at_level_5(ring: &RingState) -> &'static str {
+    match ring.empties_servers() {
+        true => "the ring was recovered, which emptied any Redis servers",
+        false => recovered(ring),
+    }
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -99,6 +187,7 @@ const LEVEL_1: Rules = Rules {
     marks_down_at_exit: false,
     refills_replicas: false,
     balances_by_copying: false,
+    recovery_reason: recovered,
 };
 /// Released in 0.1.1. Do not edit.
 const LEVEL_2: Rules = Rules {
@@ -136,11 +225,17 @@ const LEVEL_5: Rules = Rules {
     marks_down_at_exit: true,
     refills_replicas: true,
     balances_by_copying: true,
+    recovery_reason: recovered_at_level_5,
     ..LEVEL_4
+};
+/// Not released yet.
+const LEVEL_6: Rules = Rules {
+    recovery_reason: recovered,
+    ..LEVEL_5
 };
 
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] =
-    [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5];
+    [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6];
 
 const _: () = assert!(
     RULES[RULES.len() - 1].placement_version == ASSIGNER_VERSION,
@@ -209,8 +304,12 @@ impl RingCommand {
                 FeatureLevel(5).max(command.level())
             }
             Self::RecordCold { cold, .. } if *cold != cold.without_details() => FeatureLevel(5),
-            Self::Create { config, .. } if config.external => FeatureLevel(5),
-            Self::Create { config, .. } if config.exclusive => FeatureLevel(3),
+            Self::Create { config, .. } if config.mode() == Mode::External => {
+                Feature::ExternalRings.level()
+            }
+            Self::Create { config, .. } if config.mode() == Mode::Exclusive => {
+                Feature::ExclusiveRings.level()
+            }
             Self::Create { config, .. } if !config.strategy.is_slots() => FeatureLevel(2),
             Self::Create { config, .. } if !config.liveness.is_default() => FeatureLevel(2),
             Self::Create { config, .. } if config.hash_tags => FeatureLevel(2),

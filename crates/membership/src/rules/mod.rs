@@ -10,6 +10,7 @@ pub mod expected;
 pub(crate) mod external;
 pub mod fold;
 pub(crate) mod levels;
+pub(crate) mod modes;
 pub(crate) mod planning;
 pub(crate) mod preflight;
 pub(crate) mod refill;

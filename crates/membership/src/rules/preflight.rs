@@ -83,7 +83,7 @@ pub(crate) fn check_other_holder(
     let known = expected.members.get(node);
     let alone = known.is_some_and(|one| one.1.get() > 0) && expected.weighted() == 1;
     let single = ring.moves_single_replicas && expected.replication.rf == 1;
-    if alone && ring.founded && !ring.config.is_cache() && !single {
+    if alone && ring.founded && ring.capabilities().protects_writes && !single {
         return Err(Rejection::ReplacesOnlyHolder {
             node: node.clone(),
             by: by.clone(),

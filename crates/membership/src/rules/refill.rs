@@ -29,7 +29,7 @@ impl TransitionState {
 impl RingState {
     fn has_refill_settings(&self) -> bool {
         let quorums = self.quorums();
-        !self.config.seals_handovers()
+        !self.capabilities().seals_handovers
             && !self.config.warm_up.is_none()
             && quorums.old.rf.max(quorums.new.rf) > 1
     }

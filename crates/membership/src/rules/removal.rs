@@ -61,7 +61,7 @@ pub(crate) fn check_removal(
     member: &Member,
     removal: &ForcedRemoval,
 ) -> Result<(), Rejection> {
-    if ring.config.external {
+    if ring.capabilities().has_movers {
         return super::external::check_removal(ring, member, removal);
     }
     let node = &member.node_id;
@@ -69,7 +69,7 @@ pub(crate) fn check_removal(
     if let Some(confirmation) = &removal.stopped {
         checked_reason(confirmation)?;
     }
-    if ring.config.is_cache() {
+    if !ring.capabilities().protects_writes {
         // A lost cache entry only causes a miss.
         return Ok(());
     }
@@ -123,7 +123,7 @@ pub(crate) fn check_rebuild(
     if drained(ring, &node).is_some() {
         return Err(Rejection::NothingToRebuild { node });
     }
-    if ring.config.is_cache() {
+    if !ring.capabilities().protects_writes {
         return Ok(());
     }
     let mut others = up(ring);
@@ -148,7 +148,10 @@ pub(crate) fn check_rebuild(
 /// Checks that the operator abandons only slots without a live replica. This runs only when the change is
 /// accepted, because replicas may return or slots may be recreated later.
 pub(crate) fn check_given_up_slots(ring: &RingState, change: &Change) -> Result<(), Rejection> {
-    let Some((node, removal)) = change.forced_removal().filter(|_| !ring.config.is_cache()) else {
+    let Some((node, removal)) = change
+        .forced_removal()
+        .filter(|_| ring.capabilities().protects_writes)
+    else {
         return Ok(());
     };
     let member = ring.members.get(node);
@@ -175,7 +178,7 @@ pub(crate) fn given_up(ring: &RingState) -> Vec<Slot> {
         .map(|(_, removal)| &removal.empty)
         .filter(|slots| !slots.is_empty())
         .collect();
-    if quoted.is_empty() || ring.config.is_cache() {
+    if quoted.is_empty() || !ring.capabilities().protects_writes {
         return Vec::new();
     }
     let up = up(ring);
@@ -259,7 +262,7 @@ pub(crate) fn blocks_failover(ring: &RingState, dead: &Member) -> bool {
     // The operator's intervals may be far larger than the ring.
     let is_accepted = |slot: &Slot| ring.forced_removals().any(|(_, one)| one.gives_up(*slot));
     let slots = ring.slots.slots().filter(blocks).filter(is_accepted);
-    !ring.config.is_cache()
+    ring.capabilities().protects_writes
         && !ring.is_known_stopped(&dead.node_id)
         && !unsealed(ring, &Spans::of(slots)).is_empty()
 }
@@ -323,7 +326,7 @@ impl AtRisk {
 /// until a transition ends, because every write needs w of that set. The caller passes `w` from
 /// [`RingState::replication`], which scans the members and should be called once for all slots.
 pub(crate) fn quorum(ring: &RingState, w: u8, slot: Slot) -> usize {
-    if ring.config.is_cache() {
+    if !ring.capabilities().writes_to_quorum {
         return 1;
     }
     let listed = ring.slots.list(slot).len();

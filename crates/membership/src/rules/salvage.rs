@@ -15,7 +15,7 @@ use crate::{
 
 /// The running transition, if it can be salvaged.
 pub(crate) fn transition(ring: &RingState) -> Option<&TransitionState> {
-    let is_single = !ring.config.seals_handovers() && ring.replication().rf == 1;
+    let is_single = !ring.capabilities().seals_handovers && ring.replication().rf == 1;
     let switched = ring.transition_at(Step::Switched)?;
     let stays_single = switched.target.values().all(|new| new.len() == 1);
     (is_single && stays_single && ring.batches.is_empty()).then_some(switched)

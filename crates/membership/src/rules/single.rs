@@ -11,7 +11,7 @@ use crate::model::{Change, RingState, TransitionState};
 impl RingState {
     /// Whether a transition that ends with `rf` replicas may keep none of a slot's current ones.
     pub(crate) fn may_replace_all(&self, rf: u8) -> bool {
-        self.config.is_cache()
+        self.capabilities().switch_changes_owner
             || (self.moves_single_replicas && self.config.replication.rf == 1 && rf == 1)
     }
 
@@ -20,7 +20,7 @@ impl RingState {
     pub(crate) fn runs_alone(&self, change: &Change) -> bool {
         let rf = self.config.replication.rf;
         self.moves_single_replicas
-            && !self.config.is_cache()
+            && !self.capabilities().switch_changes_owner
             && matches!(change, Change::Replication { to, .. } if rf == 1 || to.rf == 1)
     }
 
@@ -31,7 +31,8 @@ impl RingState {
             .transition
             .as_ref()
             .and_then(|one| one.target.keys().next());
-        !self.config.is_cache() && first.is_some_and(|slot| self.sets(*slot).replaces_all())
+        !self.capabilities().switch_changes_owner
+            && first.is_some_and(|slot| self.sets(*slot).replaces_all())
     }
 
     /// Whether the running transition gives slots to `member`, or needs it as their only source.

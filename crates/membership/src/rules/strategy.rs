@@ -37,7 +37,7 @@ pub(crate) fn check(
     weights: impl Iterator<Item = Weight> + Clone,
 ) -> Result<(), Rejection> {
     if config.strategy == Strategy::Jump {
-        if !config.is_cache() || config.replication.rf != 1 {
+        if config.capabilities().jump_layout.is_err() || config.replication.rf != 1 {
             return Err(LayoutFault::JumpReplicas.into());
         }
         let (least, most) = (weights.clone().min(), weights.clone().max());

@@ -19,11 +19,11 @@ pub(crate) fn soak_left_ms(ring: &RingState, transition: &TransitionState, now_m
 /// ring or with one replica, where the switch itself changes the owner. On an exclusive ring it counts the
 /// slots that have yet to switch.
 pub(crate) fn leaving_owners(ring: &RingState, transition: &TransitionState) -> u32 {
-    let is_checked = match ring.config.exclusive {
+    let is_checked = match ring.capabilities().switches_by_batch {
         true => transition.switches_batches(),
         false => {
             matches!(transition.step, Step::Prepared | Step::Verified)
-                && !ring.config.is_cache()
+                && !ring.capabilities().switch_changes_owner
                 && !ring.seals_at_switch()
         }
     };

@@ -169,7 +169,7 @@ impl RingState {
     #[must_use]
     pub fn cold_start_warning(&self) -> Option<String> {
         let is_cold =
-            self.founded && !self.config.seals_handovers() && self.config.warm_up.is_none();
+            self.founded && !self.capabilities().seals_handovers && self.config.warm_up.is_none();
         is_cold.then(|| {
             "this ring has no warm-up, so the slots that move start empty and their keys miss"
                 .to_owned()

@@ -11,15 +11,14 @@ use crate::model::{Rejection, RingConfig, SAFETY_WINDOW_MS};
 
 /// Checks that a safety window is within bounds and is set only on a durable or exclusive ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
-    match config.safety_window_ms {
-        Some(_) if !config.seals_handovers() => Err(Rejection::NotDurable {
-            setting: "a safety window".to_owned(),
-        }),
-        Some(found_ms) if !SAFETY_WINDOW_MS.contains(&found_ms) => {
-            Err(Rejection::SafetyWindow { found_ms })
-        }
-        Some(_) | None => Ok(()),
+    let Some(found_ms) = config.safety_window_ms else {
+        return Ok(());
+    };
+    config.mode().require(|it| it.safety_window)?;
+    if !SAFETY_WINDOW_MS.contains(&found_ms) {
+        return Err(Rejection::SafetyWindow { found_ms });
     }
+    Ok(())
 }
 
 /// Checks a ring's quorums. A write quorum below a majority lets two owners both reach w, so it needs a

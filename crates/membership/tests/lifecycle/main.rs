@@ -26,6 +26,7 @@ mod forced_removals;
 mod foreign_keys;
 mod layers;
 mod layouts;
+mod modes;
 mod plans;
 mod problems;
 mod quorums;

@@ -502,6 +502,21 @@ fn a_recovery_keeps_redis_entries_only_at_rest_and_if_all_members_hold_its_layou
 }
 
 #[test]
+fn the_stored_reason_for_a_recoverys_pause_names_a_store_only_at_level_5() {
+    for level in 4..=6 {
+        let world = cache(level, Some("redis:6379"));
+        let mut state = world.state.clone().restored(NOW_MS);
+        let assessment =
+            assess(&state, &name(), &[report(&world, "a")], Some(&view(&world))).unwrap();
+        for command in assessment.adopt(&[id("b")], NOW_MS).unwrap() {
+            apply(&mut state, command).unwrap();
+        }
+        let reason = &state.rings[&name()].paused.as_ref().unwrap().reason;
+        assert_eq!(reason.contains("Redis"), level == 5, "{reason}");
+    }
+}
+
+#[test]
 fn the_recovery_preview_warns_of_no_purge_on_a_ring_without_redis() {
     for (world, expected) in [(cache(5, None), Some(Entries::Kept)), (cluster(), None)] {
         let state = world.state.clone().restored(NOW_MS);

@@ -632,7 +632,14 @@ fn owners_are_whole(world: &World) -> bool {
 #[test]
 fn a_planned_change_of_owner_first_brings_over_the_keys_that_a_replica_has_dropped() {
     for (rf, interruptions) in [(2, 0), (3, 0), (2, u8::MAX)] {
-        for event in ["drain", "join", "maintenance", "in a soak", "in a copy", "load"] {
+        for event in [
+            "drain",
+            "join",
+            "maintenance",
+            "in a soak",
+            "in a copy",
+            "load",
+        ] {
             let mut world = cache(rf);
             if event == "in a copy" {
                 world.join("x").unwrap();

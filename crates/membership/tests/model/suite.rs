@@ -165,7 +165,8 @@ impl World {
     }
 
     pub fn is_cache(&self) -> bool {
-        self.ring_state().is_some_and(|ring| ring.config.is_cache())
+        self.ring_state()
+            .is_some_and(|ring| !ring.config.kind.is_durable())
     }
 
     pub fn failure(&mut self, failure: Failure) {
@@ -414,7 +415,7 @@ impl World {
             snapshot: shown.lookup.snapshot(),
             reigns: &ring.reigns,
             begun_empty: &ring.begun_empty,
-            is_cache: ring.config.is_cache(),
+            is_cache: !ring.config.kind.is_durable(),
         };
         let node = self.nodes.get_mut(id)?;
         node.renewed_ms = self.now_ms;
@@ -436,7 +437,7 @@ impl World {
         }
         let lost = invariants::last_copy::after_deletion(ring, &self.nodes, id, &deleted);
         if let Err(what) = lost
-            && !ring.config.is_cache()
+            && ring.config.kind.is_durable()
         {
             self.fail("LAST-COPY", what);
         }

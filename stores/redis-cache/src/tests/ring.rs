@@ -311,7 +311,7 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
     };
     let accepted = fleet.admin.convert_ring(convert(true, None)).await.unwrap();
     let notes = accepted.notes.concat();
-    assert!(notes.contains("Redis cache keeps its entries"), "{notes}");
+    assert!(notes.contains("cache keeps its entries"), "{notes}");
     let doubled = fleet.converted(&client, drained.epoch).await;
     assert_eq!(doubled.slot_bits, 6);
     all_found(&fleet, &client, &cache, 2 * KEYS);

@@ -18,7 +18,9 @@ fn replicas(ring: &RingState, of_slot: impl Fn(Slot) -> Vec<String>) -> Replicas
 }
 
 fn owners(ring: &RingState) -> Replicas {
-    replicas(ring, |slot| readers(ring, slot).into_iter().take(1).collect())
+    replicas(ring, |slot| {
+        readers(ring, slot).into_iter().take(1).collect()
+    })
 }
 
 fn refilling(ring: &RingState) -> Replicas {
@@ -73,7 +75,9 @@ pub(super) fn drain(world: &mut World<'_>, random: &mut Rng) -> Outcome {
         kill(world, random, &server);
         start(world, random, &server);
     }
-    follow_until(world, &|ring| ring.transition_at(Step::Switched).is_some())?;
+    follow_until(world, &|ring| {
+        (ring.transition.as_ref()).is_some_and(|one| one.step == Step::Switched)
+    })?;
     if read(world, owners).is_disjoint(&peers) {
         return Err("VACUOUS: no replica became an owner".to_owned());
     }

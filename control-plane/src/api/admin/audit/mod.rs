@@ -6,6 +6,7 @@
 mod describe;
 mod list;
 
+use annulus_membership::Feature;
 use std::time::Duration;
 
 use annulus_membership::{
@@ -198,7 +199,7 @@ pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> S
 }
 
 fn is_enabled(context: &Context) -> bool {
-    !context.node.shared().level().is_first()
+    Feature::Audit.is_in(context.node.shared().level())
 }
 
 fn log(action: &Action, verdict: &Verdict) {

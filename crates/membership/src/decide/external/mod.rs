@@ -12,7 +12,10 @@ use crate::{
         Event, Rejection, RingCommand, RingConfig, RingState, State,
         external::{ExternalCommand, ExternalEvent, Move},
     },
-    rules::external::{NO_SOAK, unsupported},
+    rules::{
+        external::{NO_SOAK, unsupported},
+        modes::{Capabilities, Support},
+    },
 };
 
 pub(super) fn decide(
@@ -21,6 +24,16 @@ pub(super) fn decide(
     ring: &RingState,
     command: &RingCommand,
 ) -> Result<Decision, Rejection> {
+    let shared = || {
+        Ok(extend(
+            ring,
+            super::decide_shared(state, name, ring, command)?,
+        ))
+    };
+    let needs = |support: fn(&Capabilities) -> Support| {
+        ring.mode().require(support)?;
+        shared()
+    };
     match command {
         RingCommand::External(command) => own(state, name, ring, command),
         RingCommand::Abort { change } => transition::abort(ring, *change),
@@ -51,34 +64,23 @@ pub(super) fn decide(
         | RingCommand::Forget { .. }
         | RingCommand::Delete { .. }
         | RingCommand::BeginRecovery { .. }
-        | RingCommand::Adopt(_) => Ok(extend(
-            ring,
-            super::decide_shared(state, name, ring, command)?,
-        )),
+        | RingCommand::Adopt(_) => shared(),
         RingCommand::Convert { .. }
         | RingCommand::FinishConversion { .. }
         | RingCommand::AbortConversion { .. }
         | RingCommand::Repartition { .. }
         | RingCommand::BeginCutover { .. }
-        | RingCommand::AbortRepartition => {
-            unsupported("another hash or slot count, because its stores keep their data by slot")
+        | RingCommand::AbortRepartition => needs(|it| it.conversions),
+        RingCommand::SetBalance { .. } | RingCommand::Balance { .. } => needs(|it| it.balancing),
+        RingCommand::SetLiveness { .. } | RingCommand::AutoRemove { .. } => {
+            needs(|it| it.failure_detection)
         }
-        RingCommand::SetBalance { .. } | RingCommand::Balance { .. } => {
-            unsupported("balancing by load, which agents measure; change weights or pins instead")
-        }
-        RingCommand::SetLiveness { .. } | RingCommand::AutoRemove { .. } => unsupported(
-            "failure detection or automatic removal, because its members send no heartbeats",
-        ),
-        RingCommand::Maintain { .. } | RingCommand::Restart { .. } => {
-            unsupported("maintenance, because the store handles its own restarts")
-        }
+        RingCommand::Maintain { .. } | RingCommand::Restart { .. } => needs(|it| it.maintenance),
         RingCommand::Rebuild { .. }
         | RingCommand::CancelRebuild { .. }
-        | RingCommand::FinishRebuild { .. } => {
-            unsupported("rebuilding a member; replace it by a node with another name")
-        }
+        | RingCommand::FinishRebuild { .. } => needs(|it| it.rebuilds),
         RingCommand::Requested { .. } | RingCommand::SetSelfService { .. } => {
-            unsupported("self-service, because its members run no agent")
+            needs(|it| it.self_service)
         }
         RingCommand::Register(_)
         | RingCommand::SetEndpoint { .. }
@@ -116,7 +118,7 @@ pub(super) fn recreate(
     name: &RingName,
     config: &RingConfig,
 ) -> Result<Decision, Rejection> {
-    if !config.external {
+    if !config.capabilities().has_movers {
         return Err(Rejection::NotExternal { ring: name.clone() });
     }
     let mut decision = state.create(name, config, true)?;

@@ -21,7 +21,7 @@ pub struct RingConfig {
     pub soak_ms: u64,
     /// How long an outgoing replica retains its data after a transition ends, in ms of ring time.
     pub grace_ms: u64,
-    /// Whether the ring holds durable data or a cache.
+    /// Whether the ring holds durable data or a cache. Read this, `exclusive` and `external` through [`Self::mode`].
     #[serde(default, skip_serializing_if = "RingKind::is_durable")]
     pub kind: RingKind,
     /// For cache rings: how long incoming replicas are filled before the switch. A longer warm-up means
@@ -134,19 +134,5 @@ impl WarmUp {
                 hit_ratio_permille, ..
             } => Some(hit_ratio_permille),
         }
-    }
-}
-
-impl RingConfig {
-    /// Whether the ring is a cache.
-    #[must_use]
-    pub fn is_cache(&self) -> bool {
-        self.kind == RingKind::Cache
-    }
-
-    /// Whether an owner stops serving a slot before its successor starts.
-    #[must_use]
-    pub fn seals_handovers(&self) -> bool {
-        !self.is_cache() || self.exclusive
     }
 }

@@ -144,7 +144,7 @@ impl RingState {
     #[must_use]
     pub fn is_known_stopped(&self, node: &NodeId) -> bool {
         // The service of an exclusive ring keeps its lease when its sidecar is stopped.
-        let trusts_operator = !self.config.exclusive;
+        let trusts_operator = !self.capabilities().has_leases;
         self.changes.values().any(|record| {
             let confirmed = record.removal().filter(|(dead, _)| *dead == node);
             confirmed.is_some_and(|(_, removal)| {

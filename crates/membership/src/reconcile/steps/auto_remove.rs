@@ -108,10 +108,11 @@ pub(crate) fn overdue<'a>(
 ) -> Option<&'a Member> {
     let after_ms = ring.auto_remove_ms?;
     // A chain, and any change of a cache, waits for the dead node, so it must not prevent the removal.
-    let waits = |record: &ChangeRecord| match ring.config.exclusive || reports.recovers_cache {
-        true => record.removal().is_some(),
-        false => !record.phase.ended() && !record.is_chained(),
-    };
+    let waits =
+        |record: &ChangeRecord| match ring.capabilities().has_leases || reports.recovers_cache {
+            true => record.removal().is_some(),
+            false => !record.phase.ended() && !record.is_chained(),
+        };
     if ring.changes.values().any(waits) || frozen(state, ring, reports) {
         return None;
     }
@@ -158,7 +159,7 @@ pub(crate) fn frozen(state: &State, ring: &RingState, reports: &Reports) -> bool
     let members = ring.members.values();
     // A recovering member of a cache already serves, and a dead one's slots may be unavailable.
     let serves = |member: &Member| {
-        (ring.config.exclusive || reports.recovers_cache)
+        (ring.capabilities().has_leases || reports.recovers_cache)
             && reports.down_ms(&member.node_id, 0).is_none()
     };
     for member in

@@ -24,7 +24,7 @@ pub(super) fn commit(
     reports: &Reports,
 ) -> Option<HandOver> {
     let mut positions = Vec::new();
-    if ring.config.seals_handovers() {
+    if ring.capabilities().seals_handovers {
         let confirmed = current(ring, reports, &batch.successor)?
             .confirmed
             .get(&batch.id)?;
@@ -97,7 +97,7 @@ pub(super) fn round(
     // slots.
     let mut batches: Vec<_> = pairs.flatten().collect();
     batches.sort_by_key(|(turn, ..)| *turn);
-    let mut room = match ring.config.is_cache() {
+    let mut room = match ring.capabilities().switch_changes_owner {
         true => usize::MAX,
         false => ROUND_SLOTS.min(MAX_SEALED.saturating_sub(ring.batches.sealed_slots())),
     };

@@ -11,7 +11,7 @@ use crate::{
 
 /// The queued removals of such members. O(slots) for each queued removal.
 pub(super) fn queued(ring: &RingState) -> Vec<ChangeId> {
-    if !ring.config.is_cache() || ring.config.exclusive {
+    if !ring.capabilities().recovers_lost_servers {
         return Vec::new();
     }
     let is_down =

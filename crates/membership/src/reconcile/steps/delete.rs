@@ -58,7 +58,7 @@ pub(super) fn permit(
         if copies.kept.is_empty() || !state.is_grace_over(ring, copies) {
             continue;
         }
-        if ring.config.is_cache() {
+        if !ring.capabilities().verifies_copies {
             return Some(RingCommand::Permit {
                 copies: copy_set(copies, copies.kept.iter().copied().collect()),
                 evidence: Vec::new(),

@@ -126,7 +126,7 @@ pub(super) fn reassign(state: &State, ring: &RingState, reports: &Reports) -> Op
     let mut expired = ring
         .changes
         .iter()
-        .filter(|(_, one)| one.ran_out && ring.config.exclusive);
+        .filter(|(_, one)| one.ran_out && ring.capabilities().has_leases);
     let (change, dead) =
         expired.find_map(|(id, one)| Some((*id, ring.handle(one.removal()?.0)?)))?;
     let mut heirs = Vec::from_iter(
@@ -161,7 +161,7 @@ pub(super) fn renew_terms(
     ring: &RingState,
     reports: &Reports,
 ) -> Option<RingCommand> {
-    if !ring.config.exclusive || !state.rules().hands_over_at_exit {
+    if !ring.capabilities().has_leases || !state.rules().hands_over_at_exit {
         return None;
     }
     reports.nodes.iter().find_map(|(node, report)| {

@@ -1,5 +1,6 @@
 //! Forgets nodes that registered, never became members and went away.
 
+use crate::rules::levels::Feature;
 use annulus_ring::NodeId;
 
 use crate::{
@@ -19,7 +20,7 @@ pub(super) fn next_step(
     reports: &Reports,
     now_ms: u64,
 ) -> Option<RingCommand> {
-    if state.feature_level.is_first() {
+    if !Feature::Forgetting.is_in(state.feature_level) {
         return None;
     }
     let (node, _) = reports.departed.iter().find(|&(node, since_ms)| {

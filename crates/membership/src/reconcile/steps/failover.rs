@@ -40,9 +40,9 @@ pub(super) fn next_step(
     now_ms: u64,
 ) -> Vec<HandOver> {
     // A cache has nothing to fence or to read, so it fails over by a plain handover.
-    let is_cache = ring.config.is_cache();
+    let fences = ring.capabilities().fences_failovers;
     // At feature level 1, such a handover is rejected during a pause, and for most moving slots.
-    let restricted = is_cache && !state.rules().concurrent_batches;
+    let restricted = !fences && !state.rules().concurrent_batches;
     let fleet = Fleet::of(ring, reports, now_ms);
     let mut pairs = Vec::from_iter(takeovers(ring, reports, &fleet).by_pair);
     pairs.sort_by_key(|((owner, successor), slots)| {
@@ -77,21 +77,21 @@ pub(super) fn next_step(
             let suspects = ring.slots.list(slot).iter().copied().filter(is_suspect);
             groups.entry(suspects.collect()).or_default().push(slot);
         }
-        let most = if is_cache {
-            MAX_HANDOVER_SLOTS
-        } else {
+        let most = if fences {
             MAX_FAILOVER
+        } else {
+            MAX_HANDOVER_SLOTS
         };
         for slots in groups.values().flat_map(|slots| slots.chunks(most)) {
             let (owner, successor) = (owner.node_id.clone(), successor.node_id.clone());
             let slots = slots.to_vec();
-            steps.push(match is_cache {
-                true => HandOver::Begin {
+            steps.push(match fences {
+                false => HandOver::Begin {
                     owner,
                     successor,
                     slots,
                 },
-                false => HandOver::Intend {
+                true => HandOver::Intend {
                     owner,
                     successor,
                     slots,
@@ -104,7 +104,7 @@ pub(super) fn next_step(
 
 /// Gives the switched slots of a cache's failed owners to one of their other new replicas.
 pub(super) fn promote(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
-    (ring.transition_at(Step::Switched)).filter(|_| !ring.config.seals_handovers())?;
+    (ring.transition_at(Step::Switched)).filter(|_| !ring.capabilities().seals_handovers)?;
     let fleet = Fleet::of(ring, reports, now_ms);
     let (successor, mut slots) = takeovers(ring, reports, &fleet).by_promotion.pop_first()?;
     slots.truncate(MAX_FAILOVER);
@@ -157,7 +157,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
     }
     let gaps = RingGaps::new(ring, reports);
     let w = ring.replication().w;
-    let is_cache = ring.config.is_cache();
+    let fences = ring.capabilities().fences_failovers;
     for slot in ring.slots.slots() {
         let (sets, list) = (ring.sets(slot), ring.slots.list(slot));
         let Some(owner) = list.first().and_then(|owner| fleet.get(*owner)) else {
@@ -165,7 +165,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
         };
         if sets.step == Some(Step::Switched)
             && reports.promotes_incoming
-            && !ring.config.seals_handovers()
+            && !ring.capabilities().seals_handovers
         {
             if let Some(next) = incoming_successor(fleet, &gaps, slot, sets) {
                 found.by_promotion.entry(next).or_default().push(slot);
@@ -187,7 +187,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             found.after_rollback.push(slot);
             continue;
         }
-        let cause = fleet.fault(slot).filter(|_| reports.by_slot && !is_cache);
+        let cause = fleet.fault(slot).filter(|_| reports.by_slot && fences);
         let cut_off = match cause.map(|(_, cause)| cause) {
             _ if owner.has_failed() => false,
             Some(OutageCause::OwnerDataOld) => false,

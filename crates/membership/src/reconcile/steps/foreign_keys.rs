@@ -16,7 +16,7 @@ pub(super) fn check(
     starting: &[ChangeId],
     now_ms: u64,
 ) -> ControlFlow<Option<RingCommand>> {
-    if !ring.config.is_cache() || !state.rules().rechecks_foreign_keys {
+    if !ring.capabilities().checks_foreign_keys || !state.rules().rechecks_foreign_keys {
         return ControlFlow::Continue(());
     }
     let is_new_leader =

@@ -22,7 +22,7 @@ pub(super) fn rebalance(
     let soaks = |one| soak_left_ms(ring, one, state.ring_time_ms) > 0;
     if !reports.plans_restarts
         || !reports.is_held_up(ring)
-        || ring.config.exclusive
+        || ring.capabilities().switches_by_batch
         || ring.paused.is_some()
         || ring.conversion.is_some()
         || ring.transition.as_ref().is_some_and(soaks)

@@ -92,7 +92,7 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         .get(name)
         .filter(|ring| ring.recovery.is_none())?;
     reports.see(state, ring, now_ms);
-    if ring.config.external {
+    if ring.capabilities().has_movers {
         return external::next(ring, reports, now_ms);
     }
     ordered_work(state, ring, reports, now_ms)
@@ -166,7 +166,7 @@ fn priority_work(
         return ControlFlow::Break(Some(command));
     }
     // Batches end even during a pause, so that slots do not stay sealed.
-    let ends = match ring.config.exclusive {
+    let ends = match ring.capabilities().switches_by_batch {
         true => exclusive::finish(state, ring, reports, now_ms),
         false => finish::next_step(state, ring, reports, now_ms),
     };
@@ -210,7 +210,7 @@ fn priority_work(
         return ControlFlow::Break(Some(command));
     }
     // A cache's transition may be waiting for the dead member, whose slots may be unavailable meanwhile.
-    if (ring.config.exclusive || reports.recovers_cache)
+    if (ring.capabilities().has_leases || reports.recovers_cache)
         && ring.paused.is_none()
         && let Some(command) = auto_remove::next_step(state, ring, reports, now_ms)
     {
@@ -334,7 +334,7 @@ pub fn founders(
     } else {
         nodes.to_vec()
     };
-    if nodes.is_empty() && ring.config.external {
+    if nodes.is_empty() && !ring.capabilities().has_agents {
         nodes.extend(ring.roster.keys().cloned());
     }
     let mut seen = BTreeSet::new();
@@ -347,7 +347,7 @@ pub fn founders(
     for node in &nodes {
         let not_registered = || Rejection::NotRegistered { node: node.clone() };
         let registered = ring.registered(node).ok_or_else(not_registered)?;
-        if !ring.config.external {
+        if ring.capabilities().has_agents {
             let report = reports.node(node);
             let linked = report.filter(|report| report.linked);
             let linked = linked.ok_or_else(|| Rejection::NotLinked {
@@ -427,11 +427,11 @@ fn next_transition_step(
     now_ms: u64,
 ) -> Option<RingCommand> {
     // Check this before counting owners, which scans the target while sealed slots wait for this pass.
-    if !ring.config.exclusive && !batch::should_start_round(ring, reports, now_ms) {
+    if !ring.capabilities().switches_by_batch && !batch::should_start_round(ring, reports, now_ms) {
         return None;
     }
     if leaving_owners(ring, transition) > 0 {
-        if ring.config.exclusive {
+        if ring.capabilities().switches_by_batch {
             let batches = exclusive::start(ring, transition, reports, now_ms);
             return start_batches(state, ring, batches);
         }

@@ -86,7 +86,7 @@ fn pointless_join(
 /// Whether no member of an exclusive ring can take a dead member's slots, but a queued joiner could.
 fn waits_for_heirs(ring: &RingState) -> bool {
     let mut open = ring.open_changes();
-    ring.config.exclusive
+    ring.capabilities().has_leases
         && open.any(|(_, one)| one.ran_out)
         && !ring
             .members
@@ -137,7 +137,12 @@ fn is_worth_restarting(
         }
     }
     // Sidecars also report their warm-up, but only a switch moves a slot's state.
-    moved_twice > if ring.config.exclusive { 0 } else { discarded }
+    moved_twice
+        > if ring.capabilities().switches_by_batch {
+            0
+        } else {
+            discarded
+        }
 }
 
 /// Whether the next transition would carry out `change`, and refuse none of the others.

@@ -37,7 +37,7 @@ pub(super) fn tidy(
 /// up. Such sets arise when a slot was recreated with fewer than rf nodes, or a pin was left unsatisfied.
 /// O(slots x rf) if no set needs fixing.
 pub(super) fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
-    if ring.config.is_cache() || ring.chain.is_some() {
+    if !ring.capabilities().writes_to_quorum || ring.chain.is_some() {
         return None;
     }
     let fold = fold::fold_only(ring, &[]);

@@ -14,7 +14,9 @@ use crate::{
 
 /// Whether the transition has a joiner, and is at the step that waits for the first ack of an existing member.
 fn needs_ack(ring: &RingState, transition: &TransitionState) -> bool {
-    transition.step == Step::Writing && !ring.config.is_cache() && !transition.joining.is_empty()
+    transition.step == Step::Writing
+        && ring.capabilities().protects_writes
+        && !transition.joining.is_empty()
 }
 
 /// The ack that a join lacks if it moves no slot, and so waits for no owner. Any active member can supply it;

@@ -62,7 +62,7 @@ pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Resu
     let mut after = expected.clone();
     apply(ring, &mut after, change);
     strategy::preflight(ring, expected, change, &after)?;
-    if ring.config.exclusive && change.forced_removal().is_some() {
+    if ring.capabilities().has_leases && change.forced_removal().is_some() {
         // Its slots are unavailable until they are reassigned, which drops its pins.
         return Ok(());
     }
@@ -80,7 +80,7 @@ pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Resu
 
 fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(), Rejection> {
     let grows = matches!(change, Change::Replication { .. });
-    let moves = ring.config.is_cache() || ring.moves_single_replicas;
+    let moves = ring.capabilities().switch_changes_owner || ring.moves_single_replicas;
     if expected.replication.rf == 1 && ring.founded && !grows && !moves {
         return Err(Rejection::SingleReplica);
     }

@@ -79,7 +79,7 @@ impl Invariants {
                 }
                 if was.step != is.step && is.step == Step::Switched {
                     self.switches += 1;
-                    if !ring.config.is_cache() {
+                    if ring.config.kind.is_durable() {
                         evidence(ring, nodes);
                     }
                 }
@@ -119,7 +119,7 @@ impl Invariants {
             && old.retained != ring.retained
         {
             self.permits += 1;
-            if ring.config.is_cache() {
+            if !ring.config.kind.is_durable() {
                 return;
             }
             for slot in &copies.slots {
@@ -196,7 +196,7 @@ fn distinct(ring: &RingState) {
             assert_eq!(unique.len(), list.len(), "PLACE-DISTINCT: slot {slot}");
             assert!(list.iter().all(|handle| ring.by_handle(*handle).is_some()));
         }
-        let may_be_promoted = ring.config.is_cache() && sets.step >= Some(Step::Switched);
+        let may_be_promoted = !ring.config.kind.is_durable() && sets.step >= Some(Step::Switched);
         if !may_be_promoted && sets.old.iter().any(|handle| sets.new.contains(handle)) {
             assert!(
                 sets.old.contains(&sets.new[0]),
@@ -264,7 +264,7 @@ fn owners(
     }
     let step = |ring: &RingState| ring.transition.as_ref().map(|transition| transition.step);
     // On a cache ring or with rf 1, the switch and its rollback change the owner.
-    let switches = (ring.config.is_cache() || ring.config.replication.rf == 1)
+    let switches = (!ring.config.kind.is_durable() || ring.config.replication.rf == 1)
         && step(old) != step(ring)
         && matches!(step(ring), Some(Step::Switched | Step::FlippingBack));
     let is_promotion = matches!(
@@ -277,7 +277,7 @@ fn owners(
         }
     );
     assert!(
-        !is_promotion || !ring.config.seals_handovers(),
+        !is_promotion || !ring.capabilities().seals_handovers,
         "ONE-OWNER: no seal"
     );
     let switches = switches || is_promotion;
@@ -302,7 +302,7 @@ fn owners(
             ring.epoch,
             "ONE-OWNER: a new owner, a new reign"
         );
-        if ring.config.is_cache() || switches {
+        if !ring.config.kind.is_durable() || switches {
             continue;
         }
         let Some(batch) = old

@@ -125,7 +125,7 @@ impl Node {
         }
         self.adopted = snapshot.epoch;
         let session = snapshot.transition.as_ref().map(|t| SessionId::from(t.id));
-        self.cache = ring.config.is_cache();
+        self.cache = !ring.config.kind.is_durable();
         if let Some(me) = self.handle() {
             for (slot, begun) in &ring.begun_empty {
                 if *begun > acked && snapshot.sets(*slot).old.contains(&me) {

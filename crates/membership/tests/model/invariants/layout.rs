@@ -37,7 +37,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     for (slot, new) in &link.target {
         let keeps = after.slots.list(*slot).iter().any(|old| new.contains(old));
         ensure(
-            keeps || after.config.is_cache() || is_single(seen, after),
+            keeps || !after.config.kind.is_durable() || is_single(seen, after),
             || format!("slot {slot} keeps no replica"),
         )?;
     }

@@ -190,7 +190,9 @@ const DURABLE_ONLY: &[&str] = &[
 
 /// The first invariant that the entry violates.
 pub fn judge(seen: &Seen<'_>, memory: &Memory) -> Option<Violation> {
-    let is_cache = seen.rings().is_some_and(|(ring, _)| ring.config.is_cache());
+    let is_cache = seen
+        .rings()
+        .is_some_and(|(ring, _)| !ring.config.kind.is_durable());
     INVARIANTS.iter().find_map(|(promise, check)| {
         if is_cache && DURABLE_ONLY.contains(promise) {
             return None;

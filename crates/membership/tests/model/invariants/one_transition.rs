@@ -16,7 +16,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let succeeds = |slot| match commit_of(command, before, slot) {
         Some((HandOver::Succeed { .. }, _)) => true,
         // A cache fails over by a plain handover, and from level 3 any ring hands over moving slots.
-        Some(_) => seen.before.feature_level.0 > 2 - u32::from(before.config.is_cache()),
+        Some(_) => seen.before.feature_level.0 > 2 - u32::from(!before.config.kind.is_durable()),
         None => matches!(command, RingCommand::PromoteIncoming { .. }),
     };
     if let (Some(was), Some(is)) = (&before.transition, &after.transition) {
@@ -97,7 +97,7 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
     })?;
     // A pause does not block failovers.
     let cache_fails_over = |owner| {
-        before.config.is_cache()
+        !before.config.kind.is_durable()
             && matches!(seen.done(), Some(RingCommand::HandOvers(_)))
             && before
                 .members

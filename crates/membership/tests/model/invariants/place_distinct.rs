@@ -38,10 +38,10 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                 .old
                 .first()
                 .is_some_and(|owner| sets.new.contains(owner));
-            let moves_whole = (after.config.is_cache() || is_single(seen, after))
+            let moves_whole = (!after.config.kind.is_durable() || is_single(seen, after))
                 && as_set(sets.old).is_disjoint(&as_set(sets.new));
             // A cache may promote any new replica in place of a switched owner that has failed.
-            let is_promoted = after.config.is_cache() && sets.step >= Some(Step::Switched);
+            let is_promoted = !after.config.kind.is_durable() && sets.step >= Some(Step::Switched);
             ensure(is_promoted || ((led || moves_whole) && !stays), || {
                 format!("slot {slot}: the owner stays, or the new one never held it")
             })?;

@@ -144,7 +144,7 @@ fn restore(world: &mut World, _: Words<'_>) {
     assert!(adopted.generation > current.generation);
     assert_eq!(preserved(adopted), preserved(truth));
     if !adopted.kept_generation.is_zero() {
-        assert!(truth.config.is_cache() && truth.transition.is_none());
+        assert!(!truth.config.kind.is_durable() && truth.transition.is_none());
         for node in truth.members.keys().map(|node| &world.nodes[node]) {
             assert!(node.runs && report(node).view_id.checksum == Some(truth.checksum));
         }

@@ -174,7 +174,7 @@ impl World {
             let member = ring.members.get(id);
             self.has_numbering_of(ring)
                 && ring.config.safety_window_ms.is_none()
-                && !ring.config.is_cache()
+                && ring.config.kind.is_durable()
                 && member.is_none_or(|member| member.endpoint == node.registration.endpoint)
         });
         let is_fresh = node.runs && !node.linked && node.view.lookup.is_none();
