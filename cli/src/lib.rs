@@ -12,7 +12,7 @@
 //! | `ui` | the web dashboard and its embedded assets |
 //! | `logging` | log filter and rate limit |
 //!
-//! [`annulus_operator`] has the commands that administer and inspect a cluster.
+//! [`annulus_cli_admin`] has the commands that administer and inspect a cluster.
 
 /// Shadows the standard macro, which panics if standard error is a closed pipe.
 macro_rules! eprintln {
@@ -28,12 +28,12 @@ mod key_list;
 mod logging;
 mod ui;
 
-pub use annulus_operator::{exit, output::views};
+pub use annulus_cli_admin::{exit, output::views};
 pub use commands::command;
 
 use std::{process::ExitCode, sync::atomic::Ordering};
 
-use annulus_operator::{
+use annulus_cli_admin::{
     admin,
     commands::{external, repeat},
     input, output,

@@ -11,13 +11,13 @@ use std::{
     time::Duration,
 };
 
+use annulus_cli_admin::commands::external::is_external;
 use annulus_client::LookupError;
 use annulus_kv::{
     Error, KvClient, KvClientConfig,
     limits::MAX_VALUE_BYTES,
     load::{FillError, Filled, Limits, Load, LoadConfig, MAX_ZIPF_EXPONENT, Report},
 };
-use annulus_operator::commands::external::is_external;
 use annulus_ring::RingName;
 use bytes::Bytes;
 use clap::{Args, Subcommand};

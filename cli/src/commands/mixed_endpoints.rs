@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_operator::commands::{
+use annulus_cli_admin::commands::{
     Command as Operator, access::AccessCommand, change::ChangeCommand, cluster::ClusterCommand,
     moves::MoveCommand, node::NodeCommand, plan::PlanCommand, ring::RingCommand,
 };

@@ -7,7 +7,7 @@ mod mixed_endpoints;
 pub mod postgres;
 pub mod simulate;
 
-use annulus_operator::commands::{self as operator, repeat};
+use annulus_cli_admin::commands::{self as operator, repeat};
 use clap::{Parser, Subcommand};
 
 use crate::{

@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use annulus_cli_admin::commands::{cluster::initialize, ring::create::bootstrap_request};
 use annulus_client::{AdminClient, admin::Read};
-use annulus_operator::commands::{cluster::initialize, ring::create::bootstrap_request};
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 use tokio::net::TcpStream;

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use annulus_operator::commands::ring::{create::bootstrap_request, redis::WARM_UP_MS};
+use annulus_cli_admin::commands::ring::{create::bootstrap_request, redis::WARM_UP_MS};
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
 use serde::Serialize;

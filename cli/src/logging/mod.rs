@@ -8,7 +8,7 @@ use std::{
     io::{self, IsTerminal},
 };
 
-pub use annulus_operator::logging::{LogFormat, format, message, stderr};
+pub use annulus_cli_admin::logging::{LogFormat, format, message, stderr};
 use tracing::Level;
 use tracing_subscriber::{EnvFilter, layer::SubscriberExt, util::SubscriberInitExt};
 

@@ -18,7 +18,7 @@ use std::{
     path::PathBuf,
 };
 
-use annulus_operator::commands::check;
+use annulus_cli_admin::commands::check;
 use clap::Args;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::{net::TcpListener, task::JoinHandle};

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use annulus_client::{AdminClient, admin::Read};
-use annulus_operator::commands::{
+use annulus_cli_admin::commands::{
     audit::Record,
     check,
     explain::{explain_change, explain_slot},
     plan::{self, view::PlanView},
     watchers::Adopted,
 };
+use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1::{self, explain_range_request::What};
 use annulus_ring::RingName;
 use annulus_security::policy;

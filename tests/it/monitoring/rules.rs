@@ -57,7 +57,7 @@ fn every_critical_finding_has_a_critical_alert() {
             mapped.extend(captures(r"`(\w+)`", &row));
         }
     }
-    let commands = root().join("crates/operator/src/commands");
+    let commands = root().join("cli-admin/src/commands");
     let mut found = critical_codes(&commands.join("check"));
     found.extend(critical_codes(&commands.join("check.rs")));
     let unmatched = Vec::from_iter(found.symmetric_difference(&mapped));

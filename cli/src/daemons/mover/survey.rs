@@ -7,15 +7,15 @@ use std::{
     time::Duration,
 };
 
-use annulus_mover::{
-    Perform, Task, TaskError,
-    survey::{Store, Surveys},
-};
-use annulus_operator::{
+use annulus_cli_admin::{
     commands::ring::survey_task,
     exit::{Failure, Result},
     input::{Global, stores, table, values::parse_timeout},
     output::render,
+};
+use annulus_mover::{
+    Perform, Task, TaskError,
+    survey::{Store, Surveys},
 };
 use annulus_ring::RingName;
 use clap::Args;

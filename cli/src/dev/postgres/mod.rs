@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use annulus_operator::commands::ring::create::bootstrap_request;
+use annulus_cli_admin::commands::ring::create::bootstrap_request;
 use annulus_proto::v1;
 use annulus_ring::RingName;
 use futures::future::try_join_all;
