@@ -79,6 +79,24 @@ class Redis(ReleaseTest):
 
         until("the update", is_updated)
         self.count(3)
+        self.roll_after_changed_secrets()
+
+    def roll_after_changed_secrets(self) -> None:
+        def restarts(secret: str, key: str, value: str) -> list[str]:
+            patch = json.dumps({"stringData": {key: value}})
+            kubectl(f"patch secret {secret} --patch", patch)
+            self.kubelet.stops.clear()
+            self.finish_roll(self.start_roll(), self.kubelet.sync)
+            until("the pods", self.kubelet.sync)
+            return self.kubelet.stops
+
+        old = self.gateway().name
+        self.passwords["applications"] = secrets.token_hex()
+        new = self.passwords["applications"]
+        self.assertEqual(restarts("applications", "password", new), [old])
+        self.count(4)
+        # The servers reload their certificates.
+        self.assertEqual(restarts("annulus-tls", "note", "renewed"), [])
 
     def ask(self, command: str) -> Any:
         return json.loads(self.admin.annulus(*command.split(), "--output=json"))

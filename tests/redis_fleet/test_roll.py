@@ -24,6 +24,7 @@ def roll(
     new: str = "",
     ring: str = RING,
     forbidden: str = "",
+    changed: str = "",
 ) -> str:
     """The script's output, until it waits. `old` and `new` are the agent's flags."""
     command = [str(HERE.parents[1] / "deploy/helm/roll"), *flags, "space", "release"]
@@ -32,6 +33,7 @@ def roll(
         "ANNULUS_BIN": fleet.binary,
         "ANNULUS_ENDPOINTS": fleet.endpoint,
         "FORBIDDEN": forbidden,
+        "CHANGED": changed,
         "RING": ring,
         "OLD_ARGS": old,
         "NEW_ARGS": new,
@@ -68,6 +70,11 @@ class RollTest(unittest.TestCase):
             self.assertEqual(roll(fleet, STRICT, ring="uncreated"), RESTARTS)
             fleet.run(f"node weight {RING} n1 0")
             self.assertEqual(roll(fleet, STRICT), RESTARTS)
+            before, after = "2029-12-31T23:59:59Z", "2030-01-01T00:00:01Z"
+            self.assertEqual(roll(fleet, STRICT, changed=after), RESTARTS)
+            self.assertNotIn("restarting", roll(fleet, STRICT, changed=before))
+            denied = roll(fleet, STRICT, changed=after, forbidden="secret/")
+            self.assertIn("cannot tell whether secret/password has changed", denied)
             for verb in " exec ", " get pod/":
                 self.assertIn(WARNS, roll(fleet, forbidden=verb))
                 self.assertIn(REFUSES, roll(fleet, STRICT, forbidden=verb))
