@@ -19,14 +19,16 @@
 //! sends its watchers the same snapshot bytes as soon as it has applied that entry.
 //!
 //! Each of these modules imports only those after it: `server` (startup, health, metrics), `api` (the
-//! gRPC services), `leader` (handshakes and reconciliation), `context` (shared in-memory state),
+//! gRPC services), [`health`] (severities), `leader` (handshakes and reconciliation), `context` (shared in-memory state),
 //! [`config`] and [`raft`] (the log).
 
 mod api;
 pub mod config;
 mod context;
+pub mod health;
 pub mod hints;
 mod leader;
+pub mod names;
 pub mod raft;
 mod server;
 

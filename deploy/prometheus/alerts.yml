@@ -76,6 +76,35 @@ groups:
 
   - name: annulus-rings
     rules:
+      # These two cover every condition that the leader judges, also those that have their own alert below.
+      - alert: AnnulusRingCritical
+        expr: max by (job, ring, code) (annulus_condition_severity) == 3
+        for: 1m
+        keep_firing_for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Ring {{ $labels.ring }} has the critical condition {{ $labels.code }}
+          runbook: docs/operations/alerts.md#annulusringcritical
+
+      - alert: AnnulusRingWarning
+        expr: max by (job, ring, code) (annulus_condition_severity) == 2
+        for: 5m
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Ring {{ $labels.ring }} has the warning {{ $labels.code }}
+          runbook: docs/operations/alerts.md#annulusringwarning
+
+      - alert: AnnulusNodeAutoRemoved
+        # The condition is only a notice, because the ring is healthy again.
+        expr: max by (job, ring) (annulus_conditions{code="node_auto_removed"}) > 0
+        for: 1m
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A node of ring {{ $labels.ring }} was removed automatically
+          runbook: docs/operations/alerts.md#annulusnodeautoremoved
+
       - alert: AnnulusNodeDown
         # The ring's --down-after time is the delay.
         expr: max by (job, ring, node, zone) (annulus_member_up unless annulus_member_maintenance == 1) == 0

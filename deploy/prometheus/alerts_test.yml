@@ -703,3 +703,41 @@ tests:
             exp_annotations:
               summary: A CA certificate of cluster annulus has expired
               runbook: docs/operations/alerts.md#annuluscaexpired
+
+  - name: The catch-all alerts follow the severity, whatever the code
+    interval: 1m
+    input_series:
+      - {series: 'annulus_condition_severity{job="annulus", instance="s1", ring="r", code="from_the_future"}', values: '0 3x9'}
+      - {series: 'annulus_condition_severity{job="annulus", instance="s1", ring="r", code="entries_lost"}', values: '0 2x9'}
+      - {series: 'annulus_condition_severity{job="annulus", instance="s1", ring="r", code="store_reset"}', values: '1x9'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: AnnulusRingCritical, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusRingCritical
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus, ring: r, code: from_the_future}
+            exp_annotations:
+              summary: Ring r has the critical condition from_the_future
+              runbook: docs/operations/alerts.md#annulusringcritical
+      - {eval_time: 5m, alertname: AnnulusRingWarning, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusRingWarning
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: r, code: entries_lost}
+            exp_annotations:
+              summary: Ring r has the warning entries_lost
+              runbook: docs/operations/alerts.md#annulusringwarning
+
+  - name: AnnulusNodeAutoRemoved fires after a minute
+    interval: 1m
+    input_series:
+      - {series: 'annulus_conditions{job="annulus", instance="s1", ring="r", code="node_auto_removed"}', values: '0 1x3'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: AnnulusNodeAutoRemoved, exp_alerts: []}
+      - eval_time: 2m
+        alertname: AnnulusNodeAutoRemoved
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: r}
+            exp_annotations:
+              summary: A node of ring r was removed automatically
+              runbook: docs/operations/alerts.md#annulusnodeautoremoved

@@ -7,6 +7,7 @@ mod live;
 mod prometheus;
 mod reference;
 mod rules;
+mod severity;
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,7 @@
 //! Servers without typed conditions and error metadata express these facts only as sentences. Their
 //! wording is frozen, so this file must not follow changes to current messages.
 
+use crate::output::views::ChangeKind;
 use std::collections::BTreeMap;
 
 use annulus_membership::{condition::Code, rejection::cause};
@@ -94,7 +95,7 @@ pub fn data_loss(problem: &str) -> Option<String> {
 /// The new node of a `replace` change, which an old server names only in the change's description.
 pub fn replacement(change: &v1::ChangeStatus) -> Option<String> {
     let node = change.about.strip_prefix("by ")?;
-    (change.kind == "replace").then(|| node.to_owned())
+    (ChangeKind::of(&change.kind) == ChangeKind::Replace).then(|| node.to_owned())
 }
 
 #[cfg(test)]

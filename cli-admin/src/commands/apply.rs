@@ -11,6 +11,8 @@ mod revert;
 #[cfg(test)]
 mod tests;
 
+use annulus_membership::Feature;
+use annulus_ring::FeatureLevel;
 use std::{path::PathBuf, time::Duration};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
@@ -20,7 +22,7 @@ use clap::Args;
 use tokio::time::Instant;
 
 use self::{
-    compare::{Difference, Line, Times, compare, creation},
+    compare::{Action, Difference, Line, Times, compare, creation},
     file::{Limit, RingFile, Time, similar},
     report::{Report, State},
 };
@@ -117,23 +119,27 @@ async fn reconcile(
     let name = &file.ring;
     let cluster = once_initialized(|| admin.cluster_status(Read::Linearizable)).await?;
     check_cluster(file, &hex::encode(&cluster.cluster_id))?;
+    let level = FeatureLevel::from_wire(cluster.feature_level);
     let check = |difference: &Difference| {
-        check_level(difference, cluster.feature_level)?;
+        check_level(difference, level)?;
         check_confirmed(args, difference)
     };
     let (mut lines, mut notes) = (Vec::new(), Vec::new());
 
     if !cluster.rings.iter().any(|ring| ring.ring == name.as_str()) {
-        if !args.create {
-            check_not_lost(name, &cluster.unknown_rings)?;
-            check_not_misspelled(file, &cluster.rings)?;
+        check_not_lost(name, &cluster.unknown_rings)?;
+        if let Some(doubt) = misspelling(file, &cluster.rings) {
+            if !args.create {
+                return Err(unknown_ring(name, &doubt));
+            }
+            notes.push(format!("ring {name} did not exist{doubt}"));
         }
-        if file.is_exclusive() && cluster.feature_level < 3 {
+        if file.is_exclusive() && !Feature::ExclusiveRings.is_in(level) {
             return Err(exclusive_unsupported(name));
         }
-        let (request, mut difference) = creation(file, args.accept)?;
+        let (request, difference) = creation(file, args.accept)?;
         if args.dry_run {
-            check_level(&difference, cluster.feature_level)?;
+            check_level(&difference, level)?;
             return Ok(preview(args, file, difference, None));
         }
         check(&difference)?;
@@ -143,18 +149,28 @@ async fn reconcile(
             created => notes.extend(hints::notes(&created?, name)),
         }
         eprintln!("ring {name} is created");
-        difference.lines.retain(|line| line.action == "create");
-        lines = difference.lines;
+        lines.extend(
+            difference
+                .lines
+                .into_iter()
+                .filter(|line| line.action == Action::Create),
+        );
     }
 
     let mut ring = Projection::read(admin, name).await?;
     if args.dry_run {
         let difference = compare(file, &ring, args.accept)?;
-        check_level(&difference, cluster.feature_level)?;
+        check_level(&difference, level)?;
         return Ok(preview(args, file, difference, Some(&ring)));
     }
     if !ring.view.founded {
         if !ring.view.is_external() {
+            // The initial members may need it to start.
+            let early = compare::self_service(file, &ring);
+            check_level(&early, level)?;
+            set_self_service(admin, name, early.self_service).await?;
+            lines.extend(early.lines);
+            ring = Projection::read(admin, name).await?;
             ring = wait_for_nodes(global, admin, file, ring).await?;
         }
         let mut difference = compare(file, &ring, args.accept)?;
@@ -166,7 +182,9 @@ async fn reconcile(
                 Err(AdminError::Refused { name, .. }) if name == "AlreadyFounded" => {}
                 founded => notes.extend(hints::notes(&founded?, name)),
             }
-            difference.lines.retain(|line| line.action == "bootstrap");
+            difference
+                .lines
+                .retain(|line| line.action == Action::Bootstrap);
             lines.extend(difference.lines);
         }
     }
@@ -183,7 +201,7 @@ async fn reconcile(
             break;
         };
         notes.push(revert::abort(global, admin, name, join, args).await?);
-        (difference.lines).retain(|line| line.action == "drain" && line.name == join.node);
+        (difference.lines).retain(|line| line.action == Action::Drain && line.name == join.node);
         lines.extend(difference.lines);
         ring = Projection::read(admin, name).await?;
     }
@@ -195,7 +213,7 @@ async fn reconcile(
         let keys = ["warm_up", "hit_ratio"];
         early
             .lines
-            .retain(|line| line.action == "set" && keys.contains(&line.name.as_str()));
+            .retain(|line| line.action == Action::Set && keys.contains(&line.name.as_str()));
         lines.extend(early.lines);
     }
 
@@ -209,6 +227,7 @@ async fn reconcile(
         })
         .await?;
     set_times(admin, name, &difference.times).await?;
+    set_self_service(admin, name, difference.self_service).await?;
     lines.extend(difference.lines);
     notes.extend(hints::notes(&accepted, name));
 
@@ -253,7 +272,7 @@ async fn reconcile(
         progress::wait_until_converted(admin, name, ring.view.converting_since_epoch.0).await?;
     }
     let is_drained = |node: &str| {
-        let mut drains = lines.iter().filter(|line| line.action == "drain");
+        let mut drains = lines.iter().filter(|line| line.action == Action::Drain);
         ring.member(node).is_none() || drains.any(|line| line.name == node)
     };
     let leaving: Vec<String> = (ring.view.nodes.iter())
@@ -283,7 +302,7 @@ async fn declare(admin: &AdminClient, difference: &Difference) -> Result<Vec<Lin
     let lines = difference
         .lines
         .iter()
-        .filter(|line| line.action == "declare");
+        .filter(|line| line.action == Action::Declare);
     Ok(lines.cloned().collect())
 }
 
@@ -349,9 +368,9 @@ fn check_not_lost(name: &RingName, unknown_rings: &[String]) -> Result {
     ))
 }
 
-/// Rejects a missing ring that looks like an existing one. Its nodes cannot settle the question, because
-/// they register only once the ring exists.
-fn check_not_misspelled(file: &RingFile, rings: &[v1::RingStatus]) -> Result {
+/// Why a missing ring may be a misspelling of an existing one, as the end of a sentence. Its nodes cannot settle the
+/// question, because they register only once the ring exists.
+fn misspelling(file: &RingFile, rings: &[v1::RingStatus]) -> Option<String> {
     let names: Vec<&str> = rings.iter().map(|ring| ring.ring.as_str()).collect();
     let is_listed = |node: &v1::NodeStatus| {
         let mut listed = file.listed().iter();
@@ -361,24 +380,27 @@ fn check_not_misspelled(file: &RingFile, rings: &[v1::RingStatus]) -> Result {
         let node = ring.nodes.iter().find(|node| is_listed(node))?;
         Some((&ring.ring, &node.node_id))
     });
-    let guess = match (similar(file.ring.as_str(), &names), shared) {
-        (Some(other), _) => format!("; did you mean {other}?"),
-        (None, Some((other, node))) => {
-            format!(", and ring {other} already has a node named {node}; did you mean {other}?")
-        }
-        (None, None) => return Ok(()),
-    };
-    Err(Failure::rejected(
+    match (similar(file.ring.as_str(), &names), shared) {
+        (Some(other), _) => Some(format!("; did you mean {other}?")),
+        (None, Some((other, node))) => Some(format!(
+            ", and ring {other} already has a node named {node}; did you mean {other}?"
+        )),
+        (None, None) => None,
+    }
+}
+
+fn unknown_ring(name: &RingName, doubt: &str) -> Failure {
+    Failure::rejected(
         "UnknownRing",
-        &format!("ring {} does not exist{guess}", file.ring),
+        &format!("ring {name} does not exist{doubt}"),
         &format!(
             "correct the file, or create a new ring with `{}`",
             command_with(&["--create".to_owned()])
         ),
-    ))
+    )
 }
 
-fn check_level(difference: &Difference, level: u32) -> Result {
+fn check_level(difference: &Difference, level: FeatureLevel) -> Result {
     let times = &difference.times;
     let needing = [
         times.soak,
@@ -386,20 +408,42 @@ fn check_level(difference: &Difference, level: u32) -> Result {
         times.suspect_after,
         times.down_after,
     ];
-    let message = if level < warm_up::FEATURE_LEVEL && difference.warm_up.is_some() {
-        "changing warm_up or hit_ratio needs feature level 5"
-    } else if level < 5 && difference.balance_by.is_some() {
-        "changing balance_by needs feature level 5"
-    } else if level < 3 && difference.balance.is_some() {
-        "changing balance or balance_every needs feature level 3"
-    } else if level < 2 && needing.iter().any(Option::is_some) {
-        "changing soak, grace, suspect_after or down_after needs feature level 2"
-    } else {
+    let changes = [
+        (
+            difference.warm_up.is_some(),
+            Feature::WarmUpChanges,
+            "warm_up or hit_ratio",
+        ),
+        (
+            difference.balance_by.is_some(),
+            Feature::BalanceMeasures,
+            "balance_by",
+        ),
+        (
+            difference.self_service.is_some(),
+            Feature::SelfService,
+            "self_service",
+        ),
+        (
+            difference.balance.is_some(),
+            Feature::Balancing,
+            "balance or balance_every",
+        ),
+        (
+            needing.iter().any(Option::is_some),
+            Feature::TimeSettings,
+            "soak, grace, suspect_after or down_after",
+        ),
+    ];
+    let mut missing = changes
+        .into_iter()
+        .filter(|(differs, feature, _)| *differs && !feature.is_in(level));
+    let Some((_, feature, keys)) = missing.next() else {
         return Ok(());
     };
     Err(Failure::rejected(
         "FeatureLevelTooLow",
-        message,
+        &format!("changing {keys} needs feature level {}", feature.level()),
         "raise the level with `annulus cluster upgrade finalize`",
     ))
 }
@@ -522,6 +566,18 @@ async fn set_balance(
         admin
             .set_balance_by(name, mode.wire(), every, Measure::wire(by))
             .await?;
+    }
+    Ok(())
+}
+
+async fn set_self_service(admin: &AdminClient, name: &RingName, allowed: Option<bool>) -> Result {
+    if let Some(allowed) = allowed {
+        let request = v1::SetSelfServiceRequest {
+            request_id: admin.request_id(),
+            ring: name.to_string(),
+            allowed,
+        };
+        admin.set_self_service(request).await?;
     }
     Ok(())
 }

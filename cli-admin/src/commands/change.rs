@@ -1,5 +1,6 @@
 //! `annulus change`: list, show, wait for and end a ring's changes.
 
+use crate::output::views::ChangeState;
 use std::{
     io::{self, Write},
     time::Duration,
@@ -120,7 +121,7 @@ async fn wait(
         if let Ok(ended) = fetch(admin, &ring, id, Read::Linearizable).await {
             shown.change.reason = ended.change.reason;
         }
-        shown.change.state = "done";
+        shown.change.state = ChangeState::Done;
         shown.transition = None;
     }
     render::print(global.output, &shown)
@@ -137,7 +138,8 @@ async fn fetch(admin: &AdminClient, ring: &RingName, id: u64, read: Read) -> Res
                 "change {id} is unknown; `annulus change list {ring}` lists the changes"
             ),
         })?;
-    let transition = (view.transition).filter(|one| change.state == "running" && !one.balances);
+    let transition =
+        (view.transition).filter(|one| change.state == ChangeState::Running && !one.balances);
     Ok(Shown {
         ring: view.ring,
         change,

@@ -3,6 +3,7 @@
 mod certificates;
 mod changes;
 mod external;
+mod judged;
 mod load;
 mod outage;
 mod overlap;
@@ -14,13 +15,15 @@ mod replication;
 mod report;
 mod services;
 mod stopped_node;
+#[cfg(test)]
+mod tests;
 mod versions;
 mod watchers;
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
-use annulus_membership::{SUSPECT_MS, condition::Code};
+use annulus_membership::condition::Code;
 use annulus_ring::{Epoch, RingName};
 use clap::Args;
 use futures::future::BoxFuture;
@@ -195,21 +198,6 @@ fn current_rings(cluster: &ClusterView) -> Vec<&RingView> {
         .collect()
 }
 
-/// Whether a member is shown as up although the current leader has had no heartbeat from it. A new
-/// leader assumes that members are up until their down time has passed.
-fn is_presumed_up(node: &NodeView) -> bool {
-    node.word.as_deref() == Some("up") && node.heard_ms_ago.is_none() && node.state != "removed"
-}
-
-/// Whether a member sends heartbeats or handshakes, even if it is still marked down. Restarting such a node would only
-/// lengthen the wait before it is marked up.
-fn is_running(ring: &RingView, node: &NodeView) -> bool {
-    let suspect_ms = ring.suspect_ms.map_or(SUSPECT_MS, |ms| ms.0);
-    node.recovering_left_ms.is_some()
-        || ring.condition(Code::NodeRefused, &node.node).is_some()
-        || node.linked == Some(true) && node.heard_ms_ago.is_some_and(|ms| ms.0 < suspect_ms)
-}
-
 /// Whether a member's forced removal is queued or running. Such a node is refused if it restarts.
 fn is_declared_dead(ring: &RingView, node: &NodeView) -> bool {
     ring.condition(Code::NodeDeclaredDead, &node.node).is_some()
@@ -249,49 +237,4 @@ async fn epoch_age(
         return Err(AdminError::Invalid { message });
     }
     Ok(now.saturating_sub(published))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn check_warns_until_a_new_leader_has_heard_from_every_node() {
-        let node = NodeView {
-            member: true,
-            replica_ranges: 1,
-            word: Some("up".to_owned()),
-            linked: Some(false),
-            ..NodeView::default()
-        };
-        let mut cluster = quorum::tests::voters(3);
-        cluster.freshness.linearizable = true;
-        cluster.rings.push(RingView {
-            founded: true,
-            unavailable_ranges: Some(0),
-            nodes: vec![node],
-            ..RingView::default()
-        });
-        let codes = async |cluster: &ClusterView| {
-            [
-                quorum::check(cluster).codes(),
-                reachability::check(cluster, false).await.0.codes(),
-                replication::check(cluster, &replicas::Snapshots::new()).codes(),
-            ]
-            .concat()
-        };
-        assert_eq!(
-            codes(&cluster).await,
-            ["leader_new", "node_no_heartbeat", "incomplete"]
-        );
-        assert!(
-            replication::check(&cluster, &replicas::Snapshots::new())
-                .summary
-                .contains("unavailable: unknown")
-        );
-        cluster.rings[0].nodes[0].heard_ms_ago = Some(5.into());
-        assert_eq!(codes(&cluster).await, ["incomplete"]);
-        cluster.rings[0].nodes[0].linked = Some(true);
-        assert!(codes(&cluster).await.is_empty());
-    }
 }

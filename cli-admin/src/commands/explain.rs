@@ -1,5 +1,7 @@
 //! `annulus explain`: show why a key is placed where it is, or how far a change has progressed.
 
+use crate::output::labels::labels;
+use crate::output::views::ChangeState;
 use std::io::{self, Write};
 
 use annulus_client::{AdminClient, admin::Read};
@@ -166,21 +168,31 @@ struct Event {
     epoch: Wide,
     created_at_ms: Wide,
     replicas: Vec<String>,
-    cause: &'static str,
+    cause: Cause,
     transition: Option<Wide>,
     changes: Vec<ChangeView>,
     /// Why the load balancer moved the slot, if it did and the round is still on record.
     balance: Option<TransferView>,
 }
 
+labels! {
+    enum Cause {
+        OldestKept = "oldest_kept",
+        Founded = "founded",
+        HandOver = "hand_over",
+        Transition = "transition",
+        Unknown = "unknown",
+    }
+}
+
 impl Event {
     fn new(event: v1::RangeEvent) -> Self {
         let cause = match event.cause() {
-            v1::RangeCause::OldestKept => "oldest_kept",
-            v1::RangeCause::Founded => "founded",
-            v1::RangeCause::HandOver => "hand_over",
-            v1::RangeCause::Transition => "transition",
-            v1::RangeCause::Unspecified => "unknown",
+            v1::RangeCause::OldestKept => Cause::OldestKept,
+            v1::RangeCause::Founded => Cause::Founded,
+            v1::RangeCause::HandOver => Cause::HandOver,
+            v1::RangeCause::Transition => Cause::Transition,
+            v1::RangeCause::Unspecified => Cause::Unknown,
         };
         Self {
             generation: event.generation.into(),
@@ -214,12 +226,14 @@ impl Event {
             false => format!(": {}", commas(self.changes.iter().map(describe))),
         };
         match (self.cause, self.transition) {
-            ("oldest_kept", _) => "state at the oldest stored epoch".to_owned(),
-            ("founded", _) => "the ring was bootstrapped".to_owned(),
-            ("hand_over", None) => "handed over to rebalance owners or relieve a node".to_owned(),
-            ("hand_over", Some(id)) => format!("handed over for transition {id}{changes}"),
+            (Cause::OldestKept, _) => "state at the oldest stored epoch".to_owned(),
+            (Cause::Founded, _) => "the ring was bootstrapped".to_owned(),
+            (Cause::HandOver, None) => {
+                "handed over to rebalance owners or relieve a node".to_owned()
+            }
+            (Cause::HandOver, Some(id)) => format!("handed over for transition {id}{changes}"),
             (_, Some(id)) => format!("moved by transition {id}{changes}"),
-            (cause, None) => cause.to_owned(),
+            (cause, None) => cause.to_string(),
         }
     }
 }
@@ -320,7 +334,7 @@ impl Render for SlotExplanation {
                 event.replicas.join(" "),
                 match event.cause {
                     // The snapshots do not tell an election, a move and a recovery apart.
-                    "hand_over" if self.moves.is_some() => {
+                    Cause::HandOver if self.moves.is_some() => {
                         "another replica became the owner".to_owned()
                     }
                     _ => event.why(),
@@ -412,7 +426,7 @@ impl Render for ChangeExplanation {
             taken_over,
         } in &self.moves
         {
-            if matches!(state, "aborted" | "refused") {
+            if matches!(state, ChangeState::Aborted | ChangeState::Refused) {
                 writeln!(
                     out,
                     "  planned     {node} was to gain {gained}, lose {lost}, hand over {handed_over} and take over {taken_over} slot(s)"

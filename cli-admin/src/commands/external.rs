@@ -1,5 +1,8 @@
 //! What the commands that all rings share do differently on an external ring.
 
+use crate::output::views::ChangeKind;
+use crate::output::views::ChangeState;
+use crate::output::views::NodeState;
 use std::time::Duration;
 
 use annulus_client::{AdminClient, admin::Read};
@@ -74,7 +77,7 @@ pub async fn advise(global: &Global, ring: Option<&RingName>, failure: Failure) 
 async fn advise_rejoin(global: &Global, ring: &RingName, failure: Failure) -> Failure {
     let view = external_view(global, ring).await.unwrap_or_default();
     let mut nodes = view.nodes.iter();
-    if !nodes.any(|one| one.state == "draining" && one.replica_ranges == 0) {
+    if !nodes.any(|one| one.state == NodeState::Draining && one.replica_ranges == 0) {
         return failure;
     }
     failure.with_advice(
@@ -136,13 +139,16 @@ fn drain_of_joiner(view: &RingView, join: u64) -> Option<&ChangeView> {
     let joiner = view.change(join)?.joiner()?;
     let later = view.changes.iter().filter(|one| one.id.0 > join);
     later
-        .filter(|one| one.kind == "drain" && one.node == joiner)
+        .filter(|one| one.kind == ChangeKind::Drain && one.node == joiner)
         .max_by_key(|one| (one.is_open(), one.id.0))
 }
 
 /// Fails if `drain` ended without taking back the slots that the aborted change `join` had switched.
 fn check_drained(view: &RingView, join: u64, drain: u64) -> Result {
-    let Some(drain) = view.change(drain).filter(|one| one.state != "done") else {
+    let Some(drain) = view
+        .change(drain)
+        .filter(|one| one.state != ChangeState::Done)
+    else {
         return Ok(());
     };
     let (ring, name) = (&view.ring, &drain.node);

@@ -327,7 +327,7 @@ impl Render for RingList {
                 nodes_by_state(&ring.nodes),
                 change + &ring.chain_suffix(),
                 ring.strategy.clone(),
-                ring.mode().to_owned(),
+                ring.mode().as_str().to_owned(),
                 render::or_dash(ring.balance.as_ref().map(|balance| balance.mode)),
             ]);
         }

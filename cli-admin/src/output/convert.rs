@@ -1,5 +1,6 @@
 //! Converts admin API responses into views.
 
+use annulus_control_plane::health;
 use annulus_proto::{convert, v1};
 
 use crate::{
@@ -8,9 +9,9 @@ use crate::{
     output::{
         hints,
         views::{
-            BalanceView, BatchView, ChangeView, ClusterView, EpochCountView, FreshnessView,
-            NodeView, PinView, RepartitionView, RingSkewView, RingView, ServerView, TransitionView,
-            WarmUpView,
+            BalanceView, BatchView, ChangeKind, ChangeState, ChangeView, ClusterView,
+            EpochCountView, FreshnessView, Health, Liveness, NodeState, NodeView, PinView,
+            RepartitionView, RingSkewView, RingView, ServerView, TransitionView, WarmUpView,
         },
     },
 };
@@ -85,6 +86,21 @@ impl From<v1::RingStatus> for RingView {
         if !ring.conditions_known {
             ring.conditions = released::conditions(&ring);
         }
+        for node in ring.nodes.iter_mut().filter(|one| one.data_loss.is_none()) {
+            node.data_loss = node.problem.as_deref().and_then(released::data_loss);
+        }
+        let is_judged_by_leader = Health::from_wire(ring.health).is_some();
+        let is_from_leader =
+            ring.conditions_known || ring.freshness.is_some_and(|it| it.linearizable);
+        if is_from_leader && !is_judged_by_leader {
+            health::judge(&mut ring, None);
+        }
+        let is_waiting = health::is_waiting(&ring);
+        let running = Vec::from_iter(
+            ring.nodes
+                .iter()
+                .map(|node| health::is_running(&ring, node)),
+        );
         let counts = |counts: Vec<v1::EpochCount>| {
             let view = |at: v1::EpochCount| EpochCountView {
                 epoch: at.epoch.into(),
@@ -92,10 +108,15 @@ impl From<v1::RingStatus> for RingView {
             };
             counts.into_iter().map(view).collect()
         };
-        let nodes = ring.nodes.into_iter().map(|node| NodeView {
-            load: ring.node_load.remove(&node.node_id).map(Into::into),
-            ..node.into()
-        });
+        let nodes = ring
+            .nodes
+            .into_iter()
+            .zip(running)
+            .map(|(node, is_running)| NodeView {
+                is_running,
+                load: ring.node_load.remove(&node.node_id).map(Into::into),
+                ..node.into()
+            });
         let balance = (ring.balance).map(|status| BalanceView::new(&ring.ring, status));
         Self {
             ring: ring.ring,
@@ -166,7 +187,9 @@ impl From<v1::RingStatus> for RingView {
             balance,
             retained_copies: ring.retained_copies,
             conditions: ring.conditions.into_iter().map(Into::into).collect(),
-            removes_automatically: ring.auto_remove_ms > Some(0),
+            health: Health::from_wire(ring.health),
+            is_judged_by_leader,
+            is_waiting,
             warnings: ring.warnings,
             watchers_at: counts(ring.watchers_at),
             nodes_at: counts(ring.nodes_at),
@@ -177,13 +200,17 @@ impl From<v1::RingStatus> for RingView {
 impl From<v1::NodeStatus> for NodeView {
     fn from(node: v1::NodeStatus) -> Self {
         let state = match (node.member, convert::member_state("state", node.state)) {
-            (false, _) => "registered",
-            (true, Ok(Some(state))) => state.as_str(),
+            (false, _) => NodeState::Registered,
+            (true, Ok(Some(state))) => NodeState::of(state.as_str()),
             // A newer server sent a state that this CLI does not know.
-            (true, Ok(None) | Err(_)) => "unknown",
+            (true, Ok(None) | Err(_)) => NodeState::of("unknown"),
         };
         Self {
-            state: state.to_owned(),
+            state,
+            is_running: false,
+            is_away: health::is_away(&node),
+            is_presumed_up: health::is_presumed_up(&node),
+            grace_left_ms: node.grace_left_ms.map(Into::into),
             down: node.availability == i32::from(v1::Availability::Down),
             node: node.node_id,
             incarnation: node.incarnation.into(),
@@ -191,7 +218,7 @@ impl From<v1::NodeStatus> for NodeView {
             weight: node.weight,
             endpoint: node.endpoint,
             service: node.service,
-            data_loss: (node.data_loss).or_else(|| released::data_loss(node.problem.as_deref()?)),
+            data_loss: node.data_loss,
             problem: node.problem,
             member: node.member,
             replica_ranges: node.replica_ranges,
@@ -202,7 +229,7 @@ impl From<v1::NodeStatus> for NodeView {
             adopted_epoch: node.adopted_epoch.map(Into::into),
             tls: node.tls.map(Into::into),
             load: None,
-            word: node.word,
+            word: node.word.as_deref().map(Liveness::of),
             recovering_left_ms: node.recovering_left_ms.map(Into::into),
             maintenance_left_ms: node.maintenance_left_ms.map(Into::into),
         }
@@ -212,17 +239,17 @@ impl From<v1::NodeStatus> for NodeView {
 impl From<v1::ChangeStatus> for ChangeView {
     fn from(change: v1::ChangeStatus) -> Self {
         let state = match v1::ChangeState::try_from(change.state) {
-            Ok(v1::ChangeState::Queued) => "queued",
-            Ok(v1::ChangeState::Running) => "running",
-            Ok(v1::ChangeState::Done) => "done",
-            Ok(v1::ChangeState::Aborted) => "aborted",
-            Ok(v1::ChangeState::Refused) => "refused",
-            Ok(v1::ChangeState::Unspecified) | Err(_) => "unknown",
+            Ok(v1::ChangeState::Queued) => ChangeState::Queued,
+            Ok(v1::ChangeState::Running) => ChangeState::Running,
+            Ok(v1::ChangeState::Done) => ChangeState::Done,
+            Ok(v1::ChangeState::Aborted) => ChangeState::Aborted,
+            Ok(v1::ChangeState::Refused) => ChangeState::Refused,
+            Ok(v1::ChangeState::Unspecified) | Err(_) => ChangeState::Unknown,
         };
         Self {
             replacement: (change.replacement.clone()).or_else(|| released::replacement(&change)),
             id: change.id.into(),
-            kind: change.kind,
+            kind: ChangeKind::of(&change.kind),
             node: change.node,
             about: change.about,
             state,

@@ -1,5 +1,6 @@
 //! Node load and its skew across a ring.
 
+use crate::output::views::NodeState;
 use std::io::{self, Write};
 
 use annulus_proto::v1;
@@ -142,7 +143,7 @@ pub fn write_summary(
     let active = || {
         nodes
             .iter()
-            .filter(|node| node.state == "active" && node.weight > 0)
+            .filter(|node| node.state == NodeState::Active && node.weight > 0)
     };
     let reporting = |known: fn(&LoadView) -> bool| {
         active()
@@ -232,7 +233,7 @@ mod tests {
     #[test]
     fn partial_load_summary_says_how_many_nodes_reported() {
         let node = NodeView {
-            state: "active".to_owned(),
+            state: NodeState::Active,
             weight: 1,
             replica_ranges: 1,
             ..NodeView::default()

@@ -5,6 +5,7 @@ mod conditions;
 mod convert;
 pub mod expiry;
 pub mod hints;
+pub(crate) mod labels;
 pub mod load;
 pub mod progress;
 pub mod redact;

@@ -2,6 +2,8 @@
 //!
 //! Interrupting the wait leaves the change running.
 
+use crate::output::views::ChangeKind;
+use crate::output::views::ChangeState;
 use std::{
     io::IsTerminal,
     time::{Duration, Instant},
@@ -97,7 +99,7 @@ async fn until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Re
             }
             meter
                 .get_or_insert_with(Meter::new)
-                .show("realignment", "running", &status);
+                .show("realignment", ChangeState::Running, &status);
             continue;
         }
         if status.converting_since_epoch.0 != begun {
@@ -142,7 +144,7 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
                 .iter()
                 .all(|one| one.node != view.node || !one.member)
         };
-        if view.kind == "remove" && view.state == "refused" && has_left() {
+        if view.kind == ChangeKind::Remove && view.state == ChangeState::Refused && has_left() {
             return Ok(());
         }
         if let Some(end) = ended(view, ring) {
@@ -155,7 +157,7 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
 /// How those of `changes` that are done fell short, such as by leaving a cache cold.
 pub fn shortfalls(ring: &RingView, changes: &[u64]) -> Vec<String> {
     let changes = changes.iter().filter_map(|id| ring.change(*id));
-    let short = changes.filter(|one| one.state == "done" && !one.reason.is_empty());
+    let short = changes.filter(|one| one.state == ChangeState::Done && !one.reason.is_empty());
     let mut reasons = Vec::from_iter(short.map(|one| one.reason.clone()));
     reasons.dedup();
     reasons
@@ -194,16 +196,18 @@ pub fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
     } = change;
     let sentence = change.sentence();
     match *state {
-        "done" => Some(Ok(())),
-        "aborted" if change.accept_command.is_some() => aborted_by_leader(&[change], ring).map(Err),
-        "aborted" => Some(Err(Failure::failed(
+        ChangeState::Done => Some(Ok(())),
+        ChangeState::Aborted if change.accept_command.is_some() => {
+            aborted_by_leader(&[change], ring).map(Err)
+        }
+        ChangeState::Aborted => Some(Err(Failure::failed(
             match reason.as_str() {
                 "" => format!("change {id}, {sentence}, was aborted"),
                 _ => format!("change {id}, {sentence}, was aborted, and {reason}"),
             },
             format!("`annulus ring show {ring}` shows whether replicas are still moving back"),
         ))),
-        "refused" => Some(Err(Failure::refused(
+        ChangeState::Refused => Some(Err(Failure::refused(
             format!("change {id}, {sentence}: {reason}"),
             "the ring changed while this change was queued; check `annulus ring show RING`",
         ))),
@@ -234,13 +238,15 @@ impl Meter {
         }
     }
 
-    fn show(&mut self, prefix: &str, state: &str, ring: &RingView) {
-        let moving = ring.change_transition().filter(|_| state == "running");
+    fn show(&mut self, prefix: &str, state: ChangeState, ring: &RingView) {
+        let moving = ring
+            .change_transition()
+            .filter(|_| state == ChangeState::Running);
         let Some(transition) = moving else {
-            let mut message = state.to_owned();
+            let mut message = state.to_string();
             if ring.is_balancing() {
                 message.push_str("; waiting for the load balancer's moves to stop");
-            } else if state == "running" && ring.transitions_left.is_some() {
+            } else if state == ChangeState::Running && ring.transitions_left.is_some() {
                 message.push_str(&ring.chain_suffix());
                 // Between two transitions, the last warning says what delays the next one.
                 let delays_nothing = |warning: &String| {
@@ -360,8 +366,8 @@ mod tests {
     use super::*;
     use crate::{exit::Kind, output::render::Wide};
 
-    fn change(state: &'static str) -> ChangeView {
-        let (kind, node, reason) = ("join".to_owned(), "n7".to_owned(), "why".to_owned());
+    fn change(state: ChangeState) -> ChangeView {
+        let (kind, node, reason) = (ChangeKind::Join, "n7".to_owned(), "why".to_owned());
         ChangeView {
             id: Wide(3),
             kind,
@@ -378,16 +384,19 @@ mod tests {
     #[test]
     fn waiting_for_a_change_fails_if_the_change_is_aborted_or_refused() {
         let users: RingName = "users".parse().expect("a name");
-        assert!(ended(&change("queued"), &users).is_none());
-        assert!(ended(&change("running"), &users).is_none());
-        assert!(matches!(ended(&change("done"), &users), Some(Ok(()))));
+        assert!(ended(&change(ChangeState::Queued), &users).is_none());
+        assert!(ended(&change(ChangeState::Running), &users).is_none());
+        assert!(matches!(
+            ended(&change(ChangeState::Done), &users),
+            Some(Ok(()))
+        ));
         let kind = |state| {
             ended(&change(state), &users)
                 .expect("ended")
                 .expect_err("bad")
                 .kind()
         };
-        assert_eq!(kind("aborted"), Kind::Failed);
-        assert_eq!(kind("refused"), Kind::Refused);
+        assert_eq!(kind(ChangeState::Aborted), Kind::Failed);
+        assert_eq!(kind(ChangeState::Refused), Kind::Refused);
     }
 }

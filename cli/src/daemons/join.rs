@@ -1,5 +1,6 @@
 //! `--join`: a node requests its own join, with its own credentials or an operator's.
 
+use annulus_control_plane::names::ChangeKind;
 use std::{
     path::PathBuf,
     time::{Duration, SystemTime},
@@ -136,7 +137,7 @@ pub fn not_allowed(identity: impl std::fmt::Display, ring: &RingName) -> Failure
 
 /// Fails unless `ring` is a cache ring. `what` names the kind of node.
 pub fn check_cache(ring: &v1::RingStatus, what: &str) -> Result {
-    if ring.kind == "cache" {
+    if ring.kind.parse() == Ok(annulus_ring::RingKind::Cache) {
         return Ok(());
     }
     Err(Failure::refused(
@@ -307,8 +308,8 @@ fn next_step(ring: &v1::RingStatus, node: &str, incarnation: u64, followed: Opti
 /// The open change that makes `node` a member.
 pub fn open_join(ring: &v1::RingStatus, node: &str) -> Option<u64> {
     let open = ring.changes.iter().find(|one| {
-        let joins =
-            (one.kind == "join" && one.node == node) || one.replacement.as_deref() == Some(node);
+        let joins = (ChangeKind::of(&one.kind) == ChangeKind::Join && one.node == node)
+            || one.replacement.as_deref() == Some(node);
         joins && matches!(one.state(), ChangeState::Queued | ChangeState::Running)
     });
     open.map(|one| one.id)

@@ -1,5 +1,6 @@
 //! `--join` of a cache node: keeps the node in the ring, unless an operator has taken it out.
 
+use annulus_control_plane::names::ChangeKind;
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -84,7 +85,9 @@ pub fn is_automatic(change: &v1::ChangeStatus) -> bool {
 
 /// Whether an automatic removal took `node` out with the only replica of its slots. An exclusive ring records that itself.
 fn has_lost_entries(ring: &v1::RingStatus, node: &str) -> bool {
-    let is_removal = |change: &v1::ChangeStatus| change.kind == "remove" && is_automatic(change);
+    let is_removal = |change: &v1::ChangeStatus| {
+        ChangeKind::of(&change.kind) == ChangeKind::Remove && is_automatic(change)
+    };
     ring.rf == 1 && !ring.exclusive && last_done(ring, node).is_some_and(is_removal)
 }
 
@@ -107,6 +110,18 @@ fn next_step(ring: &v1::RingStatus, node: &str, status: &AgentStatus, aborted: b
     }
 }
 
+/// Says once how a removed node that does not join by itself can return.
+async fn explain_removal(status: impl Fn() -> AgentStatus) {
+    // The refusal begins with the name of its reason.
+    while !status()
+        .refused
+        .is_some_and(|it| it.starts_with("RemovedIncarnation:"))
+    {
+        tokio::time::sleep(STATUS_INTERVAL).await;
+    }
+    info!("this process can be stopped; to join again, start it with an empty --data-dir");
+}
+
 impl Joiner {
     /// Joins whenever the node is out and `is_ready`. Returns when it must start over with a new identity in
     /// place of the one in the directory `identity`. Without `--join`, it never returns.
@@ -118,6 +133,7 @@ impl Joiner {
         report_loss: impl Fn(&str),
     ) {
         if !self.is_enabled() {
+            explain_removal(status).await;
             return std::future::pending().await;
         }
         let last = LastJoin::in_directory(identity);
@@ -136,8 +152,7 @@ impl Joiner {
             delay = match self.step(&status, &last, &report_loss).await {
                 Ok(Step::StartOver) => {
                     return info!(
-                        "this node was drained or removed, joining again as a new incarnation; there is no need to \
-                         stop this process or to empty its directory"
+                        "this node was drained or removed, joining again as a new incarnation"
                     );
                 }
                 Ok(Step::StayOut(reason)) => {

@@ -1,5 +1,6 @@
 //! The demo scenario: a join, during which the leader is killed, and then a drain.
 
+use crate::output::views::ChangeState;
 use std::time::{Duration, Instant};
 
 use annulus_kv::load::Running;
@@ -235,7 +236,7 @@ impl Scenario<'_> {
             }
             let problem = match ring.change(accepted.change_id) {
                 Some(change) if change.is_open() => continue,
-                Some(change) if change.state == "done" => break,
+                Some(change) if change.state == ChangeState::Done => break,
                 Some(change) => format!("ended as {}: {}", change.state, change.reason),
                 None => "is no longer listed".to_owned(),
             };

@@ -25,5 +25,7 @@ pub(super) fn message(condition: &Condition, ring: &RingName, wall_ms: u64) -> v
         }),
         recoverable: condition.is_recoverable(),
         message: hints::fill(&condition.to_string(), ring.as_str()),
+        // The judge sets it.
+        severity: v1::Severity::Unspecified.into(),
     }
 }

@@ -25,7 +25,7 @@ pub(crate) mod status;
 
 pub(crate) use availability::AffectedSlots;
 pub(crate) use load::RingLoad;
-pub(crate) use show::{Progress, adopted, liveness, progress};
+pub(crate) use show::{Progress, adopted, liveness, progress, ring as ring_status};
 
 use annulus_membership::RingState;
 use annulus_ring::{RingName, Slot};

@@ -15,11 +15,11 @@ use super::{
 };
 use crate::{
     context::{Context, clock::whole_ms},
-    hints,
+    health, hints,
 };
 
 /// The status of one ring. A follower omits the fields that only the leader knows.
-pub(super) fn ring(
+pub(crate) fn ring(
     context: &Context,
     state: &State,
     name: &RingName,
@@ -188,6 +188,7 @@ pub(super) fn ring(
             requests_skew: load.requests,
             unavailable_ranges: Some(affected.unavailable),
             degraded_ranges: Some(affected.degraded),
+            health: v1::Health::Unspecified.into(),
             conditions_known: found.is_some(),
             conditions: (found
                 .iter()
@@ -206,6 +207,16 @@ pub(super) fn ring(
         node.tls = NodeId::new(&node.node_id)
             .ok()
             .and_then(|id| context.streams.tls(name, &id));
+    }
+    if status.conditions_known {
+        let published_ms = ring.published_at_ms;
+        health::judge(
+            &mut status,
+            Some(health::Times {
+                wall_ms,
+                published_ms,
+            }),
+        );
     }
     status
 }
@@ -319,6 +330,11 @@ fn nodes(
         let maintenance = ring.maintenance.get(node)?;
         Some(maintenance.until_ms.saturating_sub(ring_time_ms))
     };
+    let mut graces: BTreeMap<&NodeId, u64> = BTreeMap::new();
+    for copies in ring.retained.iter().filter(|one| !one.kept.is_empty()) {
+        let longest = graces.entry(&copies.node).or_default();
+        *longest = (copies.grace_left_ms(ring.config.grace_ms, ring_time_ms)).max(*longest);
+    }
     let shares = ring.shares();
     let service = |node: &NodeId| Some(ring.registered(node)?.service.as_ref()?.to_string());
     let problem = |node: &NodeId| Some(reports?.problem(node)?.message.clone());
@@ -343,6 +359,7 @@ fn nodes(
                 replica_ranges: replicas,
                 owned_ranges: owned,
                 maintenance_left_ms: left_ms(&member.node_id),
+                grace_left_ms: graces.get(&member.node_id).copied().filter(|ms| *ms > 0),
                 ..v1::NodeStatus::default()
             }
         })

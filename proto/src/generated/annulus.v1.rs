@@ -3903,6 +3903,9 @@ pub struct RingStatus {
     /// Present if the ring is external.
     #[prost(message, optional, tag = "140")]
     pub external: ::core::option::Option<ExternalStatus>,
+    /// The worst severity among `conditions`, where notices count as healthy.
+    #[prost(enumeration = "Health", tag = "150")]
+    pub health: i32,
 }
 /// A ring as it will be once its queued and running changes have completed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3954,6 +3957,9 @@ pub struct Condition {
     /// For people. The wording may change.
     #[prost(string, tag = "7")]
     pub message: ::prost::alloc::string::String,
+    /// Of this occurrence, so two conditions with one code can differ. Meaningful only if RingStatus.health is set.
+    #[prost(enumeration = "Severity", tag = "8")]
+    pub severity: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Adoption {
@@ -4076,6 +4082,9 @@ pub struct NodeStatus {
     /// The records that the node may have lost. `problem` says it too. Leader only.
     #[prost(string, optional, tag = "21")]
     pub data_loss: ::core::option::Option<::prost::alloc::string::String>,
+    /// Present while the node has retained replicas in their grace period: the time until the last of those periods ends.
+    #[prost(uint64, optional, tag = "22")]
+    pub grace_left_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WaveStatus {
@@ -4132,6 +4141,74 @@ pub struct SetLivenessRequest {
     /// Time without a heartbeat until a member is down and its slots fail over.
     #[prost(uint64, optional, tag = "4")]
     pub down_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    /// The condition needs no attention: it describes work in progress, or what that waits for.
+    Unspecified = 0,
+    /// Advice about a healthy ring.
+    Notice = 1,
+    Warning = 2,
+    /// Slots are unavailable, or data is lost or at risk.
+    Critical = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Notice => "SEVERITY_NOTICE",
+            Self::Warning => "SEVERITY_WARNING",
+            Self::Critical => "SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_NOTICE" => Some(Self::Notice),
+            "SEVERITY_WARNING" => Some(Self::Warning),
+            "SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Health {
+    /// Unknown: the response is from a follower, or from a server that predates the field.
+    Unspecified = 0,
+    Ok = 1,
+    Warning = 2,
+    Critical = 3,
+}
+impl Health {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HEALTH_UNSPECIFIED",
+            Self::Ok => "HEALTH_OK",
+            Self::Warning => "HEALTH_WARNING",
+            Self::Critical => "HEALTH_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HEALTH_UNSPECIFIED" => Some(Self::Unspecified),
+            "HEALTH_OK" => Some(Self::Ok),
+            "HEALTH_WARNING" => Some(Self::Warning),
+            "HEALTH_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]

@@ -42,6 +42,7 @@ mod service;
 mod shared;
 mod stops;
 mod store;
+mod warning;
 
 pub use annulus_agent::{AgentConfig, Usage};
 pub use annulus_middleware::protocol::{self, Source};
@@ -50,6 +51,7 @@ pub use node::{Sidecar, StartError};
 pub use remote::{Check, Remote, RemoteError};
 pub use service::{Batch, Error, Service, SlotRates};
 pub use stops::StopRequests;
+pub use warning::ShownWarning;
 
 /// The middleware for exclusive rings. A service whose sidecar is another process needs only
 /// [`annulus_middleware`], which builds faster. Both crates offer the same types:

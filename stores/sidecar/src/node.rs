@@ -156,6 +156,11 @@ impl Sidecar {
         guard.report_reset(message, true, None);
     }
 
+    /// Makes `annulus check` show `message` as the warning `node_problem`, until the result is dropped.
+    pub fn show_warning(&self, message: &str) -> crate::ShownWarning {
+        crate::ShownWarning::new(self.shared.clone(), message)
+    }
+
     /// Waits until the node is registered and its service is healthy, so that it can join.
     pub async fn ready(&self) {
         let mut status = self.server.agent().watch_status();

@@ -38,6 +38,8 @@ pub(crate) struct Shared {
     pub check_load: Meter,
     pub calls: Sender<Calls>,
     pub hook_error: Sender<Option<String>>,
+    /// The messages of the live [`crate::ShownWarning`]s.
+    pub warnings: Sender<Vec<String>>,
     /// On an exclusive ring, the failures of each kind of hook.
     pub lease_fault: Sender<Option<Fault>>,
     pub slots_fault: Sender<Option<Fault>>,

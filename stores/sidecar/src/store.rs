@@ -101,7 +101,8 @@ impl CacheStore for Shared {
             fault,
             busy.then(|| "health checks time out while a hook is running".to_owned()),
         ];
-        let warnings = Vec::from_iter(warnings.into_iter().flatten());
+        let mut warnings = Vec::from_iter(warnings.into_iter().flatten());
+        warnings.extend(self.warnings.borrow().iter().cloned());
         if warnings.is_empty() {
             Health::Healthy
         } else {

@@ -243,6 +243,43 @@ async fn a_member_that_has_rejoined_restarts_without_a_warning_of_old_state() {
     assert!(!log.contains(OLD_STATE_WARNING), "{log}");
 }
 
+async fn wait_for_finding(cluster: &Cluster, text: &str) {
+    until(CHANGE_TIMEOUT, text, || async {
+        let check = run(cluster, "check --strict").await;
+        let is_shown = check.code == 1 && check.stdout.contains(text);
+        is_shown.then_some(()).ok_or(check.stdout)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python3"]
+async fn check_shows_a_refused_drain_and_a_service_that_may_have_old_state() {
+    let (cluster, [mut n1, mut n2]) = bootstrap("--slot-bits 4 --soak 0s").await;
+    n2.agent.kill().await;
+    let gained = n2.calls("gained");
+    n2.agent.start();
+    until_true(STARTUP_TIMEOUT, "a replay", || n2.calls("gained") > gained).await;
+    assert_eq!(
+        n2.agent.log().matches("created empty replicas").count(),
+        1,
+        "only the bootstrap creates any"
+    );
+
+    n1.agent.signal("TERM");
+    assert!(n1.agent.ends(CHANGE_TIMEOUT).await.success());
+    n2.agent.signal("TERM");
+    wait_for_finding(
+        &cluster,
+        "n2 reports: it is stopping, but its drain is refused",
+    )
+    .await;
+
+    // Without hooks, nothing deletes what the service has kept.
+    let _n1 = Node::start(&cluster, "n1", "--join");
+    wait_for_finding(&cluster, OLD_STATE_WARNING).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs haproxy and python3"]
 async fn a_service_deletes_its_state_before_it_rejoins_after_an_automatic_removal() {

@@ -29,10 +29,13 @@ fn every_alert_has_a_runbook_and_a_test_in_which_it_fires() {
 fn critical_codes(path: &Path) -> BTreeSet<String> {
     if let Ok(entries) = fs::read_dir(path) {
         let paths = entries.map(|entry| entry.expect("an entry").path());
-        return paths.flat_map(|path| critical_codes(&path)).collect();
+        return paths
+            .filter(|path| !path.ends_with("tests.rs"))
+            .flat_map(|path| critical_codes(&path))
+            .collect();
     }
     let source = fs::read_to_string(path).expect("a source file");
-    let ignored = r"(?ms)^(mod tests|pub enum Status) \{.*?^\}|^use .*?;|^ *//.*?$|Critical =>";
+    let ignored = r"(?ms)^(mod tests|pub enum Status) \{.*?^\}|^use .*?;|^ *//.*?$|Critical =>( Self::Critical)?";
     let source = Regex::new(ignored)
         .expect("a pattern")
         .replace_all(&source, "");
@@ -45,7 +48,7 @@ fn critical_codes(path: &Path) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_critical_finding_has_a_critical_alert() {
+fn every_critical_finding_that_is_no_condition_has_its_own_alert() {
     let (rules, runbooks) = (read(RULES), read("docs/operations/alerts.md"));
     let mut mapped = BTreeSet::new();
     for rule in rules

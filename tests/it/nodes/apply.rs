@@ -269,3 +269,31 @@ async fn the_earlier_file_takes_back_the_join_of_a_dead_node_before_and_after_th
     let read = run(&cluster, "kv get r greeting").await.done();
     assert!(read.stdout.contains("hello"), "{read:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_sets_self_service_and_create_names_a_similar_ring() {
+    let cluster = Cluster::start(crate::BINARY).await;
+    let _ = apply(&cluster, "ring = 'users'\nself_service = true", "")
+        .await
+        .done();
+    let printed = run(&cluster, "ring config users").await.done().stdout;
+    assert!(printed.contains("self_service = true"), "{printed}");
+    assert_unchanged_by(&cluster, &printed).await;
+    let changed = apply(&cluster, "ring = 'users'\nself_service = false", "")
+        .await
+        .json();
+    assert_eq!(
+        changed["differences"],
+        json!([{"action": "set", "name": "self_service", "from": "true", "to": "false"}])
+    );
+    assert_eq!(cluster.show("users").await["self_service"], false);
+
+    apply(&cluster, "ring = 'usres'", "")
+        .await
+        .refused(&["--create"]);
+    let created = apply(&cluster, "ring = 'usres'", "--create").await.json();
+    assert!(
+        created["notes"].to_string().contains("did you mean users?"),
+        "{created}"
+    );
+}

@@ -87,7 +87,9 @@ impl Adopter {
         plan.begin
             .retain(|(slot, _)| !trust.is_inheritable(&next, *slot));
         let (found, begin) = (plan.found, plan.begin);
-        if !found.is_empty() {
+        // A store with a service keeps its data elsewhere, and only its list of replicas is empty after a restart.
+        let reopens = ever_held && held.nothing() && self.shared.store.inner().service().is_some();
+        if !found.is_empty() && !reopens {
             info!(epoch = %view.epoch(), count = found.len(), "created empty replicas for bootstrapped or recreated slots");
         }
         let creates_replicas = !found.is_empty();

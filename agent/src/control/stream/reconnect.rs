@@ -133,11 +133,14 @@ impl ControlStream {
                         warn!(%endpoint, %epoch, name, reason = message, "the control plane rejected this node");
                     } else if !removal_logged {
                         // Removal is the normal end of a drain, so log it once and not as a warning.
-                        info!(
-                            node = %self.shared.config.node_id, %epoch,
-                            "drained and removed; this process can be stopped. To join again, start \
-                             it with an empty directory"
-                        );
+                        // The process around an agent for a service may join again by itself, so it gives the advice.
+                        let advice = match self.shared.store.inner().service() {
+                            Some(_) => "",
+                            None => {
+                                "; this process can be stopped. To join again, start it with an empty directory"
+                            }
+                        };
+                        info!(node = %self.shared.config.node_id, %epoch, "drained and removed{advice}");
                         removal_logged = true;
                     }
                     // A server without a cluster is not this node's control plane. Its response

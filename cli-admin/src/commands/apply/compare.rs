@@ -2,9 +2,13 @@
 
 use std::fmt::Display;
 
-use annulus_membership::{LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS};
+use annulus_membership::{
+    LIVENESS_MS, Liveness, MIN_AUTO_REMOVE_MS, MIN_REASSIGN_MS, Mode as RingMode,
+};
 use annulus_proto::v1::{self, ProjectedMember, planned_change::Change};
-use annulus_ring::{NodeId, Replication, ReplicationError, strategy::DEFAULT_TOKENS};
+use annulus_ring::{
+    NodeId, Replication, ReplicationError, RingKind, Strategy, strategy::DEFAULT_TOKENS,
+};
 use serde::Serialize;
 
 use super::{
@@ -18,7 +22,11 @@ use crate::{
     },
     exit::{Failure, Result},
     input::balance::{DEFAULT_ROUND_MS, Measure, Mode},
-    output::render::{commas, or_dash},
+    output::{
+        labels::labels,
+        render::{commas, or_dash},
+        views::ChangeKind,
+    },
 };
 
 /// The longest soak, grace period or warm-up that the servers accept: 100 years.
@@ -44,6 +52,8 @@ pub struct Difference {
     pub balance: Option<(Mode, Time)>,
     /// What the balancer evens out, if that differs.
     pub balance_by: Option<Measure>,
+    /// Whether nodes may join and drain themselves, if that differs.
+    pub self_service: Option<bool>,
     /// The members that lose all their slots. Each needs `--allow-drain`.
     pub vacated: Vec<String>,
     /// The consequences that need `--accept`.
@@ -60,11 +70,24 @@ pub struct Times {
     pub auto_remove: Option<Limit>,
 }
 
+labels! {
+    /// What resolves a difference.
+    pub enum Action {
+        Create = "create",
+        Declare = "declare",
+        Bootstrap = "bootstrap",
+        Set = "set",
+        Join = "join",
+        Zone = "zone",
+        Weight = "weight",
+        Drain = "drain",
+    }
+}
+
 /// One difference.
 #[derive(Clone, Debug, Serialize)]
 pub struct Line {
-    /// "create", "declare", "bootstrap", "set", "join", "zone", "weight" or "drain".
-    pub action: &'static str,
+    pub action: Action,
     /// The ring, setting or node.
     pub name: String,
     pub from: Option<String>,
@@ -72,7 +95,7 @@ pub struct Line {
 }
 
 impl Difference {
-    fn add(&mut self, action: &'static str, name: impl Display) {
+    fn add(&mut self, action: Action, name: impl Display) {
         self.lines.push(Line {
             action,
             name: name.to_string(),
@@ -84,7 +107,7 @@ impl Difference {
     /// Records and returns `to` if it is given and differs from `from`.
     fn changed<T: PartialEq + Display>(
         &mut self,
-        action: &'static str,
+        action: Action,
         name: impl Display,
         from: Option<T>,
         to: Option<T>,
@@ -101,7 +124,7 @@ impl Difference {
 
     fn declare(&mut self, requests: Vec<v1::DeclareNodeRequest>) {
         for request in &requests {
-            self.changed("declare", &request.node, None, Some(&request.address));
+            self.changed(Action::Declare, &request.node, None, Some(&request.address));
         }
         self.declarations = requests;
     }
@@ -118,7 +141,7 @@ impl Difference {
 
     fn bootstrap_with(&mut self, members: &[Member], rf: u8) {
         for member in members {
-            self.add("bootstrap", &member.node);
+            self.add(Action::Bootstrap, &member.node);
             self.bootstrap.push(member.node.clone());
         }
         let count = members.len();
@@ -151,17 +174,22 @@ impl Difference {
     ) -> Result {
         let mode = found.balance.unwrap_or(Mode::Off);
         let every = found.balance_every.unwrap_or(Time(DEFAULT_ROUND_MS));
-        let new_mode = self.changed("set", "balance", Some(mode), file.balance);
-        let new_every = self.changed("set", "balance_every", Some(every), file.balance_every);
+        let new_mode = self.changed(Action::Set, "balance", Some(mode), file.balance);
+        let new_every = self.changed(
+            Action::Set,
+            "balance_every",
+            Some(every),
+            file.balance_every,
+        );
         let by = found.balance_by.unwrap_or_default();
-        self.balance_by = self.changed("set", "balance_by", Some(by), file.balance_by);
+        self.balance_by = self.changed(Action::Set, "balance_by", Some(by), file.balance_by);
         if new_mode.is_none() && new_every.is_none() && self.balance_by.is_none() {
             return Ok(());
         }
         let mode = new_mode.unwrap_or(mode);
         self.balance = Some((mode, new_every.unwrap_or(every)));
         // The servers would refuse these too, but only after the file's other changes have begun.
-        let is_cache = found.kind.as_deref() == Some("cache") && !found.is_exclusive();
+        let is_cache = found.mode() == RingMode::Cache;
         let warms_up = (file.warm_up.or(found.warm_up)).is_some_and(|limit| limit.0.is_some());
         if let Some(by @ (Measure::Bytes | Measure::Keys)) = self.balance_by
             && !(is_cache && rf == 1)
@@ -171,7 +199,7 @@ impl Difference {
         }
         let needs = match mode {
             Mode::Off => return Ok(()),
-            _ if layout != "slots" => format!("the slots layout, not {layout}"),
+            _ if layout != Strategy::Slots.name() => format!("the slots layout, not {layout}"),
             _ if is_cache && warms_up => return Ok(()),
             _ if rf == 1 && !found.is_exclusive() => {
                 "an rf above 1, a cache with a warm-up, or an exclusive ring".to_owned()
@@ -185,13 +213,13 @@ impl Difference {
     fn compare_warm_up(&mut self, file: &RingFile, found: &RingFile) -> Result {
         let limit = file.warm_up.or(found.warm_up).unwrap_or(Limit(None));
         let ratio = file.hit_ratio.or(limit.0.and(found.hit_ratio)).unwrap_or(0);
-        let new_limit = self.changed("set", "warm_up", found.warm_up, Some(limit));
-        let new_ratio = self.changed("set", "hit_ratio", found.hit_ratio, Some(ratio));
+        let new_limit = self.changed(Action::Set, "warm_up", found.warm_up, Some(limit));
+        let new_ratio = self.changed(Action::Set, "hit_ratio", found.hit_ratio, Some(ratio));
         if new_limit.is_none() && new_ratio.is_none() {
             return Ok(());
         }
         self.warm_up = Some((limit, ratio));
-        let problem = if found.kind.as_deref() != Some("cache") {
+        let problem = if !found.mode().capabilities().warms_up {
             "warm_up and hit_ratio apply only to cache rings".to_owned()
         } else if found.is_exclusive() && (limit.0.is_none() || ratio > 0) {
             "an exclusive ring needs a warm_up, and takes no hit_ratio".to_owned()
@@ -207,8 +235,13 @@ impl Difference {
         Err(Failure::refused(problem, CORRECT_FILE))
     }
 
+    fn compare_self_service(&mut self, file: &RingFile, found: Option<bool>) {
+        let allowed = Some(found.unwrap_or(false));
+        self.self_service = self.changed(Action::Set, "self_service", allowed, file.self_service);
+    }
+
     fn compare_times(&mut self, file: &RingFile, found: &RingFile) -> Result {
-        let mut set = |key: &str, from: Option<Time>, to| self.changed("set", key, from, to);
+        let mut set = |key: &str, from: Option<Time>, to| self.changed(Action::Set, key, from, to);
         let soak = set("soak", found.soak, file.soak);
         let grace = set("grace", found.grace, file.grace);
         let defaults = Liveness::default();
@@ -221,7 +254,12 @@ impl Difference {
         let (suspect, down) = (Time(then.suspect_ms), Time(then.down_ms));
         let suspect_after = set("suspect_after", Some(Time(now.suspect_ms)), Some(suspect));
         let down_after = set("down_after", Some(Time(now.down_ms)), Some(down));
-        let auto_remove = self.changed("set", "auto_remove", found.auto_remove, file.auto_remove);
+        let auto_remove = self.changed(
+            Action::Set,
+            "auto_remove",
+            found.auto_remove,
+            file.auto_remove,
+        );
         self.times = Times {
             soak,
             grace,
@@ -230,7 +268,7 @@ impl Difference {
             auto_remove,
         };
         let (least, most) = (Time(*LIVENESS_MS.start()), Time(*LIVENESS_MS.end()));
-        let least_removal_ms = if found.is_exclusive() || found.kind.as_deref() == Some("cache") {
+        let least_removal_ms = if found.mode().kind() == RingKind::Cache {
             MIN_REASSIGN_MS
         } else {
             MIN_AUTO_REMOVE_MS
@@ -276,21 +314,24 @@ fn token_count(file: &RingFile, layout: &str, found: Option<u32>) -> Result<Opti
 /// The request that creates the file's ring, and what else a missing ring needs.
 pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest, Difference)> {
     let mut difference = Difference::default();
-    difference.add("create", &file.ring);
+    difference.add(Action::Create, &file.ring);
     let external = file.is_external();
     difference.declare(declarations(file, external, &[])?);
-    let layout = file.layout.as_deref().unwrap_or("slots");
+    let layout = file.layout.as_deref().unwrap_or(Strategy::Slots.name());
     let exclusive = file.is_exclusive();
-    let kind = file.kind.as_deref().or(exclusive.then_some("cache"));
+    let kind = file
+        .kind
+        .as_deref()
+        .or(exclusive.then_some(RingKind::Cache.as_str()));
     let window_ms = file.safety_window.and_then(|limit| limit.0);
-    let default_rf = if exclusive || external || layout == "jump" {
+    let default_rf = if exclusive || external || layout == Strategy::Jump.name() {
         1
     } else {
         3
     };
     let replication = quorums(file, file.rf.unwrap_or(default_rf));
     difference.check_quorums(replication, file.safety_window)?;
-    if kind == Some("cache") {
+    if !file.mode().capabilities().protects_writes {
         // A new cache may have weak quorums.
         difference.risks.clear();
     }
@@ -305,6 +346,7 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
         ..file.clone()
     };
     difference.compare_times(file, &created)?;
+    difference.compare_self_service(file, None);
     difference.compare_balance(file, &created, layout, replication.rf)?;
     let hit_ratio_permille = file.hit_ratio.unwrap_or(0);
     let warm_up = file.warm_up.and_then(|limit| limit.0);
@@ -340,6 +382,13 @@ pub fn creation(file: &RingFile, accept: bool) -> Result<(v1::CreateRingRequest,
     Ok((request, difference))
 }
 
+/// Compares only `self_service`, which needs no node to have registered.
+pub fn self_service(file: &RingFile, ring: &Projection) -> Difference {
+    let mut difference = Difference::default();
+    difference.compare_self_service(file, ring.self_service);
+    difference
+}
+
 /// Compares `file` with an existing ring. `accept` is copied into the changes that take it.
 ///
 /// # Errors
@@ -354,11 +403,12 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
     difference.declare(requests);
     difference.compare_warm_up(file, &found)?;
     difference.compare_times(file, &found)?;
+    difference.compare_self_service(file, found.self_service);
 
     let name = file.layout.as_ref().unwrap_or(&ring.next.layout);
     let tokens = token_count(file, name, found.tokens)?;
-    let renamed = difference.changed("set", "layout", found.layout.as_ref(), Some(name));
-    let recounted = difference.changed("set", "tokens", found.tokens, tokens);
+    let renamed = difference.changed(Action::Set, "layout", found.layout.as_ref(), Some(name));
+    let recounted = difference.changed(Action::Set, "tokens", found.tokens, tokens);
     let mut layout = (renamed.is_some() || recounted.is_some()).then(|| {
         let layout = name.clone();
         Change::Layout(v1::PlannedLayout { layout, tokens })
@@ -377,9 +427,9 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
             r: file.r.unwrap_or(from.r),
         },
     };
-    difference.changed("set", "rf", Some(from.rf), Some(to.rf));
-    difference.changed("set", "w", Some(from.w), Some(to.w));
-    difference.changed("set", "r", Some(from.r), Some(to.r));
+    difference.changed(Action::Set, "rf", Some(from.rf), Some(to.rf));
+    difference.changed(Action::Set, "w", Some(from.w), Some(to.w));
+    difference.changed(Action::Set, "r", Some(from.r), Some(to.r));
     difference.compare_balance(file, &found, name, to.rf)?;
     if to != from {
         difference.check_quorums(to, found.safety_window)?;
@@ -409,7 +459,7 @@ pub fn compare(file: &RingFile, ring: &Projection, accept: bool) -> Result<Diffe
     }
     // Jump allows neither weights nor replicas, so a ring leaves it first and enters it last.
     let changes = &mut difference.changes;
-    changes.extend(layout.take_if(|_| name != "jump"));
+    changes.extend(layout.take_if(|_| name != Strategy::Jump.name()));
     changes.extend(moves.adding);
     changes.extend(replication);
     changes.extend(moves.removing);
@@ -503,7 +553,7 @@ fn compare_members(
         };
         let joins = existing.is_none() && founded;
         if joins {
-            difference.add("join", &node);
+            difference.add(Action::Join, &node);
             difference.risks.extend(ring.deletion(&node));
             moves.adding.push(Change::Join(v1::PlannedJoin {
                 node: node.clone(),
@@ -511,12 +561,14 @@ fn compare_members(
             }));
         }
         let zone = member.zone.as_ref().map(ToString::to_string);
-        if let Some(zone) = difference.changed("zone", &node, Some(known.zone.clone()), zone) {
+        if let Some(zone) = difference.changed(Action::Zone, &node, Some(known.zone.clone()), zone)
+        {
             known.zone.clone_from(&zone);
             let node = node.clone();
             updates.push(Change::Zone(v1::PlannedZone { node, zone, accept }));
         }
-        if let Some(weight) = difference.changed("weight", &node, Some(known.weight), member.weight)
+        if let Some(weight) =
+            difference.changed(Action::Weight, &node, Some(known.weight), member.weight)
         {
             known.weight = weight;
             if weight == 0 {
@@ -547,7 +599,7 @@ fn compare_members(
         ));
     }
     for node in &missing {
-        difference.add("drain", node);
+        difference.add(Action::Drain, node);
         difference.vacated.push((*node).clone());
     }
     // A jump ring can drain only its last bucket.
@@ -580,7 +632,7 @@ fn newcomer(member: &Member, members: &[Member], ring: &Projection) -> Result<Pr
     };
     if known.member {
         let mut leaving = ring.open_changes().filter(|one| one.node == node);
-        let keep = leaving.find(|one| matches!(one.kind.as_str(), "drain" | "replace"));
+        let keep = leaving.find(|one| matches!(one.kind, ChangeKind::Drain | ChangeKind::Replace));
         let keep = keep.map(|one| {
             format!(
                 "to keep it, run `annulus node abort RING {}`. Otherwise ",

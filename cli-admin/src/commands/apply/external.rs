@@ -1,5 +1,6 @@
 //! Compares a ring file with what an external ring supports and has declared.
 
+use annulus_ring::{RingKind, Strategy};
 use std::collections::BTreeMap;
 
 use annulus_membership::DEFAULT_WEIGHT;
@@ -99,10 +100,12 @@ fn declaration(
 fn check_settings(file: &RingFile) -> Result {
     let unsupported = [
         ("exclusive", file.is_exclusive()),
-        ("kind", file.kind.as_deref() == Some("cache")),
+        ("kind", file.kind() == Some(RingKind::Cache)),
         (
             "layout",
-            file.layout.as_ref().is_some_and(|one| one != "slots"),
+            file.layout
+                .as_ref()
+                .is_some_and(|one| one != Strategy::Slots.name()),
         ),
         (
             "safety_window",
@@ -116,6 +119,7 @@ fn check_settings(file: &RingFile) -> Result {
             "balance",
             file.balance.is_some_and(|mode| mode != Mode::Off),
         ),
+        ("self_service", file.self_service == Some(true)),
         ("balance_every", file.balance_every.is_some()),
         ("balance_by", file.balance_by.is_some()),
     ];

@@ -1,5 +1,6 @@
 //! The ring file: its keys, and the checks that need no cluster.
 
+use annulus_membership::Mode as RingMode;
 use std::{
     collections::BTreeSet,
     fmt,
@@ -49,6 +50,7 @@ const KEYS: &[&str] = &[
     "suspect_after",
     "down_after",
     "auto_remove",
+    "self_service",
     "balance",
     "balance_every",
     "balance_by",
@@ -88,6 +90,7 @@ pub struct RingFile {
     pub suspect_after: Option<Time>,
     pub down_after: Option<Time>,
     pub auto_remove: Option<Limit>,
+    pub self_service: Option<bool>,
     pub balance: Option<Mode>,
     pub balance_every: Option<Time>,
     pub balance_by: Option<Measure>,
@@ -247,14 +250,14 @@ impl RingFile {
 
     /// Gives the omitted keys the values of `ring create --redis`.
     fn expand_redis(&mut self) -> Result<(), String> {
-        self.kind.get_or_insert_with(|| "cache".to_owned());
+        self.kind.get_or_insert_with(|| RingKind::Cache.to_string());
         self.exclusive.get_or_insert(false);
         self.rf.get_or_insert(1);
         self.hash_tags.get_or_insert(true);
         self.warm_up.get_or_insert(Limit(Some(redis::WARM_UP_MS)));
         self.auto_remove
             .get_or_insert(Limit(Some(redis::AUTO_REMOVE_MS)));
-        let problem = if self.kind.as_deref() != Some("cache") {
+        let problem = if self.kind() != Some(RingKind::Cache) {
             "kind must be \"cache\""
         } else if self.is_exclusive() || self.is_external() {
             "the ring cannot be exclusive or external"
@@ -312,7 +315,7 @@ impl RingFile {
 
     fn check_exclusive(&self) -> Result<(), String> {
         let off = Some(Limit(None));
-        let problem = if self.kind.as_deref().is_some_and(|kind| kind != "cache") {
+        let problem = if self.kind() == Some(RingKind::Durable) {
             "kind must be \"cache\""
         } else if self.rf.is_some_and(|rf| rf != 1) {
             "rf must be 1"
@@ -324,6 +327,20 @@ impl RingFile {
             return Ok(());
         };
         Err(format!("exclusive is true, so {problem}"))
+    }
+
+    /// The kind, if the file names a valid one.
+    pub fn kind(&self) -> Option<RingKind> {
+        self.kind.as_deref()?.parse().ok()
+    }
+
+    /// The mode of a ring that is created from this file.
+    pub fn mode(&self) -> RingMode {
+        RingMode::of(
+            self.kind().unwrap_or_default(),
+            self.is_exclusive(),
+            self.is_external(),
+        )
     }
 
     /// Whether the file says `exclusive = true`.
@@ -383,11 +400,12 @@ impl RingFile {
             suspect_after: view.suspect_ms.map(|ms| Time(ms.0)),
             down_after: view.down_ms.map(|ms| Time(ms.0)),
             auto_remove: (ring.auto_remove_ms).map(|ms| Limit((ms > 0).then_some(ms))),
+            self_service: ring.self_service,
             balance: balance.and_then(|balance| Mode::from_name(balance.mode)),
             balance_every: balance.map(|balance| Time(balance.every_ms.0)),
             balance_by: balance
                 .map(|balance| balance.by)
-                .filter(|_| view.kind == "cache" && !view.exclusive && next.rf == 1),
+                .filter(|_| view.mode() == RingMode::Cache && next.rf == 1),
             members: view.founded.then(|| members.collect()),
         }
     }

@@ -40,7 +40,7 @@ impl Render for Report {
             let mut table = render::columns(&["ACTION", "NAME", "FROM", "TO"]);
             for line in &self.differences {
                 table.add_row([
-                    line.action.to_owned(),
+                    line.action.to_string(),
                     line.name.clone(),
                     or_dash(line.from.as_ref()),
                     or_dash(line.to.as_ref()),

@@ -1,5 +1,7 @@
 //! Takes back the open joins and replacements of nodes that the file no longer lists.
 
+use super::compare::Action;
+use crate::output::views::ChangeKind;
 use annulus_client::AdminClient;
 use annulus_proto::v1::AbortChangeRequest;
 use annulus_ring::{NodeId, RingName};
@@ -23,10 +25,12 @@ pub(super) fn abortable_join<'a>(
 ) -> Result<Option<&'a ChangeView>> {
     let is_drained = |node: &str| {
         let mut lines = difference.lines.iter();
-        lines.any(|line| line.action == "drain" && line.name == node)
+        lines.any(|line| line.action == Action::Drain && line.name == node)
     };
     let mut newest = None;
-    for join in (ring.open_changes()).filter(|one| one.kind == "join" && is_drained(&one.node)) {
+    for join in
+        (ring.open_changes()).filter(|one| one.kind == ChangeKind::Join && is_drained(&one.node))
+    {
         match (ring.node(&join.node)).filter(|node| ring.view.has_switched_to(node)) {
             Some(node) if node.down => return Err(dead_joiner(ring, &node.node)),
             Some(_) => {}
@@ -60,7 +64,9 @@ pub(super) fn abortable_replacement<'a>(
 
 fn dead_joiner(ring: &Projection, node: &str) -> Failure {
     let name = &ring.view.ring;
-    let next = match ring.view.is_external() || ring.view.rf == 1 && ring.view.kind == "durable" {
+    let next = match ring.view.is_external()
+        || ring.view.rf == 1 && ring.view.mode().capabilities().protects_writes
+    {
         // The former owners may still hold its slots, which a removal would abandon.
         true => format!("start it, or follow the advice of `annulus status {name}`"),
         false => {

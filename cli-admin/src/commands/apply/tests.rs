@@ -195,8 +195,11 @@ fn a_file_changes_a_caches_warm_up_from_feature_level_5() {
     ] {
         let found = difference(settings, "", cache.clone()).expect(settings);
         assert_eq!(found.warm_up, expected);
-        assert_eq!(check_level(&found, 4).is_ok(), expected.is_none());
-        assert!(check_level(&found, 5).is_ok());
+        assert_eq!(
+            check_level(&found, FeatureLevel(4)).is_ok(),
+            expected.is_none()
+        );
+        assert!(check_level(&found, FeatureLevel(5)).is_ok());
     }
     for (settings, ring, expected) in [
         ("warm_up = '1s'", &status(), "only to cache rings"),
@@ -225,7 +228,7 @@ fn a_file_balances_by_size_only_a_cache_with_one_replica() {
     let create = |rf: u8| creation(&file(&format!("{settings}\nrf = {rf}"), ""), false);
     let (_, created) = create(1).expect("valid");
     assert_eq!(created.balance_by, Some(Measure::Bytes));
-    assert!(check_level(&created, 4).is_err() && create(3).is_err());
+    assert!(check_level(&created, FeatureLevel(4)).is_err() && create(3).is_err());
 }
 
 #[test]
@@ -251,7 +254,10 @@ fn a_file_sets_the_balancers_mode_and_round_and_keeps_the_one_it_omits() {
         };
         let found = difference(settings, "", ring).expect(settings);
         assert_eq!(found.balance, expected.map(|(mode, ms)| (mode, Time(ms))));
-        assert_eq!(check_level(&found, 2).is_ok(), expected.is_none());
+        assert_eq!(
+            check_level(&found, FeatureLevel(2)).is_ok(),
+            expected.is_none()
+        );
     }
     let exclusive = file("exclusive = true\nbalance = 'suggest'", "");
     let (_, created) = creation(&exclusive, false).expect("valid");
@@ -348,19 +354,42 @@ fn a_file_that_cannot_be_applied_is_rejected_with_a_next_step() {
 }
 
 #[test]
+fn self_service_is_printed_and_compared() {
+    for (found, wanted, expected) in [
+        (Some(true), true, None),
+        (Some(true), false, Some(false)),
+        (Some(false), true, Some(true)),
+        // Below feature level 4.
+        (None, false, None),
+        (None, true, Some(true)),
+    ] {
+        let mut ring = status();
+        ring.self_service = found;
+        let printed = RingFile::of(&"users".parse().expect("a name"), &ring.clone().into());
+        assert_eq!(printed.self_service, found);
+        let found = difference(&format!("self_service = {wanted}"), "", ring).expect("comparable");
+        assert_eq!(found.self_service, expected);
+        assert_eq!(
+            check_level(&found, FeatureLevel(3)).is_ok(),
+            expected.is_none()
+        );
+    }
+}
+
+#[test]
 fn a_missing_ring_that_resembles_another_is_not_created() {
     let check = |name: &str, members: &str| {
         let mut file = file("", members);
         file.ring = name.parse().expect("a name");
-        check_not_misspelled(&file, &[status()])
+        misspelling(&file, &[status()])
     };
     for (name, members) in [("usres", "a"), ("accounts", "n1")] {
-        let failure = check(name, members).expect_err(name).to_string();
+        let failure = check(name, members).expect(name);
         assert!(failure.contains("did you mean users?"), "{failure}");
     }
-    let shared = check("accounts", "n1").expect_err("n1").to_string();
+    let shared = check("accounts", "n1").expect("n1");
     assert!(shared.contains("has a node named n1"), "{shared}");
-    assert!(check("accounts", "a").is_ok());
+    assert!(check("accounts", "a").is_none());
 }
 
 #[test]

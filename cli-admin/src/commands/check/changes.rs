@@ -1,14 +1,16 @@
 //! Checks that pending changes and handovers are advancing.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_client::{AdminClient, AdminError};
+use annulus_control_plane::health;
 use annulus_membership::condition::Code;
 use futures::future::join_all;
 
 use super::{
-    conditions, current_rings, epoch_age,
-    external::running_copy,
+    current_rings, epoch_age,
+    external::{self, running_copy},
+    judged::{self, Advice},
     report::{Check, Status},
 };
 use crate::{
@@ -16,67 +18,76 @@ use crate::{
     output::{
         progress::unreadable_advice,
         render::span,
-        views::{ChangeView, ClusterView, RingView},
+        views::{ChangeState, ChangeView, ClusterView, ConditionView, RingView, Severity},
     },
 };
 
 pub const NAME: &str = "changes";
 
-const STUCK_AFTER: Duration = Duration::from_secs(5 * 60);
-/// The servers see no progress within a mover's task, so a large copy looks like one that hangs.
-const COPY_STUCK_AFTER: Duration = Duration::from_secs(60 * 60);
-
 pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Option<Duration>) -> Check {
-    let repartitions = cluster.rings.iter().flat_map(|ring| &ring.repartition);
-    let count = cluster.rings.iter().flat_map(pending).count() + repartitions.count();
-    let mut check = Check::new(NAME, format!("{count} queued or running"));
-    let mut ages = Vec::new();
-    for ring in current_rings(cluster) {
-        let name = Some(ring.ring.as_str());
-        super::external::obstacles(&mut check, ring);
-        last_result(&mut check, ring);
-        missing_warm_up(&mut check, ring);
-        if let Some(reason) = &ring.held {
-            let remedy = "when retained replicas may be deleted, run `annulus ring unhold RING`";
-            let message = format!("deletion is on hold: {reason}");
-            check.warn("deletion_held", name, message, remedy);
-        }
-        for (_, busy) in conditions(ring).filter(|(code, _)| *code == Code::SlotsBusy) {
-            let remedy = "make handlers and tasks end when their slot is leaving or their caller has left; \
-                          the middleware closes connections only if it has a grace";
-            check.warn("slots_busy", name, busy.message.clone(), remedy);
-        }
-        for (_, missing) in conditions(ring).filter(|(code, _)| *code == Code::CopiesMissing) {
-            let remedy = "if you need that data, abort the change, and repeat it when the new node can copy \
-                          within the warm-up; the node's log has any errors";
-            check.warn("copies_missing", name, missing.message.clone(), remedy);
-        }
-        if let Some(reason) = &ring.paused {
-            let remedy = "when data may move again, run `annulus ring resume RING`";
-            let message = format!("movement is paused: {reason}");
-            check.warn("ring_paused", name, message, remedy);
-        } else if let Some(why) =
-            (ring.repartition.as_ref()).and_then(|one| one.waiting_for.first())
-        {
-            let remedy = "resolve the cause, or run `annulus ring convert RING --abort`";
-            check.warn("repartition_blocked", name, why.clone(), remedy);
-        } else if is_waiting(ring) {
-            ages.push(async move { (ring, idle_time(admin, ring).await) });
-        }
-    }
+    let mut check = of_status(cluster, limit);
+    let rings = current_rings(cluster).into_iter();
+    let waiting =
+        rings.filter(|ring| ring.is_waiting && (limit.is_some() || !ring.is_judged_by_leader));
+    let ages =
+        Vec::from_iter(waiting.map(|ring| async move { (ring, idle_time(admin, ring).await) }));
     for (ring, age) in join_all(ages).await {
         match age {
-            Ok(age) => idle(&mut check, ring, age, limit),
+            Ok(age) => idle(&mut check, ring, millis(age), limit.map(millis)),
             Err(error) => check.incomplete(Some(&ring.ring), error),
         }
     }
     check
 }
 
+/// The findings that need no further call.
+pub(super) fn of_status(cluster: &ClusterView, limit: Option<Duration>) -> Check {
+    let repartitions = cluster.rings.iter().flat_map(|ring| &ring.repartition);
+    let count = cluster.rings.iter().flat_map(pending).count() + repartitions.count();
+    let mut check = Check::new(NAME, format!("{count} queued or running"));
+    for ring in current_rings(cluster) {
+        let own = limit.map(|_| Code::ChangeStuck);
+        judged::report_except(&mut check, ring, own, |code, one| advice(ring, code, one));
+        last_result(&mut check, ring);
+        missing_warm_up(&mut check, ring);
+    }
+    check
+}
+
+fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
+    let reason = |reason: &Option<String>| reason.clone().unwrap_or_default();
+    match code {
+        Code::DeletionHeld => {
+            Advice::new("when retained replicas may be deleted, run `annulus ring unhold RING`")
+                .with_message(format!("deletion is on hold: {}", reason(&ring.held)))
+        }
+        Code::RingPaused => Advice::new("when data may move again, run `annulus ring resume RING`")
+            .with_message(format!("movement is paused: {}", reason(&ring.paused))),
+        Code::RepartitionBlocked => {
+            Advice::new("resolve the cause, or run `annulus ring convert RING --abort`")
+        }
+        Code::SlotsBusy => Advice::new(
+            "make handlers and tasks end when their slot is leaving or their caller has left; \
+             the middleware closes connections only if it has a grace",
+        ),
+        Code::CopiesMissing => Advice::new(
+            "if you need that data, abort the change, and repeat it when the new node can copy \
+             within the warm-up; the node's log has any errors",
+        ),
+        Code::ChangeStuck => {
+            let now_ms = millis(UNIX_EPOCH.elapsed().unwrap_or_default());
+            let by_clock = now_ms.saturating_sub(one.since_ms.unwrap_or_default().0);
+            let idle_ms = ring.transition.as_ref().and_then(|it| it.idle_ms);
+            stalled(ring, idle_ms.map_or(by_clock, |ms| ms.0), one.severity)
+        }
+        _ => external::advice(ring, code, one),
+    }
+}
+
 /// Notes that a cache's next change will drop the entries that it moves.
 fn missing_warm_up(check: &mut Check, ring: &RingView) {
     let limit_ms = ring.warm_up.as_ref().map_or(0, |one| one.limit_ms.0);
-    if ring.mode() == "cache" && limit_ms == 0 {
+    if ring.mode().capabilities().may_drop_entries && limit_ms == 0 {
         let message = "the cache has no warm-up, so slots that move start empty";
         let remedy = "to copy their entries, run `annulus ring set RING --warm-up 10m`, which needs feature level 5";
         check.add(
@@ -91,7 +102,8 @@ fn missing_warm_up(check: &mut Check, ring: &RingView) {
 
 /// Notes that the last change of a cache dropped keys, or was aborted to keep them.
 fn last_result(check: &mut Check, ring: &RingView) {
-    let last = (ring.changes.iter()).rfind(|one| matches!(one.state, "done" | "aborted"));
+    let last = (ring.changes.iter())
+        .rfind(|one| matches!(one.state, ChangeState::Done | ChangeState::Aborted));
     let Some(change) = last.filter(|one| !one.reason.is_empty()) else {
         return;
     };
@@ -114,15 +126,6 @@ fn pending(ring: &RingView) -> impl Iterator<Item = &ChangeView> {
     ring.changes.iter().filter(|change| change.is_open())
 }
 
-/// Whether the ring has unfinished work that is not waiting for a timer.
-fn is_waiting(ring: &RingView) -> bool {
-    let unfinished = ring.transition.is_some()
-        || ring.batches > 0
-        || ring.transitions_left.is_some()
-        || pending(ring).next().is_some();
-    unfinished && !conditions(ring).any(|(code, _)| matches!(code, Code::Soak | Code::WarmUp))
-}
-
 async fn idle_time(admin: &AdminClient, ring: &RingView) -> Result<Duration, AdminError> {
     match ring.transition.as_ref().and_then(|it| it.idle_ms) {
         Some(ms) => Ok(Duration::from_millis(ms.0)),
@@ -132,94 +135,61 @@ async fn idle_time(admin: &AdminClient, ring: &RingView) -> Result<Duration, Adm
     }
 }
 
-fn idle(check: &mut Check, ring: &RingView, age: Duration, limit: Option<Duration>) {
-    if age < limit.unwrap_or(STUCK_AFTER) {
-        return;
+/// Judges a ring whose leader has not, or has used another limit.
+pub(super) fn idle(check: &mut Check, ring: &RingView, idle_ms: u64, limit_ms: Option<u64>) {
+    let stall = health::stall(idle_ms, running_copy(ring).is_some(), limit_ms);
+    if let Some(severity) = stall.and_then(|it| Severity::from_wire(it.into())) {
+        let condition = ConditionView {
+            code: Code::ChangeStuck.as_str().to_owned(),
+            ..ConditionView::default()
+        };
+        stalled(ring, idle_ms, Some(severity)).record(check, ring, severity.into(), &condition);
     }
-    let Some(copy) = running_copy(ring) else {
-        return stuck(check, ring, age);
-    };
-    let message = format!(
-        "no move has advanced for {}, and a mover is still working on the {} of move {}",
-        span(millis(age)),
-        copy.task,
-        copy.id
-    );
-    let remedy = format!(
-        "if the target's data is growing, wait; if the task hangs, restart it with `annulus move fail RING {}`",
-        copy.token.as_deref().unwrap_or_default()
-    );
-    let (status, code) = if age < limit.unwrap_or(COPY_STUCK_AFTER) {
-        (Status::Notice, "long_copy")
-    } else {
-        (Status::Warning, "change_stuck")
-    };
-    check.add(status, code, Some(&ring.ring), message, remedy);
 }
 
-fn stuck(check: &mut Check, ring: &RingView, age: Duration) {
-    let (what, remedy) = match pending(ring).min_by_key(|change| change.state != "running") {
-        Some(change @ ChangeView { id, .. }) => (
-            format!("change {id} ({})", change.sentence()),
-            format!(
-                "resolve what `annulus explain change RING {id}` shows, or run \
-                 `annulus node abort RING {id}`"
-            ),
-        ),
-        None if ring.is_balancing() => (
-            "load balancing".to_owned(),
-            "resolve what `annulus status RING` shows".to_owned(),
-        ),
-        None => (
-            "slot movement".to_owned(),
-            "resolve what `annulus status RING` shows".to_owned(),
-        ),
+fn stalled(ring: &RingView, idle_ms: u64, severity: Option<Severity>) -> Advice {
+    let Some(copy) = running_copy(ring) else {
+        return stuck(ring, idle_ms);
     };
-    let mut message = format!("{what} has not advanced for {}", span(millis(age)));
+    let advice = Advice::new(format!(
+        "if the target's data is growing, wait; if the task hangs, restart it with `annulus move fail RING {}`",
+        copy.token.as_deref().unwrap_or_default()
+    ))
+    .with_message(format!(
+        "no move has advanced for {}, and a mover is still working on the {} of move {}",
+        span(idle_ms),
+        copy.task,
+        copy.id
+    ));
+    match severity {
+        Some(Severity::Notice) => advice.with_code("long_copy"),
+        _ => advice,
+    }
+}
+
+fn stuck(ring: &RingView, idle_ms: u64) -> Advice {
+    let (what, remedy) =
+        match pending(ring).min_by_key(|change| change.state != ChangeState::Running) {
+            Some(change @ ChangeView { id, .. }) => (
+                format!("change {id} ({})", change.sentence()),
+                format!(
+                    "resolve what `annulus explain change RING {id}` shows, or run \
+                 `annulus node abort RING {id}`"
+                ),
+            ),
+            None if ring.is_balancing() => (
+                "load balancing".to_owned(),
+                "resolve what `annulus status RING` shows".to_owned(),
+            ),
+            None => (
+                "slot movement".to_owned(),
+                "resolve what `annulus status RING` shows".to_owned(),
+            ),
+        };
+    let mut message = format!("{what} has not advanced for {}", span(idle_ms));
     let transition = ring.transition.as_ref();
     if let Some(blocker) = transition.and_then(|it| it.waiting_for.last()) {
         message += &format!("; waiting for: {blocker}");
     }
-    check.warn("change_stuck", Some(&ring.ring), message, remedy);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::output::views::{ExternalView, MoveView};
-
-    #[test]
-    fn a_copy_that_a_mover_is_working_on_is_stuck_only_after_an_hour() {
-        let minutes = |count: u64| Duration::from_secs(count * 60);
-        for (token, failures, age, limit, expected) in [
-            (Some("1.9"), 0, 4, None, &[][..]),
-            (Some("1.9"), 0, 59, None, &["long_copy"]),
-            (Some("1.9"), 0, 60, None, &["change_stuck"]),
-            (Some("1.9"), 0, 60, Some(120), &[]),
-            (Some("1.9"), 0, 2, Some(1), &["change_stuck"]),
-            (Some("1.9"), 3, 5, None, &["change_stuck"]),
-            (None, 0, 5, None, &["change_stuck"]),
-        ] {
-            let moves = vec![MoveView {
-                task: "copy".to_owned(),
-                token: token.map(str::to_owned),
-                failures,
-                ..MoveView::default()
-            }];
-            let ring = RingView {
-                external: Some(ExternalView {
-                    moves,
-                    ..ExternalView::default()
-                }),
-                ..RingView::default()
-            };
-            let mut check = Check::new(NAME, "");
-            idle(&mut check, &ring, minutes(age), limit.map(minutes));
-            assert_eq!(
-                check.codes(),
-                expected,
-                "{token:?} {failures} {age} {limit:?}"
-            );
-        }
-    }
+    Advice::new(remedy).with_message(message)
 }

@@ -1,20 +1,20 @@
 //! The findings that only an external ring has.
 
 use annulus_client::{AdminClient, admin::Read};
-use annulus_membership::{LONG_FENCE_MS, Spans, condition::Code};
+use annulus_membership::{Spans, condition::Code};
 use annulus_ring::Snapshot;
 
 use super::{
-    conditions,
+    judged::Advice,
     report::{
         Check,
-        Status::{Critical, Notice, Warning},
+        Status::{Critical, Warning},
     },
     ring_name,
 };
 use crate::output::{
     render::span,
-    views::{MoveView, NodeView, RingView},
+    views::{ConditionView, MoveOrigin, MoveTask, MoveView, NodeView, RingView, Severity},
 };
 
 const START_MOVER: &str = "run `annulus mover --ring RING --exec PROGRAM` or \
@@ -27,26 +27,21 @@ fn moves(ring: &RingView) -> impl Iterator<Item = &MoveView> {
 /// The oldest copy or catch-up that a mover is working on, unless its move has failed.
 pub fn running_copy(ring: &RingView) -> Option<&MoveView> {
     moves(ring)
-        .filter(|one| matches!(one.task.as_str(), "copy" | "catch_up"))
+        .filter(|one| matches!(one.task, MoveTask::Copy | MoveTask::CatchUp))
         .filter(|one| one.token.is_some() && one.failures == 0)
         .min_by_key(|one| one.since_ms.0)
 }
 
-/// Reports a member that an operator has marked down. Returns whether it is up.
-pub fn availability(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
-    if node.down {
-        let name = &node.node;
-        let remedy = match ring.condition(Code::NodeDeclaredDead, name) {
-            Some(_) => "leave it stopped; `annulus status RING` shows its removal".to_owned(),
-            None => format!(
-                "once its store serves, run `annulus node up RING {name}`; if it is lost, see \
-                 `annulus node remove --help`"
-            ),
-        };
-        let message = format!("{name} at {} is marked down", node.endpoint);
-        check.warn("node_down", Some(&ring.ring), message, remedy);
-    }
-    !node.down
+/// The advice about a member that an operator has marked down.
+pub fn member_down(ring: &RingView, node: &NodeView) -> Advice {
+    let name = &node.node;
+    Advice::new(match ring.condition(Code::NodeDeclaredDead, name) {
+        Some(_) => "leave it stopped; `annulus status RING` shows its removal".to_owned(),
+        None => format!(
+            "once its store serves, run `annulus node up RING {name}`; if it is lost, see \
+             `annulus node remove --help`"
+        ),
+    })
 }
 
 /// A member that owns slots and is not marked down, but failed this host's probe.
@@ -103,133 +98,62 @@ fn owned_slots(snapshot: &Snapshot, node: &str) -> Option<Spans> {
     ))
 }
 
-/// Reports why slots are unavailable or unsafe.
-pub fn outages(check: &mut Check, ring: &RingView) {
-    let name = Some(ring.ring.as_str());
-    for (code, one) in conditions(ring) {
-        let (severity, code, remedy) = match code {
-            Code::OwnerDown => (
-                Critical,
-                "owner_down",
-                "restore the store or fail it over; Annulus does neither by itself",
-            ),
-            Code::StoreDiverged => (
-                Critical,
-                "store_diverged",
-                "bring back the store's newest data, or run `annulus ring recover RING --begin`; \
-                 see docs/external/operate.md#a-store-contradicts-the-map",
-            ),
-            Code::StoreUnverified => (
-                Warning,
-                "store_unverified",
-                "fix the cause, and keep a mover running",
-            ),
-            Code::StoreNotice => (
-                Notice,
-                "store_notice",
-                "follow the message; a mover's next audit then clears it",
-            ),
-            _ => continue,
-        };
-        check.add(severity, code, name, &one.message, remedy);
-    }
-    for one in moves(ring) {
-        let Some(ms) = one.fenced_ms.filter(|ms| ms.0 >= LONG_FENCE_MS) else {
-            continue;
-        };
-        let MoveView {
-            id,
-            task,
-            slot_count,
-            ..
-        } = one;
-        let message = format!(
-            "move {id} has fenced {slot_count} slot(s) for {}, and is at {task}",
-            span(ms.0)
-        );
-        let remedy = match &one.token {
-            _ if one.failures > 0 => {
-                "fix the error in `annulus move list RING`, and keep a mover running".to_owned()
-            }
-            Some(token) => {
-                format!("if its mover hangs or has left, run `annulus move fail RING {token}`")
-            }
-            None => START_MOVER.to_owned(),
-        };
-        check.add(Critical, "slots_fenced", name, message, remedy);
-    }
-}
-
-/// Reports what keeps moves from advancing.
-pub fn obstacles(check: &mut Check, ring: &RingView) {
-    // After a recovery, the stores may refuse their slots until they are activated.
-    let is_recovered = moves(ring).any(|one| one.origin == "recovery" && one.task == "activate");
-    let unactivated = if is_recovered { Warning } else { Notice };
-    let is_map_doubtful = moves(ring).any(|one| one.origin == "bootstrap" && one.failures > 0);
-    let has_mover = ring.external.iter().any(|one| !one.movers.is_empty());
-    for (code, one) in conditions(ring) {
-        let (severity, remedy) = match code {
-            Code::MembersUnactivated if is_map_doubtful => (
-                unactivated,
-                "fix the error in `annulus move list RING`; if the map is wrong, run \
-                 `annulus ring delete RING --yes --force`, and create, declare and bootstrap the ring again",
-            ),
-            Code::MembersUnactivated if has_mover => (
-                unactivated,
-                "a mover is connected; `annulus move list RING` shows its progress",
-            ),
-            Code::MembersUnactivated if is_recovered => (Warning, START_MOVER),
-            Code::MembersUnactivated => (
-                Notice,
-                "before the first change, or if the stores check their slots, run \
-                 `annulus mover --ring RING --exec PROGRAM` or `annulus postgres mover --ring RING --tables FILE`",
-            ),
-            Code::MoverMissing => (Warning, "start a mover; if one runs, check its log"),
-            Code::MoveFailing => (
-                Warning,
-                "fix the cause, and a mover retries the task; `annulus move list RING` prints the whole error",
-            ),
-            Code::MoveBlocked => (
-                Warning,
-                "follow the message; if a change is waiting, you can also abort it",
-            ),
-            _ => continue,
-        };
-        check.add(
-            severity,
-            code.as_str(),
-            Some(&ring.ring),
-            &one.message,
-            remedy,
-        );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::output::views::ExternalView;
-
-    #[test]
-    fn the_short_fence_of_an_ordinary_move_is_no_finding() {
-        for (ms, expected) in [
-            (LONG_FENCE_MS - 1, &[][..]),
-            (LONG_FENCE_MS, &["slots_fenced"]),
-        ] {
-            let moves = vec![MoveView {
-                fenced_ms: Some(ms.into()),
-                ..MoveView::default()
-            }];
-            let ring = RingView {
-                external: Some(ExternalView {
-                    moves,
-                    ..ExternalView::default()
-                }),
-                ..RingView::default()
-            };
-            let mut check = Check::new("replication", "");
-            outages(&mut check, &ring);
-            assert_eq!(check.codes(), expected);
+/// The advice about a condition of the ring's stores and moves.
+pub fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
+    Advice::new(match code {
+        Code::OwnerDown => "restore the store or fail it over; Annulus does neither by itself",
+        Code::StoreDiverged => {
+            "bring back the store's newest data, or run `annulus ring recover RING --begin`; \
+             see docs/external/operate.md#a-store-contradicts-the-map"
         }
+        Code::StoreUnverified => "fix the cause, and keep a mover running",
+        Code::StoreNotice => "follow the message; a mover's next audit then clears it",
+        Code::SlotsFenced => {
+            let fenced = moves(ring).find(|it| it.fenced_ms.is_some() && it.slots == one.slots);
+            return fenced.map_or_else(Advice::default, long_fence);
+        }
+        Code::MembersUnactivated => activation_remedy(ring, one),
+        Code::MoverMissing => "start a mover; if one runs, check its log",
+        Code::MoveFailing => {
+            "fix the cause, and a mover retries the task; `annulus move list RING` prints the whole error"
+        }
+        Code::MoveBlocked => "follow the message; if a change is waiting, you can also abort it",
+        _ => return Advice::default(),
+    })
+}
+
+fn long_fence(one: &MoveView) -> Advice {
+    let MoveView {
+        id,
+        task,
+        slot_count,
+        ..
+    } = one;
+    let time = span(one.fenced_ms.unwrap_or_default().0);
+    let remedy = match &one.token {
+        _ if one.failures > 0 => {
+            "fix the error in `annulus move list RING`, and keep a mover running".to_owned()
+        }
+        Some(token) => {
+            format!("if its mover hangs or has left, run `annulus move fail RING {token}`")
+        }
+        None => START_MOVER.to_owned(),
+    };
+    Advice::new(remedy).with_message(format!(
+        "move {id} has fenced {slot_count} slot(s) for {time}, and is at {task}"
+    ))
+}
+
+fn activation_remedy(ring: &RingView, one: &ConditionView) -> &'static str {
+    if moves(ring).any(|it| it.origin == MoveOrigin::Bootstrap && it.failures > 0) {
+        "fix the error in `annulus move list RING`; if the map is wrong, run \
+         `annulus ring delete RING --yes --force`, and create, declare and bootstrap the ring again"
+    } else if ring.external.iter().any(|it| !it.movers.is_empty()) {
+        "a mover is connected; `annulus move list RING` shows its progress"
+    } else if one.severity > Some(Severity::Notice) {
+        START_MOVER
+    } else {
+        "before the first change, or if the stores check their slots, run \
+         `annulus mover --ring RING --exec PROGRAM` or `annulus postgres mover --ring RING --tables FILE`"
     }
 }

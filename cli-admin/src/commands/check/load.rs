@@ -2,31 +2,30 @@
 
 use std::collections::BTreeSet;
 
+use annulus_membership::condition::Code;
+
 use super::{
     current_rings,
+    judged::{self, Advice},
     report::{Check, Status},
 };
 use crate::{
     input::balance::Mode,
     output::{
         load::rate,
-        render::span,
-        views::{ClusterView, NodeView, RingView},
+        views::{BalanceState, ClusterView, NodeState, NodeView, RingView},
     },
 };
 
 pub const NAME: &str = "load";
 /// The requests per second below which no slot counts as hot.
 const MIN_HOT_RATE: f64 = 100.0;
-/// How many rounds the balancer may wait for a member's load.
-const MAX_UNMEASURED_ROUNDS: u64 = 3;
-/// The shortest such wait that is reported. A restarted node needs a few seconds for its first sample.
-const MIN_UNMEASURED_MS: u64 = 30_000;
 
 pub fn check(cluster: &ClusterView) -> Check {
     let mut check = Check::new(NAME, "");
     let (mut hot, mut balanced) = (0, 0);
     for ring in current_rings(cluster) {
+        judged::report(&mut check, ring, |code, _| advice(code));
         hot += hot_slots(&mut check, ring);
         balanced += usize::from(balancer(&mut check, ring));
     }
@@ -43,7 +42,9 @@ fn requests(node: &NodeView) -> Option<f64> {
 fn largest_share(ring: &RingView) -> Option<f64> {
     let total: f64 = ring.nodes.iter().filter_map(requests).sum();
     let weights = (ring.nodes.iter())
-        .filter(|node| node.state == "active" && node.weight > 0 && requests(node).is_some())
+        .filter(|node| {
+            node.state == NodeState::Active && node.weight > 0 && requests(node).is_some()
+        })
         .map(|node| f64::from(node.weight));
     let largest = weights.clone().reduce(f64::max)?;
     Some(total * (largest / weights.sum::<f64>()))
@@ -88,7 +89,7 @@ fn remedy(ring: &RingView) -> String {
         "split the hot key into several"
     };
     // The control plane does not know which store a cache runs.
-    let find = if ring.kind == "cache" {
+    let find = if ring.mode() == annulus_membership::Mode::Cache {
         "; on a Redis ring, send `INFO hotkeys` to a gateway to find the key"
     } else {
         ""
@@ -103,33 +104,28 @@ fn remedy(ring: &RingView) -> String {
     }
 }
 
-/// Warns if the ring's balancer is on but cannot work. Returns whether it is on.
+fn advice(code: Code) -> Advice {
+    Advice::new(match code {
+        Code::BalanceUnsupported => "resolve the cause, or run `annulus ring balance RING off`",
+        Code::BalanceUnmeasured => {
+            "upgrade their agents and make their services report load per slot, or run \
+             `annulus ring balance RING off`"
+        }
+        Code::BalanceNodeExcluded => "resolve the cause, then run `annulus ring balance RING on`",
+        _ => return Advice::default(),
+    })
+}
+
+/// Adds the notices about the ring's balancer. Returns whether it is on.
 fn balancer(check: &mut Check, ring: &RingView) -> bool {
     let Some(balance) = (ring.balance.as_ref()).filter(|one| one.mode == Mode::On.name()) else {
         return false;
     };
     let (name, reason) = (Some(ring.ring.as_str()), &balance.reason);
-    let limit_ms = (balance.every_ms.0)
-        .saturating_mul(MAX_UNMEASURED_ROUNDS)
-        .max(MIN_UNMEASURED_MS);
-    if balance.state == "unsupported" {
-        let message = format!("the balancer is on, but cannot move this ring's slots: {reason}");
-        let remedy = "resolve the cause, or run `annulus ring balance RING off`";
-        check.warn("balance_unsupported", name, message, remedy);
-    } else if balance.waiting_for == "unmeasured" && balance.state_ms.0 >= limit_ms {
-        let waited = span(balance.state_ms.0);
-        let message = format!("the balancer has waited {waited} for its members' load: {reason}");
-        let remedy = "upgrade their agents and make their services report load per slot, or run \
-                      `annulus ring balance RING off`";
-        check.warn("balance_unmeasured", name, message, remedy);
-    } else if balance.state == "full" {
+    if balance.state == BalanceState::Full {
         let message = format!("the balancer moves nothing: {reason}");
         let remedy = "raise the servers' maxmemory, or add a node";
         check.add(Status::Notice, "balance_full", name, message, remedy);
-    }
-    for sentence in &balance.excluded {
-        let remedy = "resolve the cause, then run `annulus ring balance RING on`";
-        check.warn("balance_node_excluded", name, sentence.clone(), remedy);
     }
     if let Some(round) = balance.rounds.last().filter(|one| one.dropped_keys.0 > 0) {
         let message = format!(
@@ -145,15 +141,12 @@ fn balancer(check: &mut Check, ring: &RingView) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::{
-        render::Wide,
-        views::{BalanceView, HotRangeView, LoadView},
-    };
+    use crate::output::views::{HotRangeView, LoadView};
 
     /// A node with this weight, total rate and rate in slot 7.
     fn node(&(weight, total, hottest): &(u32, f64, f64)) -> NodeView {
         NodeView {
-            state: "active".to_owned(),
+            state: NodeState::Active,
             weight,
             load: Some(LoadView {
                 requests_per_second: Some(total),
@@ -226,37 +219,6 @@ mod tests {
                 ..RingView::default()
             });
             assert_eq!(remedy.contains("INFO hotkeys"), expected, "{remedy}");
-        }
-    }
-
-    #[test]
-    fn a_balancer_that_is_on_but_cannot_work_is_a_warning() {
-        for (mode, state, waiting_for, state_ms, expected) in [
-            ("on", "unsupported", "", 0, Some("balance_unsupported")),
-            (
-                "on",
-                "waiting",
-                "unmeasured",
-                180_000,
-                Some("balance_unmeasured"),
-            ),
-            ("on", "waiting", "unmeasured", 179_000, None),
-            ("on", "full", "", 0, Some("balance_full")),
-            ("on", "waiting", "change", 900_000, None),
-            ("suggest", "unsupported", "", 0, None),
-        ] {
-            let check = checked(RingView {
-                balance: Some(BalanceView {
-                    mode,
-                    every_ms: Wide(60_000),
-                    state: state.to_owned(),
-                    waiting_for: waiting_for.to_owned(),
-                    state_ms: Wide(state_ms),
-                    ..BalanceView::default()
-                }),
-                ..RingView::default()
-            });
-            assert_eq!(check.codes(), Vec::from_iter(expected), "{check:?}");
         }
     }
 }

@@ -72,7 +72,7 @@ fn limits(ring: &RingView) -> Vec<String> {
         None if !ring.serve_when_isolated => {
             limits.push("its nodes stop serving without a leader".to_owned());
         }
-        None if ring.rf == 1 && ring.kind == "durable" => {
+        None if ring.rf == 1 && ring.mode().capabilities().protects_writes => {
             limits.push("it has one replica, so a node that restarts stays out".to_owned());
         }
         None => {}

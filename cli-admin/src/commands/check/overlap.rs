@@ -7,7 +7,7 @@ pub(super) fn findings(check: &mut Check, ring: &RingView) {
     let (rf, w, r) = (ring.rf, ring.w, ring.r);
     let are_known = w > 0 && r > 0;
     // The owner of a cache's slot reads w replicas.
-    if are_known && (w + r <= rf || (ring.kind == "cache" && w <= rf / 2)) {
+    if are_known && (w + r <= rf || (!ring.mode().capabilities().protects_writes && w <= rf / 2)) {
         let message = format!(
             "with rf {rf}, w {w} and r {r}, a quorum read can return an outdated or deleted value"
         );

@@ -3,7 +3,7 @@
 use annulus_client::AdminError;
 
 use super::{
-    current_rings, is_presumed_up,
+    current_rings,
     report::{Check, Status::Critical},
 };
 use crate::{
@@ -105,7 +105,7 @@ pub fn check(cluster: &ClusterView) -> Check {
     }
     if current_rings(cluster)
         .iter()
-        .any(|ring| ring.nodes.iter().any(is_presumed_up))
+        .any(|ring| ring.nodes.iter().any(|node| node.is_presumed_up))
     {
         let message = format!(
             "the leader of term {} is too new to have detected node failures",

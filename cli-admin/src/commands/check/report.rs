@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::output::{
     hints,
     render::{self, Render, Wide},
+    views::{ConditionView, Severity},
 };
 
 /// The most findings listed per code and ring. One extra finding summarizes the rest.
@@ -26,6 +27,16 @@ pub enum Status {
     Ok,
     Warning,
     Critical,
+}
+
+impl From<Severity> for Status {
+    fn from(severity: Severity) -> Self {
+        match severity {
+            Severity::Notice => Self::Notice,
+            Severity::Warning => Self::Warning,
+            Severity::Critical => Self::Critical,
+        }
+    }
 }
 
 impl Status {
@@ -44,7 +55,9 @@ impl Status {
 struct Finding {
     check: &'static str,
     /// A stable identifier for scripts.
-    code: &'static str,
+    code: String,
+    /// The code of the ring's condition that it reports, if there is one.
+    condition: Option<String>,
     severity: Status,
     ring: Option<String>,
     server: Option<Wide>,
@@ -55,7 +68,7 @@ struct Finding {
 /// The result of one check.
 #[derive(Clone, Debug, Serialize)]
 pub struct Check {
-    name: &'static str,
+    pub name: &'static str,
     status: Status,
     pub summary: String,
     /// The server ID to attach to subsequently added findings.
@@ -98,7 +111,7 @@ impl Check {
     pub fn add(
         &mut self,
         severity: Status,
-        code: &'static str,
+        code: &str,
         ring: Option<&str>,
         message: impl Display,
         remedy: impl Display,
@@ -106,7 +119,8 @@ impl Check {
         self.status = self.status.max(severity);
         self.findings.push(Finding {
             check: self.name,
-            code,
+            code: render::printable(code),
+            condition: None,
             severity,
             ring: ring.map(str::to_owned),
             server: self.server,
@@ -114,6 +128,13 @@ impl Check {
             message: render::printable(&message.to_string()),
             remedy: hints::fill(&remedy.to_string(), ring.unwrap_or("RING")),
         });
+    }
+
+    /// Marks the last finding as the report of `condition`.
+    pub fn attribute(&mut self, condition: &ConditionView) {
+        if let Some(last) = self.findings.last_mut() {
+            last.condition = Some(condition.code.clone());
+        }
     }
 
     /// Makes this check at least as severe as `other`, which lists a finding that concerns both.
@@ -130,8 +151,11 @@ impl Check {
     }
 
     #[cfg(test)]
-    pub fn codes(&self) -> Vec<&'static str> {
-        self.findings.iter().map(|finding| finding.code).collect()
+    pub fn codes(&self) -> Vec<String> {
+        self.findings
+            .iter()
+            .map(|finding| finding.code.clone())
+            .collect()
     }
 }
 
@@ -150,7 +174,13 @@ impl Report {
         let mut findings = Vec::new();
         for check in &mut checks {
             let mut all = std::mem::take(&mut check.findings);
-            all.sort_by_cached_key(|finding| (finding.ring.clone(), finding.code));
+            all.sort_by_cached_key(|finding| {
+                (
+                    finding.ring.clone(),
+                    finding.code.clone(),
+                    Reverse(finding.severity),
+                )
+            });
             for group in all.chunk_by(|a, b| a.ring == b.ring && a.code == b.code) {
                 findings.extend(group.iter().take(LISTED).cloned());
                 findings.extend(group.get(LISTED).map(|next| Finding {

@@ -1,31 +1,32 @@
 //! Findings about the services of an exclusive ring.
 
-use super::{Check, Status};
-use crate::output::{render, views::RingView};
+use annulus_membership::condition::Code;
+
+use super::{Check, Status, judged::Advice};
+use crate::output::{
+    render,
+    views::{ConditionView, RingView},
+};
+
+pub(super) fn advice(code: Code, one: &ConditionView) -> Option<Advice> {
+    match code {
+        Code::StateLost => {
+            let remedy = "restore any state that was only in its memory; to keep it next time, call the \
+                          middleware's shutdown on SIGTERM and run the sidecar with --drain-on-exit. This \
+                          finding ends after 15 minutes, and `annulus audit` keeps it";
+            let when = render::ago(one.since_ms?.0);
+            Some(Advice::new(remedy).with_message(format!("{} {when}", one.message)))
+        }
+        Code::WebsocketsUnchecked => Some(Advice::new(
+            "set the middleware's grace in every service: WithGrace in Go, routeConnections in \
+             Node.js, or Options::grace in Rust",
+        )),
+        _ => None,
+    }
+}
 
 pub(super) fn findings(check: &mut Check, ring: &RingView) {
     let name = Some(ring.ring.as_str());
-    for loss in &ring.state_losses {
-        let cause = match loss.removed {
-            true => "was removed",
-            false => "restarted without a drain",
-        };
-        let (node, slots, when) = (&loss.node, loss.slots, render::ago(loss.at_ms.0));
-        let message = format!("{slots} slot(s) started empty, because {node} {cause} {when}");
-        let remedy = "restore any state that was only in its memory; to keep it next time, call the \
-                      middleware's shutdown on SIGTERM and run the sidecar with --drain-on-exit. This \
-                      finding ends after 15 minutes, and `annulus audit` keeps it";
-        check.warn("state_lost", name, message, remedy);
-    }
-    if let Some(first) = ring.unchecked_websockets.first() {
-        let message = format!(
-            "{} service(s), such as {first}, have no grace, so their WebSockets can use keys that another node owns",
-            ring.unchecked_websockets.len()
-        );
-        let remedy = "set the middleware's grace in every service: WithGrace in Go, routeConnections in \
-                      Node.js, or Options::grace in Rust";
-        check.warn("websockets_unchecked", name, message, remedy);
-    }
     let is_remote = |node: &&String| {
         let service = ring.nodes.iter().find(|one| one.node == **node);
         service.is_some_and(|one| one.service.as_deref().is_some_and(|it| !is_loopback(it)))
@@ -50,17 +51,6 @@ fn is_loopback(address: &str) -> bool {
 mod tests {
     use super::*;
     use crate::output::views::NodeView;
-
-    #[test]
-    fn websockets_that_bypass_ownership_are_reported() {
-        let ring = RingView {
-            unchecked_websockets: vec!["n1".to_owned()],
-            ..RingView::default()
-        };
-        let mut check = Check::new("test", "");
-        findings(&mut check, &ring);
-        assert_eq!(check.codes(), ["websockets_unchecked"]);
-    }
 
     #[test]
     fn open_hooks_are_a_notice_only_beyond_loopback() {

@@ -1,5 +1,7 @@
 //! The remedy for a member that is down and does not run. It names only commands that suit the ring now.
 
+use crate::output::views::ChangeKind;
+use crate::output::views::NodeState;
 use annulus_membership::condition::Code;
 
 use crate::output::views::{ChangeView, NodeView, RingView};
@@ -26,7 +28,7 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
         false => format!("run `annulus node remove RING {name} --dead`"),
     };
     let leave = match ring.mode() {
-        "durable" if node.replica_ranges > 0 => {
+        annulus_membership::Mode::Durable if node.replica_ranges > 0 => {
             format!("{leave}, which names any risk that you must confirm")
         }
         _ => leave,
@@ -46,7 +48,7 @@ pub fn remedy(ring: &RingView, node: &NodeView) -> String {
 /// The other members that can be given slots. The node itself may not be marked down yet.
 fn live_holders<'a>(ring: &'a RingView, but: &'a str) -> impl Iterator<Item = &'a NodeView> {
     let members = ring.nodes.iter().filter(|one| one.member && !one.down);
-    members.filter(move |one| one.node != but && one.weight > 0 && one.state != "removed")
+    members.filter(move |one| one.node != but && one.weight > 0 && one.state != NodeState::Removed)
 }
 
 /// The open change that brings `node` in, while no slot has switched to it.
@@ -55,7 +57,8 @@ fn abortable_join<'a>(ring: &'a RingView, node: &NodeView) -> Option<&'a ChangeV
         return None;
     }
     ring.changes.iter().find(|one| {
-        let joiner = (one.replacement.as_ref()).or((one.kind == "join").then_some(&one.node));
+        let joiner =
+            (one.replacement.as_ref()).or((one.kind == ChangeKind::Join).then_some(&one.node));
         one.is_open() && joiner == Some(&node.node)
     })
 }

@@ -1,5 +1,7 @@
 //! Checks that watchers and nodes adopt new epochs. Each server knows only its own watchers.
 
+use crate::output::views::Liveness;
+use crate::output::views::NodeState;
 use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
@@ -162,7 +164,7 @@ fn slowest_nodes(ring: &RingView) -> Option<Lag> {
     let up = ring
         .nodes
         .iter()
-        .filter(|node| node.word.as_deref() == Some("up") && node.state != "removed")
+        .filter(|node| node.word == Some(Liveness::Up) && node.state != NodeState::Removed)
         .filter_map(|node| Some((node.adopted_epoch?.0, &node.node)));
     let epoch = oldest(ring, up.clone().map(|(epoch, _)| epoch))?;
     let names: Vec<_> = up

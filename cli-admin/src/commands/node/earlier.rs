@@ -1,5 +1,7 @@
 //! Adds the earlier requests to a rejection that the CLI decided, as a server does for its own.
 
+use crate::output::views::ChangeKind;
+use crate::output::views::ChangeState;
 use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
@@ -61,9 +63,11 @@ pub(super) async fn explain(
 
 /// Whether `change` makes or made `node` join or leave.
 fn moves(change: &ChangeView, node: &str) -> bool {
-    ["join", "drain", "remove", "replace"].contains(&change.kind.as_str())
-        && (change.node == node || change.replacement.as_deref() == Some(node))
-        && (change.is_open() || change.state == "done")
+    matches!(
+        change.kind,
+        ChangeKind::Join | ChangeKind::Drain | ChangeKind::Remove | ChangeKind::Replace
+    ) && (change.node == node || change.replacement.as_deref() == Some(node))
+        && (change.is_open() || change.state == ChangeState::Done)
 }
 
 /// Who requested a change, when and why. The record of a plan names only its first change.

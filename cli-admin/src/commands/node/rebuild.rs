@@ -1,5 +1,6 @@
 //! `annulus node rebuild`: refill a member that lost its disk, under its own name.
 
+use crate::output::views::Liveness;
 use std::{collections::BTreeSet, time::Duration};
 
 use annulus_client::AdminClient;
@@ -172,7 +173,7 @@ fn check_replicas(view: &RingView, node: &NodeId) -> Result {
 /// The ring, once a node that has just stopped is marked down or has returned.
 async fn until_judged(admin: &AdminClient, ring: &RingName, node: &NodeId) -> Result<RingView> {
     let is_undecided = |one: &NodeView| {
-        let is_silent = one.linked == Some(false) || one.word.as_deref() == Some("suspect");
+        let is_silent = one.linked == Some(false) || one.word == Some(Liveness::Suspect);
         one.member && is_silent && !one.down && one.maintenance_left_ms.is_none()
     };
     let mut announced = false;

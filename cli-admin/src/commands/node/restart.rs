@@ -1,5 +1,6 @@
 //! `annulus node ok-to-restart`: find the nodes that can be stopped together.
 
+use annulus_membership::Mode;
 use std::io::{self, Write};
 
 use annulus_client::AdminClient;
@@ -106,15 +107,16 @@ impl Answer {
                  with `annulus node drain {ring} {node}`"
             )
         } else if let Some(Blocked { node, .. }) = self.blocked.iter().find(needs_all) {
-            let is_cold =
-                |view: &RingView| view.mode() == "cache" && view.rf > 1 && view.warm_up.is_none();
+            let is_cold = |view: &RingView| {
+                view.mode() == Mode::Cache && view.rf > 1 && view.warm_up.is_none()
+            };
             if view.is_some_and(is_cold) {
                 return format!(
                     "the ring has no warm-up, so {node} would not be refilled, and waiting does not help; on a \
                      Redis ring, run `annulus ring set {ring} --warm-up 10m` first"
                 );
             }
-            if view.is_some_and(|view| view.mode() == "cache" && view.rf == 1) {
+            if view.is_some_and(|view| view.mode() == Mode::Cache && view.rf == 1) {
                 return format!(
                     "only {node} holds the entries of its slots, so waiting does not help, and a restart can \
                      lose them; move them first with a weight of 0: see `annulus node weight --help`"
@@ -125,7 +127,7 @@ impl Answer {
                  accept that its slots are unavailable meanwhile, or add replicas first: see `annulus \
                  ring replication --help`"
             )
-        } else if view.is_some_and(|view| view.mode() == "cache" && view.paused.is_some()) {
+        } else if view.is_some_and(|view| view.mode() == Mode::Cache && view.paused.is_some()) {
             format!(
                 "the ring is paused, so no replica is refilled; run `annulus ring resume {ring}`, and wait \
                  for the other nodes to return and catch up"

@@ -1,5 +1,7 @@
 //! `annulus node join`, `drain` and `abort` with several names or changes.
 
+use crate::output::views::ChangeKind;
+use crate::output::views::ChangeState;
 use std::{
     collections::BTreeSet,
     io::{self, Write},
@@ -77,7 +79,7 @@ impl NodeCommand {
 
 /// The parts that both commands share.
 struct Request<'a> {
-    verb: &'static str,
+    kind: ChangeKind,
     ring: &'a RingName,
     nodes: Vec<NodeId>,
     change: &'a ChangeArgs,
@@ -86,7 +88,7 @@ struct Request<'a> {
 
 pub(super) async fn join(global: &Global, admin: &AdminClient, args: &JoinArgs) -> Result {
     let request = Request {
-        verb: "join",
+        kind: ChangeKind::Join,
         ring: &args.ring,
         nodes: distinct(&args.node, &args.more)?,
         change: &args.change,
@@ -124,7 +126,7 @@ pub(super) async fn drain(global: &Global, admin: &AdminClient, args: &DrainArgs
         ));
     }
     let request = Request {
-        verb: "drain",
+        kind: ChangeKind::Drain,
         ring: &args.ring,
         nodes: distinct(&args.node, &args.more)?,
         change: &args.change,
@@ -149,7 +151,8 @@ pub(super) async fn abort(global: &Global, admin: &AdminClient, args: &AbortArgs
         let rollback = after_rollback(admin, name);
         let view = progress::until_ctrl_c(rollback, "the rollback", next).await?;
         all.epoch = view.epoch.0;
-        let is_aborted = |known: &ChangeView| known.id.0 == change && known.state == "aborted";
+        let is_aborted =
+            |known: &ChangeView| known.id.0 == change && known.state == ChangeState::Aborted;
         if args.if_needed.0 && view.changes.iter().any(is_aborted) {
             continue;
         }
@@ -276,8 +279,11 @@ fn drains(nodes: &[NodeId], if_needed: IfNeeded, ring: &Projection) -> Result<Ve
             continue;
         }
         let has_left = ring.view.changes.iter().any(|change| {
-            let leaves = ["drain", "remove", "replace"].contains(&change.kind.as_str());
-            leaves && change.node == node && (change.is_open() || change.state == "done")
+            let leaves = matches!(
+                change.kind,
+                ChangeKind::Drain | ChangeKind::Remove | ChangeKind::Replace
+            );
+            leaves && change.node == node && (change.is_open() || change.state == ChangeState::Done)
         });
         let (reason, state) = if ring.node(node).is_some_and(|known| known.member) {
             ("AlreadyDraining", "draining or drained")
@@ -298,7 +304,7 @@ fn drains(nodes: &[NodeId], if_needed: IfNeeded, ring: &Projection) -> Result<Ve
 
 impl Request<'_> {
     fn describe(&self) -> String {
-        format!("{} {}", self.verb, commas(&self.nodes))
+        format!("{} {}", self.kind, commas(&self.nodes))
     }
 
     fn check_layout(&self, ring: &Projection) -> Result {
@@ -358,7 +364,7 @@ impl Request<'_> {
         progress::announce(global, &sentence, name, &mut accepted);
         let epoch = wait_for_all(global, admin, name, &accepted.change_ids).await?;
         accepted.epoch = epoch.unwrap_or(accepted.epoch);
-        if self.verb == "drain" {
+        if self.kind == ChangeKind::Drain {
             let nodes: Vec<String> = self.nodes.iter().map(ToString::to_string).collect();
             accepted
                 .notes

@@ -1,5 +1,7 @@
 //! A ring as it will be once its queued and running changes have ended.
 
+use crate::output::views::ChangeKind;
+use crate::output::views::NodeState;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_client::{AdminClient, admin::Read};
@@ -20,6 +22,8 @@ pub struct Projection {
     pub next: v1::ProjectedRing,
     /// The time until a dead member is removed; 0 is never. `None` if the server does not report it.
     pub auto_remove_ms: Option<u64>,
+    /// Whether nodes may join and drain themselves. `None` if the ring or its feature level has no such setting.
+    pub self_service: Option<bool>,
     /// How many keys that the ring did not write each node holds.
     foreign_keys: BTreeMap<String, u64>,
 }
@@ -94,11 +98,13 @@ impl From<v1::RingStatus> for Projection {
         let foreign_keys = (status.node_load.iter())
             .map(|(node, load)| (node.clone(), load.foreign_keys))
             .collect();
+        let self_service = status.self_service;
         let view = RingView::from(status);
         Self {
             next: next.unwrap_or_else(|| estimate(&view)),
             view,
             auto_remove_ms,
+            self_service,
             foreign_keys,
         }
     }
@@ -108,11 +114,15 @@ impl From<v1::RingStatus> for Projection {
 /// because the arguments of the others are text. It is exact when no change is open.
 fn estimate(view: &RingView) -> v1::ProjectedRing {
     let stays = |node: &&NodeView| {
-        let mut stays = node.member && node.state != "draining";
+        let mut stays = node.member && node.state != NodeState::Draining;
         for change in view.changes.iter().filter(|change| change.is_open()) {
-            match change.kind.as_str() {
-                "join" if change.node == node.node => stays = true,
-                "drain" | "remove" | "replace" if change.node == node.node => stays = false,
+            match change.kind {
+                ChangeKind::Join if change.node == node.node => stays = true,
+                ChangeKind::Drain | ChangeKind::Remove | ChangeKind::Replace
+                    if change.node == node.node =>
+                {
+                    stays = false
+                }
                 _ => stays |= change.replacement.as_ref() == Some(&node.node),
             }
         }

@@ -1,5 +1,6 @@
 //! Renders a plan as tables.
 
+use super::view::PlanState;
 use std::io::{self, Write};
 
 use annulus_ring::RingName;
@@ -15,12 +16,14 @@ impl Head {
     /// Summarizes the plan's changes and state.
     pub(super) fn line(&self) -> String {
         let state = match self.state {
-            "committed" => format!("committed as change {}", render::commas(&self.committed)),
-            "stale" => format!(
+            PlanState::Committed => {
+                format!("committed as change {}", render::commas(&self.committed))
+            }
+            PlanState::Stale => format!(
                 "STALE: made on layout epoch {}, the ring is at {}",
                 self.base_layout_epoch, self.layout_epoch
             ),
-            _ => format!("open, on layout epoch {}", self.base_layout_epoch),
+            PlanState::Open => format!("open, on layout epoch {}", self.base_layout_epoch),
         };
         format!(
             "plan {} of ring {}: {}\n  {state}, made {}",
@@ -248,7 +251,7 @@ impl Render for PlanList {
         for plan in &self.plans {
             table.add_row([
                 plan.plan.to_string(),
-                plan.state.to_owned(),
+                plan.state.to_string(),
                 plan.base_layout_epoch.to_string(),
                 plan.changed_ranges.to_string(),
                 ago(plan.created_at_ms.0),

@@ -1,5 +1,6 @@
 //! The printed forms of a plan. Scripts read these fields as JSON, so add fields but never rename them.
 
+use crate::output::labels::labels;
 use annulus_proto::v1;
 use annulus_ring::Slot;
 use serde::Serialize;
@@ -24,8 +25,8 @@ pub struct Head {
     pub base_layout_epoch: Wide,
     /// The ring's current layout epoch.
     pub layout_epoch: Wide,
-    /// "open", "stale" (the layout has changed since) or "committed".
-    pub state: &'static str,
+    /// A plan is stale if the layout has changed since it was made.
+    pub state: PlanState,
     /// The IDs of the changes that committing the plan created.
     pub committed: Vec<Wide>,
     /// When the plan was stored, in Unix milliseconds.
@@ -34,6 +35,15 @@ pub struct Head {
     pub assigner_version: u32,
     /// Slots whose replica set changes.
     pub changed_ranges: u32,
+}
+
+labels! {
+    /// Whether a plan can be committed.
+    pub enum PlanState {
+        Open = "open",
+        Stale = "stale",
+        Committed = "committed",
+    }
 }
 
 impl Head {
@@ -47,9 +57,9 @@ impl Head {
             base_layout_epoch: plan.base_layout_epoch.into(),
             layout_epoch: plan.layout_epoch.into(),
             state: match (plan.committed.is_empty(), stale) {
-                (false, _) => "committed",
-                (true, true) => "stale",
-                (true, false) => "open",
+                (false, _) => PlanState::Committed,
+                (true, true) => PlanState::Stale,
+                (true, false) => PlanState::Open,
             },
             committed: plan.committed.iter().copied().map(Wide).collect(),
             created_at_ms: plan.created_at_ms.into(),

@@ -1,5 +1,8 @@
 //! Compares a rejected command with the ring's state.
 
+use crate::output::views::ChangeKind;
+use crate::output::views::ChangeState;
+use crate::output::views::NodeState;
 use std::time::Duration;
 
 use annulus_ring::NodeId;
@@ -27,7 +30,7 @@ pub(super) enum Repeat {
 }
 
 /// Kinds of change that take a node out of the ring.
-const LEAVES: &[&str] = &["drain", "remove", "replace"];
+const LEAVES: &[ChangeKind] = &[ChangeKind::Drain, ChangeKind::Remove, ChangeKind::Replace];
 
 /// Returns `None` if an earlier run of the command does not explain its rejection, as with a mistyped name.
 pub(super) fn compare(command: &Command, reason: &str, view: &RingView) -> Option<Repeat> {
@@ -35,8 +38,9 @@ pub(super) fn compare(command: &Command, reason: &str, view: &RingView) -> Optio
         (Command::Ring(command), _) => ring(command, reason, view),
         (Command::Node(command), _) => node(command, reason, view),
         (Command::Zone(ZoneCommand::Drain { zone, .. }), "UnknownZone") => {
-            let change = changes(view)
-                .find(|change| change.kind == "drain zone" && change.about == zone.as_str())?;
+            let change = changes(view).find(|change| {
+                change.kind == ChangeKind::DrainZone && change.about == zone.as_str()
+            })?;
             same(format!("zone {zone} is already drained"), Some(change))
         }
         (Command::Plan(PlanCommand::Commit { plan, .. }), "PlanCommitted") => {
@@ -65,11 +69,11 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         ),
         (RingCommand::Replication { args, .. }, "SameReplication") => same(
             format!("the ring already has {}", args.describe()),
-            latest(view, &["replication"], ""),
+            latest(view, &[ChangeKind::Replication], ""),
         ),
         (RingCommand::Convert(_), "SameCoordinates") => same(
             "the ring already has this hash, seed and layout",
-            latest(view, &["layout"], ""),
+            latest(view, &[ChangeKind::Layout], ""),
         ),
         (RingCommand::Convert(args), "Repartitioning") => {
             // The repartition may have finished since the rejection.
@@ -87,12 +91,12 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         }
         (RingCommand::Pin(args), "SamePins") => same(
             format!("the slots are already pinned to {}", args.node),
-            latest(view, &["pin"], args.node.as_str()),
+            latest(view, &[ChangeKind::Pin], args.node.as_str()),
         ),
         (RingCommand::Unpin(args), "NotPinned") => {
             view.node(&args.node)?;
             let what = format!("the slots are already unpinned from {}", args.node);
-            same(what, latest(view, &["unpin"], args.node.as_str()))
+            same(what, latest(view, &[ChangeKind::Unpin], args.node.as_str()))
         }
         (RingCommand::Delete(args), "UnknownRing") => same(
             format!("ring {} does not exist, or was already deleted", args.ring),
@@ -132,7 +136,7 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         (NodeCommand::Join(args), "AlreadyMember") => {
             let (node, zone, weight) = (&args.node, &args.zone, args.weight);
             let found = view.node(node)?;
-            let leaving = found.state == "draining"
+            let leaving = found.state == NodeState::Draining
                 || changes(view).any(|change| change.is_open() && removes(change, found));
             let differences = [
                 leaving.then(|| "it is leaving the ring".to_owned()),
@@ -141,7 +145,8 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
                 weight.and_then(|weight| differs("--weight", found.weight, weight)),
             ];
             let change = changes(view).find(|change| {
-                change.kind == "join" && change.node == found.node || replaces_with(change, node)
+                change.kind == ChangeKind::Join && change.node == found.node
+                    || replaces_with(change, node)
             });
             unless(
                 &Vec::from_iter(differences.into_iter().flatten()),
@@ -162,11 +167,11 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         ) => departure(view, node, reason, Departure::Replace(by.as_str())),
         (NodeCommand::Weight(args), "SameWeight") => same(
             format!("{} already has weight {}", args.node, args.weight),
-            latest(view, &["weight"], args.node.as_str()),
+            latest(view, &[ChangeKind::Weight], args.node.as_str()),
         ),
         (NodeCommand::Zone(args), "SameZone") => same(
             format!("{} is already in zone {}", args.node, args.zone),
-            latest(view, &["zone"], args.node.as_str()),
+            latest(view, &[ChangeKind::Zone], args.node.as_str()),
         ),
         (NodeCommand::Maintain(MaintainArgs { node, .. }), "NotMaintained") => {
             same(format!("already ended: {node} is not in maintenance"), None)
@@ -178,7 +183,7 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         }
         (NodeCommand::Abort(AbortArgs { change, .. }), "ChangeEnded") => {
             match view.change(*change)?.state {
-                "done" => Some(Repeat::Differs(format!(
+                ChangeState::Done => Some(Repeat::Differs(format!(
                     "change {change} has already ended: it completed, so only a new change can reverse it"
                 ))),
                 state => same(
@@ -202,9 +207,9 @@ enum Departure<'a> {
 
 impl<'a> Departure<'a> {
     fn of(change: &'a ChangeView) -> Self {
-        match (change.replacement.as_deref(), change.kind.as_str()) {
+        match (change.replacement.as_deref(), &change.kind) {
             (Some(by), _) => Self::Replace(by),
-            (None, "remove") => Self::Remove,
+            (None, ChangeKind::Remove) => Self::Remove,
             (None, _) => Self::Drain,
         }
     }
@@ -365,17 +370,17 @@ fn changes(view: &RingView) -> impl Iterator<Item = &ChangeView> {
     view.changes
         .iter()
         .rev()
-        .filter(|change| change.is_open() || change.state == "done")
+        .filter(|change| change.is_open() || change.state == ChangeState::Done)
 }
 
-fn latest<'a>(view: &'a RingView, kinds: &[&str], node: &str) -> Option<&'a ChangeView> {
-    changes(view).find(|change| kinds.contains(&change.kind.as_str()) && change.node == node)
+fn latest<'a>(view: &'a RingView, kinds: &[ChangeKind], node: &str) -> Option<&'a ChangeView> {
+    changes(view).find(|change| kinds.contains(&change.kind) && change.node == node)
 }
 
 fn removes(change: &ChangeView, node: &NodeView) -> bool {
-    match change.kind.as_str() {
-        "drain zone" => change.about == node.zone,
-        kind => LEAVES.contains(&kind) && change.node == node.node,
+    match &change.kind {
+        ChangeKind::DrainZone => change.about == node.zone,
+        kind => LEAVES.contains(kind) && change.node == node.node,
     }
 }
 

@@ -1,6 +1,7 @@
 //! `annulus ring config`: prints a ring as a file for `annulus apply`.
 
 use annulus_client::{AdminClient, admin::Read};
+use annulus_membership::Mode;
 use annulus_ring::RingName;
 
 use crate::{
@@ -18,15 +19,16 @@ pub(super) async fn print(global: &Global, admin: &AdminClient, name: &RingName)
     // Omit the settings of other kinds of ring.
     file.exclusive = ring.view.exclusive.then_some(true);
     file.external = ring.view.is_external().then_some(true);
-    if ring.view.is_external() {
-        (file.safety_window, file.soak) = (None, None);
-    }
-    if ring.view.exclusive {
-        file.stop_when_isolated = None;
-    } else if ring.view.kind == "cache" {
-        file.safety_window = None;
-    } else {
-        (file.warm_up, file.hit_ratio, file.stop_when_isolated) = (None, None, None);
+    match ring.view.mode() {
+        Mode::Durable => {
+            (file.warm_up, file.hit_ratio, file.stop_when_isolated) = (None, None, None)
+        }
+        Mode::Cache => file.safety_window = None,
+        Mode::Exclusive => file.stop_when_isolated = None,
+        Mode::External => {
+            (file.warm_up, file.hit_ratio, file.stop_when_isolated) = (None, None, None);
+            (file.safety_window, file.soak) = (None, None);
+        }
     }
     render::print(global.output, &file)
 }

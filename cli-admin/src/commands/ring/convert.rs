@@ -66,7 +66,10 @@ pub struct ConvertArgs {
 pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs) -> Result {
     if args.hash.is_some() || args.seed.is_some() {
         let status = admin.ring(&args.ring, Read::Linearizable).await?;
-        if status.kind == "cache" && !status.exclusive {
+        if annulus_control_plane::health::mode(&status)
+            .capabilities()
+            .may_drop_entries
+        {
             render::print_notes(&[IMPORT_NOTE.to_owned()]);
         }
     }

@@ -6,9 +6,6 @@ use annulus_ring::RingName;
 
 use crate::exit::{Failure, Result};
 
-/// The feature level from which a warm-up can change.
-pub const FEATURE_LEVEL: u32 = 5;
-
 /// Replaces the ring's warm-up. A `limit_ms` of `None` removes it.
 pub async fn set(
     admin: &AdminClient,

@@ -1,5 +1,6 @@
 //! The view of a ring's load balancer.
 
+use super::{BalanceState, BalanceWait};
 use std::{
     io::{self, Write},
     time::Duration,
@@ -32,9 +33,9 @@ pub struct BalanceView {
     /// A sentence for each node that is left out because it made rounds fail.
     pub excluded: Vec<String>,
     /// What the balancer is doing, such as "measuring" or "balanced".
-    pub state: String,
+    pub state: BalanceState,
     /// What it waits for, if `state` is "waiting".
-    pub waiting_for: String,
+    pub waiting_for: BalanceWait,
     /// A sentence that explains `state`.
     pub reason: String,
     /// How long it has been in this state.
@@ -167,8 +168,8 @@ impl BalanceView {
             every_ms: status.every_ms.into(),
             by,
             excluded: status.excluded,
-            state: status.state,
-            waiting_for: status.waiting_for,
+            state: BalanceState::of(&status.state),
+            waiting_for: BalanceWait::of(&status.waiting_for),
             reason: hints::fill(&status.reason, ring),
             state_ms: status.state_ms.into(),
             skew: status.skew,
@@ -217,7 +218,7 @@ impl BalanceView {
             return self.mode.to_owned();
         }
         let mut sentence = self.setting();
-        if !self.state.is_empty() {
+        if !self.state.as_str().is_empty() {
             sentence += &format!("  {}", self.state);
         }
         if !self.reason.is_empty() {
@@ -304,7 +305,7 @@ impl BalanceView {
 impl Render for BalanceView {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out, "mode    {}", self.setting())?;
-        if !self.is_off() && !self.state.is_empty() {
+        if !self.is_off() && !self.state.as_str().is_empty() {
             writeln!(out, "state   {}, for {}", self.state, span(self.state_ms.0))?;
         }
         if !self.reason.is_empty() {

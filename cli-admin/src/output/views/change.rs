@@ -7,7 +7,23 @@ use std::{
 
 use serde::Serialize;
 
-use crate::output::render::{self, Wide};
+use super::ChangeKind;
+use crate::output::{
+    labels::labels,
+    render::{self, Wide},
+};
+
+labels! {
+    /// How far a change has come.
+    pub enum ChangeState {
+        Queued = "queued",
+        Running = "running",
+        Done = "done",
+        Aborted = "aborted",
+        Refused = "refused",
+        Unknown = "unknown",
+    }
+}
 
 /// A running change of a durable ring's hash or seed.
 #[derive(Clone, Debug, Serialize)]
@@ -33,16 +49,16 @@ pub struct RepartitionView {
 pub struct ChangeView {
     /// The change's ID.
     pub id: Wide,
-    /// The kind of change, such as "join", "drain" or "pin".
-    pub kind: String,
+    /// What it does.
+    pub kind: ChangeKind,
     /// The affected node, or empty if the change is not about one node.
     pub node: String,
     /// Further details, such as the slots or the zone. May be empty.
     pub about: String,
     /// The new node of a replacement.
     pub replacement: Option<String>,
-    /// "queued", "running", "done", "aborted" or "refused".
-    pub state: &'static str,
+    /// How far it has come.
+    pub state: ChangeState,
     /// Why the change was refused, why the leader aborted it, or how much of a cache it left cold.
     pub reason: String,
     /// The keys that the change or its rollback dropped, by reason.
@@ -55,21 +71,20 @@ pub struct ChangeView {
 impl ChangeView {
     /// Whether the change is queued or running.
     pub fn is_open(&self) -> bool {
-        matches!(self.state, "queued" | "running")
+        matches!(self.state, ChangeState::Queued | ChangeState::Running)
     }
 
     /// The node that the change makes a member.
     #[must_use]
     pub fn joiner(&self) -> Option<&str> {
-        let joins = (self.kind == "join").then_some(self.node.as_str());
+        let joins = (self.kind == ChangeKind::Join).then_some(self.node.as_str());
         self.replacement.as_deref().or(joins)
     }
 
     /// Describes the change, as in "pin n2 slots 3-7".
     #[must_use]
     pub fn sentence(&self) -> String {
-        let words = [&self.kind, &self.node, &self.about];
-        let words: Vec<&str> = words.iter().map(|word| word.as_str()).collect();
+        let words = [self.kind.as_str(), &self.node, &self.about];
         words.join(" ").trim_end().replace("  ", " ")
     }
 }
@@ -157,10 +172,10 @@ pub(crate) fn write_changes(out: &mut dyn Write, changes: &[ChangeView]) -> io::
     for change in changes {
         table.add_row([
             change.id.to_string().as_str(),
-            &change.kind,
+            change.kind.as_str(),
             &change.node,
             &change.about,
-            change.state,
+            &change.state.to_string(),
             &change.reason,
         ]);
     }

@@ -1,5 +1,6 @@
 //! The views of an external ring's moves.
 
+use super::{MoveOrigin, MoveTask};
 use std::io::{self, Write};
 
 use annulus_mover::Token;
@@ -34,9 +35,9 @@ pub struct MoveView {
     /// The move's ID.
     pub id: Wide,
     /// "transition", "bootstrap" or "recovery".
-    pub origin: String,
+    pub origin: MoveOrigin,
     /// The next or running task.
-    pub task: String,
+    pub task: MoveTask,
     /// The outgoing member. In a deletion, the node that has the copy.
     pub source: Option<String>,
     /// The incoming member, or the member of a first activation.
@@ -85,8 +86,8 @@ impl From<v1::MoveStatus> for MoveView {
         let given = |text: String| Some(text).filter(|text| !text.is_empty());
         Self {
             id: one.id.into(),
-            origin: one.origin,
-            task: one.task,
+            origin: MoveOrigin::of(&one.origin),
+            task: MoveTask::of(&one.task),
             source: given(one.source),
             target: given(one.target),
             slots: slots::to_text(&one.slots),
@@ -156,7 +157,7 @@ pub fn write_moves(out: &mut dyn Write, moves: &[MoveView]) -> io::Result<()> {
     for one in moves {
         table.add_row([
             one.id.to_string(),
-            one.task.clone(),
+            one.task.to_string(),
             or_dash(one.source.as_ref()),
             or_dash(one.target.as_ref()),
             one.slot_count.to_string(),

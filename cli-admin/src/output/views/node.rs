@@ -7,7 +7,7 @@ use std::{
 
 use serde::Serialize;
 
-use super::{LoadView, TlsView};
+use super::{Liveness, LoadView, NodeState, TlsView};
 use crate::output::{
     load,
     render::{self, Wide, or_dash, span},
@@ -33,15 +33,15 @@ pub struct NodeView {
     /// The part of `problem` about records that may be lost.
     pub data_loss: Option<String>,
     /// Its state if it is a member, else "registered".
-    pub state: String,
+    pub state: NodeState,
     /// Whether the node is a member, as opposed to only registered.
     pub member: bool,
     /// Whether the node is marked down, so that clients try it last.
     pub down: bool,
     /// The remaining maintenance time, if the node is in maintenance.
     pub maintenance_left_ms: Option<Wide>,
-    /// A member's liveness: "up", "suspect", "down", "recovering" or "maintenance". Leader only.
-    pub word: Option<String>,
+    /// A member's liveness. Leader only.
+    pub word: Option<Liveness>,
     /// For a recovering node: the minimum time until it is marked up.
     pub recovering_left_ms: Option<Wide>,
     /// Slots of which the node has a replica.
@@ -60,6 +60,17 @@ pub struct NodeView {
     pub tls: Option<TlsView>,
     /// The load last reported to the leader. Absent if the node is not connected.
     pub load: Option<LoadView>,
+    /// The time until the last grace period of its retained replicas ends, if one is running.
+    pub grace_left_ms: Option<Wide>,
+    /// Whether it sends heartbeats or handshakes, even if it is still marked down.
+    #[serde(skip)]
+    pub is_running: bool,
+    /// Whether it has handed over its slots and is stopped for maintenance.
+    #[serde(skip)]
+    pub is_away: bool,
+    /// Whether it counts as up only because the leader is new.
+    #[serde(skip)]
+    pub is_presumed_up: bool,
 }
 
 impl NodeView {
@@ -82,30 +93,26 @@ impl NodeView {
 /// Counts nodes by state in lifecycle order, as in "1 copying, 5 active".
 #[must_use]
 pub fn nodes_by_state(nodes: &[NodeView]) -> String {
-    const LIFECYCLE: [&str; 7] = [
-        "registered",
-        "joining",
-        "copying",
-        "catching_up",
-        "active",
-        "draining",
-        "removed",
+    use NodeState::{Active, CatchingUp, Copying, Draining, Joining, Registered, Removed};
+
+    let lifecycle = [
+        Registered, Joining, Copying, CatchingUp, Active, Draining, Removed,
     ];
     let mut counts = BTreeMap::<usize, usize>::new();
     for node in nodes {
-        let place = LIFECYCLE
+        let place = lifecycle
             .iter()
             .position(|state| *state == node.state)
-            .unwrap_or(LIFECYCLE.len() - 1);
+            .unwrap_or(lifecycle.len() - 1);
         *counts.entry(place).or_default() += 1;
     }
     let words: Vec<String> = counts
         .into_iter()
-        .map(|(place, count)| format!("{count} {}", LIFECYCLE[place]))
+        .map(|(place, count)| format!("{count} {}", lifecycle[place]))
         .collect();
     let down = nodes
         .iter()
-        .filter(|node| node.down && node.state != "removed");
+        .filter(|node| node.down && node.state != NodeState::Removed);
     match down.count() {
         _ if words.is_empty() => "none".to_owned(),
         0 => words.join(", "),
@@ -142,8 +149,8 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
     let mut nodes: Vec<&NodeView> = nodes.iter().collect();
     nodes.sort_by_key(|node| name_order(&node.node));
     for node in nodes {
-        let state = match (node.word.as_deref(), node.down) {
-            (Some("up"), false) | (None, false) => node.state.clone(),
+        let state = match (&node.word, node.down) {
+            (Some(Liveness::Up) | None, false) => node.state.to_string(),
             (Some(word), _) => match node.recovery() {
                 Some(left) => format!("{} ({word}, {left})", node.state),
                 None => format!("{} ({word})", node.state),
@@ -176,7 +183,7 @@ mod tests {
     fn node(name: &str, state: &str) -> NodeView {
         NodeView {
             node: name.to_owned(),
-            state: state.to_owned(),
+            state: NodeState::of(state),
             ..NodeView::default()
         }
     }

@@ -1,5 +1,7 @@
 //! The view of a ring and its settings.
 
+use super::{Health, Liveness, NodeState};
+use annulus_membership::Mode;
 use std::io::{self, Write};
 
 use annulus_membership::condition::Code;
@@ -113,11 +115,16 @@ pub struct RingView {
     pub balance: Option<BalanceView>,
     /// The number of retained replicas.
     pub retained_copies: u32,
+    /// The worst severity among the conditions. Leader only.
+    pub health: Option<Health>,
     /// The ring's problems and what it is waiting for. Leader only.
     pub conditions: Vec<ConditionView>,
-    /// Whether the leader removes dead members.
+    /// Whether the leader itself has judged the conditions, and so has looked for stuck changes.
     #[serde(skip)]
-    pub removes_automatically: bool,
+    pub is_judged_by_leader: bool,
+    /// Whether unfinished work waits for something that no timer or other condition explains.
+    #[serde(skip)]
+    pub is_waiting: bool,
     /// Whether a node's own certificate may join and drain that node.
     pub self_service: bool,
     /// The slots that started without their state in the past 15 minutes, by node.
@@ -198,7 +205,7 @@ impl RingView {
     /// Whether the ring can refill a node that has lost its disk. A cache starts cold instead.
     #[must_use]
     pub fn can_rebuild(&self) -> bool {
-        self.rf > 1 || self.mode() == "cache"
+        self.rf > 1 || self.mode() == Mode::Cache
     }
 
     /// Whether to advise a rebuild of `node`, which is down. While slots are stopped or replicas are old, its
@@ -209,7 +216,7 @@ impl RingView {
             Some(Code::ReplicaUntrusted | Code::ReplicaLost) => true,
             code => code.is_some_and(Code::is_outage) && !one.recoverable,
         });
-        self.can_rebuild() && node.replica_ranges > 0 && (self.mode() == "cache" || !is_needed)
+        self.can_rebuild() && node.replica_ranges > 0 && (self.mode() == Mode::Cache || !is_needed)
     }
 
     /// Whether the members run no agent, so that a mover performs the moves.
@@ -218,16 +225,14 @@ impl RingView {
         self.external.is_some()
     }
 
-    /// `durable`, `cache`, `exclusive` or `external`.
+    /// The ring's mode. A kind that is newer than this CLI counts as durable.
     #[must_use]
-    pub fn mode(&self) -> &str {
-        if self.exclusive {
-            "exclusive"
-        } else if self.is_external() {
-            "external"
-        } else {
-            &self.kind
-        }
+    pub fn mode(&self) -> Mode {
+        Mode::of(
+            self.kind.parse().unwrap_or_default(),
+            self.exclusive,
+            self.is_external(),
+        )
     }
 
     /// Whether the running transition is the load balancer's.
@@ -247,7 +252,7 @@ impl RingView {
     pub fn has_switched_to(&self, joiner: &NodeView) -> bool {
         let transition = self.change_transition();
         let is_late = transition.is_some_and(|one| one.step >= annulus_ring::Step::Switched as u32);
-        joiner.member && (is_late || joiner.state == "active" || joiner.owned_ranges > 0)
+        joiner.member && (is_late || joiner.state == NodeState::Active || joiner.owned_ranges > 0)
     }
 
     /// Returns the change with this ID.
@@ -291,12 +296,34 @@ impl RingView {
             self.w,
             self.r,
             match self.mode() {
-                "cache" => "  cache",
-                "exclusive" => "  exclusive",
-                "external" => "  external",
-                _ => "",
+                Mode::Durable => String::new(),
+                mode => format!("  {}", mode.as_str()),
             }
         )
+    }
+
+    fn retention(&self, out: &mut dyn Write) -> io::Result<()> {
+        let count = self.retained_copies;
+        let graces = (self.nodes.iter()).filter_map(|node| Some((node, node.grace_left_ms?.0)));
+        if count > 0 {
+            write!(
+                out,
+                "  retained    {count} replicas await their grace period and deletion authorization"
+            )?;
+            if let Some(ms) = graces.clone().map(|(_, ms)| ms).max() {
+                write!(out, "; the last grace period ends in {}", span(ms))?;
+            }
+            writeln!(out)?;
+        }
+        for (node, ms) in graces.filter(|(node, _)| node.state == NodeState::Draining) {
+            writeln!(
+                out,
+                "  grace       the grace period of {} ends in {}",
+                node.node,
+                span(ms)
+            )?;
+        }
+        Ok(())
     }
 
     /// Writes this ring's section of the status screen.
@@ -325,7 +352,7 @@ impl RingView {
         let listed = self.listed_nodes();
         for node in listed
             .iter()
-            .filter(|node| node.word.as_deref().is_some_and(|word| word != "up"))
+            .filter(|node| node.word.as_ref().is_some_and(|it| *it != Liveness::Up))
             .chain(listed.iter().filter(|node| {
                 // Liveness is absent in a follower's response and for non-members.
                 node.word.is_none() && (node.down || node.linked == Some(false))
@@ -341,7 +368,7 @@ impl RingView {
             writeln!(
                 out,
                 "  {:<10}  {} at {}, {detail}",
-                node.word.as_deref().unwrap_or("offline"),
+                node.word.as_ref().map_or("offline", Liveness::as_str),
                 node.node,
                 node.endpoint
             )?;
@@ -396,13 +423,7 @@ impl RingView {
             let owner = if *owner { ", which owns them" } else { "" };
             writeln!(out, "  pinned      slots {slots} to {node}{owner}")?;
         }
-        if self.retained_copies > 0 {
-            writeln!(
-                out,
-                "  retained    {} replicas await their grace period and deletion authorization",
-                self.retained_copies
-            )?;
-        }
+        self.retention(out)?;
         let is_unexplained = |node: &&NodeView| {
             let mut codes = [
                 Code::NodeDeclaredDead,
@@ -447,7 +468,7 @@ impl Render for RingView {
                 ""
             }
         )?;
-        if self.kind == "cache" {
+        if self.mode().capabilities().warms_up {
             let warm_up = match &self.warm_up {
                 None => "none, incoming replicas start cold".to_owned(),
                 Some(warm_up) => match (warm_up.hit_ratio_permille, span(warm_up.limit_ms.0)) {
@@ -460,7 +481,7 @@ impl Render for RingView {
             } else {
                 "stops"
             };
-            let mode = self.mode();
+            let mode = self.mode().as_str();
             writeln!(out, "  {mode:<10}  warm-up {warm_up}  isolated {isolated}")?;
         }
         if let (Some(suspect), Some(down)) = (self.suspect_ms, self.down_ms) {
@@ -520,6 +541,32 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }
+    }
+
+    #[test]
+    fn status_says_when_the_grace_periods_end() {
+        let node = |name: &str, state, minutes: u64| NodeView {
+            node: name.to_owned(),
+            state,
+            grace_left_ms: Some(Wide(minutes * 60_000)),
+            ..NodeView::default()
+        };
+        let ring = RingView {
+            retained_copies: 9,
+            nodes: vec![
+                node("a", NodeState::Active, 30),
+                node("b", NodeState::Draining, 2),
+            ],
+            ..RingView::default()
+        };
+        let mut out = Vec::new();
+        ring.screen(&mut out).expect("memory");
+        let text = String::from_utf8(out).expect("text");
+        assert!(text.contains("the last grace period ends in 30m"), "{text}");
+        assert!(
+            text.contains("the grace period of b ends in 2m") && !text.contains("of a ends"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `--drain-on-exit`.
 
+use annulus_control_plane::names::ChangeKind;
 use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
 use annulus_client::{AdminClient, admin::Read};
@@ -31,6 +32,8 @@ use crate::{
 const REFUSAL_PATIENCE: Duration = Duration::from_secs(20);
 /// How long a restarted node has to learn that it is a member.
 const VIEW_PATIENCE: Duration = Duration::from_secs(10);
+/// How long `annulus check` shows that a service may have old state.
+const KEPT_STATE_WARNING_TIME: Duration = Duration::from_secs(15 * 60);
 const POLL_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(500));
 
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -151,14 +154,17 @@ impl<'a> Membership<'a> {
         if !is_deleted && is_new && sidecar.status().incarnation.0 > 1 {
             let is_clean = |ring: v1::RingStatus| {
                 let last = rejoin::last_done(&ring, self.node.as_str());
-                ring.exclusive || (has_hooks && last.is_some_and(|one| one.kind == "drain"))
+                ring.exclusive
+                    || (has_hooks
+                        && last.is_some_and(|one| ChangeKind::of(&one.kind) == ChangeKind::Drain))
             };
             let ring = self.admin.ring(self.ring, Read::Linearizable).await;
             if !ring.is_ok_and(is_clean) {
-                warn!(
-                    "this node may have been a member before; if its service has kept state from that time, \
-                     clear it, or the service can return old values"
-                );
+                let message = "this node may have been a member before; if its service has kept state from that time, \
+                               clear it, or the service can return old values";
+                warn!("{message}");
+                let _shown = sidecar.show_warning(message);
+                tokio::time::sleep(KEPT_STATE_WARNING_TIME).await;
             }
         }
         std::future::pending().await
@@ -169,7 +175,8 @@ impl<'a> Membership<'a> {
     pub async fn drain(&self, sidecar: &Sidecar, patience: Option<Duration>) -> Result<Identity> {
         let (began, mut followed) = (Instant::now(), None);
         let mut polls = Backoff::new(POLL_DELAY.0, POLL_DELAY.1);
-        let mut warned_of = None;
+        // `annulus check` shows a refusal for as long as this holds it.
+        let (mut warned_of, mut _refusal) = (None, None);
         loop {
             // The join is no part of the drain, so it must not make the drain's outcome unknown.
             self.global.mutations.store(0, Ordering::Relaxed);
@@ -181,7 +188,7 @@ impl<'a> Membership<'a> {
                         "start the agent again, because the node is still a member",
                     ));
                 }
-                Ok(_) => {}
+                Ok(_) => (warned_of, _refusal) = (warned_of.filter(|is_outage| *is_outage), None),
                 Err(failure) => {
                     let is_outage = matches!(failure.kind(), Kind::Unavailable | Kind::Unknown);
                     let goes_on = match is_outage {
@@ -199,6 +206,9 @@ impl<'a> Membership<'a> {
                     if warned_of.replace(is_outage) != Some(is_outage) {
                         let failure = failure.for_ring(self.ring.as_str());
                         warn!(%failure, "cannot drain yet, retrying");
+                        let message =
+                            format!("it is stopping, but its drain is refused: {failure}");
+                        _refusal = (!is_outage).then(|| sidecar.show_warning(&message));
                     }
                 }
             }
@@ -273,11 +283,12 @@ fn next_step(
     aborted: bool,
 ) -> Step {
     let followed = ring.changes.iter().find(|one| Some(one.id) == followed);
-    let aborts_join = followed.is_some_and(|one| one.kind == "join");
+    let aborts_join = followed.is_some_and(|one| ChangeKind::of(&one.kind) == ChangeKind::Join);
     let Some(listed) = ring.nodes.iter().find(|one| one.node_id == node) else {
         // Below feature level 4, the ring does not record who asked.
         let is_own = |one: &v1::ChangeStatus| {
-            rejoin::is_automatic(one) || (ring.self_service.is_none() && one.kind == "drain")
+            rejoin::is_automatic(one)
+                || (ring.self_service.is_none() && ChangeKind::of(&one.kind) == ChangeKind::Drain)
         };
         return Step::End(match rejoin::last_done(ring, node).is_some_and(is_own) {
             _ if aborts_join => Identity::Delete,
@@ -288,12 +299,13 @@ fn next_step(
     if listed.incarnation != incarnation && !aborts_join {
         return Step::End(Identity::Keep);
     }
-    let open = |kind: &str| {
-        let mut own = (ring.changes.iter()).filter(|one| one.kind == kind && one.node == node);
+    let open = |kind: ChangeKind| {
+        let mut own =
+            (ring.changes.iter()).filter(|one| one.kind == kind.as_str() && one.node == node);
         own.find(|one| matches!(one.state(), ChangeState::Queued | ChangeState::Running))
     };
     let has_slots = listed.owned_ranges > 0 || listed.state() == MemberState::Active;
-    match (open("drain"), open("join")) {
+    match (open(ChangeKind::Drain), open(ChangeKind::Join)) {
         (Some(drain), _) => Step::Follow(drain.id),
         (None, Some(_)) if aborts_join => Step::Wait,
         (None, Some(join)) if !has_slots => Step::AbortJoin(join.id),
@@ -301,8 +313,9 @@ fn next_step(
         _ if !listed.member => Step::End(Identity::Delete),
         // It stays a member until its agent has released the retained replicas.
         _ if listed.state() == MemberState::Draining => Step::Wait,
-        _ if followed
-            .is_some_and(|one| one.kind == "drain" && one.state() == ChangeState::Aborted) =>
+        _ if followed.is_some_and(|one| {
+            ChangeKind::of(&one.kind) == ChangeKind::Drain && one.state() == ChangeState::Aborted
+        }) =>
         {
             Step::Aborted
         }

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 
-use annulus_membership::{ChangePhase, Reports, RingState, State, condition};
+use annulus_membership::{ChangePhase, Reports, RingState, State};
+use annulus_proto::v1;
 use annulus_ring::{Availability, Member, RingName};
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -12,6 +13,7 @@ use prometheus_client::{
 use crate::{
     api::{self, AffectedSlots, Progress, RingLoad},
     context::Context,
+    health,
 };
 
 type Labels = Vec<(&'static str, String)>;
@@ -49,6 +51,7 @@ ring_gauges! {
     ring_paused: "1 if data movement is paused",
     lagging_watchers: "Watchers of this server that last reported an older epoch",
     conditions: "The ring's conditions, as in its status (leader only)",
+    condition_severity: "The worst severity of the ring's conditions with this code: 0 none, 1 notice, 2 warning, 3 critical (leader only)",
     members: "Members by liveness (leader only)",
     member_up: "0 if the member is marked down, including while it recovers (leader only)",
     member_maintenance: "1 if the member is in maintenance (leader only)",
@@ -119,11 +122,14 @@ impl RingGauges {
 
         self.add_load(name, ring, RingLoad::of(context, name, ring));
         (self.balance_moves.get_or_create(labels)).inc_by(ring.balance.moved);
+        if (context.streams).while_leading(name, |reports| reports.is_some()) {
+            let status = api::ring_status(context, state, name, ring, v1::Freshness::default());
+            self.add_conditions(name, &status);
+        }
         let activity = context.streams.migration(name, now_ms).unwrap_or_default();
         context.streams.while_leading(name, |reports| {
             let Some(reports) = reports else { return };
             self.add_members(name, ring, reports, now_ms);
-            self.add_conditions(name, &condition::conditions(state, ring, reports, now_ms));
             self.add_moves(labels, ring, wall_ms);
             let waiting = reports.movers.waiting_tasks(state, ring, now_ms);
             set(&self.waiting_tasks, labels, waiting as f64);
@@ -150,11 +156,11 @@ impl RingGauges {
         });
     }
 
-    fn add_conditions(&self, name: &RingName, found: &[condition::Condition]) {
-        for code in condition::Code::ALL {
-            let count = found.iter().filter(|one| one.code() == *code).count();
+    fn add_conditions(&self, name: &RingName, status: &v1::RingStatus) {
+        for (code, count, worst) in health::by_code(status).filter(|_| status.conditions_known) {
             let labels = &labels(name, &[("code", code.as_str())]);
             set(&self.conditions, labels, count as f64);
+            set(&self.condition_severity, labels, i32::from(worst));
         }
     }
 

@@ -92,6 +92,23 @@ codes! {
     StoreDiverged = "store_diverged", "The records of an external store contradict the ring's map.";
     StoreUnverified = "store_unverified", "A mover cannot confirm that an external store guards its slots.";
     StoreNotice = "store_notice", "A mover has advice about a healthy external store.";
+    NotBootstrapped = "not_bootstrapped", "The ring has no members.";
+    SlotsUnavailable = "slots_unavailable", "Slots take no writes, for any reason.";
+    SlotsDegraded = "slots_degraded", "Slots have a replica that is marked down.";
+    UnderReplicated = "under_replicated", "Slots have fewer replicas than the replication factor.";
+    ZoneSpread = "zone_spread", "Slots span fewer zones than possible.";
+    NodeDown = "node_down", "A member is down, outside a maintenance.";
+    NodeSuspect = "node_suspect", "A member has missed heartbeats, or its store is failing.";
+    NodeNoHeartbeat = "node_no_heartbeat", "A member has sent no heartbeat to the current leader.";
+    ReplicaAway = "replica_away", "A member is stopped for maintenance, so its slots lack a replica.";
+    ProblemReported = "problem_reported", "A member reports a problem that blocks no transition.";
+    DataLoss = "data_loss", "A member may have lost acknowledged writes.";
+    StateLost = "state_lost", "Slots of an exclusive ring have recently started without their state.";
+    WebsocketsUnchecked = "websockets_unchecked", "Services have WebSockets that bypass ownership.";
+    ChangeStuck = "change_stuck", "The ring's changes have not advanced for minutes.";
+    BalanceUnsupported = "balance_unsupported", "The load balancer is on, but cannot move this ring's slots.";
+    BalanceUnmeasured = "balance_unmeasured", "The load balancer keeps waiting for its members' load.";
+    BalanceNodeExcluded = "balance_node_excluded", "The load balancer leaves out a node that made its rounds fail.";
 }
 
 impl Code {

@@ -1,5 +1,6 @@
 //! `annulus ring recover` on an external ring.
 
+use crate::output::views::MoveOrigin;
 use std::{
     collections::BTreeSet,
     io::{self, Write},
@@ -7,7 +8,7 @@ use std::{
 };
 
 use annulus_client::{AdminClient, AdminError};
-use annulus_membership::{external::Origin, recovery::external::LOST_SLOTS_LABEL};
+use annulus_membership::recovery::external::LOST_SLOTS_LABEL;
 use annulus_mover::{
     Task,
     survey::{Store, Surveys},
@@ -127,7 +128,7 @@ async fn check_no_task_ran(admin: &AdminClient, ring: &RingName) -> Result {
         .moves
         .iter()
         .filter(|one| {
-            one.origin == Origin::Bootstrap.as_str() && one.token.is_none() && one.failures == 0
+            one.origin == MoveOrigin::Bootstrap && one.token.is_none() && one.failures == 0
         })
         .flat_map(|one| &one.target)
         .collect();
