@@ -107,7 +107,7 @@ pub use metrics::Metrics;
 pub use placement::PlacedTable;
 pub use route::{Reader, Route};
 pub use router::{
-    CallError, CallKind, Choice, Reach, RetryBudget, Router, RouterConfig, RouterStats, Stamp,
-    Target,
+    AttemptError, CallError, CallKind, Choice, Reach, RetryBudget, Router, RouterConfig,
+    RouterStats, Stamp, Target,
 };
 pub use status::{Fork, Source, Status};

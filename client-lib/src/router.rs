@@ -23,12 +23,14 @@ use crate::{
 
 mod budget;
 mod failed;
+mod forward;
 mod load;
 mod retry;
 
 use budget::RetryBucket;
 pub use budget::RetryBudget;
 use failed::FailedNodes;
+pub use forward::AttemptError;
 use load::Loads;
 use retry::RetryState;
 
@@ -293,11 +295,49 @@ impl Router {
         kind: CallKind,
         key: &[u8],
         deadline: impl Into<Deadline>,
-        mut attempt: F,
+        attempt: F,
     ) -> Result<T, Error>
     where
         F: FnMut(Target) -> Fut,
         Fut: Future<Output = Result<T, CallError>>,
+    {
+        self.run(kind, key, deadline.into(), attempt).await
+    }
+
+    /// Like [`Router::call_as`], but also follows [`AttemptError::moved`] for one hop, even to a node that
+    /// the snapshot lacks. It requests a newer snapshot without waiting for it, so a client that cannot
+    /// reach the servers pays only one extra attempt.
+    ///
+    /// The address of such a node comes from a store and not from a verified snapshot, so `attempt` must
+    /// check that it has reached [`Target::node_id`] of this ring.
+    ///
+    /// # Errors
+    /// As [`Router::call_as`].
+    pub async fn call_forwarding<T, F, Fut>(
+        &self,
+        kind: CallKind,
+        key: &[u8],
+        deadline: impl Into<Deadline>,
+        attempt: F,
+    ) -> Result<T, Error>
+    where
+        F: FnMut(Target) -> Fut,
+        Fut: Future<Output = Result<T, AttemptError>>,
+    {
+        self.run(kind, key, deadline.into(), attempt).await
+    }
+
+    async fn run<T, E, F, Fut>(
+        &self,
+        kind: CallKind,
+        key: &[u8],
+        deadline: Deadline,
+        mut attempt: F,
+    ) -> Result<T, Error>
+    where
+        E: Into<AttemptError>,
+        F: FnMut(Target) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
     {
         let counters = self.client.counters();
         let warmth = self
@@ -310,7 +350,6 @@ impl Router {
         if let Warmth::TooHot(requests) = warmth {
             return Err(Error::TooHot { requests });
         }
-        let deadline = deadline.into();
         let mut retry = RetryState::new(self, kind, deadline);
         self.counts.requests.fetch_add(1, Ordering::Relaxed);
         metrics::count_request(&self.client, key);
@@ -329,20 +368,22 @@ impl Router {
                 .tracks_load()
                 .then(|| self.loads.begin(&target.node_id));
             let made = timeout_at(target.deadline, attempt(target.clone())).await;
-            let error = match made {
+            let failure: AttemptError = match made {
                 Ok(Ok(answer)) => {
                     self.failed.record_success(&target.node_id);
                     return Ok(answer);
                 }
-                Ok(Err(error)) => error,
-                Err(_) => CallError::Unknown("the attempt timed out".into()),
+                Ok(Err(error)) => error.into(),
+                Err(_) => CallError::Unknown("the attempt timed out".into()).into(),
             };
-            if let CallError::Stale { epoch } | CallError::NotOwner { epoch, .. } = &error
+            if let CallError::Stale { epoch } | CallError::NotOwner { epoch, .. } = &failure.error
                 && *epoch > target.stamp.epoch
             {
                 counters.stale_responses.inc();
             }
-            retry.handle_failure(target, error).await?;
+            if !retry.follow(&target, &failure) {
+                retry.handle_failure(target, failure.error).await?;
+            }
         }
     }
 }

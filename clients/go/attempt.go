@@ -7,6 +7,8 @@ import (
 	"net"
 	"strconv"
 	"syscall"
+
+	"annulus.invalid/client/internal/snapshot"
 )
 
 // The routing headers, for both gRPC and HTTP.
@@ -50,8 +52,53 @@ func (e *EpochMismatchError) Error() string {
 	return fmt.Sprintf("the node rejected the request at its epoch %d", e.Epoch)
 }
 
+// A MovedError means that a store did nothing, because the slot has moved to another node. A [Router]
+// follows it for one hop, even to a node that the snapshot lacks. It requests a newer snapshot without
+// waiting for it, so a client that cannot reach the servers pays only one extra attempt.
+//
+// The address of such a node comes from a store and not from a verified snapshot, so the attempt must
+// check that it has reached the node of this ring that its [Target] names.
+type MovedError struct {
+	// Epoch is the move's epoch, or 0 if the store does not know it.
+	Epoch uint64
+	// Node is the ID of the slot's destination.
+	Node string
+	// Address is the destination's host:port. It is ignored if the snapshot has Node.
+	Address string
+}
+
+// Error names the destination.
+func (e *MovedError) Error() string {
+	return fmt.Sprintf("the slot has moved to %q at %q", e.Node, e.Address)
+}
+
+// Unwrap returns an [EpochMismatchError] without an owner, which the router acts on if it cannot use the
+// destination, for example because it is malformed.
+func (e *MovedError) Unwrap() error { return &EpochMismatchError{Epoch: e.Epoch} }
+
+// destination returns where to forward a request that refused failed with err, or nil.
+func destination(refused Target, err error) *Member {
+	moved, ok := errors.AsType[*MovedError](err)
+	if !ok || refused.Hops > 1 || moved.Node == refused.Node.NodeID {
+		return nil
+	}
+	table := refused.Route.Table
+	// A snapshot that already includes the move knows better: the destination may have left since.
+	if moved.Epoch != 0 && moved.Epoch <= table.Version().Epoch {
+		return nil
+	}
+	if member := table.Member(moved.Node); member != nil {
+		return member
+	}
+	if !snapshot.ValidName(moved.Node) || !snapshot.ValidEndpoint(moved.Address) {
+		return nil
+	}
+	return &Member{NodeID: moved.Node, Endpoint: moved.Address, State: StateActive}
+}
+
 // A Target is the destination of one attempt.
 type Target struct {
+	// Node is the node to call. If only a [MovedError] named it, its ID and endpoint are all that is known.
 	Node *Member
 	// Route is the lookup that the attempt is based on.
 	Route Route

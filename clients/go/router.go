@@ -68,6 +68,7 @@ func NewRouter(client *Client, config RouterConfig) *Router {
 //
 //   - [EpochMismatchError]: wait up to 1 s for the node's epoch and route again. Without that epoch, try
 //     the owner that the node named.
+//   - [MovedError]: try the slot's destination at once, unless a newer snapshot has arrived.
 //   - [ErrSealed], [ErrUnavailable] or a failure to dial: try the next replica, or back off.
 //   - [ErrOutcomeUnknown], a timeout, an EOF or another network error: the same, but only if the request
 //     is idempotent.
@@ -119,6 +120,8 @@ type retry struct {
 	tried []*Member
 	// hinted is the owner that the last node named, if it is worth a try.
 	hinted *Member
+	// afterHint counts the replicas to try if hinted fails, before the request backs off.
+	afterHint int
 	// awaited is the highest epoch that the request has waited for.
 	awaited uint64
 	// rejectedAt is when a node first rejected the request.
@@ -173,15 +176,19 @@ func (r *retry) suspectsWatch(err error, attempts int) bool {
 // next chooses a target, and counts the untried replicas that remain after it.
 func (r *retry) next() (target Target, alternatives int) {
 	if r.hinted != nil {
-		return Target{Node: r.hinted, Route: r.route, Hops: 2}, 0
+		return Target{Node: r.hinted, Route: r.route, Hops: 2}, r.afterHint
 	}
 	target = Target{Node: r.route.Owner, Route: r.route, Hops: 1}
 	if !r.request.AnyReplica {
 		return target, 0
 	}
-	untried := slices.DeleteFunc(slices.Clone(r.route.ReadSet()), func(node *Member) bool { return slices.Contains(r.tried, node) })
+	untried := r.untried()
 	target.Node = slices.MinFunc(untried, func(a, b *Member) int { return r.router.rank(a) - r.router.rank(b) })
 	return target, len(untried) - 1
+}
+
+func (r *retry) untried() []*Member {
+	return slices.DeleteFunc(slices.Clone(r.route.ReadSet()), func(node *Member) bool { return slices.Contains(r.tried, node) })
 }
 
 func (r *retry) try(ctx context.Context, attempt func(context.Context, Target) error, target Target, alternatives int) error {
@@ -199,7 +206,15 @@ func (r *retry) try(ctx context.Context, attempt func(context.Context, Target) e
 // wait prepares the next attempt after a failure.
 func (r *retry) wait(ctx context.Context, target Target, alternatives int, err error) {
 	version := r.route.Table.Version()
-	r.tried, r.hinted = append(r.tried, target.Node), nil
+	r.tried, r.hinted, r.afterHint = append(r.tried, target.Node), destination(target, err), 0
+	if r.hinted != nil {
+		if alternatives > 0 {
+			r.afterHint = len(slices.DeleteFunc(r.untried(), func(node *Member) bool { return node == r.hinted }))
+		}
+		// Waiting for the snapshot would delay every request of a client that cannot reach the servers.
+		r.router.client.requestRefresh(version)
+		return
+	}
 	if mismatch, ok := errors.AsType[*EpochMismatchError](err); ok && mismatch.Epoch > version.Epoch {
 		if mismatch.Epoch > r.awaited {
 			r.awaited = mismatch.Epoch

@@ -95,3 +95,80 @@ func TestAHungReplicaLeavesTimeForTheOthersAndIsAvoided(t *testing.T) {
 		}
 	})
 }
+
+const newAddress = "new.invalid:9"
+
+func moved(epoch uint64, node, address string) error {
+	return fmt.Errorf("store: %w", &annulus.MovedError{Epoch: epoch, Node: node, Address: address})
+}
+
+func TestAMovedSlotIsFollowedForOneHop(t *testing.T) {
+	owner, replica := annulus.OwnerOf("k"), annulus.AnyReplicaOf("k")
+	hint, down := moved(9, "new", newAddress), annulus.ErrUnavailable
+	for name, test := range map[string]struct {
+		request  annulus.Request
+		errors   []error
+		targets  string
+		expected error
+	}{
+		"a second hint is not followed":              {owner, []error{hint, moved(10, "next", newAddress), nil}, "a1 new2 a1", nil},
+		"a member keeps its own address":             {owner, []error{moved(9, "c", newAddress), nil}, "a1 c2", nil},
+		"a member needs no address":                  {owner, []error{moved(9, "c", ""), nil}, "a1 c2", nil},
+		"a plain mismatch reaches only members":      {owner, []error{&annulus.EpochMismatchError{Epoch: 9, Owner: "new"}, nil}, "a1 a1", nil},
+		"a move that the snapshot has is ignored":    {owner, []error{moved(2, "new", newAddress), nil}, "a1 a1", nil},
+		"a hint to the same node is ignored":         {owner, []error{moved(9, "a", newAddress), nil}, "a1 a1", nil},
+		"a malformed name is ignored":                {owner, []error{moved(9, "", newAddress), moved(9, "new\n", newAddress), nil}, "a1 a1 a1", nil},
+		"a malformed address is ignored":             {owner, []error{moved(9, "new", ""), moved(9, "new", "h:65536"), moved(9, "new", "http://h:9"), nil}, "a1 a1 a1 a1", nil},
+		"a write is not repeated after a lost reply": {owner, []error{hint, io.EOF}, "a1 new2", annulus.ErrOutcomeUnknown},
+		"a read goes on to the other replicas":       {replica, []error{hint, down, nil}, "a1 new2 b1", nil},
+		"a read starts over after the last replica":  {replica, []error{down, moved(9, "c", ""), down, nil}, "a1 b1 c2 b1", nil},
+		"forwarded attempts count toward the limit":  {owner, []error{hint, hint, hint, hint}, "a1 new2 a1 new2", annulus.ErrUnavailable},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			_, router := threeNodes()
+			var targets []string
+			err := router.Do(t.Context(), test.request, func(_ context.Context, target annulus.Target) error {
+				if (target.Node.Endpoint == newAddress) != (target.Node.NodeID == "new") {
+					t.Errorf("%s: found %s at %s", name, target.Node.NodeID, target.Node.Endpoint)
+				}
+				targets = append(targets, fmt.Sprint(target.Node.NodeID, target.Hops))
+				return test.errors[len(targets)-1]
+			})
+			if !errors.Is(err, test.expected) || strings.Join(targets, " ") != test.targets {
+				t.Errorf("%s: found %v after %v, expected %v after %s", name, err, targets, test.expected, test.targets)
+			}
+		})
+	}
+}
+
+func TestACutOffClientReachesANewNodeByNameWithoutWaiting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, router := threeNodes()
+		start := time.Now()
+		for _, epoch := range []uint64{9, 0} {
+			err := router.Do(t.Context(), annulus.OwnerOf("k"), func(_ context.Context, target annulus.Target) error {
+				if target.Node.NodeID == "new" && target.Node.Endpoint == newAddress {
+					return nil
+				}
+				return moved(epoch, "new", newAddress)
+			})
+			if err != nil || time.Since(start) > 0 {
+				t.Errorf("epoch %d: found %v after %v", epoch, err, time.Since(start))
+			}
+		}
+	})
+}
+
+func TestANewerSnapshotIsPreferredToAMovedSlotsDestination(t *testing.T) {
+	ring, router := threeNodes()
+	var nodes []string
+	err := router.Do(t.Context(), annulus.OwnerOf("k"), func(_ context.Context, target annulus.Target) error {
+		if nodes = append(nodes, target.Node.NodeID); len(nodes) == 1 {
+			return moved(ring.Assign("k", "b"), "new", newAddress)
+		}
+		return nil
+	})
+	if err != nil || !slices.Equal(nodes, []string{"a", "b"}) {
+		t.Errorf("found %v after %v", err, nodes)
+	}
+}

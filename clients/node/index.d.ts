@@ -302,6 +302,23 @@ export class CallError extends Error {
   readonly owner: string | null;
 }
 
+/**
+ * The store did nothing, because the slot has moved. The router follows this for one hop, even to a node that the
+ * snapshot lacks, and does not wait for a newer snapshot first. If it cannot use the destination, for example because
+ * it is malformed, this is the same as a `not-owner` error without an owner.
+ *
+ * The address of such a node comes from a store and not from a verified snapshot, so the attempt must check that it
+ * has reached `target.member.nodeId` of this ring.
+ */
+export class MovedError extends CallError {
+  /** `epoch` is the move's epoch. Omit it if the store does not know it. */
+  constructor(details: { epoch?: bigint | number; node?: string | null; address?: string | null; cause?: unknown });
+  /** The node ID of the slot's destination. */
+  readonly node: string | null;
+  /** The destination's host:port. Ignored if the snapshot has `node`. */
+  readonly address: string | null;
+}
+
 /** The router gave up. `cause` is the last `CallError`. */
 export class RouteError extends Error {
   /** `unknown` if any attempt may have been executed, otherwise the kind of the last failure. */

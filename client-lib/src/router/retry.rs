@@ -9,7 +9,9 @@ use annulus_ring::{
 use annulus_util::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CallError, CallKind, Choice, Reach, Router, Stamp, Target};
+use super::{
+    AttemptError, CallError, CallKind, Choice, Reach, Router, Stamp, Target, forward::Forward,
+};
 use crate::{
     deadline::Deadline,
     error::{BoxError, Error, LookupError},
@@ -32,6 +34,8 @@ pub(super) struct RetryState<'a> {
     rejected_at: Option<Instant>,
     /// The node to try next, from another node's owner hint.
     hinted: Option<NodeId>,
+    /// The node to try next, from a store's record of where the slot moved.
+    forward: Option<Forward>,
     /// The error of an earlier attempt that may have been applied.
     unknown: Option<BoxError>,
 }
@@ -50,6 +54,7 @@ impl<'a> RetryState<'a> {
             waited: Epoch(0),
             rejected_at: None,
             hinted: None,
+            forward: None,
             unknown: None,
         }
     }
@@ -65,6 +70,26 @@ impl<'a> RetryState<'a> {
             found => found?,
         };
         let snapshot = route.lookup().snapshot();
+        let stamp = |hops| Stamp {
+            ring: snapshot.ring.clone(),
+            generation: snapshot.generation,
+            epoch: snapshot.epoch,
+            hops,
+        };
+        match self.forward.take() {
+            Some(forward) if forward.applies_to(snapshot) => {
+                self.asked.push(forward.node_id.clone());
+                return Ok(Target {
+                    node_id: forward.node_id,
+                    endpoint: forward.endpoint,
+                    slot: route.slot,
+                    stamp: stamp(2),
+                    deadline: self.attempt_deadline(1 + self.untried(route.slot)),
+                });
+            }
+            Some(_) => self.asked.clear(),
+            None => {}
+        }
         let hinted = self.hinted.take().and_then(|node| snapshot.member(&node));
         let (candidates, hops) = match hinted {
             Some(member) => (vec![member], 2),
@@ -75,12 +100,7 @@ impl<'a> RetryState<'a> {
             node_id: member.node_id.clone(),
             endpoint: member.endpoint.clone(),
             slot: route.slot,
-            stamp: Stamp {
-                ring: snapshot.ring.clone(),
-                generation: snapshot.generation,
-                epoch: snapshot.epoch,
-                hops,
-            },
+            stamp: stamp(hops),
             deadline: self.attempt_deadline(candidates.len()),
         })
     }
@@ -157,6 +177,27 @@ impl<'a> RetryState<'a> {
         // A replica set has at most 7 members, so the cast is safe.
         self.deadline
             .within(self.deadline.left() / candidates as u32)
+    }
+
+    /// Sends the next attempt to the destination that `failure` names. Returns false if there is none to
+    /// follow, or no attempt or time is left.
+    pub(super) fn follow(&mut self, target: &Target, failure: &AttemptError) -> bool {
+        let Router { client, config, .. } = self.router;
+        if self.tries + self.skipped >= config.max_tries.get() || self.deadline.left().is_zero() {
+            return false;
+        }
+        self.forward = client
+            .current()
+            .and_then(|lookup| failure.forward(target, lookup.snapshot()));
+        let Some(forward) = &self.forward else {
+            return false;
+        };
+        tracing::debug!(node = %target.node_id, to = %forward.node_id, endpoint = %forward.endpoint,
+            "the slot has moved");
+        self.asked.push(target.node_id.clone());
+        // Waiting for the snapshot would delay every request of a client that cannot reach the servers.
+        client.refresh(target.stamp.epoch);
+        true
     }
 
     /// Decides what to do after a failed attempt, and waits if needed. An error ends the request.

@@ -10,6 +10,7 @@ mod changes;
 mod corruption;
 mod disk;
 mod external;
+mod forwarding;
 mod metrics;
 mod offline;
 mod panics;

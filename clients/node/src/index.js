@@ -2,5 +2,5 @@
 
 export { Client, NoSnapshot, Stale } from './client.js';
 export { REASONS, Refused } from './refused.js';
-export { CallError, RouteError, Router } from './router.js';
+export { CallError, MovedError, RouteError, Router } from './router.js';
 export { Lookup, NoOwner, Table } from './table.js';

@@ -3,6 +3,8 @@
 import { Deadline, within } from './deadline.js';
 import { toBytes } from './keys.js';
 import { needMs, needPositiveInteger, withDefaults } from './options.js';
+import { NONE } from './packing.js';
+import { endpointIsGood, nameIsGood } from './snapshot.js';
 
 /** @import { CallOptions, Client, FailureKind, Key, Member, Stamp, Table, Target } from '../index.js' */
 
@@ -37,6 +39,17 @@ export class CallError extends Error {
     if (refused === '') return null;
     const kind = REFUSALS.find((known) => known === refused) ?? 'unavailable';
     return new CallError(kind, { epoch: /^\d{1,20}$/.test(epoch) ? BigInt(epoch) : 0n, owner: owner || null });
+  }
+}
+
+export class MovedError extends CallError {
+  name = 'MovedError';
+
+  /** @param {{ epoch?: bigint | number, node?: string | null, address?: string | null, cause?: unknown }} details */
+  constructor({ epoch, node = null, address = null, cause }) {
+    super('not-owner', { epoch, cause });
+    this.node = node;
+    this.address = address;
   }
 }
 
@@ -78,7 +91,7 @@ export class Router {
     await this.#client.waitFor(1, timeoutMs);
     /** Nodes tried since the last pause or refresh. @type {Set<string>} */
     const tried = new Set();
-    /** @type {Member | undefined} */
+    /** The node that a refusal named, then the replicas to try if it fails. @type {Member[] | undefined} */
     let hinted;
     let awaitedEpoch = 0n;
     let uncertain = false;
@@ -86,7 +99,7 @@ export class Router {
     for (let tries = 1; ; tries++) {
       const table = this.#client.table();
       const { owner, toTry, slot, generation, epoch } = table.lookup(bytes);
-      const candidates = hinted ? [hinted] : this.#candidates(reach === 'any' ? toTry : [owner], tried);
+      const candidates = hinted ?? this.#candidates(reach === 'any' ? toTry : [owner], tried);
       const [member] = candidates;
       const stamp = { ring: table.snapshot.ring, generation, epoch, hops: hinted ? 2 : 1 };
       const share = Math.ceil(deadline.leftMs / (repeatable ? candidates.length : 1));
@@ -100,16 +113,25 @@ export class Router {
         uncertain ||= error.kind === 'unknown';
         if (['unknown', 'unavailable'].includes(error.kind)) this.#avoided.set(nodeId, performance.now() + AVOID_MS);
         const last = { nodeId, epoch, tries, uncertain };
-        if (error.epoch > epoch) await this.#client.refresh(table);
+        const destination = hinted ? undefined : destinationOf(error, table, member);
+        if (destination || error.epoch > epoch) await this.#client.refresh(table);
         if ((uncertain && !repeatable) || tries >= maxTries) throw new RouteError(error, last);
 
         tried.add(nodeId);
-        if (error.epoch > epoch && error.epoch > awaitedEpoch) {
+        // With a destination, waiting would delay every request of a client that cannot reach the servers.
+        if (!destination && error.epoch > epoch && error.epoch > awaitedEpoch) {
           const arrived = await this.#client.refresh(table, Math.min(REFRESH_WAIT_MS, deadline.leftMs / 2));
           if (!arrived) awaitedEpoch = error.epoch;
         }
         const refreshed = this.#client.table() !== table;
-        hinted = refreshed || hinted ? undefined : hintOf(error, table, tried);
+        if (refreshed || hinted) {
+          hinted = undefined;
+        } else if (destination) {
+          hinted = [destination, ...candidates.filter((other) => other !== member && other !== destination)];
+        } else {
+          const named = hintOf(error, table, tried);
+          hinted = named && [named];
+        }
         if (refreshed) {
           tried.clear();
         } else if (!hinted && (error.kind === 'sealed' || candidates.length === 1)) {
@@ -153,6 +175,22 @@ function send(attempt, target) {
 function hintOf({ kind, epoch, owner }, { snapshot }, tried) {
   if (kind !== 'not-owner' || epoch <= snapshot.epoch) return undefined;
   return snapshot.members.find(({ nodeId }) => nodeId === owner && !tried.has(nodeId));
+}
+
+/**
+ * Where to forward a request that `refused` failed with `error`, if anywhere.
+ *
+ * @param {CallError} error @param {Table} table @param {Member} refused @returns {Member | undefined}
+ */
+function destinationOf(error, { snapshot }, refused) {
+  if (!(error instanceof MovedError) || error.node === refused.nodeId) return undefined;
+  // A snapshot that already includes the move knows better: the destination may have left since.
+  if (error.epoch !== 0n && error.epoch <= snapshot.epoch) return undefined;
+  const { node, address } = error;
+  const listed = snapshot.members.find(({ nodeId }) => nodeId === node);
+  if (listed) return listed;
+  if (!node || !address || !nameIsGood(node) || !endpointIsGood(address)) return undefined;
+  return { nodeId: node, incarnation: 0n, handle: NONE, zone: '', weight: 0, endpoint: address, service: null, state: 'active', up: true };
 }
 
 /** @param {Stamp} stamp @param {Buffer} key */

@@ -3,7 +3,7 @@ import { test } from 'node:test';
 
 import { Metadata } from '@grpc/grpc-js';
 
-import { CallError, Router } from '../src/index.js';
+import { CallError, MovedError, Router } from '../src/index.js';
 import { REPLICATED, scriptedClient, tableOf } from './rings.js';
 
 const routerOf = (options, tables = [tableOf()]) => new Router(scriptedClient(...tables), options);
@@ -32,6 +32,58 @@ test('a refusal without a newer epoch refreshes too', async () => {
 test('without a newer snapshot, a hint is followed for one hop and only to a member', async () => {
   const hints = ['b', 'c', 'stranger'].map((owner) => new CallError('not-owner', { epoch: 8, owner }));
   assert.deepEqual(await trace(routerOf(), ...hints), ['a 7 1', 'b 7 2', 'a 7 1', 'a 7 1']);
+});
+
+const ADDRESS = 'new.invalid:9';
+const moved = (details) => new MovedError({ epoch: 8, node: 'new', address: ADDRESS, ...details });
+
+/** Refuses the first attempt with `error`, and returns the member of the second. */
+const memberAfter = (router, error) => router.call(REPLICATED, ({ member, stamp }) => (stamp.hops === 1 ? Promise.reject(error) : member));
+
+test('a cut-off client reaches a new node by name without waiting', async (t) => {
+  for (const epoch of [8, undefined]) {
+    const client = scriptedClient(tableOf());
+    const refresh = t.mock.method(client, 'refresh');
+    const { nodeId, endpoint } = await memberAfter(new Router(client), moved({ epoch }));
+    assert.deepEqual([nodeId, endpoint], ['new', ADDRESS]);
+    assert.deepEqual(refresh.mock.calls.map((call) => call.arguments[1] ?? 0), [0]);
+  }
+});
+
+test('a second hint with an address is not followed', async () => {
+  assert.deepEqual(await trace(routerOf(), moved(), moved({ epoch: 0, node: 'next' })), ['a 7 1', 'new 7 2', 'a 7 1']);
+});
+
+test('a member is reached at its address in the snapshot', async () => {
+  for (const address of [ADDRESS, null]) {
+    assert.deepEqual(await memberAfter(routerOf(), moved({ node: 'c', address })), tableOf().snapshot.members[2]);
+  }
+});
+
+test('other refusals and unusable hints stay with the snapshot', async () => {
+  const errors = [
+    new CallError('not-owner', { epoch: 8, owner: 'new', node: 'new', address: ADDRESS }),
+    moved({ epoch: 7 }),
+    ...['a', '', 'new\n', null, 7].map((node) => moved({ node })),
+    ...['', 'h:65536', 'http://h:9', null, 7].map((address) => moved({ address })),
+  ];
+  for (const sent of await Promise.all(errors.map((error) => trace(routerOf(), error)))) assert.deepEqual(sent, ['a 7 1', 'a 7 1']);
+});
+
+test('a newer snapshot is preferred to a hint with an address', async () => {
+  assert.deepEqual(await trace(routerOf({}, [tableOf(), tableOf({ epoch: 8n })]), moved()), ['a 7 1', 'a 8 1']);
+});
+
+test('a forwarded write is not repeated after an unknown outcome', async () => {
+  await assert.rejects(trace(routerOf(), moved(), new CallError('unknown')), { kind: 'unknown', nodeId: 'new', tries: 2 });
+});
+
+test('a read tries the other replicas if the destination fails', async () => {
+  assert.deepEqual(await trace(routerOf({ reach: 'any' }), moved(), new CallError('unavailable')), ['a 7 1', 'new 7 2', 'b 7 1']);
+});
+
+test('forwarded attempts count toward the limit', async () => {
+  await assert.rejects(trace(routerOf({ maxTries: 1 }), moved()), { kind: 'not-owner', tries: 1 });
 });
 
 test('down and recently failed replicas are tried last', async () => {

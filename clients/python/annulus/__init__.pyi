@@ -11,6 +11,7 @@ from .refused import Refused as Refused
 from .route import Route as Route
 from .router import AsyncRouter as AsyncRouter
 from .router import EpochMismatch as EpochMismatch
+from .router import Moved as Moved
 from .router import OutcomeUnknown as OutcomeUnknown
 from .router import Router as Router
 from .router import Sealed as Sealed
@@ -34,6 +35,7 @@ __all__ = [
     "EpochRef",
     "Lookup",
     "Member",
+    "Moved",
     "NoOwner",
     "NoSnapshot",
     "OutcomeUnknown",

@@ -14,8 +14,9 @@ from typing import NamedTuple, NoReturn, TypeVar, cast
 from .async_client import AsyncClient, as_async, require_sync
 from .client import Client
 from .deadline import Deadline
+from .packing import NONE
 from .route import Key, key_bytes
-from .snapshot import EpochRef, Member
+from .snapshot import EpochRef, Member, endpoint_is_good, name_is_good
 from .table import Table
 from .waiting import within
 
@@ -70,6 +71,29 @@ class EpochMismatch(Exception):
         return f"the node rejected the request at its epoch {self.epoch}"
 
 
+class Moved(EpochMismatch):
+    """The store did nothing, because the slot moved to ``node`` at ``address`` (host:port).
+
+    ``epoch`` is the move's epoch, or 0 if the store does not know it. A router follows this
+    for one hop, even to a node that the snapshot lacks, and does not wait for a newer
+    snapshot first. If it cannot use the destination, for example because it is malformed,
+    this is the same as ``EpochMismatch(epoch)``.
+
+    The address of such a node comes from a store and not from a verified snapshot, so the
+    attempt must check that it has reached ``target.node.node_id`` of this ring.
+    """
+
+    def __init__(self, epoch: int, node: str | None, address: str | None) -> None:
+        super().__init__(epoch)
+        # Pickle and copy call the constructor with these.
+        self.args = (epoch, node, address)
+        self.node, self.address = node, address
+
+    def __str__(self) -> str:
+        """Names the destination."""
+        return f"the slot has moved to {self.node!r} at {self.address!r}"
+
+
 class Sealed(Exception):
     """The slot is being handed over, and the node did nothing."""
 
@@ -116,6 +140,7 @@ class Router:
         It retries after ``EpochMismatch``, ``Sealed``, ``Unavailable`` and
         ``ConnectionRefusedError``. After ``OutcomeUnknown``, ``TimeoutError`` or another
         ``ConnectionError``, it retries only if ``idempotent``. Other exceptions propagate.
+        After ``Moved``, it tries the slot's destination, unless a newer snapshot has arrived.
 
         When it gives up, it raises ``OutcomeUnknown`` if any attempt may have been
         applied, and otherwise ``Unavailable``. The cause is the last attempt's error.
@@ -224,7 +249,8 @@ class _Call:
         self._tried: set[str] = set()
         self._hinted: list[Member] = []
         self._attempts, self._awaited = 0, 0
-        self._unknown, self._last_replica = False, False
+        self._others: list[Member] = []
+        self._unknown = False
 
     def restart(self) -> None:
         """Starts the deadline. A coroutine may be awaited long after it was created."""
@@ -240,7 +266,7 @@ class _Call:
         node, *others = self._hinted or sorted(
             untried or eligible, key=self._policy.rank
         )
-        self._last_replica = not others
+        self._others = others
         hops = 2 if self._hinted else 1
         stamp = Stamp(table.snapshot.ring, found.generation, found.epoch, hops)
         # A hung node must leave time for the other replicas.
@@ -270,14 +296,19 @@ class _Call:
 
         self._tried.add(node_id)
         self._hinted = []
-        if isinstance(error, EpochMismatch) and error.epoch > table.place.epoch:
+        if destination := _destination(table, self._target, error):
+            others = (node for node in self._others if node != destination)
+            self._hinted = [destination, *others]
+            # Waiting would delay every request of a client that cannot reach the servers.
+            yield table.place, 0
+        elif isinstance(error, EpochMismatch) and error.epoch > table.place.epoch:
             if error.epoch > self._awaited:
                 self._awaited = error.epoch
                 wait = min(_REFRESH_WAIT_SECONDS, self.deadline.left() / 2)
                 yield table.place._replace(epoch=error.epoch - 1), wait
             if self._target.stamp.hops == 1 and error.owner not in self._tried:
                 self._hinted = _members_named(table, error.owner)
-        if not self._hinted and self._last_replica:
+        if not self._hinted and not self._others:
             self._tried.clear()
             yield table.place, self.deadline.next_pause()
         if not self.deadline.left():
@@ -323,6 +354,32 @@ def _awaitable(result: Awaitable[T]) -> Awaitable[T]:
             "define it with async def, or use Router"
         )
     return result
+
+
+def _destination(table: Table, refused: Target, error: Exception) -> Member | None:
+    """Where to forward a request that ``refused`` failed with ``error``, if anywhere."""
+    if not isinstance(error, Moved) or refused.stamp.hops > 1:
+        return None
+    node, address = error.node, error.address
+    # A snapshot that already includes the move knows better: the destination may have left since.
+    if 0 < error.epoch <= refused.stamp.epoch or node == refused.node.node_id:
+        return None
+    if listed := _members_named(table, node):
+        return listed[0]
+    if not (isinstance(node, str) and name_is_good(node)):
+        return None
+    if not (isinstance(address, str) and endpoint_is_good(address)):
+        return None
+    return Member(
+        node_id=node,
+        incarnation=0,
+        handle=NONE,
+        zone="",
+        weight=0,
+        endpoint=address,
+        state="active",
+        up=True,
+    )
 
 
 def _members_named(table: Table, node_id: str | None) -> list[Member]:

@@ -1,9 +1,19 @@
 """The router's retry rules."""
 
+import asyncio
+import pickle
 import unittest
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock, patch
 
-from annulus import EpochMismatch, OutcomeUnknown, Router, Sealed, Unavailable
+from annulus import (
+    AsyncRouter,
+    EpochMismatch,
+    Moved,
+    OutcomeUnknown,
+    Router,
+    Sealed,
+    Unavailable,
+)
 
 from .rings import Lagging, ring
 
@@ -68,3 +78,74 @@ class Routing(unittest.TestCase):
     def test_the_deadline_ends_retries(self):
         self.assertRaises(Unavailable, self.call, Sealed, timeout=1e-9)
         self.assertRaises(ValueError, self.call, timeout=float("nan"))
+
+
+ADDRESS = "new.invalid:9"
+OWNER, FORWARDED = ("n0", "127.0.0.1:1", 1), ("new", ADDRESS, 2)
+
+
+class Forwarding(unittest.TestCase):
+    def setUp(self) -> None:
+        self.client = Lagging(ring(10, [0, 1, 2]))
+
+    def send(self, outcomes: list[object], **options: bool) -> None:
+        self.attempt = Mock(side_effect=outcomes)
+        Router(self.client, max_attempts=4).call("a", self.attempt, **options)
+
+    def trace(self, *errors: Exception, **options: bool) -> list[tuple[str, str, int]]:
+        self.send([*errors, "done"], **options)
+        targets = [call.args[0] for call in self.attempt.call_args_list]
+        return [(t.node.node_id, t.node.endpoint, t.stamp.hops) for t in targets]
+
+    def test_a_cut_off_client_reaches_a_new_node_by_name_without_waiting(self) -> None:
+        for epoch in [20, 0]:
+            with patch.object(self.client, "refresh", return_value=False) as refresh:
+                sent = self.trace(Moved(epoch, "new", ADDRESS))
+            self.assertEqual(sent, [OWNER, FORWARDED])
+            self.assertEqual({call.args[1] for call in refresh.call_args_list}, {0})
+
+    def test_a_second_hint_is_not_followed(self) -> None:
+        sent = self.trace(Moved(20, "new", ADDRESS), Moved(21, "next", ADDRESS))
+        self.assertEqual(sent, [OWNER, FORWARDED, OWNER])
+
+    def test_a_member_is_reached_at_its_address_in_the_snapshot(self) -> None:
+        for address in [ADDRESS, None]:
+            sent = self.trace(Moved(20, "n2", address))
+            self.assertEqual(sent, [OWNER, ("n2", "127.0.0.1:1", 2)])
+
+    def test_other_refusals_and_unusable_hints_stay_with_the_snapshot(self) -> None:
+        for error in [
+            EpochMismatch(20, "new"),
+            Moved(10, "new", ADDRESS),
+            *(Moved(20, node, ADDRESS) for node in ["n0", "", "new\n", None, 7]),
+            *(Moved(20, "new", at) for at in ["", "h:65536", "http://h:9", None, 7]),
+        ]:
+            self.assertEqual(self.trace(error), [OWNER, OWNER], error)
+
+    def test_a_newer_snapshot_is_preferred_to_the_hint(self) -> None:
+        self.client.later = [ring(20, [1])]
+        sent = self.trace(Moved(20, "new", ADDRESS))
+        self.assertEqual(sent, [OWNER, ("n1", "127.0.0.1:1", 1)])
+
+    def test_a_write_is_not_repeated_after_an_unknown_outcome(self) -> None:
+        with self.assertRaises(OutcomeUnknown):
+            self.trace(Moved(20, "new", ADDRESS), TimeoutError())
+        self.assertEqual(self.attempt.call_count, 2)
+
+    def test_a_read_tries_the_other_replicas_if_the_destination_fails(self) -> None:
+        sent = self.trace(Moved(20, "new", ADDRESS), Unavailable(), any_replica=True)
+        self.assertEqual(sent, [OWNER, FORWARDED, ("n1", "127.0.0.1:1", 1)])
+
+    def test_forwarded_attempts_count_toward_the_limit(self) -> None:
+        self.assertRaises(Unavailable, self.trace, *[Moved(20, "new", ADDRESS)] * 4)
+
+    def test_the_error_survives_pickling(self) -> None:
+        error = pickle.loads(pickle.dumps(Moved(20, "new", ADDRESS)))
+        self.assertEqual((error.epoch, error.node, error.address), (20, "new", ADDRESS))
+
+
+class AsyncForwarding(Forwarding):
+    def send(self, outcomes: list[object], **options: bool) -> None:
+        self.attempt = AsyncMock(side_effect=outcomes)
+        router = AsyncRouter(self.client, max_attempts=4)
+        asyncio.run(router.call("a", self.attempt, **options))
