@@ -19,6 +19,11 @@ FLAWS = [
     ("unreachable", "activate", "suppress(OSError)", "suppress()"),
     ("return-during-grace", "copy", "NOT_SERVING, stage", '"absent staged", stage'),
     ("recovery", "retained", 'in ("serving", "fenced")', '== "serving"'),
+    ("late", "not as text", "token < highest", "str(token) < str(highest)"),
+    ("late", "64-bit", '["generation"],', '["generation"] % 2**32,'),
+    ("late", "slot 1 had", "in records.values()),", "in [*records.values()][:1]),"),
+    ("late", "one token", "in records.values()),", "in map(self._record, range(4))),"),
+    ("wrong-identity", "A copy must", 'unnamed="adopt_if_empty"', 'unnamed="allow"'),
 ]
 
 

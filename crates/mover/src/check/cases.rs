@@ -5,19 +5,17 @@ use tokio::time::{Instant, timeout};
 use super::{
     Probe, Result,
     expect::State::{Absent, Fenced, Retained, Serving, Staged},
-    session::{Check, FIRST, RESIDENT, SECOND, describe},
-    violation,
+    session::{Check, FIRST, MOVING, RESIDENT, SECOND},
 };
 use crate::{
     Member, Origin, Perform, Task,
     TaskKind::{self, Activate, Cancel, CatchUp, Copy, Delete, Fence, Unfence},
-    Token,
 };
 
 const UNTIL_FENCED: [TaskKind; 3] = [Copy, CatchUp, Fence];
 const UNTIL_ACTIVE: [TaskKind; 4] = [Copy, CatchUp, Fence, Activate];
 /// A canceled move, and then one whose first fence is lifted.
-const EVERY_TASK: [TaskKind; 10] = [
+pub(super) const EVERY_TASK: [TaskKind; 10] = [
     Copy, Cancel, Copy, CatchUp, Fence, Unfence, CatchUp, Fence, Activate, Delete,
 ];
 /// When a task is interrupted, in percent of its duration. A program spends the first part on its start.
@@ -30,11 +28,11 @@ pub enum Case {
     Move,
     /// Each task runs again, with the same and with a higher token.
     Repeated,
-    /// Tasks whose claims have expired run after newer ones.
+    /// Tasks whose claims have expired run after newer ones. Each slot has its own token, a pair of integers.
     Late,
     /// Each task is stopped midway, and runs again.
     Interrupted,
-    /// Tasks name another cluster, ring or node than the member has recorded.
+    /// Tasks name another cluster, ring or node than the member has recorded, or meet a store without an identity.
     WrongIdentity,
     /// Tasks contradict the slots' states.
     WrongMap,
@@ -78,7 +76,7 @@ impl Case {
 }
 
 impl<M: Perform, P: Probe> Check<'_, M, P> {
-    /// Runs one case, which takes up to about 70 tasks. Cases are independent of each other.
+    /// Runs one case, which takes up to about 140 tasks. Cases are independent of each other.
     ///
     /// # Errors
     /// [`CheckError::Violation`](super::CheckError::Violation) with the first breach of the contract.
@@ -102,6 +100,11 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
     pub fn not_checked(&self) -> Vec<&'static str> {
         let rows = "any row, or the store's refusals of requests, because there is no probe";
         let mut gaps = Vec::from_iter(self.probe.is_none().then_some(rows));
+        if !self.has_tested_join {
+            gaps.push(
+                "a move to a store without an identity, which needs a probe and two new stores",
+            );
+        }
         gaps.extend([
             "durability when a store crashes",
             "tasks that overlap, which need each token check to be atomic with its change",
@@ -141,9 +144,21 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
         self.expect(Absent, Serving).await
     }
 
+    async fn late(&mut self) -> Result {
+        self.token_order().await?;
+        self.tokens_per_slot(FIRST, MOVING[1]).await?;
+        self.tokens_per_slot(SECOND, MOVING[0]).await?;
+        self.tokens_of_all_slots(SECOND).await?;
+        self.late_in_moves().await
+    }
+
     /// Each late task meets states that allow it, so only its token can stop it. There is no survey in
     /// between, because that would raise the tokens on the other tasks' behalf.
-    async fn late(&mut self) -> Result {
+    async fn late_in_moves(&mut self) -> Result {
+        // Only the target can stop this copy.
+        let copy = self.task(Copy, FIRST);
+        self.steps(SECOND, &[Delete]).await?;
+        self.refuse_late(&[copy]).await?;
         let copy = self.task(Copy, FIRST);
         let cancel = self.steps(FIRST, &[Cancel]).await?;
         let delete = self.steps(SECOND, &[Delete]).await?;
@@ -162,31 +177,14 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
         self.steps(SECOND, &UNTIL_ACTIVE).await?;
         self.steps(FIRST, &UNTIL_FENCED).await?;
         self.refuse_late(&activate).await?;
-        let mut older_generation = self.task(Unfence, FIRST);
-        older_generation.token.generation = 0;
-        self.refuse_late(&[older_generation]).await?;
         self.steps(FIRST, &[Activate]).await?;
         self.expect(Retained, Serving).await
     }
 
     async fn refuse_late(&mut self, tasks: &[Task]) -> Result {
         for task in tasks {
-            let error = self
-                .refuse(task, "a task with a higher token had run")
+            self.refuse_token(task, "a task with a higher token had run")
                 .await?;
-            let newest = Token {
-                generation: 1,
-                counter: self.history.counter,
-            };
-            if !error
-                .stored_token
-                .is_some_and(|stored| task.token < stored && stored <= newest)
-            {
-                let name = describe(task);
-                return violation(format!(
-                    "the late {name} failed without the member's stored_token: {error}"
-                ));
-            }
         }
         Ok(())
     }
@@ -214,12 +212,14 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
     }
 
     async fn wrong_identity(&mut self) -> Result {
-        let mut survey = self.survey(FIRST);
-        survey.cluster = "d".repeat(32);
-        self.refuse(&survey, "it named another cluster").await?;
-        let mut activate = self.first_activation(Origin::Recovery, FIRST, &[]);
-        activate.ring = "another-ring".to_owned();
-        self.refuse(&activate, "it named another ring").await?;
+        let served = [MOVING[0], MOVING[1], RESIDENT[FIRST]];
+        for task in [
+            self.survey(FIRST),
+            self.first_activation(Origin::Recovery, FIRST, &served),
+            self.first_activation(Origin::Bootstrap, FIRST, &served),
+        ] {
+            self.refuse_other_names(&task, &[FIRST]).await?;
+        }
         for kind in EVERY_TASK {
             let task = self.task(kind, FIRST);
             let needed: &[usize] = match kind {
@@ -227,15 +227,35 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
                 Activate => &[SECOND],
                 _ => &[FIRST, SECOND],
             };
-            for &member in needed {
-                let node = self.member(member).node;
-                let wrong = with_member(&task, &node, |it| it.node = "stranger".to_owned());
-                self.refuse(&wrong, &format!("stranger's address led to {node}"))
-                    .await?;
-            }
+            self.refuse_other_names(&task, needed).await?;
             self.succeed(&task).await?;
         }
-        self.expect(Absent, Serving).await
+        self.expect(Absent, Serving).await?;
+        self.new_stores.clone()
+    }
+
+    /// Changes one part of the identity at a time. `needed` are the members that the task cannot do without.
+    async fn refuse_other_names(&mut self, task: &Task, needed: &[usize]) -> Result {
+        let (mut cluster, mut ring) = (task.clone(), task.clone());
+        // The names begin like the right ones, which a comparison of prefixes would accept.
+        cluster.cluster.replace_range(31.., "d");
+        ring.ring.push('2');
+        let mut wrong = vec![
+            (cluster, "it named another cluster".to_owned()),
+            (ring, "it named another ring".to_owned()),
+        ];
+        for &member in needed {
+            let node = self.member(member).node;
+            let reason = format!("stranger's address led to {node}");
+            wrong.push((as_stranger(task, &node), reason));
+        }
+        for (task, reason) in wrong {
+            let reason = format!(
+                "{reason}. Record each store's identity, and check its cluster, ring and node in every task"
+            );
+            self.refuse(&task, &reason).await?;
+        }
+        Ok(())
     }
 
     async fn wrong_map(&mut self) -> Result {
@@ -276,7 +296,12 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
         self.expect(Serving, Serving).await
     }
 
-    async fn refuse_steps(&mut self, source: usize, kinds: &[TaskKind], reason: &str) -> Result {
+    pub(super) async fn refuse_steps(
+        &mut self,
+        source: usize,
+        kinds: &[TaskKind],
+        reason: &str,
+    ) -> Result {
         for kind in kinds {
             let task = self.task(*kind, source);
             self.refuse(&task, reason).await?;
@@ -343,6 +368,11 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
         self.refuse_late(&[outdated]).await?;
         self.expect(Retained, Serving).await
     }
+}
+
+/// Returns `task` with another name for `node`, at the same address.
+pub(super) fn as_stranger(task: &Task, node: &str) -> Task {
+    with_member(task, node, |it| it.node = "stranger".to_owned())
 }
 
 /// Returns `task` with every mention of `node` changed.

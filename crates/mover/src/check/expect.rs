@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     Probe, Refusal, Replies, Reply, Request, Result,
-    session::{Check, FIRST, KEYS_PER_SLOT, MOVING, RESIDENT, SECOND, describe},
+    prepare::is_truncated,
+    session::{Check, FIRST, KEYS_PER_SLOT, MOVING, RESIDENT, SECOND, TOKEN_HINT, describe},
     violation,
 };
 use crate::{Perform, SurveyEntry, TaskKind};
@@ -186,13 +187,14 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
                 fields.push(("to_address", json!(found.to_address), json!(other.address)));
             }
         }
-        match fields.iter().find(|(_, found, expected)| found != expected) {
-            Some((field, found, expected)) => self.mismatch(
-                member,
-                &format!("reports {field} {found} for slot {slot}, expected {expected}"),
-            ),
-            None => Ok(()),
+        let Some((field, reported, expected)) = fields.iter().find(|(_, a, b)| a != b) else {
+            return Ok(());
+        };
+        let mut what = format!("reports {field} {reported} for slot {slot}, expected {expected}");
+        if *field == "activation" && found.activation.is_some_and(is_truncated) {
+            what = format!("{what}. {TOKEN_HINT}");
         }
+        self.mismatch(member, &what)
     }
 
     async fn expect_rows(&self, member: usize, slots: &[(u32, State)]) -> Result {

@@ -10,6 +10,8 @@ mod probe;
 mod session;
 #[cfg(test)]
 mod tests;
+mod tokens;
+mod unnamed;
 
 use std::time::Duration;
 
@@ -46,4 +48,9 @@ type Result<T = ()> = std::result::Result<T, CheckError>;
 
 fn violation<T>(message: String) -> Result<T> {
     Err(CheckError::Violation(message))
+}
+
+/// Adds the likely cause to a failure.
+fn with_hint<T>(result: Result<T>, hint: &str) -> Result<T> {
+    result.or_else(|error| violation(format!("{error}. {hint}")))
 }

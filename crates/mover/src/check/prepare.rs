@@ -7,22 +7,28 @@ use tokio::net::TcpSocket;
 
 use super::{
     CheckError, Config, Probe, Result,
-    session::{Check, FIRST, History, KEYS_PER_SLOT, MOVING, RESIDENT, SECOND},
-    violation,
+    session::{Check, FIRST, History, KEYS_PER_SLOT, MOVING, RESIDENT, SECOND, TOKEN_HINT},
+    violation, with_hint,
 };
 use crate::{Origin, Perform, Task, TaskError, TaskKind, Token};
 
-/// No ring counts this far, so a higher stored counter marks the member of an earlier check.
-const FIRST_COUNTER: u64 = 1 << 50;
-/// Exceeds the number of tokens that one run uses.
-const COUNTERS_PER_RUN: u64 = 1 << 20;
+/// Where both parts of the check's tokens begin. No ring gets this far, so it marks the member of an earlier check.
+/// It needs more than 32 bits, as a recovered ring's generation does, and stays below the servers' limit of 2^53.
+const TOKEN_BASE: u64 = 1 << 50;
+/// Exceeds what one run adds to either part. The parts reach 2^53 after billions of runs.
+const TOKENS_PER_RUN: u64 = 1 << 20;
+
+/// Whether a token of the check has lost high bits.
+pub(super) fn is_truncated(token: Token) -> bool {
+    token.generation.min(token.counter) < TOKEN_BASE
+}
 
 impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
     /// Takes over two members that are empty, or that an earlier check has used.
     ///
     /// # Errors
     /// [`CheckError::Unsuitable`] if `config` is invalid, or a member is unreachable or may hold other data.
-    /// [`CheckError::Violation`] if a member's first activation fails.
+    /// [`CheckError::Violation`] if a member's first activation fails, or a survey records an identity.
     pub async fn start(mover: &'a M, probe: Option<&'a P>, config: Config) -> Result<Self> {
         let unsuitable = CheckError::Unsuitable;
         if !(2..=20).contains(&config.slot_bits) {
@@ -45,14 +51,26 @@ impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
             keys: [0, 1, 2, 3].map(|slot| keys_of(slot, &config)),
             config,
             history: History::default(),
+            new_stores: Ok(()),
+            has_tested_join: false,
         };
-        let (mut counter, mut unused) = (FIRST_COUNTER, Vec::new());
+        let (mut generation, mut counter) = (TOKEN_BASE, TOKEN_BASE);
+        let (mut unused, mut is_unnamed) = (Vec::new(), [false; 2]);
         for member in [FIRST, SECOND] {
-            match check.last_counter(member).await {
-                Ok(Some(last)) => counter = counter.max(last),
+            is_unnamed[member] = check.is_unnamed(member).await?;
+            match check.stored_token(member).await {
+                Ok(Some(stored)) => {
+                    generation = generation.max(stored.generation);
+                    counter = counter.max(stored.counter);
+                }
                 Ok(None) => unused.push(member),
                 Err(error) => return Err(check.not_scratch(member, &error)),
             }
+        }
+        // A broken copy or delete erases rows, so only a member that the probe has found empty may skip its bootstrap.
+        check.has_tested_join = probe.is_some() && unused.len() == 2 && is_unnamed[SECOND];
+        if check.has_tested_join {
+            unused = vec![FIRST];
         }
         // A bootstrap without slots refuses any row. Its token leaves no mark if it does.
         for &member in &unused {
@@ -64,11 +82,23 @@ impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
                 return Err(check.not_scratch(member, &error));
             }
         }
-        check.history.counter = counter.saturating_add(COUNTERS_PER_RUN);
+        check.history.generation = generation.saturating_add(TOKENS_PER_RUN);
+        check.history.counter = counter.saturating_add(TOKENS_PER_RUN);
         for member in unused {
-            check
+            let result = check
                 .assign(Origin::Bootstrap, member, member == FIRST)
-                .await?;
+                .await;
+            let hint = format!(
+                "It had succeeded without slots and with the token 0.0, and now had {}. {TOKEN_HINT}",
+                check.last_token()
+            );
+            with_hint(result, &hint)?;
+            let named = check.expect_identity(member, "A first activation").await;
+            check.new_stores = check.new_stores.and(named);
+        }
+        if check.has_tested_join {
+            let joined = check.join_by_copy().await;
+            check.new_stores = check.new_stores.and(joined);
         }
         Ok(check)
     }
@@ -78,9 +108,9 @@ impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
         CheckError::Unsuitable(format!("cannot use {address} as a scratch member: {error}"))
     }
 
-    /// A counter of the last check on this member, or `None` if it is unused. The lowest token changes
+    /// A token of the last check on this member, or `None` if it is unused. The lowest token changes
     /// nothing, even if the mover ignores the identity of a member in production.
-    async fn last_counter(&mut self, member: usize) -> Result<Option<u64>> {
+    async fn stored_token(&mut self, member: usize) -> Result<Option<Token>> {
         let task = Task {
             token: Token::default(),
             ..self.survey(member)
@@ -96,7 +126,8 @@ impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
                 used.map(|it| it.activation.unwrap_or_default()).max()
             }
         };
-        if stored.is_some_and(|token| token.counter < FIRST_COUNTER) {
+        // One part suffices, because a broken mover may have truncated the other.
+        if stored.is_some_and(|token| token.generation.max(token.counter) < TOKEN_BASE) {
             return violation("it has been a member of a ring".to_owned());
         }
         let own_rows = stored.map_or(0, |_| self.keys.len() * KEYS_PER_SLOT);
@@ -104,7 +135,7 @@ impl<'a, M: Perform, P: Probe> Check<'a, M, P> {
             Some(found) if found.rows > own_rows => {
                 violation(format!("it holds data ({} rows)", found.rows))
             }
-            _ => Ok(stored.map(|token| token.counter)),
+            _ => Ok(stored),
         }
     }
 

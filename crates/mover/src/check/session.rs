@@ -14,6 +14,8 @@ pub(super) const MOVING: [u32; 2] = [0, 1];
 /// For each member, a slot that it always serves, and that no move may touch.
 pub(super) const RESIDENT: [u32; 2] = [2, 3];
 pub(super) const KEYS_PER_SLOT: usize = 4;
+pub(super) const TOKEN_HINT: &str =
+    "Store and compare a token as two 64-bit integers, the generation first";
 
 /// A check of one mover on two scratch members.
 #[derive(Debug)]
@@ -26,11 +28,16 @@ pub struct Check<'a, M, P> {
     /// The keys of slots 0 to 3.
     pub(super) keys: [Vec<u64>; 4],
     pub(super) history: History,
+    /// The result of the tests that need new stores. They run at the start, and the case `wrong-identity` reports it.
+    pub(super) new_stores: Result,
+    /// Whether all of those tests could run.
+    pub(super) has_tested_join: bool,
 }
 
 /// The effects of the tasks and writes so far.
 #[derive(Debug, Default)]
 pub(super) struct History {
+    pub(super) generation: u64,
     pub(super) counter: u64,
     pub(super) move_id: u64,
     pub(super) cursor: String,
@@ -57,8 +64,12 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
 
     pub(super) fn next_token(&mut self) -> Token {
         self.history.counter += 1;
+        self.last_token()
+    }
+
+    pub(super) fn last_token(&self) -> Token {
         Token {
-            generation: 1,
+            generation: self.history.generation,
             counter: self.history.counter,
         }
     }
@@ -151,8 +162,16 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
         task: &Task,
         result: std::result::Result<Output, TaskError>,
     ) -> Result<Output> {
-        let output =
-            result.or_else(|error| violation(format!("{} failed: {error}", describe(task))))?;
+        let output = result.or_else(|error| {
+            let failure = format!("{} failed: {error}", describe(task));
+            violation(match error.stored_token {
+                Some(stored) if stored < task.token => format!(
+                    "{failure}. Its token {} is above the stored_token {stored}. {TOKEN_HINT}",
+                    task.token
+                ),
+                _ => failure,
+            })
+        })?;
         let target = usize::from(
             task.target
                 .as_ref()
@@ -165,6 +184,11 @@ impl<M: Perform, P: Probe> Check<'_, M, P> {
             TaskKind::Unfence | TaskKind::Cancel => history.has_destination[1 - target] = false,
             TaskKind::Activate if task.slots.starts_with(&MOVING) => {
                 history.activations[target] = Some(task.token);
+                history.has_destination[target] = false;
+            }
+            // The slots move separately, so their activations differ.
+            TaskKind::Activate if task.origin == Origin::Transition => {
+                history.activations[target] = None;
                 history.has_destination[target] = false;
             }
             _ => {}
