@@ -16,7 +16,36 @@ use serde_json::{Value, json};
 use crate::fixture::{self, Fixture, object};
 
 /// Each variant that 0.4.0 lacks, as `Enum::Variant`, with the JSON of a [`Command`] that uses it.
-const LATER_COMMANDS: &[(&str, &str)] = &[];
+const LATER_COMMANDS: &[(&str, &str)] = &[
+    (
+        "ExternalCommand::RenewEpoch",
+        r#"{"Ring":{"ring":"r","command":{"External":{"RenewEpoch":{"needed":2}}}}}"#,
+    ),
+    (
+        "ExternalCommand::SetMoveLimit",
+        r#"{"Ring":{"ring":"r","command":{"External":{"SetMoveLimit":{"moves":8}}}}}"#,
+    ),
+    (
+        "ExternalCommand::EvenOwners",
+        r#"{"Ring":{"ring":"r","command":{"External":"EvenOwners"}}}"#,
+    ),
+    (
+        "ExternalCommand::OwnersEven",
+        r#"{"Ring":{"ring":"r","command":{"External":"OwnersEven"}}}"#,
+    ),
+    (
+        "ExternalCommand::OpenHandover",
+        r#"{"Ring":{"ring":"r","command":{"External":{"OpenHandover":{"owner":1,"slots":[0]}}}}}"#,
+    ),
+    (
+        "ExternalCommand::Redirect",
+        r#"{"Ring":{"ring":"r","command":{"External":{"Redirect":{"id":1}}}}}"#,
+    ),
+    (
+        "ExternalCommand::Detour",
+        r#"{"Ring":{"ring":"r","command":{"External":{"Detour":{"transition":1,"goals":[]}}}}}"#,
+    ),
+];
 
 /// Lists an enum's variants as `name::Variant`. Serde quotes them after the unknown one in its error.
 fn variants<T: DeserializeOwned>(name: &str) -> Vec<String> {

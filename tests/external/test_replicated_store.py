@@ -224,11 +224,11 @@ class ReplicatedStoreTest(ControlCase):
         self.settle()
 
     @pytest.mark.long
-    def test_rebalance_evens_out_the_primaries_after_a_failover(self) -> None:
+    def test_one_command_evens_out_the_primaries_after_a_failover(self) -> None:
         self.stores["db1"].kill()
         self.restart_after_failover("db1")
         poll("the warning", self.has_uneven_owners)
-        self.execute(self.command(f"ring rebalance {RING}"))
+        self.execute(self.command(f"ring even-owners {RING}"))
         self.finish("db1 db2 db3")
         self.assertFalse(self.has_uneven_owners())
         self.assertTrue(self.owned_slots("db1"))

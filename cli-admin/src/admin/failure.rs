@@ -154,7 +154,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
             "see `annulus node promote --help`, `annulus node address --help` or `annulus ring recover --help`"
         }
         "AddressDiffers" => "correct the address; to change it, see `annulus node address --help`",
-        "StaleTerm" => "check the owners in `annulus ring dump RING`, and retry with its epoch in --epoch",
+        "StaleTerm" => "read the epoch in `annulus status RING`, then ask the store for its owner, and retry with both",
         "StaleToken" | "TaskUnavailable" => "`annulus move list RING` shows the current tasks and claims",
         "StaleLayout" => "retry with the current layout epoch in --expect-layout",
         "StaleTarget" => "retry: the ring changed during the request",

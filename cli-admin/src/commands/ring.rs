@@ -5,6 +5,7 @@ mod config;
 mod convert;
 pub mod create;
 mod dump;
+mod even_owners;
 mod housekeeping;
 mod import;
 mod pins;
@@ -107,7 +108,7 @@ pub enum RingCommand {
         #[arg(long, value_parser = from_one::<u64>)]
         epoch: Option<u64>,
     },
-    /// Change the soak, the grace period or a cache's warm-up
+    /// Change the soak, the grace period, a cache's warm-up or an external ring's concurrent moves
     #[command(
         after_help = "Examples:\n  annulus ring set users --soak 30m --grace 7d\n  annulus ring set cache --warm-up 10m"
     )]
@@ -140,6 +141,11 @@ pub enum RingCommand {
                       annulus ring balance users on --every 5m\n  annulus ring balance cache on --by bytes"
     )]
     Balance(balance::BalanceArgs),
+    /// External rings: spread the owners evenly over each slot's replicas, such as after failovers
+    ///
+    /// A mover hands the slots over, and no data is copied. Other rings do this by themselves.
+    #[command(after_help = "Example:\n  annulus ring even-owners shards")]
+    EvenOwners(even_owners::EvenOwnersArgs),
     /// Pin slots to a node, overriding automatic balancing
     #[command(after_help = "Example:\n  annulus ring pin users n2 --slots 3,5-7")]
     Pin(pins::PinArgs),
@@ -255,6 +261,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             settings::set_replication(global, &admin, ring, args).await
         }
         RingCommand::Balance(args) => balance::run(global, &admin, args).await,
+        RingCommand::EvenOwners(args) => even_owners::run(global, &admin, args).await,
         RingCommand::Pin(args) => pins::pin(global, &admin, args).await,
         RingCommand::Unpin(args) => pins::unpin(global, &admin, args).await,
         RingCommand::Pause { ring, reason } => pause(global, &admin, ring, Some(reason)).await,

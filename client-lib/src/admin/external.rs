@@ -42,14 +42,38 @@ impl AdminClient {
     /// Records an election in the store of an external ring. The caller must have fenced the old owners.
     ///
     /// # Errors
-    /// [`AdminError::Refused`] with the name `StaleTerm` if a slot has changed its owner since
-    /// `expected_term`; otherwise as [`Self::create_ring`].
+    /// [`AdminError::Refused`] with the name `StaleTerm` if another owner may have been reported since
+    /// `expected_term`. Read the epoch again then, and after that the store. Otherwise as [`Self::create_ring`].
     pub async fn set_owner(
         &self,
         mut request: v1::SetOwnerRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::set_owner).await
+    }
+
+    /// Sets how many moves of an external ring advance at a time. Needs feature level 6.
+    ///
+    /// # Errors
+    /// As [`Self::create_ring`].
+    pub async fn set_move_limit(
+        &self,
+        mut request: v1::SetMoveLimitRequest,
+    ) -> Result<v1::MutationResponse, AdminError> {
+        self.ensure_request_id(&mut request.request_id);
+        self.mutate(request, wire::set_move_limit).await
+    }
+
+    /// Begins to even out the owners of an external ring. Needs feature level 6.
+    ///
+    /// # Errors
+    /// As [`Self::create_ring`].
+    pub async fn even_owners(
+        &self,
+        mut request: v1::EvenOwnersRequest,
+    ) -> Result<v1::MutationResponse, AdminError> {
+        self.ensure_request_id(&mut request.request_id);
+        self.mutate(request, wire::even_owners).await
     }
 
     /// Freezes an external ring until [`Self::adopt_ring`] brings the surveys of its members.

@@ -92,6 +92,8 @@ calls! {
     declare_node: DeclareNodeRequest -> MutationResponse,
     set_availability: SetAvailabilityRequest -> MutationResponse,
     set_owner: SetOwnerRequest -> MutationResponse,
+    set_move_limit: SetMoveLimitRequest -> MutationResponse,
+    even_owners: EvenOwnersRequest -> MutationResponse,
     make_plan: MakePlanRequest -> MutationResponse,
     list_plans: ListPlansRequest -> ListPlansResponse,
     get_plan: GetPlanRequest -> GetPlanResponse,

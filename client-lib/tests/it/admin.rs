@@ -279,6 +279,18 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::MutationResponse> {
         self.mutate(request.into_inner().request_id)
     }
+    async fn set_move_limit(
+        &self,
+        request: Request<v1::SetMoveLimitRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    async fn even_owners(
+        &self,
+        request: Request<v1::EvenOwnersRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
     async fn begin_recovery(
         &self,
         request: Request<v1::BeginRecoveryRequest>,

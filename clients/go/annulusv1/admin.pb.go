@@ -21,6 +21,114 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type Severity int32
+
+const (
+	// The condition needs no attention: it describes work in progress, or what that waits for.
+	Severity_SEVERITY_UNSPECIFIED Severity = 0
+	// Advice about a healthy ring.
+	Severity_SEVERITY_NOTICE  Severity = 1
+	Severity_SEVERITY_WARNING Severity = 2
+	// Slots are unavailable, or data is lost or at risk.
+	Severity_SEVERITY_CRITICAL Severity = 3
+)
+
+// Enum value maps for Severity.
+var (
+	Severity_name = map[int32]string{
+		0: "SEVERITY_UNSPECIFIED",
+		1: "SEVERITY_NOTICE",
+		2: "SEVERITY_WARNING",
+		3: "SEVERITY_CRITICAL",
+	}
+	Severity_value = map[string]int32{
+		"SEVERITY_UNSPECIFIED": 0,
+		"SEVERITY_NOTICE":      1,
+		"SEVERITY_WARNING":     2,
+		"SEVERITY_CRITICAL":    3,
+	}
+)
+
+func (x Severity) Enum() *Severity {
+	p := new(Severity)
+	*p = x
+	return p
+}
+
+func (x Severity) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Severity) Descriptor() protoreflect.EnumDescriptor {
+	return file_annulus_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (Severity) Type() protoreflect.EnumType {
+	return &file_annulus_v1_admin_proto_enumTypes[0]
+}
+
+func (x Severity) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Severity.Descriptor instead.
+func (Severity) EnumDescriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{0}
+}
+
+type Health int32
+
+const (
+	// Unknown: the response is from a follower, or from a server that predates the field.
+	Health_HEALTH_UNSPECIFIED Health = 0
+	Health_HEALTH_OK          Health = 1
+	Health_HEALTH_WARNING     Health = 2
+	Health_HEALTH_CRITICAL    Health = 3
+)
+
+// Enum value maps for Health.
+var (
+	Health_name = map[int32]string{
+		0: "HEALTH_UNSPECIFIED",
+		1: "HEALTH_OK",
+		2: "HEALTH_WARNING",
+		3: "HEALTH_CRITICAL",
+	}
+	Health_value = map[string]int32{
+		"HEALTH_UNSPECIFIED": 0,
+		"HEALTH_OK":          1,
+		"HEALTH_WARNING":     2,
+		"HEALTH_CRITICAL":    3,
+	}
+)
+
+func (x Health) Enum() *Health {
+	p := new(Health)
+	*p = x
+	return p
+}
+
+func (x Health) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Health) Descriptor() protoreflect.EnumDescriptor {
+	return file_annulus_v1_admin_proto_enumTypes[1].Descriptor()
+}
+
+func (Health) Type() protoreflect.EnumType {
+	return &file_annulus_v1_admin_proto_enumTypes[1]
+}
+
+func (x Health) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Health.Descriptor instead.
+func (Health) EnumDescriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{1}
+}
+
 type InitClusterRequest struct {
 	state   protoimpl.MessageState       `protogen:"open.v1"`
 	Servers []*InitClusterRequest_Server `protobuf:"bytes,1,rep,name=servers,proto3" json:"servers,omitempty"`
@@ -1891,7 +1999,9 @@ type OkToRestartResponse struct {
 	// Running members that do not count toward quorums because their disks are full.
 	DiskFull []string `protobuf:"bytes,7,rep,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
 	// Requested cache nodes that may have keys which another replica lacks.
-	KeysAtRisk    []*OkToRestartResponse_KeysAtRisk `protobuf:"bytes,8,rep,name=keys_at_risk,json=keysAtRisk,proto3" json:"keys_at_risk,omitempty"`
+	KeysAtRisk []*OkToRestartResponse_KeysAtRisk `protobuf:"bytes,8,rep,name=keys_at_risk,json=keysAtRisk,proto3" json:"keys_at_risk,omitempty"`
+	// Members of an external ring that cannot be stopped before a mover has finished its task for these slots.
+	Moving        []*OkToRestartResponse_HandingOver `protobuf:"bytes,9,rep,name=moving,proto3" json:"moving,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1978,6 +2088,13 @@ func (x *OkToRestartResponse) GetDiskFull() []string {
 func (x *OkToRestartResponse) GetKeysAtRisk() []*OkToRestartResponse_KeysAtRisk {
 	if x != nil {
 		return x.KeysAtRisk
+	}
+	return nil
+}
+
+func (x *OkToRestartResponse) GetMoving() []*OkToRestartResponse_HandingOver {
+	if x != nil {
+		return x.Moving
 	}
 	return nil
 }
@@ -3090,7 +3207,9 @@ type RingStatus struct {
 	// The connected nodes of an exclusive ring whose WebSockets bypass ownership. Leader only.
 	UncheckedWebsockets []string `protobuf:"bytes,133,rep,name=unchecked_websockets,json=uncheckedWebsockets,proto3" json:"unchecked_websockets,omitempty"`
 	// Present if the ring is external.
-	External      *ExternalStatus `protobuf:"bytes,140,opt,name=external,proto3" json:"external,omitempty"`
+	External *ExternalStatus `protobuf:"bytes,140,opt,name=external,proto3" json:"external,omitempty"`
+	// The worst severity among `conditions`, where notices count as healthy.
+	Health        Health `protobuf:"varint,150,opt,name=health,proto3,enum=annulus.v1.Health" json:"health,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3552,6 +3671,13 @@ func (x *RingStatus) GetExternal() *ExternalStatus {
 	return nil
 }
 
+func (x *RingStatus) GetHealth() Health {
+	if x != nil {
+		return x.Health
+	}
+	return Health_HEALTH_UNSPECIFIED
+}
+
 // A ring as it will be once its queued and running changes have completed.
 type ProjectedRing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3714,7 +3840,9 @@ type Condition struct {
 	// The condition is an outage that a failover or a rollback will end without an operator.
 	Recoverable bool `protobuf:"varint,6,opt,name=recoverable,proto3" json:"recoverable,omitempty"`
 	// For people. The wording may change.
-	Message       string `protobuf:"bytes,7,opt,name=message,proto3" json:"message,omitempty"`
+	Message string `protobuf:"bytes,7,opt,name=message,proto3" json:"message,omitempty"`
+	// Of this occurrence, so two conditions with one code can differ. Meaningful only if RingStatus.health is set.
+	Severity      Severity `protobuf:"varint,8,opt,name=severity,proto3,enum=annulus.v1.Severity" json:"severity,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3796,6 +3924,13 @@ func (x *Condition) GetMessage() string {
 		return x.Message
 	}
 	return ""
+}
+
+func (x *Condition) GetSeverity() Severity {
+	if x != nil {
+		return x.Severity
+	}
+	return Severity_SEVERITY_UNSPECIFIED
 }
 
 type Adoption struct {
@@ -4155,7 +4290,9 @@ type NodeStatus struct {
 	// The node is connected, has caught up since it started and is not stopping. Leader only.
 	Ready *bool `protobuf:"varint,20,opt,name=ready,proto3,oneof" json:"ready,omitempty"`
 	// The records that the node may have lost. `problem` says it too. Leader only.
-	DataLoss      *string `protobuf:"bytes,21,opt,name=data_loss,json=dataLoss,proto3,oneof" json:"data_loss,omitempty"`
+	DataLoss *string `protobuf:"bytes,21,opt,name=data_loss,json=dataLoss,proto3,oneof" json:"data_loss,omitempty"`
+	// Present while the node has retained replicas in their grace period: the time until the last of those periods ends.
+	GraceLeftMs   *uint64 `protobuf:"varint,22,opt,name=grace_left_ms,json=graceLeftMs,proto3,oneof" json:"grace_left_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4335,6 +4472,13 @@ func (x *NodeStatus) GetDataLoss() string {
 		return *x.DataLoss
 	}
 	return ""
+}
+
+func (x *NodeStatus) GetGraceLeftMs() uint64 {
+	if x != nil && x.GraceLeftMs != nil {
+		return *x.GraceLeftMs
+	}
+	return 0
 }
 
 type WaveStatus struct {
@@ -5310,7 +5454,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\a_for_ms\">\n" +
 	"\x12OkToRestartRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x14\n" +
-	"\x05nodes\x18\x02 \x03(\tR\x05nodes\"\xc9\x05\n" +
+	"\x05nodes\x18\x02 \x03(\tR\x05nodes\"\x8e\x06\n" +
 	"\x13OkToRestartResponse\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12\x1a\n" +
 	"\btogether\x18\x02 \x01(\bR\btogether\x12?\n" +
@@ -5321,7 +5465,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"catchingUp\x12\x1b\n" +
 	"\tdisk_full\x18\a \x03(\tR\bdiskFull\x12L\n" +
 	"\fkeys_at_risk\x18\b \x03(\v2*.annulus.v1.OkToRestartResponse.KeysAtRiskR\n" +
-	"keysAtRisk\x1a\x1d\n" +
+	"keysAtRisk\x12C\n" +
+	"\x06moving\x18\t \x03(\v2+.annulus.v1.OkToRestartResponse.HandingOverR\x06moving\x1a\x1d\n" +
 	"\x05Batch\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x1aU\n" +
 	"\aBlocked\x12\x12\n" +
@@ -5412,7 +5557,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x05rings\x18\x02 \x03(\v2\x16.annulus.v1.RingStatusR\x05rings\"N\n" +
 	"\x0eGetRingRequest\x12(\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12\x12\n" +
-	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xad\x15\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xda\x15\n" +
 	"\n" +
 	"RingStatus\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12\x1e\n" +
@@ -5487,7 +5632,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"open_hooks\x18\x84\x01 \x03(\tR\topenHooks\x122\n" +
 	"\x14unchecked_websockets\x18\x85\x01 \x03(\tR\x13uncheckedWebsockets\x127\n" +
-	"\bexternal\x18\x8c\x01 \x01(\v2\x1a.annulus.v1.ExternalStatusR\bexternal\x1aM\n" +
+	"\bexternal\x18\x8c\x01 \x01(\v2\x1a.annulus.v1.ExternalStatusR\bexternal\x12+\n" +
+	"\x06health\x18\x96\x01 \x01(\x0e2\x12.annulus.v1.HealthR\x06health\x1aM\n" +
 	"\rNodeLoadEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.annulus.v1.LoadR\x05value:\x028\x01B\r\n" +
@@ -5518,7 +5664,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x0fProjectedMember\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04zone\x18\x02 \x01(\tR\x04zone\x12\x16\n" +
-	"\x06weight\x18\x03 \x01(\rR\x06weight\"\xe7\x01\n" +
+	"\x06weight\x18\x03 \x01(\rR\x06weight\"\x99\x02\n" +
 	"\tCondition\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12*\n" +
@@ -5527,7 +5673,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"slot_count\x18\x04 \x01(\rR\tslotCount\x12\x1e\n" +
 	"\bsince_ms\x18\x05 \x01(\x04H\x00R\asinceMs\x88\x01\x01\x12 \n" +
 	"\vrecoverable\x18\x06 \x01(\bR\vrecoverable\x12\x18\n" +
-	"\amessage\x18\a \x01(\tR\amessageB\v\n" +
+	"\amessage\x18\a \x01(\tR\amessage\x120\n" +
+	"\bseverity\x18\b \x01(\x0e2\x14.annulus.v1.SeverityR\bseverityB\v\n" +
 	"\t_since_ms\"\xf7\x02\n" +
 	"\bAdoption\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1a\n" +
@@ -5559,7 +5706,7 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\tPinStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\bR\x05owner\x12*\n" +
-	"\x05slots\x18\x03 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\"\x87\a\n" +
+	"\x05slots\x18\x03 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\"\xc2\a\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12 \n" +
@@ -5584,7 +5731,9 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\aservice\x18\x12 \x01(\tH\x06R\aservice\x88\x01\x01\x12\x1d\n" +
 	"\aproblem\x18\x13 \x01(\tH\aR\aproblem\x88\x01\x01\x12\x19\n" +
 	"\x05ready\x18\x14 \x01(\bH\bR\x05ready\x88\x01\x01\x12 \n" +
-	"\tdata_loss\x18\x15 \x01(\tH\tR\bdataLoss\x88\x01\x01B\t\n" +
+	"\tdata_loss\x18\x15 \x01(\tH\tR\bdataLoss\x88\x01\x01\x12'\n" +
+	"\rgrace_left_ms\x18\x16 \x01(\x04H\n" +
+	"R\vgraceLeftMs\x88\x01\x01B\t\n" +
 	"\a_linkedB\x0f\n" +
 	"\r_heard_ms_agoB\x10\n" +
 	"\x0e_adopted_epochB\a\n" +
@@ -5597,7 +5746,8 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\b_problemB\b\n" +
 	"\x06_readyB\f\n" +
 	"\n" +
-	"_data_loss\"h\n" +
+	"_data_lossB\x10\n" +
+	"\x0e_grace_left_ms\"h\n" +
 	"\n" +
 	"WaveStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
@@ -5626,7 +5776,17 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\adown_ms\x18\x04 \x01(\x04H\x01R\x06downMs\x88\x01\x01B\r\n" +
 	"\v_suspect_msB\n" +
 	"\n" +
-	"\b_down_ms2\xe1(\n" +
+	"\b_down_ms*f\n" +
+	"\bSeverity\x12\x18\n" +
+	"\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fSEVERITY_NOTICE\x10\x01\x12\x14\n" +
+	"\x10SEVERITY_WARNING\x10\x02\x12\x15\n" +
+	"\x11SEVERITY_CRITICAL\x10\x03*X\n" +
+	"\x06Health\x12\x16\n" +
+	"\x12HEALTH_UNSPECIFIED\x10\x00\x12\r\n" +
+	"\tHEALTH_OK\x10\x01\x12\x12\n" +
+	"\x0eHEALTH_WARNING\x10\x02\x12\x13\n" +
+	"\x0fHEALTH_CRITICAL\x10\x032\xfb)\n" +
 	"\x05Admin\x12N\n" +
 	"\vInitCluster\x12\x1e.annulus.v1.InitClusterRequest\x1a\x1f.annulus.v1.InitClusterResponse\x12O\n" +
 	"\x10GetClusterStatus\x12 .annulus.v1.ClusterStatusRequest\x1a\x19.annulus.v1.ClusterStatus\x12O\n" +
@@ -5705,7 +5865,10 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\vDeclareNode\x12\x1e.annulus.v1.DeclareNodeRequest\x1a\x1c.annulus.v1.MutationResponse\x12S\n" +
 	"\x0fSetAvailability\x12\".annulus.v1.SetAvailabilityRequest\x1a\x1c.annulus.v1.MutationResponse\x12E\n" +
 	"\bSetOwner\x12\x1b.annulus.v1.SetOwnerRequest\x1a\x1c.annulus.v1.MutationResponse\x12O\n" +
-	"\rBeginRecovery\x12 .annulus.v1.BeginRecoveryRequest\x1a\x1c.annulus.v1.MutationResponseB\x87\x01\n" +
+	"\rBeginRecovery\x12 .annulus.v1.BeginRecoveryRequest\x1a\x1c.annulus.v1.MutationResponse\x12M\n" +
+	"\fSetMoveLimit\x12\x1f.annulus.v1.SetMoveLimitRequest\x1a\x1c.annulus.v1.MutationResponse\x12I\n" +
+	"\n" +
+	"EvenOwners\x12\x1d.annulus.v1.EvenOwnersRequest\x1a\x1c.annulus.v1.MutationResponseB\x87\x01\n" +
 	"\x0ecom.annulus.v1B\n" +
 	"AdminProtoP\x01Z annulus.invalid/client/annulusv1\xa2\x02\x03AXX\xaa\x02\n" +
 	"Annulus.V1\xca\x02\n" +
@@ -5723,340 +5886,352 @@ func file_annulus_v1_admin_proto_rawDescGZIP() []byte {
 	return file_annulus_v1_admin_proto_rawDescData
 }
 
+var file_annulus_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_annulus_v1_admin_proto_goTypes = []any{
-	(*InitClusterRequest)(nil),              // 0: annulus.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),             // 1: annulus.v1.InitClusterResponse
-	(*ClusterStatusRequest)(nil),            // 2: annulus.v1.ClusterStatusRequest
-	(*ClusterStatus)(nil),                   // 3: annulus.v1.ClusterStatus
-	(*CreateRingRequest)(nil),               // 4: annulus.v1.CreateRingRequest
-	(*WarmUp)(nil),                          // 5: annulus.v1.WarmUp
-	(*SetWarmUpRequest)(nil),                // 6: annulus.v1.SetWarmUpRequest
-	(*FoundRingRequest)(nil),                // 7: annulus.v1.FoundRingRequest
-	(*JoinNodeRequest)(nil),                 // 8: annulus.v1.JoinNodeRequest
-	(*DrainNodeRequest)(nil),                // 9: annulus.v1.DrainNodeRequest
-	(*ReplaceNodeRequest)(nil),              // 10: annulus.v1.ReplaceNodeRequest
-	(*RemoveNodeRequest)(nil),               // 11: annulus.v1.RemoveNodeRequest
-	(*SetWeightRequest)(nil),                // 12: annulus.v1.SetWeightRequest
-	(*SetZoneRequest)(nil),                  // 13: annulus.v1.SetZoneRequest
-	(*DrainZoneRequest)(nil),                // 14: annulus.v1.DrainZoneRequest
-	(*SetReplicationRequest)(nil),           // 15: annulus.v1.SetReplicationRequest
-	(*ConvertRequest)(nil),                  // 16: annulus.v1.ConvertRequest
-	(*PinRequest)(nil),                      // 17: annulus.v1.PinRequest
-	(*UnpinRequest)(nil),                    // 18: annulus.v1.UnpinRequest
-	(*MaintainRequest)(nil),                 // 19: annulus.v1.MaintainRequest
-	(*OkToRestartRequest)(nil),              // 20: annulus.v1.OkToRestartRequest
-	(*OkToRestartResponse)(nil),             // 21: annulus.v1.OkToRestartResponse
-	(*AbortChangeRequest)(nil),              // 22: annulus.v1.AbortChangeRequest
-	(*ListChangesRequest)(nil),              // 23: annulus.v1.ListChangesRequest
-	(*ListChangesResponse)(nil),             // 24: annulus.v1.ListChangesResponse
-	(*WaitChangeRequest)(nil),               // 25: annulus.v1.WaitChangeRequest
-	(*SlotsAtRiskRequest)(nil),              // 26: annulus.v1.SlotsAtRiskRequest
-	(*SlotsAtRisk)(nil),                     // 27: annulus.v1.SlotsAtRisk
-	(*SettleRequest)(nil),                   // 28: annulus.v1.SettleRequest
-	(*AutoRemoveRequest)(nil),               // 29: annulus.v1.AutoRemoveRequest
-	(*SetSelfServiceRequest)(nil),           // 30: annulus.v1.SetSelfServiceRequest
-	(*StateLoss)(nil),                       // 31: annulus.v1.StateLoss
-	(*GetBalanceRequest)(nil),               // 32: annulus.v1.GetBalanceRequest
-	(*DiscardRetainedRequest)(nil),          // 33: annulus.v1.DiscardRetainedRequest
-	(*BrakeRequest)(nil),                    // 34: annulus.v1.BrakeRequest
-	(*MutationResponse)(nil),                // 35: annulus.v1.MutationResponse
-	(*ListRingsRequest)(nil),                // 36: annulus.v1.ListRingsRequest
-	(*ListRingsResponse)(nil),               // 37: annulus.v1.ListRingsResponse
-	(*GetRingRequest)(nil),                  // 38: annulus.v1.GetRingRequest
-	(*RingStatus)(nil),                      // 39: annulus.v1.RingStatus
-	(*ProjectedRing)(nil),                   // 40: annulus.v1.ProjectedRing
-	(*ProjectedMember)(nil),                 // 41: annulus.v1.ProjectedMember
-	(*Condition)(nil),                       // 42: annulus.v1.Condition
-	(*Adoption)(nil),                        // 43: annulus.v1.Adoption
-	(*Fork)(nil),                            // 44: annulus.v1.Fork
-	(*Watcher)(nil),                         // 45: annulus.v1.Watcher
-	(*PinStatus)(nil),                       // 46: annulus.v1.PinStatus
-	(*NodeStatus)(nil),                      // 47: annulus.v1.NodeStatus
-	(*WaveStatus)(nil),                      // 48: annulus.v1.WaveStatus
-	(*GetSnapshotRequest)(nil),              // 49: annulus.v1.GetSnapshotRequest
-	(*GetSnapshotResponse)(nil),             // 50: annulus.v1.GetSnapshotResponse
-	(*ListEpochsRequest)(nil),               // 51: annulus.v1.ListEpochsRequest
-	(*ListEpochsResponse)(nil),              // 52: annulus.v1.ListEpochsResponse
-	(*SetLivenessRequest)(nil),              // 53: annulus.v1.SetLivenessRequest
-	(*InitClusterRequest_Server)(nil),       // 54: annulus.v1.InitClusterRequest.Server
-	(*ClusterStatus_Server)(nil),            // 55: annulus.v1.ClusterStatus.Server
-	(*OkToRestartResponse_Batch)(nil),       // 56: annulus.v1.OkToRestartResponse.Batch
-	(*OkToRestartResponse_Blocked)(nil),     // 57: annulus.v1.OkToRestartResponse.Blocked
-	(*OkToRestartResponse_HandingOver)(nil), // 58: annulus.v1.OkToRestartResponse.HandingOver
-	(*OkToRestartResponse_KeysAtRisk)(nil),  // 59: annulus.v1.OkToRestartResponse.KeysAtRisk
-	nil,                                     // 60: annulus.v1.RingStatus.NodeLoadEntry
-	(ReadMode)(0),                           // 61: annulus.v1.ReadMode
-	(*Freshness)(nil),                       // 62: annulus.v1.Freshness
-	(*SlotMap)(nil),                         // 63: annulus.v1.SlotMap
-	(*Burial)(nil),                          // 64: annulus.v1.Burial
-	(*SlotSpan)(nil),                        // 65: annulus.v1.SlotSpan
-	(*ChangeStatus)(nil),                    // 66: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),                // 67: annulus.v1.TransitionStatus
-	(*EpochCount)(nil),                      // 68: annulus.v1.EpochCount
-	(*Skew)(nil),                            // 69: annulus.v1.Skew
-	(*RepartitionStatus)(nil),               // 70: annulus.v1.RepartitionStatus
-	(*BalanceStatus)(nil),                   // 71: annulus.v1.BalanceStatus
-	(*ExternalStatus)(nil),                  // 72: annulus.v1.ExternalStatus
-	(*EpochRef)(nil),                        // 73: annulus.v1.EpochRef
-	(MemberState)(0),                        // 74: annulus.v1.MemberState
-	(Availability)(0),                       // 75: annulus.v1.Availability
-	(*TlsStatus)(nil),                       // 76: annulus.v1.TlsStatus
-	(*SnapshotBytes)(nil),                   // 77: annulus.v1.SnapshotBytes
-	(*Load)(nil),                            // 78: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 79: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 80: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 81: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 82: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 83: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 84: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 85: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 86: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 87: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 88: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 89: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 90: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 91: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 92: annulus.v1.AbortRepartitionRequest
-	(*NodeTaskRequest)(nil),                 // 93: annulus.v1.NodeTaskRequest
-	(*SetBalanceRequest)(nil),               // 94: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 95: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 96: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 97: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 98: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 99: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 100: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 101: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 102: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 103: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 104: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 105: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 106: annulus.v1.AdoptRingRequest
-	(*DeclareNodeRequest)(nil),              // 107: annulus.v1.DeclareNodeRequest
-	(*SetAvailabilityRequest)(nil),          // 108: annulus.v1.SetAvailabilityRequest
-	(*SetOwnerRequest)(nil),                 // 109: annulus.v1.SetOwnerRequest
-	(*BeginRecoveryRequest)(nil),            // 110: annulus.v1.BeginRecoveryRequest
-	(*UpgradeStatus)(nil),                   // 111: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 112: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 113: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 114: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 115: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 116: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 117: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 118: annulus.v1.RepartitionPlan
-	(*NodeTaskResponse)(nil),                // 119: annulus.v1.NodeTaskResponse
-	(*ListPlansResponse)(nil),               // 120: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 121: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 122: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 123: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 124: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 125: annulus.v1.RecoveryStatus
+	(Severity)(0),                           // 0: annulus.v1.Severity
+	(Health)(0),                             // 1: annulus.v1.Health
+	(*InitClusterRequest)(nil),              // 2: annulus.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),             // 3: annulus.v1.InitClusterResponse
+	(*ClusterStatusRequest)(nil),            // 4: annulus.v1.ClusterStatusRequest
+	(*ClusterStatus)(nil),                   // 5: annulus.v1.ClusterStatus
+	(*CreateRingRequest)(nil),               // 6: annulus.v1.CreateRingRequest
+	(*WarmUp)(nil),                          // 7: annulus.v1.WarmUp
+	(*SetWarmUpRequest)(nil),                // 8: annulus.v1.SetWarmUpRequest
+	(*FoundRingRequest)(nil),                // 9: annulus.v1.FoundRingRequest
+	(*JoinNodeRequest)(nil),                 // 10: annulus.v1.JoinNodeRequest
+	(*DrainNodeRequest)(nil),                // 11: annulus.v1.DrainNodeRequest
+	(*ReplaceNodeRequest)(nil),              // 12: annulus.v1.ReplaceNodeRequest
+	(*RemoveNodeRequest)(nil),               // 13: annulus.v1.RemoveNodeRequest
+	(*SetWeightRequest)(nil),                // 14: annulus.v1.SetWeightRequest
+	(*SetZoneRequest)(nil),                  // 15: annulus.v1.SetZoneRequest
+	(*DrainZoneRequest)(nil),                // 16: annulus.v1.DrainZoneRequest
+	(*SetReplicationRequest)(nil),           // 17: annulus.v1.SetReplicationRequest
+	(*ConvertRequest)(nil),                  // 18: annulus.v1.ConvertRequest
+	(*PinRequest)(nil),                      // 19: annulus.v1.PinRequest
+	(*UnpinRequest)(nil),                    // 20: annulus.v1.UnpinRequest
+	(*MaintainRequest)(nil),                 // 21: annulus.v1.MaintainRequest
+	(*OkToRestartRequest)(nil),              // 22: annulus.v1.OkToRestartRequest
+	(*OkToRestartResponse)(nil),             // 23: annulus.v1.OkToRestartResponse
+	(*AbortChangeRequest)(nil),              // 24: annulus.v1.AbortChangeRequest
+	(*ListChangesRequest)(nil),              // 25: annulus.v1.ListChangesRequest
+	(*ListChangesResponse)(nil),             // 26: annulus.v1.ListChangesResponse
+	(*WaitChangeRequest)(nil),               // 27: annulus.v1.WaitChangeRequest
+	(*SlotsAtRiskRequest)(nil),              // 28: annulus.v1.SlotsAtRiskRequest
+	(*SlotsAtRisk)(nil),                     // 29: annulus.v1.SlotsAtRisk
+	(*SettleRequest)(nil),                   // 30: annulus.v1.SettleRequest
+	(*AutoRemoveRequest)(nil),               // 31: annulus.v1.AutoRemoveRequest
+	(*SetSelfServiceRequest)(nil),           // 32: annulus.v1.SetSelfServiceRequest
+	(*StateLoss)(nil),                       // 33: annulus.v1.StateLoss
+	(*GetBalanceRequest)(nil),               // 34: annulus.v1.GetBalanceRequest
+	(*DiscardRetainedRequest)(nil),          // 35: annulus.v1.DiscardRetainedRequest
+	(*BrakeRequest)(nil),                    // 36: annulus.v1.BrakeRequest
+	(*MutationResponse)(nil),                // 37: annulus.v1.MutationResponse
+	(*ListRingsRequest)(nil),                // 38: annulus.v1.ListRingsRequest
+	(*ListRingsResponse)(nil),               // 39: annulus.v1.ListRingsResponse
+	(*GetRingRequest)(nil),                  // 40: annulus.v1.GetRingRequest
+	(*RingStatus)(nil),                      // 41: annulus.v1.RingStatus
+	(*ProjectedRing)(nil),                   // 42: annulus.v1.ProjectedRing
+	(*ProjectedMember)(nil),                 // 43: annulus.v1.ProjectedMember
+	(*Condition)(nil),                       // 44: annulus.v1.Condition
+	(*Adoption)(nil),                        // 45: annulus.v1.Adoption
+	(*Fork)(nil),                            // 46: annulus.v1.Fork
+	(*Watcher)(nil),                         // 47: annulus.v1.Watcher
+	(*PinStatus)(nil),                       // 48: annulus.v1.PinStatus
+	(*NodeStatus)(nil),                      // 49: annulus.v1.NodeStatus
+	(*WaveStatus)(nil),                      // 50: annulus.v1.WaveStatus
+	(*GetSnapshotRequest)(nil),              // 51: annulus.v1.GetSnapshotRequest
+	(*GetSnapshotResponse)(nil),             // 52: annulus.v1.GetSnapshotResponse
+	(*ListEpochsRequest)(nil),               // 53: annulus.v1.ListEpochsRequest
+	(*ListEpochsResponse)(nil),              // 54: annulus.v1.ListEpochsResponse
+	(*SetLivenessRequest)(nil),              // 55: annulus.v1.SetLivenessRequest
+	(*InitClusterRequest_Server)(nil),       // 56: annulus.v1.InitClusterRequest.Server
+	(*ClusterStatus_Server)(nil),            // 57: annulus.v1.ClusterStatus.Server
+	(*OkToRestartResponse_Batch)(nil),       // 58: annulus.v1.OkToRestartResponse.Batch
+	(*OkToRestartResponse_Blocked)(nil),     // 59: annulus.v1.OkToRestartResponse.Blocked
+	(*OkToRestartResponse_HandingOver)(nil), // 60: annulus.v1.OkToRestartResponse.HandingOver
+	(*OkToRestartResponse_KeysAtRisk)(nil),  // 61: annulus.v1.OkToRestartResponse.KeysAtRisk
+	nil,                                     // 62: annulus.v1.RingStatus.NodeLoadEntry
+	(ReadMode)(0),                           // 63: annulus.v1.ReadMode
+	(*Freshness)(nil),                       // 64: annulus.v1.Freshness
+	(*SlotMap)(nil),                         // 65: annulus.v1.SlotMap
+	(*Burial)(nil),                          // 66: annulus.v1.Burial
+	(*SlotSpan)(nil),                        // 67: annulus.v1.SlotSpan
+	(*ChangeStatus)(nil),                    // 68: annulus.v1.ChangeStatus
+	(*TransitionStatus)(nil),                // 69: annulus.v1.TransitionStatus
+	(*EpochCount)(nil),                      // 70: annulus.v1.EpochCount
+	(*Skew)(nil),                            // 71: annulus.v1.Skew
+	(*RepartitionStatus)(nil),               // 72: annulus.v1.RepartitionStatus
+	(*BalanceStatus)(nil),                   // 73: annulus.v1.BalanceStatus
+	(*ExternalStatus)(nil),                  // 74: annulus.v1.ExternalStatus
+	(*EpochRef)(nil),                        // 75: annulus.v1.EpochRef
+	(MemberState)(0),                        // 76: annulus.v1.MemberState
+	(Availability)(0),                       // 77: annulus.v1.Availability
+	(*TlsStatus)(nil),                       // 78: annulus.v1.TlsStatus
+	(*SnapshotBytes)(nil),                   // 79: annulus.v1.SnapshotBytes
+	(*Load)(nil),                            // 80: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 81: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 82: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 83: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 84: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 85: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 86: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 87: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 88: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 89: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 90: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 91: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 92: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 93: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 94: annulus.v1.AbortRepartitionRequest
+	(*NodeTaskRequest)(nil),                 // 95: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 96: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 97: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 98: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 99: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 100: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 101: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 102: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 103: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 104: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 105: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 106: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 107: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 108: annulus.v1.AdoptRingRequest
+	(*DeclareNodeRequest)(nil),              // 109: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),          // 110: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),                 // 111: annulus.v1.SetOwnerRequest
+	(*BeginRecoveryRequest)(nil),            // 112: annulus.v1.BeginRecoveryRequest
+	(*SetMoveLimitRequest)(nil),             // 113: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),               // 114: annulus.v1.EvenOwnersRequest
+	(*UpgradeStatus)(nil),                   // 115: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 116: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 117: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 118: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 119: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 120: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 121: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 122: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 123: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 124: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 125: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 126: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 127: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 128: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 129: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
-	54,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
-	61,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
-	62,  // 2: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
-	55,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
-	39,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
-	5,   // 5: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
-	5,   // 6: annulus.v1.SetWarmUpRequest.warm_up:type_name -> annulus.v1.WarmUp
-	63,  // 7: annulus.v1.FoundRingRequest.map:type_name -> annulus.v1.SlotMap
-	64,  // 8: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
-	64,  // 9: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
-	65,  // 10: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
-	65,  // 11: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
-	62,  // 12: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
-	56,  // 13: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
-	57,  // 14: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
-	58,  // 15: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	59,  // 16: annulus.v1.OkToRestartResponse.keys_at_risk:type_name -> annulus.v1.OkToRestartResponse.KeysAtRisk
-	61,  // 17: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
-	62,  // 18: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
-	66,  // 19: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
-	65,  // 20: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
-	65,  // 21: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
-	61,  // 22: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
-	62,  // 23: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
-	39,  // 24: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
-	61,  // 25: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
-	47,  // 26: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
-	66,  // 27: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
-	67,  // 28: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
-	48,  // 29: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
-	62,  // 30: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
-	68,  // 31: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
-	68,  // 32: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
-	46,  // 33: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
-	5,   // 34: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
-	43,  // 35: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
-	60,  // 36: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
-	69,  // 37: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
-	69,  // 38: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
-	69,  // 39: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
-	70,  // 40: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
-	42,  // 41: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
-	40,  // 42: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
-	71,  // 43: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
-	31,  // 44: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
-	72,  // 45: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
-	41,  // 46: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
-	65,  // 47: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
-	45,  // 48: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
-	44,  // 49: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
-	73,  // 50: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
-	65,  // 51: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
-	74,  // 52: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
-	75,  // 53: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
-	76,  // 54: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
-	61,  // 55: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	62,  // 56: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	77,  // 57: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	61,  // 58: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	62,  // 59: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	73,  // 60: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	76,  // 61: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	78,  // 62: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	0,   // 63: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	2,   // 64: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	79,  // 65: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	80,  // 66: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	81,  // 67: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	82,  // 68: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	83,  // 69: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	84,  // 70: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	85,  // 71: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	86,  // 72: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	87,  // 73: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	88,  // 74: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	88,  // 75: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	89,  // 76: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	90,  // 77: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	4,   // 78: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	7,   // 79: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	36,  // 80: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	38,  // 81: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	8,   // 82: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	9,   // 83: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	10,  // 84: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	11,  // 85: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	12,  // 86: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	13,  // 87: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	14,  // 88: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	15,  // 89: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	16,  // 90: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	91,  // 91: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	92,  // 92: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	17,  // 93: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	18,  // 94: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	19,  // 95: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	20,  // 96: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	26,  // 97: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	93,  // 98: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
-	23,  // 99: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	25,  // 100: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	22,  // 101: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	28,  // 102: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	34,  // 103: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	34,  // 104: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	33,  // 105: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	29,  // 106: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	30,  // 107: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
-	94,  // 108: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	32,  // 109: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	53,  // 110: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	95,  // 111: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	96,  // 112: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	97,  // 113: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	6,   // 114: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
-	98,  // 115: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	99,  // 116: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	100, // 117: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	101, // 118: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	101, // 119: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	102, // 120: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	103, // 121: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	104, // 122: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	49,  // 123: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	51,  // 124: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	105, // 125: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	106, // 126: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	107, // 127: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
-	108, // 128: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
-	109, // 129: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
-	110, // 130: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
-	1,   // 131: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	3,   // 132: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	111, // 133: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	112, // 134: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	113, // 135: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	114, // 136: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	114, // 137: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	114, // 138: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	114, // 139: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	114, // 140: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	115, // 141: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	35,  // 142: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	35,  // 143: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	116, // 144: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	117, // 145: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	35,  // 146: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	35,  // 147: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	37,  // 148: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	39,  // 149: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	35,  // 150: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	35,  // 151: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	35,  // 152: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	35,  // 153: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	35,  // 154: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	35,  // 155: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	35,  // 156: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	35,  // 157: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	35,  // 158: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	118, // 159: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	35,  // 160: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	35,  // 161: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	35,  // 162: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	35,  // 163: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	21,  // 164: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	27,  // 165: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	119, // 166: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
-	24,  // 167: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	66,  // 168: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	35,  // 169: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	35,  // 170: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	35,  // 171: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	35,  // 172: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	35,  // 173: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	35,  // 174: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	35,  // 175: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
-	35,  // 176: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	71,  // 177: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	35,  // 178: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	35,  // 179: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	35,  // 180: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	35,  // 181: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	35,  // 182: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
-	35,  // 183: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	120, // 184: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	121, // 185: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	35,  // 186: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	35,  // 187: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	122, // 188: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	123, // 189: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	124, // 190: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	50,  // 191: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	52,  // 192: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	125, // 193: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	35,  // 194: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	35,  // 195: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
-	35,  // 196: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
-	35,  // 197: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
-	35,  // 198: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
-	131, // [131:199] is the sub-list for method output_type
-	63,  // [63:131] is the sub-list for method input_type
-	63,  // [63:63] is the sub-list for extension type_name
-	63,  // [63:63] is the sub-list for extension extendee
-	0,   // [0:63] is the sub-list for field type_name
+	56,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
+	63,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
+	64,  // 2: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
+	57,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
+	41,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
+	7,   // 5: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
+	7,   // 6: annulus.v1.SetWarmUpRequest.warm_up:type_name -> annulus.v1.WarmUp
+	65,  // 7: annulus.v1.FoundRingRequest.map:type_name -> annulus.v1.SlotMap
+	66,  // 8: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
+	66,  // 9: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
+	67,  // 10: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
+	67,  // 11: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
+	64,  // 12: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
+	58,  // 13: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
+	59,  // 14: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
+	60,  // 15: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	61,  // 16: annulus.v1.OkToRestartResponse.keys_at_risk:type_name -> annulus.v1.OkToRestartResponse.KeysAtRisk
+	60,  // 17: annulus.v1.OkToRestartResponse.moving:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	63,  // 18: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
+	64,  // 19: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
+	68,  // 20: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
+	67,  // 21: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
+	67,  // 22: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
+	63,  // 23: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
+	64,  // 24: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
+	41,  // 25: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
+	63,  // 26: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
+	49,  // 27: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
+	68,  // 28: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
+	69,  // 29: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
+	50,  // 30: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
+	64,  // 31: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
+	70,  // 32: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
+	70,  // 33: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
+	48,  // 34: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
+	7,   // 35: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
+	45,  // 36: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
+	62,  // 37: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
+	71,  // 38: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
+	71,  // 39: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
+	71,  // 40: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
+	72,  // 41: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
+	44,  // 42: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
+	42,  // 43: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
+	73,  // 44: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
+	33,  // 45: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
+	74,  // 46: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
+	1,   // 47: annulus.v1.RingStatus.health:type_name -> annulus.v1.Health
+	43,  // 48: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
+	67,  // 49: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
+	0,   // 50: annulus.v1.Condition.severity:type_name -> annulus.v1.Severity
+	47,  // 51: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
+	46,  // 52: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
+	75,  // 53: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
+	67,  // 54: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
+	76,  // 55: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
+	77,  // 56: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
+	78,  // 57: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
+	63,  // 58: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	64,  // 59: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	79,  // 60: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	63,  // 61: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	64,  // 62: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	75,  // 63: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	78,  // 64: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	80,  // 65: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	2,   // 66: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	4,   // 67: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	81,  // 68: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	82,  // 69: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	83,  // 70: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	84,  // 71: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	85,  // 72: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	86,  // 73: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	87,  // 74: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	88,  // 75: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	89,  // 76: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	90,  // 77: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	90,  // 78: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	91,  // 79: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	92,  // 80: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	6,   // 81: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	9,   // 82: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	38,  // 83: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	40,  // 84: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	10,  // 85: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	11,  // 86: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	12,  // 87: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	13,  // 88: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	14,  // 89: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	15,  // 90: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	16,  // 91: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	17,  // 92: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	18,  // 93: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	93,  // 94: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	94,  // 95: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	19,  // 96: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	20,  // 97: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	21,  // 98: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	22,  // 99: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	28,  // 100: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	95,  // 101: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	25,  // 102: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	27,  // 103: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	24,  // 104: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	30,  // 105: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	36,  // 106: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	36,  // 107: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	35,  // 108: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	31,  // 109: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	32,  // 110: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
+	96,  // 111: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	34,  // 112: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	55,  // 113: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	97,  // 114: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	98,  // 115: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	99,  // 116: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	8,   // 117: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
+	100, // 118: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	101, // 119: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	102, // 120: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	103, // 121: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	103, // 122: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	104, // 123: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	105, // 124: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	106, // 125: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	51,  // 126: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	53,  // 127: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	107, // 128: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	108, // 129: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	109, // 130: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
+	110, // 131: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
+	111, // 132: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
+	112, // 133: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
+	113, // 134: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
+	114, // 135: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
+	3,   // 136: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	5,   // 137: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	115, // 138: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	116, // 139: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	117, // 140: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	118, // 141: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	118, // 142: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	118, // 143: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	118, // 144: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	118, // 145: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	119, // 146: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	37,  // 147: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	37,  // 148: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	120, // 149: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	121, // 150: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	37,  // 151: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	37,  // 152: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	39,  // 153: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	41,  // 154: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	37,  // 155: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	37,  // 156: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	37,  // 157: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	37,  // 158: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	37,  // 159: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	37,  // 160: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	37,  // 161: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	37,  // 162: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	37,  // 163: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	122, // 164: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	37,  // 165: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	37,  // 166: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	37,  // 167: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	37,  // 168: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	23,  // 169: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	29,  // 170: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	123, // 171: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	26,  // 172: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	68,  // 173: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	37,  // 174: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	37,  // 175: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	37,  // 176: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	37,  // 177: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	37,  // 178: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	37,  // 179: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	37,  // 180: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
+	37,  // 181: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	73,  // 182: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	37,  // 183: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	37,  // 184: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	37,  // 185: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	37,  // 186: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	37,  // 187: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
+	37,  // 188: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	124, // 189: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	125, // 190: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	37,  // 191: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	37,  // 192: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	126, // 193: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	127, // 194: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	128, // 195: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	52,  // 196: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	54,  // 197: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	129, // 198: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	37,  // 199: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	37,  // 200: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
+	37,  // 201: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
+	37,  // 202: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
+	37,  // 203: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
+	37,  // 204: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
+	37,  // 205: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
+	136, // [136:206] is the sub-list for method output_type
+	66,  // [66:136] is the sub-list for method input_type
+	66,  // [66:66] is the sub-list for extension type_name
+	66,  // [66:66] is the sub-list for extension extendee
+	0,   // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }
@@ -6109,13 +6284,14 @@ func file_annulus_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_admin_proto_rawDesc), len(file_annulus_v1_admin_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      2,
 			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_annulus_v1_admin_proto_goTypes,
 		DependencyIndexes: file_annulus_v1_admin_proto_depIdxs,
+		EnumInfos:         file_annulus_v1_admin_proto_enumTypes,
 		MessageInfos:      file_annulus_v1_admin_proto_msgTypes,
 	}.Build()
 	File_annulus_v1_admin_proto = out.File

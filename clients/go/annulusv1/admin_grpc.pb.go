@@ -87,6 +87,8 @@ const (
 	Admin_SetAvailability_FullMethodName    = "/annulus.v1.Admin/SetAvailability"
 	Admin_SetOwner_FullMethodName           = "/annulus.v1.Admin/SetOwner"
 	Admin_BeginRecovery_FullMethodName      = "/annulus.v1.Admin/BeginRecovery"
+	Admin_SetMoveLimit_FullMethodName       = "/annulus.v1.Admin/SetMoveLimit"
+	Admin_EvenOwners_FullMethodName         = "/annulus.v1.Admin/EvenOwners"
 )
 
 // AdminClient is the client API for Admin service.
@@ -220,6 +222,10 @@ type AdminClient interface {
 	SetOwner(ctx context.Context, in *SetOwnerRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 	// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
 	BeginRecovery(ctx context.Context, in *BeginRecoveryRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+	SetMoveLimit(ctx context.Context, in *SetMoveLimitRequest, opts ...grpc.CallOption) (*MutationResponse, error)
+	// Begins to even out the owners of an external ring. ExternalStatus.evens_owners is set until that is done.
+	EvenOwners(ctx context.Context, in *EvenOwnersRequest, opts ...grpc.CallOption) (*MutationResponse, error)
 }
 
 type adminClient struct {
@@ -919,6 +925,26 @@ func (c *adminClient) BeginRecovery(ctx context.Context, in *BeginRecoveryReques
 	return out, nil
 }
 
+func (c *adminClient) SetMoveLimit(ctx context.Context, in *SetMoveLimitRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_SetMoveLimit_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) EvenOwners(ctx context.Context, in *EvenOwnersRequest, opts ...grpc.CallOption) (*MutationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MutationResponse)
+	err := c.cc.Invoke(ctx, Admin_EvenOwners_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -1050,6 +1076,10 @@ type AdminServer interface {
 	SetOwner(context.Context, *SetOwnerRequest) (*MutationResponse, error)
 	// Freezes an external ring until AdoptRing brings the surveys of its members. Needs the admin role.
 	BeginRecovery(context.Context, *BeginRecoveryRequest) (*MutationResponse, error)
+	// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+	SetMoveLimit(context.Context, *SetMoveLimitRequest) (*MutationResponse, error)
+	// Begins to even out the owners of an external ring. ExternalStatus.evens_owners is set until that is done.
+	EvenOwners(context.Context, *EvenOwnersRequest) (*MutationResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -1263,6 +1293,12 @@ func (UnimplementedAdminServer) SetOwner(context.Context, *SetOwnerRequest) (*Mu
 }
 func (UnimplementedAdminServer) BeginRecovery(context.Context, *BeginRecoveryRequest) (*MutationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BeginRecovery not implemented")
+}
+func (UnimplementedAdminServer) SetMoveLimit(context.Context, *SetMoveLimitRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetMoveLimit not implemented")
+}
+func (UnimplementedAdminServer) EvenOwners(context.Context, *EvenOwnersRequest) (*MutationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method EvenOwners not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -2502,6 +2538,42 @@ func _Admin_BeginRecovery_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_SetMoveLimit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetMoveLimitRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetMoveLimit(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetMoveLimit_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetMoveLimit(ctx, req.(*SetMoveLimitRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_EvenOwners_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EvenOwnersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).EvenOwners(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_EvenOwners_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).EvenOwners(ctx, req.(*EvenOwnersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -2776,6 +2848,14 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "BeginRecovery",
 			Handler:    _Admin_BeginRecovery_Handler,
+		},
+		{
+			MethodName: "SetMoveLimit",
+			Handler:    _Admin_SetMoveLimit_Handler,
+		},
+		{
+			MethodName: "EvenOwners",
+			Handler:    _Admin_EvenOwners_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -606,8 +606,12 @@ type ExternalStatus struct {
 	// The slots of the running transition that have switched, and those that have yet to.
 	SwitchedSlots  uint32 `protobuf:"varint,5,opt,name=switched_slots,json=switchedSlots,proto3" json:"switched_slots,omitempty"`
 	RemainingSlots uint32 `protobuf:"varint,6,opt,name=remaining_slots,json=remainingSlots,proto3" json:"remaining_slots,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// How many moves advance at a time. 0 from a server that cannot change it.
+	ConcurrentMoves uint32 `protobuf:"varint,7,opt,name=concurrent_moves,json=concurrentMoves,proto3" json:"concurrent_moves,omitempty"`
+	// Whether the leader is evening out the owners.
+	EvensOwners   bool `protobuf:"varint,8,opt,name=evens_owners,json=evensOwners,proto3" json:"evens_owners,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExternalStatus) Reset() {
@@ -680,6 +684,20 @@ func (x *ExternalStatus) GetRemainingSlots() uint32 {
 		return x.RemainingSlots
 	}
 	return 0
+}
+
+func (x *ExternalStatus) GetConcurrentMoves() uint32 {
+	if x != nil {
+		return x.ConcurrentMoves
+	}
+	return 0
+}
+
+func (x *ExternalStatus) GetEvensOwners() bool {
+	if x != nil {
+		return x.EvensOwners
+	}
+	return false
 }
 
 type ClaimTaskRequest struct {
@@ -1388,7 +1406,8 @@ type SetOwnerRequest struct {
 	// Either slots, or a member: that selects the slots that it owns and `node` replicates.
 	Slots []*SlotSpan `protobuf:"bytes,4,rep,name=slots,proto3" json:"slots,omitempty"`
 	From  string      `protobuf:"bytes,5,opt,name=from,proto3" json:"from,omitempty"`
-	// An epoch in which the caller saw the old owners. Fails with StaleTerm if any slot has changed its owner since.
+	// The epoch that the caller read before it asked the store for its owner. Fails with StaleTerm if another owner of
+	// any slot may have been recorded or confirmed since. Read the epoch again then, and after that the store.
 	ExpectedTerm  uint64 `protobuf:"varint,6,opt,name=expected_term,json=expectedTerm,proto3" json:"expected_term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1466,6 +1485,119 @@ func (x *SetOwnerRequest) GetExpectedTerm() uint64 {
 	return 0
 }
 
+type SetMoveLimitRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	Ring      string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
+	// From 1 to 64.
+	ConcurrentMoves uint32 `protobuf:"varint,3,opt,name=concurrent_moves,json=concurrentMoves,proto3" json:"concurrent_moves,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *SetMoveLimitRequest) Reset() {
+	*x = SetMoveLimitRequest{}
+	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetMoveLimitRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetMoveLimitRequest) ProtoMessage() {}
+
+func (x *SetMoveLimitRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetMoveLimitRequest.ProtoReflect.Descriptor instead.
+func (*SetMoveLimitRequest) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *SetMoveLimitRequest) GetRequestId() []byte {
+	if x != nil {
+		return x.RequestId
+	}
+	return nil
+}
+
+func (x *SetMoveLimitRequest) GetRing() string {
+	if x != nil {
+		return x.Ring
+	}
+	return ""
+}
+
+func (x *SetMoveLimitRequest) GetConcurrentMoves() uint32 {
+	if x != nil {
+		return x.ConcurrentMoves
+	}
+	return 0
+}
+
+type EvenOwnersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RequestId     []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	Ring          string                 `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EvenOwnersRequest) Reset() {
+	*x = EvenOwnersRequest{}
+	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EvenOwnersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EvenOwnersRequest) ProtoMessage() {}
+
+func (x *EvenOwnersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EvenOwnersRequest.ProtoReflect.Descriptor instead.
+func (*EvenOwnersRequest) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *EvenOwnersRequest) GetRequestId() []byte {
+	if x != nil {
+		return x.RequestId
+	}
+	return nil
+}
+
+func (x *EvenOwnersRequest) GetRing() string {
+	if x != nil {
+		return x.Ring
+	}
+	return ""
+}
+
 // An existing assignment, which a bootstrap imports.
 type SlotMap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1479,7 +1611,7 @@ type SlotMap struct {
 
 func (x *SlotMap) Reset() {
 	*x = SlotMap{}
-	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	mi := &file_annulus_v1_external_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1491,7 +1623,7 @@ func (x *SlotMap) String() string {
 func (*SlotMap) ProtoMessage() {}
 
 func (x *SlotMap) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	mi := &file_annulus_v1_external_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1504,7 +1636,7 @@ func (x *SlotMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotMap.ProtoReflect.Descriptor instead.
 func (*SlotMap) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{17}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SlotMap) GetRows() []*SlotMap_Row {
@@ -1533,7 +1665,7 @@ type BeginRecoveryRequest struct {
 
 func (x *BeginRecoveryRequest) Reset() {
 	*x = BeginRecoveryRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	mi := &file_annulus_v1_external_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1545,7 +1677,7 @@ func (x *BeginRecoveryRequest) String() string {
 func (*BeginRecoveryRequest) ProtoMessage() {}
 
 func (x *BeginRecoveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	mi := &file_annulus_v1_external_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1558,7 +1690,7 @@ func (x *BeginRecoveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRecoveryRequest.ProtoReflect.Descriptor instead.
 func (*BeginRecoveryRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{18}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BeginRecoveryRequest) GetRequestId() []byte {
@@ -1599,7 +1731,7 @@ type MemberSurvey struct {
 
 func (x *MemberSurvey) Reset() {
 	*x = MemberSurvey{}
-	mi := &file_annulus_v1_external_proto_msgTypes[19]
+	mi := &file_annulus_v1_external_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1743,7 @@ func (x *MemberSurvey) String() string {
 func (*MemberSurvey) ProtoMessage() {}
 
 func (x *MemberSurvey) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[19]
+	mi := &file_annulus_v1_external_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1756,7 @@ func (x *MemberSurvey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberSurvey.ProtoReflect.Descriptor instead.
 func (*MemberSurvey) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MemberSurvey) GetNode() string {
@@ -1682,7 +1814,7 @@ type MoveTask_Member struct {
 
 func (x *MoveTask_Member) Reset() {
 	*x = MoveTask_Member{}
-	mi := &file_annulus_v1_external_proto_msgTypes[20]
+	mi := &file_annulus_v1_external_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1694,7 +1826,7 @@ func (x *MoveTask_Member) String() string {
 func (*MoveTask_Member) ProtoMessage() {}
 
 func (x *MoveTask_Member) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[20]
+	mi := &file_annulus_v1_external_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1750,7 +1882,7 @@ type MoveTask_Group struct {
 
 func (x *MoveTask_Group) Reset() {
 	*x = MoveTask_Group{}
-	mi := &file_annulus_v1_external_proto_msgTypes[21]
+	mi := &file_annulus_v1_external_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1762,7 +1894,7 @@ func (x *MoveTask_Group) String() string {
 func (*MoveTask_Group) ProtoMessage() {}
 
 func (x *MoveTask_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[21]
+	mi := &file_annulus_v1_external_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1812,7 +1944,7 @@ type AuditStoresRequest_Finding struct {
 
 func (x *AuditStoresRequest_Finding) Reset() {
 	*x = AuditStoresRequest_Finding{}
-	mi := &file_annulus_v1_external_proto_msgTypes[22]
+	mi := &file_annulus_v1_external_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1824,7 +1956,7 @@ func (x *AuditStoresRequest_Finding) String() string {
 func (*AuditStoresRequest_Finding) ProtoMessage() {}
 
 func (x *AuditStoresRequest_Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[22]
+	mi := &file_annulus_v1_external_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +2006,7 @@ type SlotMap_Row struct {
 
 func (x *SlotMap_Row) Reset() {
 	*x = SlotMap_Row{}
-	mi := &file_annulus_v1_external_proto_msgTypes[23]
+	mi := &file_annulus_v1_external_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +2018,7 @@ func (x *SlotMap_Row) String() string {
 func (*SlotMap_Row) ProtoMessage() {}
 
 func (x *SlotMap_Row) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[23]
+	mi := &file_annulus_v1_external_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +2031,7 @@ func (x *SlotMap_Row) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotMap_Row.ProtoReflect.Descriptor instead.
 func (*SlotMap_Row) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{17, 0}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19, 0}
 }
 
 func (x *SlotMap_Row) GetSlots() []*SlotSpan {
@@ -1942,7 +2074,7 @@ type MemberSurvey_Entry struct {
 
 func (x *MemberSurvey_Entry) Reset() {
 	*x = MemberSurvey_Entry{}
-	mi := &file_annulus_v1_external_proto_msgTypes[24]
+	mi := &file_annulus_v1_external_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1954,7 +2086,7 @@ func (x *MemberSurvey_Entry) String() string {
 func (*MemberSurvey_Entry) ProtoMessage() {}
 
 func (x *MemberSurvey_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[24]
+	mi := &file_annulus_v1_external_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1967,7 +2099,7 @@ func (x *MemberSurvey_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberSurvey_Entry.ProtoReflect.Descriptor instead.
 func (*MemberSurvey_Entry) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19, 0}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21, 0}
 }
 
 func (x *MemberSurvey_Entry) GetSlots() []uint32 {
@@ -2081,7 +2213,7 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\tfenced_ms\x18\x10 \x01(\x04H\x01R\bfencedMs\x88\x01\x01B\x10\n" +
 	"\x0e_lease_left_msB\f\n" +
 	"\n" +
-	"_fenced_ms\"\xe8\x01\n" +
+	"_fenced_ms\"\xb6\x02\n" +
 	"\x0eExternalStatus\x12,\n" +
 	"\x05moves\x18\x01 \x03(\v2\x16.annulus.v1.MoveStatusR\x05moves\x12\x1d\n" +
 	"\n" +
@@ -2089,7 +2221,9 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x06movers\x18\x03 \x03(\tR\x06movers\x12!\n" +
 	"\ffenced_slots\x18\x04 \x01(\rR\vfencedSlots\x12%\n" +
 	"\x0eswitched_slots\x18\x05 \x01(\rR\rswitchedSlots\x12'\n" +
-	"\x0fremaining_slots\x18\x06 \x01(\rR\x0eremainingSlots\"\x82\x02\n" +
+	"\x0fremaining_slots\x18\x06 \x01(\rR\x0eremainingSlots\x12)\n" +
+	"\x10concurrent_moves\x18\a \x01(\rR\x0fconcurrentMoves\x12!\n" +
+	"\fevens_owners\x18\b \x01(\bR\vevensOwners\"\x82\x02\n" +
 	"\x10ClaimTaskRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -2166,7 +2300,16 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12*\n" +
 	"\x05slots\x18\x04 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\x12\x12\n" +
 	"\x04from\x18\x05 \x01(\tR\x04from\x12#\n" +
-	"\rexpected_term\x18\x06 \x01(\x04R\fexpectedTerm\"\xb2\x01\n" +
+	"\rexpected_term\x18\x06 \x01(\x04R\fexpectedTerm\"s\n" +
+	"\x13SetMoveLimitRequest\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\x12)\n" +
+	"\x10concurrent_moves\x18\x03 \x01(\rR\x0fconcurrentMoves\"F\n" +
+	"\x11EvenOwnersRequest\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
+	"\x04ring\x18\x02 \x01(\tR\x04ring\"\xb2\x01\n" +
 	"\aSlotMap\x12+\n" +
 	"\x04rows\x18\x01 \x03(\v2\x17.annulus.v1.SlotMap.RowR\x04rows\x12\x1d\n" +
 	"\n" +
@@ -2224,7 +2367,7 @@ func file_annulus_v1_external_proto_rawDescGZIP() []byte {
 }
 
 var file_annulus_v1_external_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_annulus_v1_external_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_annulus_v1_external_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_annulus_v1_external_proto_goTypes = []any{
 	(FinishTaskRequest_TaskResult)(0),  // 0: annulus.v1.FinishTaskRequest.TaskResult
 	(*MoveToken)(nil),                  // 1: annulus.v1.MoveToken
@@ -2244,24 +2387,26 @@ var file_annulus_v1_external_proto_goTypes = []any{
 	(*DeclareNodeRequest)(nil),         // 15: annulus.v1.DeclareNodeRequest
 	(*SetAvailabilityRequest)(nil),     // 16: annulus.v1.SetAvailabilityRequest
 	(*SetOwnerRequest)(nil),            // 17: annulus.v1.SetOwnerRequest
-	(*SlotMap)(nil),                    // 18: annulus.v1.SlotMap
-	(*BeginRecoveryRequest)(nil),       // 19: annulus.v1.BeginRecoveryRequest
-	(*MemberSurvey)(nil),               // 20: annulus.v1.MemberSurvey
-	(*MoveTask_Member)(nil),            // 21: annulus.v1.MoveTask.Member
-	(*MoveTask_Group)(nil),             // 22: annulus.v1.MoveTask.Group
-	(*AuditStoresRequest_Finding)(nil), // 23: annulus.v1.AuditStoresRequest.Finding
-	(*SlotMap_Row)(nil),                // 24: annulus.v1.SlotMap.Row
-	(*MemberSurvey_Entry)(nil),         // 25: annulus.v1.MemberSurvey.Entry
-	(*SlotSpan)(nil),                   // 26: annulus.v1.SlotSpan
+	(*SetMoveLimitRequest)(nil),        // 18: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),          // 19: annulus.v1.EvenOwnersRequest
+	(*SlotMap)(nil),                    // 20: annulus.v1.SlotMap
+	(*BeginRecoveryRequest)(nil),       // 21: annulus.v1.BeginRecoveryRequest
+	(*MemberSurvey)(nil),               // 22: annulus.v1.MemberSurvey
+	(*MoveTask_Member)(nil),            // 23: annulus.v1.MoveTask.Member
+	(*MoveTask_Group)(nil),             // 24: annulus.v1.MoveTask.Group
+	(*AuditStoresRequest_Finding)(nil), // 25: annulus.v1.AuditStoresRequest.Finding
+	(*SlotMap_Row)(nil),                // 26: annulus.v1.SlotMap.Row
+	(*MemberSurvey_Entry)(nil),         // 27: annulus.v1.MemberSurvey.Entry
+	(*SlotSpan)(nil),                   // 28: annulus.v1.SlotSpan
 }
 var file_annulus_v1_external_proto_depIdxs = []int32{
 	1,  // 0: annulus.v1.MoveTask.token:type_name -> annulus.v1.MoveToken
-	21, // 1: annulus.v1.MoveTask.source:type_name -> annulus.v1.MoveTask.Member
-	21, // 2: annulus.v1.MoveTask.target:type_name -> annulus.v1.MoveTask.Member
-	22, // 3: annulus.v1.MoveTask.groups:type_name -> annulus.v1.MoveTask.Group
-	21, // 4: annulus.v1.MoveTask.members:type_name -> annulus.v1.MoveTask.Member
+	23, // 1: annulus.v1.MoveTask.source:type_name -> annulus.v1.MoveTask.Member
+	23, // 2: annulus.v1.MoveTask.target:type_name -> annulus.v1.MoveTask.Member
+	24, // 3: annulus.v1.MoveTask.groups:type_name -> annulus.v1.MoveTask.Group
+	23, // 4: annulus.v1.MoveTask.members:type_name -> annulus.v1.MoveTask.Member
 	5,  // 5: annulus.v1.ListMovesResponse.moves:type_name -> annulus.v1.MoveStatus
-	26, // 6: annulus.v1.MoveStatus.slots:type_name -> annulus.v1.SlotSpan
+	28, // 6: annulus.v1.MoveStatus.slots:type_name -> annulus.v1.SlotSpan
 	1,  // 7: annulus.v1.MoveStatus.token:type_name -> annulus.v1.MoveToken
 	5,  // 8: annulus.v1.ExternalStatus.moves:type_name -> annulus.v1.MoveStatus
 	1,  // 9: annulus.v1.ClaimTaskRequest.newest_token:type_name -> annulus.v1.MoveToken
@@ -2272,13 +2417,13 @@ var file_annulus_v1_external_proto_depIdxs = []int32{
 	1,  // 14: annulus.v1.FinishTaskRequest.stored_token:type_name -> annulus.v1.MoveToken
 	2,  // 15: annulus.v1.FinishTaskResponse.next:type_name -> annulus.v1.MoveTask
 	1,  // 16: annulus.v1.AuditStoresRequest.token:type_name -> annulus.v1.MoveToken
-	23, // 17: annulus.v1.AuditStoresRequest.findings:type_name -> annulus.v1.AuditStoresRequest.Finding
+	25, // 17: annulus.v1.AuditStoresRequest.findings:type_name -> annulus.v1.AuditStoresRequest.Finding
 	2,  // 18: annulus.v1.AuditStoresResponse.map:type_name -> annulus.v1.MoveTask
-	26, // 19: annulus.v1.SetOwnerRequest.slots:type_name -> annulus.v1.SlotSpan
-	24, // 20: annulus.v1.SlotMap.rows:type_name -> annulus.v1.SlotMap.Row
+	28, // 19: annulus.v1.SetOwnerRequest.slots:type_name -> annulus.v1.SlotSpan
+	26, // 20: annulus.v1.SlotMap.rows:type_name -> annulus.v1.SlotMap.Row
 	1,  // 21: annulus.v1.MemberSurvey.token:type_name -> annulus.v1.MoveToken
-	25, // 22: annulus.v1.MemberSurvey.entries:type_name -> annulus.v1.MemberSurvey.Entry
-	26, // 23: annulus.v1.SlotMap.Row.slots:type_name -> annulus.v1.SlotSpan
+	27, // 22: annulus.v1.MemberSurvey.entries:type_name -> annulus.v1.MemberSurvey.Entry
+	28, // 23: annulus.v1.SlotMap.Row.slots:type_name -> annulus.v1.SlotSpan
 	1,  // 24: annulus.v1.MemberSurvey.Entry.activation:type_name -> annulus.v1.MoveToken
 	3,  // 25: annulus.v1.Mover.ListMoves:input_type -> annulus.v1.ListMovesRequest
 	7,  // 26: annulus.v1.Mover.ClaimTask:input_type -> annulus.v1.ClaimTaskRequest
@@ -2306,14 +2451,14 @@ func file_annulus_v1_external_proto_init() {
 	file_annulus_v1_external_proto_msgTypes[4].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[10].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[14].OneofWrappers = []any{}
-	file_annulus_v1_external_proto_msgTypes[19].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_external_proto_rawDesc), len(file_annulus_v1_external_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

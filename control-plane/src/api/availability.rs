@@ -62,11 +62,12 @@ fn marked_down(ring: &RingState) -> BTreeSet<Handle> {
         .collect()
 }
 
-/// Counts the slots that stay fenced or whose owner is down. Only the store knows its quorums.
+/// Counts the slots that stay fenced, whose owner is down, or that lack a write quorum.
 fn external_outage(ring: &RingState, wall_ms: u64) -> u32 {
     let moves = ring.external.moves.values();
     let fenced = moves.filter(|one| one.fenced_ms(wall_ms) >= Some(LONG_FENCE_MS));
     let mut slots = BTreeSet::from_iter(fenced.flat_map(|one| &one.slots).copied());
+    slots.extend(ring.slots_without_quorum());
     let down = marked_down(ring);
     slots.extend(ring.slots.slots().filter(|slot| {
         let owner = ring.slots.list(*slot).first();

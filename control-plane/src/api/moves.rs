@@ -44,6 +44,8 @@ pub(super) fn status(
         move_count: count(moves.len()),
         movers: connected(reports),
         fenced_slots: count(fenced.map(|one| one.slots.len()).sum()),
+        concurrent_moves: count(ring.external.concurrent_moves()),
+        evens_owners: ring.external.evens_owners,
         switched_slots: ring.external.switched,
         remaining_slots: count(ring.transition.as_ref().map_or(0, |one| one.target.len())),
     }
@@ -93,7 +95,8 @@ fn message(id: MoveId, one: &Move, wait: Option<Wait>, wall_ms: u64) -> v1::Move
         Some(Wait::Grace(_)) => "grace",
         Some(Wait::Unactivated(_)) => "unactivated",
         Some(Wait::Down(_)) => "down",
-        Some(Wait::Fenced(_) | Wait::Copies | Wait::Deletions) => "queued",
+        Some(Wait::Maintenance(_)) => "maintenance",
+        Some(Wait::Fenced(_) | Wait::Copies(_) | Wait::Deletions) => "queued",
         Some(Wait::Backoff(_)) => "backoff",
     };
     let wait = wait.filter(|wait| *wait != Wait::Claimed);

@@ -129,5 +129,11 @@ fn external_kind(command: &ExternalCommand) -> &'static str {
         ExternalCommand::Stop { .. } => "stop_transition",
         ExternalCommand::End { .. } => "end_transition",
         ExternalCommand::ExpectAudits => "expect_audits",
+        ExternalCommand::RenewEpoch { .. } => "renew_epoch",
+        ExternalCommand::SetMoveLimit { .. } => "set_move_limit",
+        ExternalCommand::EvenOwners | ExternalCommand::OwnersEven => "even_owners",
+        ExternalCommand::OpenHandover { .. } => "open_handover",
+        ExternalCommand::Redirect { .. } => "redirect_move",
+        ExternalCommand::Detour { .. } => "detour",
     }
 }

@@ -75,6 +75,8 @@ pub(super) fn of(ring: &RingStatus, one: &Condition) -> Severity {
         | Code::MoveBlocked
         | Code::MoveFailing
         | Code::MoverMissing
+        | Code::OwnersUneven
+        | Code::TooFewSlots
         | Code::StoreUnverified => Warning,
 
         // The node's only copies are lost if it is removed after the maintenance.

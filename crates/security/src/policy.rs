@@ -138,7 +138,9 @@ fn admin(method: &str) -> Option<Policy> {
         | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness" | "DeleteRing"
         | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan" | "AdoptRing"
         | "AbortRepartition" | "SetBalance" | "RunNodeTask" | "DeclareNode" | "SetAvailability"
-        | "SetOwner" | "SetWarmUp" => change(OPERATORS, Scope::RingInField2),
+        | "SetOwner" | "SetMoveLimit" | "EvenOwners" | "SetWarmUp" => {
+            change(OPERATORS, Scope::RingInField2)
+        }
 
         "BeginRecovery" => change(&[Admin], Scope::RingInField2),
         "ListRevoked" => read(&[Admin], Scope::Cluster),

@@ -1376,6 +1376,12 @@ pub struct ExternalStatus {
     pub switched_slots: u32,
     #[prost(uint32, tag = "6")]
     pub remaining_slots: u32,
+    /// How many moves advance at a time. 0 from a server that cannot change it.
+    #[prost(uint32, tag = "7")]
+    pub concurrent_moves: u32,
+    /// Whether the leader is evening out the owners.
+    #[prost(bool, tag = "8")]
+    pub evens_owners: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClaimTaskRequest {
@@ -1584,9 +1590,27 @@ pub struct SetOwnerRequest {
     pub slots: ::prost::alloc::vec::Vec<SlotSpan>,
     #[prost(string, tag = "5")]
     pub from: ::prost::alloc::string::String,
-    /// An epoch in which the caller saw the old owners. Fails with StaleTerm if any slot has changed its owner since.
+    /// The epoch that the caller read before it asked the store for its owner. Fails with StaleTerm if another owner of
+    /// any slot may have been recorded or confirmed since. Read the epoch again then, and after that the store.
     #[prost(uint64, tag = "6")]
     pub expected_term: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetMoveLimitRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
+    /// From 1 to 64.
+    #[prost(uint32, tag = "3")]
+    pub concurrent_moves: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EvenOwnersRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub ring: ::prost::alloc::string::String,
 }
 /// An existing assignment, which a bootstrap imports.
 #[derive(Eq, Hash)]
@@ -3537,6 +3561,9 @@ pub struct OkToRestartResponse {
     /// Requested cache nodes that may have keys which another replica lacks.
     #[prost(message, repeated, tag = "8")]
     pub keys_at_risk: ::prost::alloc::vec::Vec<ok_to_restart_response::KeysAtRisk>,
+    /// Members of an external ring that cannot be stopped before a mover has finished its task for these slots.
+    #[prost(message, repeated, tag = "9")]
+    pub moving: ::prost::alloc::vec::Vec<ok_to_restart_response::HandingOver>,
 }
 /// Nested message and enum types in `OkToRestartResponse`.
 pub mod ok_to_restart_response {
@@ -5954,6 +5981,56 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("annulus.v1.Admin", "BeginRecovery"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+        pub async fn set_move_limit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetMoveLimitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Admin/SetMoveLimit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Admin", "SetMoveLimit"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Begins to even out the owners of an external ring. ExternalStatus.evens_owners is set until that is done.
+        pub async fn even_owners(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EvenOwnersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/annulus.v1.Admin/EvenOwners",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("annulus.v1.Admin", "EvenOwners"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -6471,6 +6548,22 @@ pub mod admin_server {
         async fn begin_recovery(
             &self,
             request: tonic::Request<super::BeginRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        >;
+        /// Sets how many moves of an external ring advance at a time. This and the following need feature level 6.
+        async fn set_move_limit(
+            &self,
+            request: tonic::Request<super::SetMoveLimitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MutationResponse>,
+            tonic::Status,
+        >;
+        /// Begins to even out the owners of an external ring. ExternalStatus.evens_owners is set until that is done.
+        async fn even_owners(
+            &self,
+            request: tonic::Request<super::EvenOwnersRequest>,
         ) -> std::result::Result<
             tonic::Response<super::MutationResponse>,
             tonic::Status,
@@ -9500,6 +9593,94 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BeginRecoverySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Admin/SetMoveLimit" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetMoveLimitSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::SetMoveLimitRequest>
+                    for SetMoveLimitSvc<T> {
+                        type Response = super::MutationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetMoveLimitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_move_limit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetMoveLimitSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/annulus.v1.Admin/EvenOwners" => {
+                    #[allow(non_camel_case_types)]
+                    struct EvenOwnersSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::EvenOwnersRequest>
+                    for EvenOwnersSvc<T> {
+                        type Response = super::MutationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EvenOwnersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::even_owners(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EvenOwnersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -103,9 +103,9 @@ fn check_settings(file: &RingFile) -> Result {
         ("kind", file.kind() == Some(RingKind::Cache)),
         (
             "layout",
-            file.layout
-                .as_ref()
-                .is_some_and(|one| one != Strategy::Slots.name()),
+            file.layout.as_ref().is_some_and(|one| {
+                one != Strategy::Slots.name() && one != Strategy::Tokens { count: 1 }.name()
+            }),
         ),
         (
             "safety_window",

@@ -106,6 +106,13 @@ pub fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
             "bring back the store's newest data, or run `annulus ring recover RING --begin`; \
              see docs/external/operate.md#a-store-contradicts-the-map"
         }
+        Code::NoWriteQuorum => {
+            "restore the stores, or replace those that are lost; see docs/external/replicas.md"
+        }
+        Code::OwnersUneven => "run `annulus ring even-owners RING` once the stores have caught up",
+        Code::TooFewSlots => {
+            "use fewer and larger members, or move the data to a ring with more slots"
+        }
         Code::StoreUnverified => "fix the cause, and keep a mover running",
         Code::StoreNotice => "follow the message; a mover's next audit then clears it",
         Code::SlotsFenced => {

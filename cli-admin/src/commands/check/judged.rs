@@ -68,6 +68,8 @@ fn check_of(code: Option<Code>) -> &'static str {
             | Code::CopiesMissing
             | Code::MembersUnactivated
             | Code::MoverMissing
+            | Code::OwnersUneven
+            | Code::TooFewSlots
             | Code::MoveFailing
             | Code::MoveBlocked,
         ) => changes::NAME,

@@ -188,9 +188,11 @@ fn ring_with(code: Code) -> v1::RingStatus {
                 with_move(it, "transition", "fence").fenced_ms = Some(LONG_FENCE_MS)
             }
             Code::MembersUnactivated => with_move(it, "recovery", "activate").id = 1,
-            Code::StoreDiverged | Code::StoreUnverified | Code::StoreNotice => {
-                it.external = Some(Default::default())
-            }
+            Code::StoreDiverged
+            | Code::StoreUnverified
+            | Code::StoreNotice
+            | Code::OwnersUneven
+            | Code::TooFewSlots => it.external = Some(Default::default()),
             Code::NodeRecovering => recover(&mut it.nodes[0]),
             Code::DrainedNodeDown => idle(it, 0),
             Code::NodeMaintenance => {
@@ -214,7 +216,9 @@ async fn each_condition_has_the_same_severity_in_the_rpc_the_metric_and_check() 
             .conditions
             .iter()
             .find(|one| one.code == code.as_str());
-        let severity = condition.unwrap_or_else(|| panic!("no {code:?}")).severity();
+        let severity = condition
+            .unwrap_or_else(|| panic!("no {code:?}"))
+            .severity();
         without_severity += usize::from(severity == v1::Severity::Unspecified);
 
         let gauges = health::by_code(&status).find(|(other, ..)| *other == code);

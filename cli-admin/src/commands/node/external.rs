@@ -77,7 +77,7 @@ pub enum ExternalCommand {
         /// Promote it in all of its slots that this member owns
         #[arg(long, value_name = "NODE")]
         from: Option<NodeId>,
-        /// Fail if any of the slots has changed its owner since this epoch, as shown by `status`
+        /// The epoch that `status` showed before you asked the store; fails if another owner may have been reported since
         #[arg(long, value_parser = from_one::<u64>)]
         epoch: u64,
     },

@@ -81,7 +81,8 @@ async fn until_stoppable(
             let answer = admin
                 .ok_to_restart(ring, std::slice::from_ref(node))
                 .await?;
-            if answer.handing_over.is_empty() && (accepts || answer.blocked.is_empty()) {
+            let is_idle = answer.handing_over.is_empty() && answer.moving.is_empty();
+            if is_idle && (accepts || answer.blocked.is_empty()) {
                 return Ok(view.epoch.0);
             }
         }

@@ -4,7 +4,7 @@ use annulus_membership::Mode;
 use std::io::{self, Write};
 
 use annulus_client::AdminClient;
-use annulus_proto::v1::OkToRestartResponse;
+use annulus_proto::v1::{OkToRestartResponse, ok_to_restart_response};
 use annulus_ring::{NodeId, RingName};
 use serde::Serialize;
 
@@ -28,6 +28,9 @@ struct Answer {
     blocked: Vec<Blocked>,
     /// Nodes in maintenance that still own slots.
     handing_over: Vec<HandingOver>,
+    /// Members of an external ring that a mover is working on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    moving: Vec<HandingOver>,
     /// Running members that do not count toward quorums yet.
     catching_up: Vec<String>,
     /// Running members that do not count toward quorums because their disks are full.
@@ -70,10 +73,10 @@ impl Answer {
             up: one.up,
             need: one.need,
         });
-        let handing_over = answer.handing_over.into_iter().map(|one| HandingOver {
+        let with_slots = |one: ok_to_restart_response::HandingOver| HandingOver {
             node: one.node,
             slots: one.slots,
-        });
+        };
         let keys_at_risk = answer.keys_at_risk.into_iter().map(|one| KeysAtRisk {
             node: one.node,
             slots: one.slots,
@@ -81,7 +84,8 @@ impl Answer {
         });
         Self {
             keys_at_risk: keys_at_risk.collect(),
-            handing_over: handing_over.collect(),
+            handing_over: answer.handing_over.into_iter().map(with_slots).collect(),
+            moving: answer.moving.into_iter().map(with_slots).collect(),
             catching_up: answer.catching_up,
             disk_full: answer.disk_full,
             ring: ring.to_string(),
@@ -105,6 +109,13 @@ impl Answer {
             format!(
                 "only {node} holds the state of its slots, so waiting does not help; move them first \
                  with `annulus node drain {ring} {node}`"
+            )
+        } else if view.is_some_and(RingView::is_external)
+            && !self.blocked.iter().any(|one| needs_all(&one))
+        {
+            format!(
+                "when the other stores have returned and caught up, run `annulus node up` or `annulus node maintain \
+                 --end` for them; `annulus status {ring}` shows which are down or in maintenance"
             )
         } else if let Some(Blocked { node, .. }) = self.blocked.iter().find(needs_all) {
             let is_cold = |view: &RingView| {
@@ -182,6 +193,12 @@ impl Render for Answer {
                 "cannot stop {node}: it has {slots} slot(s) to hand over"
             )?;
         }
+        for HandingOver { node, slots } in &self.moving {
+            writeln!(
+                out,
+                "cannot stop {node}: a mover is working on {slots} of its slots"
+            )?;
+        }
         if !self.blocked.is_empty() && !self.catching_up.is_empty() {
             writeln!(out, "still catching up: {}", self.catching_up.join(" "))?;
         }
@@ -215,6 +232,14 @@ pub async fn run(
             format!("repeat this command; if it lasts, see `annulus status {ring}`"),
         ));
     }
+    if let Some(HandingOver { node, .. }) = answer.moving.first() {
+        return Err(Failure::refused(
+            format!("a mover is working on {node}"),
+            format!(
+                "run `annulus node maintain {ring} {node} --for 30m --wait`, which also holds back its next tasks"
+            ),
+        ));
+    }
     if !nodes.is_empty() && !answer.together {
         return Err(Failure::refused(
             "these nodes cannot all be stopped at once",
@@ -226,8 +251,6 @@ pub async fn run(
 
 #[cfg(test)]
 mod tests {
-    use annulus_proto::v1::ok_to_restart_response;
-
     use super::*;
 
     #[test]

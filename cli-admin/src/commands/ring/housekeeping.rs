@@ -44,6 +44,10 @@ pub struct SetArgs {
     /// Cache only: end the warm-up early at this many hits per 1,000 lookups, or never with 0
     #[arg(long, group = "what", value_name = "PERMILLE", value_parser = value_parser!(u32).range(0..=1_000))]
     pub hit_ratio: Option<u32>,
+    /// External rings: how many moves advance at a time, from 1 to 64; needs feature level 6
+    #[arg(long, group = "what", value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
+    #[arg(conflicts_with_all = ["soak", "warm_up", "hit_ratio"])]
+    pub concurrent_moves: Option<u32>,
 }
 
 pub(super) async fn set(global: &Global, admin: &AdminClient, args: SetArgs) -> Result {
@@ -54,6 +58,14 @@ pub(super) async fn set(global: &Global, admin: &AdminClient, args: SetArgs) -> 
     if sets_warm_up {
         response = set_warm_up(admin, &args).await?;
     }
+    if let Some(concurrent_moves) = args.concurrent_moves {
+        let request = v1::SetMoveLimitRequest {
+            request_id: admin.request_id(),
+            ring: args.ring.to_string(),
+            concurrent_moves,
+        };
+        response = admin.set_move_limit(request).await?;
+    }
     if soak_ms.or(grace_ms).is_some() {
         let request = v1::SetRetentionRequest {
             request_id: admin.request_id(),
@@ -62,8 +74,13 @@ pub(super) async fn set(global: &Global, admin: &AdminClient, args: SetArgs) -> 
             grace_ms,
         };
         let outcome = admin.set_retention(request).await;
-        if outcome.is_err() && sets_warm_up {
-            render::print_notes(&["the new warm-up is already in effect".to_owned()]);
+        if outcome.is_err() && (sets_warm_up || args.concurrent_moves.is_some()) {
+            let setting = if sets_warm_up {
+                "warm-up"
+            } else {
+                "number of concurrent moves"
+            };
+            render::print_notes(&[format!("the new {setting} is already in effect")]);
         }
         let earlier = std::mem::replace(&mut response, outcome?);
         response.notes.retain(|note| !earlier.notes.contains(note));
@@ -74,6 +91,8 @@ pub(super) async fn set(global: &Global, admin: &AdminClient, args: SetArgs) -> 
         grace_ms.map(|ms| format!("grace {}", span(ms))),
         args.warm_up.map(|limit| format!("warm-up {limit}")),
         args.hit_ratio.map(|ratio| format!("hit ratio {ratio}")),
+        args.concurrent_moves
+            .map(|moves| format!("{moves} concurrent move(s)")),
     ];
     let settings: Vec<String> = settings.into_iter().flatten().collect();
     let what = format!("set to {}", settings.join(" and "));

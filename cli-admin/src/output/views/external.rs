@@ -1,6 +1,7 @@
 //! The views of an external ring's moves.
 
 use super::{MoveOrigin, MoveTask};
+use annulus_membership::external::CONCURRENT_MOVES;
 use std::io::{self, Write};
 
 use annulus_mover::Token;
@@ -27,6 +28,10 @@ pub struct ExternalView {
     pub switched_slots: u32,
     /// Slots that it has yet to switch.
     pub remaining_slots: u32,
+    /// How many moves advance at a time.
+    pub concurrent_moves: usize,
+    /// Whether the leader is evening out the owners.
+    pub evens_owners: bool,
 }
 
 /// A move that has a task left.
@@ -77,6 +82,11 @@ impl From<v1::ExternalStatus> for ExternalView {
             fenced_slots: status.fenced_slots,
             switched_slots: status.switched_slots,
             remaining_slots: status.remaining_slots,
+            concurrent_moves: match status.concurrent_moves {
+                0 => CONCURRENT_MOVES,
+                moves => moves as usize,
+            },
+            evens_owners: status.evens_owners,
         }
     }
 }

@@ -562,9 +562,12 @@ mod tests {
         let mut out = Vec::new();
         ring.screen(&mut out).expect("memory");
         let text = String::from_utf8(out).expect("text");
-        assert!(text.contains("the last grace period ends in 30m"), "{text}");
         assert!(
-            text.contains("the grace period of b ends in 2m") && !text.contains("of a ends"),
+            text.contains("the last grace period ends in 30 min"),
+            "{text}"
+        );
+        assert!(
+            text.contains("the grace period of b ends in 2 min") && !text.contains("of a ends"),
             "{text}"
         );
     }

@@ -1,7 +1,9 @@
 //! Operators' calls about the members of an external ring, and the refusal of calls that need agents.
 
 use annulus_membership::{
-    DEFAULT_WEIGHT, Rejection, RingCommand, RingState, Spans, State, external::ExternalCommand,
+    Command, DEFAULT_WEIGHT, Feature, Mode, Rejection, RingCommand, RingState, Spans, State,
+    Support,
+    external::{ExternalCommand, MOVE_LIMITS},
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Availability, Epoch, Generation, Member, NodeId, RingName, Slot};
@@ -80,6 +82,22 @@ pub(super) fn recover(reason: String, generation: u64) -> Decoded {
     }))
 }
 
+pub(super) fn set_move_limit(request: &v1::SetMoveLimitRequest) -> Decoded {
+    let moves = request.concurrent_moves;
+    if !MOVE_LIMITS.contains(&moves) {
+        let (least, most) = MOVE_LIMITS.into_inner();
+        let reason = format!("found {moves}, expected {least} to {most}");
+        return Err(ApiError::field("concurrent_moves", reason));
+    }
+    Ok(RingCommand::External(ExternalCommand::SetMoveLimit {
+        moves,
+    }))
+}
+
+pub(super) fn even_owners(_: &v1::EvenOwnersRequest) -> Decoded {
+    Ok(RingCommand::External(ExternalCommand::EvenOwners))
+}
+
 pub(super) async fn set_availability(
     admin: &Admin,
     call: &Call,
@@ -115,15 +133,21 @@ pub(super) async fn set_owner(
         ));
     }
     if request.expected_term == 0 {
-        let reason = "is required: the epoch in which the caller saw the old owners";
+        let reason = "is required: the epoch that the caller read before it asked the store";
         return Err(ApiError::field("expected_term", reason));
     }
+    let takes_outgoing = Feature::ReplicatedStores.is_in(admin.context.node.shared().level());
     let mut selection = None;
-    let mut response = propose_derived(admin, call, &request.request_id, &request.ring, |ring| {
+    let response = propose_derived(admin, call, &request.request_id, &request.ring, |ring| {
         let slots = match request.from.as_str() {
             "" => named_slots(ring, &request.slots)?,
             from => {
-                let slots = inherited_slots(ring, &convert::node_id("from", from)?, &node)?;
+                let slots = inherited_slots(
+                    ring,
+                    &convert::node_id("from", from)?,
+                    &node,
+                    takes_outgoing,
+                )?;
                 selection = Some(format!(
                     "{node} took slots {} from {from}",
                     Spans::of(slots.clone())
@@ -138,9 +162,32 @@ pub(super) async fn set_owner(
             expected_term,
         }))
     })
-    .await?;
+    .await;
+    if let Err(ApiError::Rejected(Rejection::StaleTerm { found, .. })) = &response {
+        renew_epoch(
+            &admin.context,
+            call,
+            convert::ring_name("ring", &request.ring)?,
+            *found,
+        )
+        .await;
+    }
+    let mut response = response?;
     response.notes.extend(selection);
     Ok(response)
+}
+
+/// Publishes the epoch that a refused reporter needs for its next attempt. If this fails, that attempt does it again.
+async fn renew_epoch(context: &Context, call: &Call, name: RingName, needed: Epoch) {
+    if context.read_state(|state| ring(state, &name).is_ok_and(|ring| ring.epoch < needed)) {
+        let command = Command::Ring {
+            ring: name,
+            command: RingCommand::External(ExternalCommand::RenewEpoch { needed }),
+        };
+        let _ = context
+            .propose("renew_epoch", None, command, call.work_timeout())
+            .await;
+    }
 }
 
 fn named_slots(ring: &RingState, spans: &[v1::SlotSpan]) -> Result<Vec<Slot>, ApiError> {
@@ -159,10 +206,23 @@ fn named_slots(ring: &RingState, spans: &[v1::SlotSpan]) -> Result<Vec<Slot>, Ap
 
 /// The slots that `from` owns and `node` follows. Finding none is an error, because another replica may have
 /// been promoted first.
-fn inherited_slots(ring: &RingState, from: &NodeId, node: &NodeId) -> Result<Vec<Slot>, ApiError> {
+fn inherited_slots(
+    ring: &RingState,
+    from: &NodeId,
+    node: &NodeId,
+    takes_outgoing: bool,
+) -> Result<Vec<Slot>, ApiError> {
     let (old, new) = (member(ring, from)?.handle, member(ring, node)?.handle);
     let slots = Vec::from_iter(ring.slots.slots().filter(|slot| {
         let set = ring.slots.list(*slot);
+        // Until an activation, the store can also elect the replica that has just left the set.
+        let before = ring
+            .external
+            .unactivated_set(*slot)
+            .filter(|_| takes_outgoing);
+        let set = before
+            .filter(|_| !set.contains(&new))
+            .map_or(set, |it| it.as_slice());
         set.first() == Some(&old) && set[1..].contains(&new)
     }));
     if slots.is_empty() {
@@ -200,20 +260,25 @@ async fn propose_derived(
     }
 }
 
-/// On an external ring, replaces a rejection's advice to start or restart an agent.
+/// On an external ring, replaces a rejection's advice to start or restart an agent, and texts that later feature
+/// levels have outdated. The log records those, so they cannot change there.
 pub(super) fn reword(context: &Context, call: &Call, error: ApiError) -> ApiError {
     let is_external = context.read_state(|state| {
         let name = call.action.as_ref().and_then(|action| action.ring.as_ref());
         name.is_some_and(|name| ring(state, name).is_ok())
     });
     match error {
-        ApiError::Rejected(rejection) if is_external => match advice(&rejection) {
-            Some(message) => ApiError::Reworded {
-                rejection: Box::new(rejection),
-                message,
-            },
-            None => rejection.into(),
-        },
+        ApiError::Rejected(rejection)
+            if is_external || matches!(rejection, Rejection::NotForExternal { .. }) =>
+        {
+            match advice(&rejection) {
+                Some(message) => ApiError::Reworded {
+                    rejection: Box::new(rejection),
+                    message,
+                },
+                None => rejection.into(),
+            }
+        }
         other => other,
     }
 }
@@ -221,7 +286,22 @@ pub(super) fn reword(context: &Context, call: &Call, error: ApiError) -> ApiErro
 fn advice(rejection: &Rejection) -> Option<String> {
     let add =
         |node: &str| format!("`annulus node add RING {node} --address HOST:PORT --zone ZONE`");
+    let level = Feature::ReplicatedStores.level().0;
+    let is_refusal = |what: &str, support: Support| support == Err(what);
+    let external = Mode::External.capabilities();
     Some(match rejection {
+        Rejection::NotForExternal { what } if is_refusal(what, external.single_maintenance) => {
+            format!(
+                "an external ring supports maintenance only with several replicas, and from feature level {level}; \
+             otherwise restart the store with its own tools"
+            )
+        }
+        Rejection::NotForExternal { what } if is_refusal(what, external.computed_layouts) => {
+            format!(
+                "an external ring has the slots layout or, from feature level {level}, the tokens layout, and keeps the \
+             one that it was created with"
+            )
+        }
         Rejection::NoFounders => format!(
             "no nodes to bootstrap the ring with; declare each with {}",
             add("NODE")

@@ -193,10 +193,10 @@ pub(super) async fn ok_to_restart(
     let now_ms = admin.context.clock.now_ms();
     let answer = admin.context.read_state(|state| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        super::external::require_agents(
-            ring,
-            "restart checks, because its members send no reports",
-        )?;
+        if ring.config.replication.rf == 1 {
+            let what = "restart checks with one replica, because every restart stops some slots";
+            super::external::require_agents(ring, what)?;
+        }
         admin.context.streams.with_reports(&name, |reports| {
             restart::assess_without(ring, reports, &requested, &unchecked, now_ms)
                 .map_err(ApiError::from)
@@ -229,6 +229,7 @@ fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestar
     v1::OkToRestartResponse {
         keys_at_risk: answer.keys_at_risk.into_iter().map(at_risk).collect(),
         handing_over: answer.handing_over.into_iter().map(handing_over).collect(),
+        moving: answer.moving.into_iter().map(handing_over).collect(),
         catching_up: answer.catching_up.into_iter().map(Into::into).collect(),
         disk_full: answer.disk_full.into_iter().map(Into::into).collect(),
         freshness: Some(freshness),

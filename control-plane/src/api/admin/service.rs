@@ -147,6 +147,8 @@ service! {
         set_warm_up(SetWarmUpRequest) = ring::set_warm_up;
         declare_node(DeclareNodeRequest) = external::declare;
         begin_recovery(BeginRecoveryRequest) = external::begin_recovery;
+        set_move_limit(SetMoveLimitRequest) = external::set_move_limit;
+        even_owners(EvenOwnersRequest) = external::even_owners;
         remove_node(RemoveNodeRequest) = node::remove;
         set_weight(SetWeightRequest) = node::set_weight, accept;
         set_zone(SetZoneRequest) = node::set_zone, accept;

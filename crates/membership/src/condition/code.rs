@@ -89,6 +89,8 @@ codes! {
     MoveFailing = "move_failing", "A move's task has failed, and has not succeeded since.";
     SlotsFenced = "slots_fenced", "A move's slots may take no reads or writes until its task is done.";
     MoverMissing = "mover_missing", "Tasks are ready, and no mover has called recently.";
+    OwnersUneven = "owners_uneven", "A member of an external ring owns far more or fewer slots than its share.";
+    TooFewSlots = "too_few_slots", "An external ring has too few slots to balance its members.";
     StoreDiverged = "store_diverged", "The records of an external store contradict the ring's map.";
     StoreUnverified = "store_unverified", "A mover cannot confirm that an external store guards its slots.";
     StoreNotice = "store_notice", "A mover has advice about a healthy external store.";

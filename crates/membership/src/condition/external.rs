@@ -13,8 +13,12 @@ use crate::{
         ChangeId, RingState, State,
         external::{Failure, Move, MoveId, Origin, Task},
     },
-    reports::{MOVER_TIMEOUT_MS, Reports},
-    rules::{external::Wait, removal::drained},
+    reports::{MOVER_TIMEOUT_MS, Reports, Unevenness},
+    rules::{
+        external::{Wait, too_few_slots},
+        removal::drained,
+        view::weighted,
+    },
 };
 
 /// How many different failures a status names. One stopped store can fail hundreds of deletions.
@@ -29,6 +33,12 @@ pub(super) enum ExternalDetail {
     OwnerDown {
         has_replicas: bool,
     },
+    NoQuorum,
+    Uneven {
+        owned: u64,
+        share: u64,
+    },
+    TooFewSlots(String),
     /// The condition's node is the first of `count`.
     Unactivated {
         count: usize,
@@ -80,6 +90,7 @@ pub(super) enum Waiver {
 impl Observed<'_> {
     /// The most pressing conditions come last, because a progress bar shows only the last one.
     pub(super) fn external(self, state: &State, found: &mut Vec<Condition>) {
+        self.balance(found);
         self.declared_members(found);
         self.audited_stores(found);
         self.waiting_moves(state, found);
@@ -95,6 +106,19 @@ impl Observed<'_> {
         }
     }
 
+    fn balance(self, found: &mut Vec<Condition>) {
+        let ring = self.ring;
+        let warning = too_few_slots(&ring.config, weighted(&ring.candidates()));
+        found.extend(warning.map(|text| ExternalDetail::TooFewSlots(text).at(None)));
+        let is_changing = ring.external.evens_owners || !ring.maintenance.is_empty();
+        if let (epoch, Some(Unevenness { node, owned, share })) = self.reports.movers.uneven.clone()
+            && epoch == ring.epoch
+            && !is_changing
+        {
+            found.push(ExternalDetail::Uneven { owned, share }.at(Some(&node)));
+        }
+    }
+
     fn declared_members(self, found: &mut Vec<Condition>) {
         let ring = self.ring;
         for (node, member) in ring.members.iter().filter(|(node, _)| ring.is_down(node)) {
@@ -106,6 +130,11 @@ impl Observed<'_> {
             let outage = outage.with_slots(ring.owned_by(member.handle));
             found.extend((outage.slot_count > 0).then_some(outage));
         }
+        let has_owner = |slot: &Slot| ring.is_up(ring.slots.list(*slot)[0]);
+        let outage = ExternalDetail::NoQuorum
+            .at(None)
+            .with_slots(ring.slots_without_quorum().filter(has_owner));
+        found.extend((outage.slot_count > 0).then_some(outage));
         let first = ring
             .external
             .moves
@@ -254,6 +283,7 @@ impl ExternalDetail {
     pub(super) fn is_cleanup(&self) -> bool {
         match self {
             Self::NodeDown { is_cleanup } | Self::Failing { is_cleanup, .. } => *is_cleanup,
+            Self::Uneven { .. } | Self::TooFewSlots(_) => true,
             _ => false,
         }
     }
@@ -262,6 +292,9 @@ impl ExternalDetail {
         match self {
             Self::DeclaredDead => Code::NodeDeclaredDead,
             Self::OwnerDown { .. } => Code::OwnerDown,
+            Self::NoQuorum => Code::NoWriteQuorum,
+            Self::Uneven { .. } => Code::OwnersUneven,
+            Self::TooFewSlots(_) => Code::TooFewSlots,
             Self::Unactivated { .. } => Code::MembersUnactivated,
             Self::Running { .. } => Code::MoveRunning,
             Self::Aborting { .. } => Code::AbortPending,
@@ -288,6 +321,15 @@ impl ExternalDetail {
                     "if a standby has taken over, see `annulus node address --help`"
                 })
             }
+            Self::NoQuorum => write!(
+                f,
+                "{slots} slot(s) have fewer replicas up than the write quorum; start the stores that are down, and \
+                 run `annulus node up RING NODE` for each"
+            ),
+            Self::Uneven { owned, share } => write!(
+                f,
+                "{node} owns {owned} slot(s), and its share is {share}; run `annulus ring even-owners RING`"
+            ),
             Self::Unactivated { count } => write!(
                 f,
                 "{count} member(s), such as {node}, have not been activated; lookups work, but no \
@@ -354,7 +396,7 @@ impl ExternalDetail {
                 write!(f, "; if {node} is gone for good, run {command}")
             }
             Self::Audited { message, .. } => write!(f, "{node}: {message}"),
-            Self::Notice(message) => f.write_str(message),
+            Self::Notice(message) | Self::TooFewSlots(message) => f.write_str(message),
             Self::AuditOverdue => f.write_str("no mover has audited the stores in the last minute"),
             Self::MoverMissing { tasks } => write!(
                 f,

@@ -69,7 +69,7 @@ impl Condition {
         )
     }
 
-    /// Whether this concerns only the deletions of an external ring, which no change waits for.
+    /// Whether this concerns only the deletions or the balance of an external ring, which no change waits for.
     #[must_use]
     pub fn is_cleanup(&self) -> bool {
         matches!(&self.detail, Detail::External(detail) if detail.is_cleanup())

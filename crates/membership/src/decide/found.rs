@@ -67,6 +67,7 @@ pub(super) fn decide(
     let mut notes = Vec::new();
     if !config.strategy.is_slots() {
         notes.extend(strategy::too_few_slots(
+            ring,
             config.strategy,
             config.slot_bits,
             weighted.len(),

@@ -185,7 +185,7 @@ impl State {
             });
         }
         config.check_mode()?;
-        crate::rules::external::check(config)?;
+        crate::rules::external::check(self, config)?;
         exclusive::check(config)?;
         crate::rules::cache::check(config)?;
         crate::rules::strategy::check(config, std::iter::empty())?;

@@ -106,6 +106,10 @@ impl SlotMap {
         founders: Vec<Founder>,
         accept: bool,
     ) -> Result<(RingCommand, Vec<String>), Rejection> {
+        if !ring.config.strategy.is_slots() {
+            let reason = "the ring's tokens decide its map; create the ring with the slots layout to import one";
+            return Err(bad_map(reason.to_owned()));
+        }
         let (count, rf) = (ring.slots.slot_count(), ring.slots.rf());
         let used = match self.used_slots as usize {
             0 => count,

@@ -44,6 +44,7 @@ pub(super) fn warnings(
     let is_current = plan.base_layout_epoch == ring.layout_epoch && plan.committed.is_empty();
     let nodes = crate::rules::view::weighted(&plan.candidates());
     warnings.extend(strategy::too_few_slots(
+        ring,
         plan.strategy(ring.config.strategy),
         base.slots.bits(),
         nodes,

@@ -1,5 +1,7 @@
 //! What the moves of an external ring mean for its operators.
 
+use annulus_ring::Slot;
+
 use crate::{
     model::{
         RingState, State,
@@ -20,6 +22,18 @@ impl Move {
     #[must_use]
     pub fn fenced_ms(&self, wall_ms: u64) -> Option<u64> {
         Some(wall_ms.saturating_sub(self.fenced_since_ms?))
+    }
+}
+
+impl RingState {
+    /// The slots of an external ring that have fewer replicas marked up than the write quorum. A store that has
+    /// been given a smaller set needs at most all of that.
+    pub fn slots_without_quorum(&self) -> impl Iterator<Item = Slot> {
+        let w = usize::from(self.config.replication.w);
+        self.slots.slots().filter(move |slot| {
+            let set = self.slots.list(*slot);
+            set.iter().filter(|one| self.is_up(**one)).count() < w.min(set.len())
+        })
     }
 }
 
@@ -45,11 +59,12 @@ impl Failure {
 
 impl Movers {
     /// How many tasks lack only a mover. A ring can serve as a plain map without ever running one, so the
-    /// activations of its bootstrap count only while a transition waits for them.
+    /// activations of its bootstrap count only while a transition or a handover waits for them.
     #[must_use]
     pub fn waiting_tasks(&self, state: &State, ring: &RingState, now_ms: u64) -> usize {
+        let has_moves = ring.transition.is_some() || ring.external.running().next().is_some();
         self.waits(state, ring, now_ms)
-            .filter(|(_, one, _)| one.origin != Origin::Bootstrap || ring.transition.is_some())
+            .filter(|(_, one, _)| one.origin != Origin::Bootstrap || has_moves)
             .filter(|(.., wait)| matches!(wait, None | Some(Wait::Backoff(_))))
             .count()
     }

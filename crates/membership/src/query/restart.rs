@@ -7,7 +7,7 @@ use annulus_ring::NodeId;
 pub use crate::rules::restart::{Blocked, KeysAtRisk, Restart, batches, without};
 use crate::{
     health::{Fault, Purpose},
-    model::{Rejection, RingState},
+    model::{Rejection, RingState, external::Move},
     reports::{
         Reports,
         gaps::{Gap, RingGaps},
@@ -56,6 +56,9 @@ pub fn assess_without(
     unchecked: &BTreeSet<NodeId>,
     now_ms: u64,
 ) -> Result<Restart, Rejection> {
+    if ring.capabilities().has_movers {
+        return assess_external(ring, requested);
+    }
     let is_running = |node: &NodeId| {
         (ring.members.get(node))
             .is_some_and(|one| !reports.health(ring, one).has(Fault::NotConnected))
@@ -78,15 +81,49 @@ pub fn assess_without(
             && let slots @ 1.. = to_hand_over(ring, node)
         {
             answer.handing_over.push((node.clone(), slots));
-            for batch in &mut answer.batches {
-                batch.retain(|other| other != node);
-            }
-            answer.together = false;
+            exclude(&mut answer, node);
         }
     }
     add_keys_at_risk(ring, reports, requested, &mut answer);
     answer.batches.retain(|batch| !batch.is_empty());
     Ok(answer)
+}
+
+/// Answers from the availability that operators have recorded, and from the moves.
+fn assess_external(ring: &RingState, requested: &BTreeSet<NodeId>) -> Result<Restart, Rejection> {
+    let is_running = |node: &NodeId| !ring.is_down(node);
+    let up = |node: &NodeId| is_running(node) && !ring.maintenance.contains_key(node);
+    let mut answer = batches(ring, up, is_running, requested)?;
+    let asked = ring
+        .members
+        .keys()
+        .filter(|node| requested.is_empty() || requested.contains(*node));
+    for node in asked.filter(|node| is_running(node)) {
+        // A fence and its activation reconfigure the store, which needs every replica that is up.
+        let uses = |one: &&Move| match one.fenced_since_ms {
+            Some(_) => ring.involves(one, node),
+            None => one.claim.is_some() && ring.needed(one).any(|it| it == node),
+        };
+        let moves = ring.external.running().map(|(_, one)| one).filter(uses);
+        if ring.maintenance.contains_key(node)
+            && let slots @ 1.. = to_hand_over(ring, node)
+        {
+            answer.handing_over.push((node.clone(), slots));
+            exclude(&mut answer, node);
+        } else if let slots @ 1.. = moves.map(|one| one.slots.len()).sum() {
+            answer.moving.push((node.clone(), slots));
+            exclude(&mut answer, node);
+        }
+    }
+    answer.batches.retain(|batch| !batch.is_empty());
+    Ok(answer)
+}
+
+fn exclude(answer: &mut Restart, node: &NodeId) {
+    for batch in &mut answer.batches {
+        batch.retain(|other| other != node);
+    }
+    answer.together = false;
 }
 
 /// Names the members whose restart can lose keys. Routine gaps block none, because a busy cache may always have some.
@@ -115,10 +152,7 @@ fn add_keys_at_risk(
                 up: 0,
                 need: 1,
             });
-            for batch in &mut answer.batches {
-                batch.retain(|other| other != node);
-            }
-            answer.together = false;
+            exclude(answer, node);
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A survey raises a store's tokens, so no task of the lost history can change what it has reported.
 
+mod deposed;
 mod install;
 mod notes;
 mod slots;

@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Availability, Epoch, NodeId, TransitionId};
 
+pub(crate) use self::movers::Unevenness;
 use self::{
     assignments::Assignments,
     batches::Batches,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Epoch, Generation, NodeId};
+use annulus_ring::{Epoch, Generation, Handle, NodeId};
 
 use crate::{
     model::{
@@ -39,6 +39,14 @@ pub(crate) struct Audit {
     pub notices: Vec<String>,
 }
 
+/// A member that owns far more or fewer slots than it would if the owners were even.
+#[derive(Clone, Debug)]
+pub(crate) struct Unevenness {
+    pub node: NodeId,
+    pub owned: u64,
+    pub share: u64,
+}
+
 /// What the leader keeps in memory about movers. A new leader starts every lease and delay again.
 #[derive(Clone, Debug, Default)]
 pub struct Movers {
@@ -49,6 +57,10 @@ pub struct Movers {
     quiet_since_ms: Option<u64>,
     /// The last epoch in which no replica set needed repair.
     pub(crate) complete_at: Epoch,
+    /// The last epoch, with the members that were away in it, in which no goal could avoid them.
+    pub(crate) no_detour_at: (Epoch, Vec<Handle>),
+    /// The last epoch in which the owners were compared with an even spread, and the result.
+    pub(crate) uneven: (Epoch, Option<Unevenness>),
     pub(crate) audit: Option<Audit>,
     /// When the last audit arrived, or else when this leader first examined the ring.
     unaudited_since_ms: Option<u64>,

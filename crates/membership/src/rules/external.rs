@@ -1,17 +1,25 @@
 //! Rules for external rings: what they support, how a slot approaches its target, and when a task may run.
 
-use std::{collections::BTreeMap, fmt};
+mod gate;
+mod goals;
 
-use annulus_ring::{Generation, Handle, List, Member, NodeId, Slot};
+use std::collections::BTreeMap;
 
+use annulus_ring::{Generation, Handle, List, Member, NodeId, Slot, Strategy};
+
+pub use self::gate::Wait;
+pub(crate) use self::{gate::Gate, goals::GoalRules};
 use super::modes::Mode;
 use crate::{
     model::{
         Change, ForcedRemoval, Rejection, RingConfig, RingState, Spans, State,
-        external::{CONCURRENT_MOVES, MAX_DELETIONS, Move, MoveId, Task, Token},
+        external::{Move, Origin, Task, Token},
     },
-    rules::{chain::without, preflight::checked_reason, time_left},
+    rules::{chain::without, preflight::checked_reason, strategy::MIN_SLOTS_PER_NODE},
 };
+
+/// A ring has too few slots if rounding alone gives a node more than this percentage of an even share.
+const MAX_SKEW_PERCENT: usize = 125;
 
 pub(crate) const NO_SOAK: &str = "a soak, because each switch is final";
 
@@ -21,11 +29,13 @@ pub(crate) fn unsupported<T>(what: &str) -> Result<T, Rejection> {
 }
 
 /// Checks the settings of a new ring.
-pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
+pub(crate) fn check(state: &State, config: &RingConfig) -> Result<(), Rejection> {
     let mode = config.mode();
+    let takes_tokens =
+        state.rules().extends_external_rings && matches!(config.strategy, Strategy::Tokens { .. });
     if mode != Mode::External {
         Ok(())
-    } else if !config.strategy.is_slots() {
+    } else if !config.strategy.is_slots() && !takes_tokens {
         mode.require(|it| it.computed_layouts)
     } else if config.safety_window_ms.is_some() {
         mode.require(|it| it.safety_window)
@@ -67,6 +77,66 @@ pub(crate) fn check_removal(
     )
 }
 
+/// A warning, if the slots of an external ring are too few to balance this many nodes.
+pub(crate) fn too_few_slots(config: &RingConfig, nodes: usize) -> Option<String> {
+    let slots = 1_usize << config.slot_bits;
+    let skew = (100 * slots.div_ceil(nodes.max(1)) * nodes).div_ceil(slots);
+    let (effect, needed) = match config.strategy.is_slots() {
+        true if skew > MAX_SKEW_PERCENT => (format!("some own {skew}% of their share"), 4 * nodes),
+        false if slots < MIN_SLOTS_PER_NODE * nodes => (
+            "their shares can differ widely".to_owned(),
+            MIN_SLOTS_PER_NODE * nodes,
+        ),
+        _ => return None,
+    };
+    Some(format!(
+        "{slots} slots are too few for {nodes} nodes, so {effect}; the number is fixed, and a new ring would need \
+         `--slot-bits {}` or more",
+        needed.next_power_of_two().ilog2()
+    ))
+}
+
+pub(crate) fn has_same_members(one: &[Handle], other: &[Handle]) -> bool {
+    one.len() == other.len() && without(one, other).is_empty()
+}
+
+/// The member of a switched slot's new set that its activation should make the owner. The current choice stays
+/// unless it is down or `deposed`. Otherwise a member of the old set has the best chance of holding every write.
+pub(crate) fn successor(ring: &RingState, slot: Slot, deposed: Option<Handle>) -> Handle {
+    let (new, old) = (ring.slots.list(slot), ring.external.unactivated_set(slot));
+    let rank = |one: &Handle| {
+        let is_incoming = old.is_some_and(|old| !old.contains(one));
+        (
+            !ring.is_up(*one),
+            Some(*one) == deposed,
+            *one != new[0],
+            ring.is_away(*one),
+            is_incoming,
+        )
+    };
+    let best = new.iter().copied().min_by_key(rank);
+    best.filter(|one| ring.is_up(*one)).unwrap_or(new[0])
+}
+
+/// Whether a move would give slots to an owner that is down, although another member could take them.
+pub(crate) fn is_misdirected(ring: &RingState, one: &Move) -> bool {
+    let has_choice = |new: &[Handle]| !ring.is_up(new[0]) && new.iter().any(|it| ring.is_up(*it));
+    let mut sets = one
+        .slots
+        .iter()
+        .map(|slot| ring.slots.list(*slot))
+        .zip(&one.other_sets);
+    match one.task {
+        _ if one.origin != Origin::Transition => false,
+        Task::Activate => sets.any(|(new, _)| has_choice(new)),
+        // The owners that a transition has planned change with its goals.
+        _ if one.source.is_none() && one.target.is_none() && !one.is_handover => false,
+        task => {
+            task.precedes_switch() && sets.any(|(old, new)| old[0] != new[0] && has_choice(new))
+        }
+    }
+}
+
 /// `list` with `owner` moved to its front.
 pub(crate) fn with_owner(list: &[Handle], owner: Handle) -> List {
     let mut reordered = without(list, &[owner]);
@@ -99,6 +169,7 @@ pub(crate) fn next_swap(ring: &RingState, slot: Slot, goal: &[Handle]) -> Swap {
         (
             old.first() != Some(*one),
             !ring.is_up(**one),
+            ring.is_away(**one),
             !old.contains(one),
         )
     };
@@ -111,149 +182,6 @@ pub(crate) fn next_swap(ring: &RingState, slot: Slot, goal: &[Handle]) -> Swap {
         outgoing,
         incoming,
         new,
-    }
-}
-
-/// Why a task cannot be claimed now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wait {
-    /// A mover holds it.
-    Claimed,
-    /// Data movement is paused.
-    Paused,
-    /// It would erase a copy while deletion is on hold.
-    Held,
-    /// This much of the grace period is left, in ms.
-    Grace(u64),
-    /// This member has not confirmed its slots since the bootstrap or recovery.
-    Unactivated(NodeId),
-    /// It needs this member, which is marked down.
-    Down(NodeId),
-    /// This other move is fenced.
-    Fenced(MoveId),
-    /// Enough other copies are running.
-    Copies,
-    /// Enough other deletions are running.
-    Deletions,
-    /// It has failed, and is offered again in this many ms.
-    Backoff(u64),
-}
-
-impl fmt::Display for Wait {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Claimed => f.write_str("a mover has claimed the task"),
-            Self::Paused => f.write_str("the ring is paused"),
-            Self::Held => f.write_str("the task would erase a copy, and deletion is on hold"),
-            Self::Grace(ms) => write!(f, "the grace period ends in {}", time_left(*ms)),
-            Self::Unactivated(node) => write!(f, "{node} has not been activated yet"),
-            Self::Down(node) => write!(f, "{node} is marked down"),
-            Self::Fenced(id) => write!(f, "move {id} is fenced"),
-            Self::Copies => write!(f, "{CONCURRENT_MOVES} other copies are running"),
-            Self::Deletions => write!(f, "{MAX_DELETIONS} other deletions are running"),
-            Self::Backoff(ms) => write!(f, "the next attempt is in {} s", ms.div_ceil(1_000)),
-        }
-    }
-}
-
-/// What all tasks of a ring may wait for. Building it is O(moves), so callers reuse it for every move.
-pub(crate) struct Gate<'a> {
-    ring: &'a RingState,
-    unactivated: Option<&'a NodeId>,
-    fenced: Option<(&'a MoveId, &'a Move)>,
-    copies: usize,
-    deletions: usize,
-    grace_left_ms: BTreeMap<MoveId, u64>,
-}
-
-impl<'a> Gate<'a> {
-    pub(crate) fn new(state: &State, ring: &'a RingState) -> Self {
-        let moves = &ring.external.moves;
-        let first = moves.values().filter(|one| one.is_first_activation());
-        let mut unactivated = first.filter_map(|one| one.target.as_ref());
-        let claimed = |task| {
-            let is_claimed = |one: &&Move| one.task == task && one.claim.is_some();
-            moves.values().filter(is_claimed).count()
-        };
-        let graces = ring
-            .retained
-            .iter()
-            .filter(|one| !one.kept.is_empty())
-            .map(|one| {
-                let left_ms = one.grace_left_ms(ring.config.grace_ms, state.ring_time_ms);
-                (MoveId(one.session.0), left_ms)
-            });
-        Self {
-            ring,
-            unactivated: unactivated.find(|node| !ring.is_force_removed(node)),
-            fenced: ring
-                .external
-                .running()
-                .find(|(_, one)| one.fenced_since_ms.is_some()),
-            copies: claimed(Task::Copy),
-            deletions: claimed(Task::Delete),
-            grace_left_ms: graces.collect(),
-        }
-    }
-
-    pub(crate) fn wait(&self, id: MoveId, one: &Move) -> Option<Wait> {
-        let ring = self.ring;
-        if one.claim.is_some() {
-            return Some(Wait::Claimed);
-        }
-        if one.task.restores_service() {
-            let dead = one
-                .target
-                .clone()
-                .filter(|node| one.is_first_activation() && ring.is_force_removed(node));
-            return dead.map(Wait::Down);
-        }
-        if let Some(&left_ms @ 1..) = self.grace_left_ms.get(&id) {
-            return Some(Wait::Grace(left_ms));
-        }
-        if ring.paused.is_some() && one.task != Task::CatchUp {
-            return Some(Wait::Paused);
-        }
-        // Until every member has accepted its slots, the map may be wrong.
-        if let Some(node) = self.unactivated {
-            return Some(Wait::Unactivated(node.clone()));
-        }
-        if ring.held.is_some() && self.erases(one) {
-            return Some(Wait::Held);
-        }
-        if let Some(node) = self.needed(one).find(|node| ring.is_down(node)) {
-            return Some(Wait::Down(node.clone()));
-        }
-        match (one.task, self.fenced) {
-            (Task::Fence, Some((other, _))) => Some(Wait::Fenced(*other)),
-            (Task::Delete, Some((other, fenced))) if one.overlaps(&fenced.slots) => {
-                Some(Wait::Fenced(*other))
-            }
-            (Task::Delete, _) if self.deletions >= MAX_DELETIONS => Some(Wait::Deletions),
-            (Task::Copy, _) if self.copies >= CONCURRENT_MOVES => Some(Wait::Copies),
-            _ => None,
-        }
-    }
-
-    fn erases(&self, one: &Move) -> bool {
-        let mut retained =
-            (self.ring.retained.iter()).filter(|it| Some(&it.node) == one.target.as_ref());
-        one.task == Task::Delete
-            || retained.any(|it| one.slots.iter().any(|slot| it.kept.contains(slot)))
-    }
-
-    /// A deletion needs its node and every replica. Other tasks need the target, and the old and new owners.
-    fn needed(&self, one: &'a Move) -> impl Iterator<Item = &'a NodeId> {
-        let ring = self.ring;
-        let (node, per_set) = match one.task {
-            Task::Delete => (&one.source, usize::MAX),
-            _ => (&one.target, 1),
-        };
-        let handles = ring
-            .sets_of(one)
-            .flat_map(move |set| set.iter().take(per_set));
-        let members = handles.filter_map(move |handle| ring.by_handle(*handle));
-        node.iter().chain(members.map(|member| &member.node_id))
     }
 }
 
@@ -295,7 +223,29 @@ impl RingState {
     /// Whether `token` is newer than any that these servers gave out, so that they have lost history.
     #[must_use]
     pub fn is_behind(&self, token: Token) -> bool {
-        (token.generation, token.counter) > (self.generation, self.external.counter)
+        token > self.newest_token()
+    }
+
+    pub(crate) fn newest_token(&self) -> Token {
+        Token {
+            generation: self.generation,
+            counter: self.external.counter,
+        }
+    }
+
+    /// Whether a member is marked down or in maintenance.
+    pub(crate) fn is_away(&self, member: Handle) -> bool {
+        !self.is_up(member) || self.is_maintained(member)
+    }
+
+    pub(crate) fn is_maintained(&self, member: Handle) -> bool {
+        self.by_handle(member)
+            .is_some_and(|one| self.maintenance.contains_key(&one.node_id))
+    }
+
+    /// The old and new owners of a move's slots, with repetitions.
+    pub(crate) fn owners_of<'a>(&'a self, one: &'a Move) -> impl Iterator<Item = Handle> {
+        self.sets_of(one).filter_map(|set| set.first().copied())
     }
 
     /// The token of the running recovery's survey. It exceeds every token of the lost history, whose

@@ -12,7 +12,10 @@
 use annulus_ring::{ASSIGNER_VERSION, FeatureLevel};
 
 use super::modes::Mode;
-use crate::model::{Change, Command, Entry, HandOver, Rejection, RingCommand, RingState, State};
+use crate::model::{
+    Change, Command, Entry, HandOver, Rejection, RingCommand, RingState, State,
+    external::ExternalCommand,
+};
 
 /// What the servers and the CLI may use only from some level on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +56,8 @@ pub enum Feature {
     BalanceMeasures,
     /// External rings.
     ExternalRings,
+    /// An external ring orders its store's elections, moves owners on request, and repairs around members that are down.
+    ReplicatedStores,
 }
 
 impl Feature {
@@ -77,6 +82,7 @@ impl Feature {
             | Self::WarmUpChanges
             | Self::BalanceMeasures
             | Self::ExternalRings => 5,
+            Self::ReplicatedStores => 6,
         })
     }
 
@@ -146,6 +152,10 @@ pub(crate) struct Rules {
     pub(crate) refills_replicas: bool,
     /// Whether the balancer can be turned on for a plain cache with one replica.
     pub(crate) balances_by_copying: bool,
+    /// Whether an external ring records every report of an owner, and accepts one that names an outgoing replica.
+    pub(crate) orders_elections: bool,
+    /// Whether an external ring may have the `tokens` layout, and its members may be in maintenance.
+    pub(crate) extends_external_rings: bool,
     /// The stored reason for the pause and the deletion hold of a ring that has just been recovered.
     pub(crate) recovery_reason: fn(&RingState) -> &'static str,
 }
@@ -187,6 +197,8 @@ const LEVEL_1: Rules = Rules {
     marks_down_at_exit: false,
     refills_replicas: false,
     balances_by_copying: false,
+    orders_elections: false,
+    extends_external_rings: false,
     recovery_reason: recovered,
 };
 /// Released in 0.1.1. Do not edit.
@@ -230,6 +242,8 @@ const LEVEL_5: Rules = Rules {
 };
 /// Not released yet.
 const LEVEL_6: Rules = Rules {
+    orders_elections: true,
+    extends_external_rings: true,
     recovery_reason: recovered,
     ..LEVEL_5
 };
@@ -293,8 +307,8 @@ impl RingCommand {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
-            Self::External(_)
-            | Self::Refill(_)
+            Self::External(command) => command.level(),
+            Self::Refill(_)
             | Self::AbortUnreadable { .. }
             | Self::AbortRound { .. }
             | Self::SetBalance { by: Some(_), .. }
@@ -374,6 +388,32 @@ impl RingCommand {
             | Self::Released { .. }
             | Self::CommitPlan { .. }
             | Self::DropPlan { .. } => FeatureLevel::FIRST,
+        }
+    }
+}
+
+impl ExternalCommand {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            Self::Declare { .. }
+            | Self::SetAddress { .. }
+            | Self::SetOwner { .. }
+            | Self::Recover { .. }
+            | Self::Recreate { .. }
+            | Self::Claim { .. }
+            | Self::Finish { .. }
+            | Self::Open { .. }
+            | Self::PlanOwners { .. }
+            | Self::Stop { .. }
+            | Self::End { .. }
+            | Self::ExpectAudits => Feature::ExternalRings.level(),
+            Self::RenewEpoch { .. }
+            | Self::SetMoveLimit { .. }
+            | Self::EvenOwners
+            | Self::OwnersEven
+            | Self::OpenHandover { .. }
+            | Self::Redirect { .. }
+            | Self::Detour { .. } => Feature::ReplicatedStores.level(),
         }
     }
 }

@@ -73,7 +73,7 @@ pub struct Capabilities {
     pub rf_changes: Support,
     /// Doubling the slots, and changing the hash.
     pub conversions: Support,
-    /// The layouts `tokens` and `rendezvous`.
+    /// The layout `rendezvous`, and changing the layout.
     pub computed_layouts: Support,
     /// The layout `jump`.
     pub jump_layout: Support,
@@ -83,8 +83,8 @@ pub struct Capabilities {
     pub safety_window: Support,
     /// Failure detection and automatic removal.
     pub failure_detection: Support,
-    /// Maintenance and planned restarts.
-    pub maintenance: Support,
+    /// Maintenance of a member whose slots have no other replica.
+    pub single_maintenance: Support,
     /// Rebuilding a member under its own name.
     pub rebuilds: Support,
     /// Nodes that join and drain themselves.
@@ -117,7 +117,7 @@ const DURABLE: Capabilities = Capabilities {
     balancing: Ok(()),
     safety_window: Ok(()),
     failure_detection: Ok(()),
-    maintenance: Ok(()),
+    single_maintenance: Ok(()),
     rebuilds: Ok(()),
     self_service: Ok(()),
 };
@@ -148,7 +148,7 @@ const CACHE: Capabilities = Capabilities {
     balancing: Ok(()),
     safety_window: Err("a safety window"),
     failure_detection: Ok(()),
-    maintenance: Ok(()),
+    single_maintenance: Ok(()),
     rebuilds: Ok(()),
     self_service: Ok(()),
 };
@@ -179,7 +179,7 @@ const EXCLUSIVE: Capabilities = Capabilities {
     balancing: Ok(()),
     safety_window: Ok(()),
     failure_detection: Ok(()),
-    maintenance: Ok(()),
+    single_maintenance: Ok(()),
     rebuilds: Err(
         "rebuilding a node; remove it with `annulus node remove RING NODE --dead`, then join it",
     ),
@@ -214,7 +214,7 @@ const EXTERNAL: Capabilities = Capabilities {
     failure_detection: Err(
         "failure detection or automatic removal, because its members send no heartbeats",
     ),
-    maintenance: Err("maintenance, because the store handles its own restarts"),
+    single_maintenance: Err("maintenance, because the store handles its own restarts"),
     rebuilds: Err("rebuilding a member; replace it by a node with another name"),
     self_service: Err("self-service, because its members run no agent"),
 };

@@ -18,6 +18,8 @@ pub struct Restart {
     pub blocked: Vec<Blocked>,
     /// The members in maintenance that cannot be stopped yet, with the slots that each must hand over.
     pub handing_over: Vec<(NodeId, usize)>,
+    /// The members of an external ring that a mover is working on, with the slots of those moves.
+    pub moving: Vec<(NodeId, usize)>,
     /// The running members that do not count toward quorums because they have not caught up.
     pub catching_up: Vec<NodeId>,
     /// The running members that do not count toward quorums because their disks are full.

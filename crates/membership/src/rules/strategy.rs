@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// With fewer slots per node, rounding to slots adds about 20 % or more to the largest share.
-const MIN_SLOTS_PER_NODE: usize = 64;
+pub(crate) const MIN_SLOTS_PER_NODE: usize = 64;
 
 impl From<LayoutFault> for Rejection {
     fn from(reason: LayoutFault) -> Self {
@@ -111,7 +111,15 @@ pub(crate) fn renumber(ring: &RingState, expected: &mut Expected, change: &Chang
 }
 
 /// A warning, if 2^`bits` slots are too few to balance this many nodes.
-pub(crate) fn too_few_slots(strategy: Strategy, bits: u8, nodes: usize) -> Option<String> {
+pub(crate) fn too_few_slots(
+    ring: &RingState,
+    strategy: Strategy,
+    bits: u8,
+    nodes: usize,
+) -> Option<String> {
+    if ring.capabilities().has_movers {
+        return super::external::too_few_slots(&ring.config, nodes);
+    }
     let slots = 1_usize << bits;
     // The slots layout balances to within one slot, so one slot per node is enough.
     let needed = nodes

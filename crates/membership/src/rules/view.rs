@@ -184,11 +184,15 @@ impl RingState {
         }
         let mut warnings = Vec::new();
         let (config, nodes) = (&self.config, weighted(&self.candidates()));
-        warnings.extend(strategy::too_few_slots(
-            config.strategy,
-            config.slot_bits,
-            nodes,
-        ));
+        // An external ring has a condition for this.
+        if !self.capabilities().has_movers {
+            warnings.extend(strategy::too_few_slots(
+                self,
+                config.strategy,
+                config.slot_bits,
+                nodes,
+            ));
+        }
         let mut by_service = BTreeMap::new();
         for (node, service) in self.services() {
             if let Some(other) = by_service.insert(service.clone(), node.clone()) {

@@ -67,9 +67,9 @@ const ROWS: [Row; 11] = [
         },
     ),
     (
-        "The [layouts](../operations/layouts.md) `tokens` and `rendezvous`",
+        "The [layout](../operations/layouts.md) `rendezvous`, and changing the layout",
         |it| it.computed_layouts,
-        |mode| create(mode, |it| it.strategy = Strategy::Tokens { count: 8 }),
+        |mode| create(mode, |it| it.strategy = Strategy::Rendezvous),
     ),
     (
         "The layout `jump`",
@@ -114,8 +114,8 @@ const ROWS: [Row; 11] = [
         },
     ),
     (
-        "[Maintenance](../operations/maintenance.md)",
-        |it| it.maintenance,
+        "[Maintenance](../operations/maintenance.md) with one replica",
+        |it| it.single_maintenance,
         |mode| {
             command(
                 mode,

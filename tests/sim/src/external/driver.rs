@@ -49,6 +49,7 @@ pub(super) fn ring_is(world: &World<'_>, holds: impl FnOnce(&RingState) -> bool)
 fn is_at_rest(ring: &RingState) -> bool {
     ring.transition.is_none()
         && ring.chain.is_none()
+        && !ring.external.evens_owners
         && ring.recovery.is_none()
         && ring.changes.values().all(|change| change.phase.ended())
         && ring

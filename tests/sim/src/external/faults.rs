@@ -13,7 +13,7 @@ use super::{
 use crate::faults::Fault;
 
 /// Begins and ends a fault, given the task and its mover's host.
-type Injection = (&'static str, fn(&mut Driver, String, &Task) -> Result);
+pub(super) type Injection = (&'static str, fn(&mut Driver, String, &Task) -> Result);
 
 pub(super) const FAULTS: [Injection; 11] = [
     ("mover kill", |driver, mover, _| {

@@ -5,6 +5,7 @@ mod driver;
 mod faults;
 mod mover;
 mod operations;
+mod owners;
 mod recovery;
 
 use std::{
@@ -43,9 +44,11 @@ const TASKS: [TaskKind; 6] = [
 /// The name of every operation and fault. Consecutive seeds take them in turn.
 pub fn scheduled() -> impl Iterator<Item = &'static str> {
     let names = OPERATIONS.map(|(name, _)| name).into_iter();
-    names
-        .chain(FAULTS.map(|(name, _)| name))
-        .chain(["forced removal"])
+    names.chain(FAULTS.map(|(name, _)| name)).chain([
+        "forced removal",
+        "maintenance",
+        "crossed reports",
+    ])
 }
 
 /// The name of every task that a fault can hit, and of the rarer effects.
@@ -150,6 +153,8 @@ fn play(driver: &mut Driver, seed: u64) -> Result<(), String> {
         driver.settle()?;
     }
     if rf > 1 {
+        driver.maintain(FAULTS[seed as usize % 2])?;
+        driver.cross_reports()?;
         driver.remove_dead_member()?;
     }
     driver.audit()

@@ -67,7 +67,7 @@ impl Driver {
     }
 
     /// The active members and their weights, in random order.
-    fn members(&mut self) -> Result<Vec<(String, u32)>> {
+    pub fn members(&mut self) -> Result<Vec<(String, u32)>> {
         let mut members = self.read(|ring| {
             let active = ring
                 .members
@@ -193,6 +193,15 @@ impl Driver {
         for (heir, _) in self.members()? {
             self.elect(heir, dead.clone())?;
         }
+        let concurrent_moves = self.random.u32(1..9);
+        self.call("limit the moves", async move |admin, request_id| {
+            let request = v1::SetMoveLimitRequest {
+                request_id,
+                ring: admin.ring.to_string(),
+                concurrent_moves,
+            };
+            admin.client.set_move_limit(request).await
+        })?;
         self.ask(AdminRequest::RemoveStopped(dead))?;
         self.drew("forced removal");
         self.settle()

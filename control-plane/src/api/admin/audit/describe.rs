@@ -266,6 +266,8 @@ requests! {
     DeclareNodeRequest in ring { node, address, zone, weight, old_address, stopped }
     SetAvailabilityRequest in ring { node, down or "false" }
     SetOwnerRequest in ring { node, expected_term, from, slots }
+    SetMoveLimitRequest in ring { concurrent_moves }
+    EvenOwnersRequest in ring {}
     JoinNodeRequest in ring { node, zone, weight, accept, keep_keys }
     DrainNodeRequest in ring { node, steps, on_exit, accept }
     SetSelfServiceRequest in ring { allowed or "false" }

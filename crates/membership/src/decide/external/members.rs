@@ -1,13 +1,10 @@
 //! What operators declare about the members of an external ring.
 
-use annulus_ring::{Availability, Endpoint, Epoch, Incarnation, NodeId, Slot, Weight, Zone};
+use annulus_ring::{Availability, Endpoint, Incarnation, NodeId, Weight, Zone};
 
 use super::{outdate, transition};
 use crate::{
-    model::{
-        Birth, Event, MAX_MEMBERS, Registered, Registration, Rejection, RingState,
-        external::ExternalEvent,
-    },
+    model::{Birth, Event, MAX_MEMBERS, Registered, Registration, Rejection, RingState},
     rules::{preflight::checked_reason, removal::drained},
 };
 
@@ -97,41 +94,6 @@ fn check_unused(ring: &RingState, node: &NodeId, address: &Endpoint) -> Result<(
             by: by.clone(),
         }),
     }
-}
-
-pub(super) fn set_owner(
-    ring: &RingState,
-    node: &NodeId,
-    slots: &[Slot],
-    expected: Epoch,
-) -> Result<Vec<Event>, Rejection> {
-    let (owner, node) = (ring.member(node)?.handle, node.clone());
-    if ring.is_down(&node) {
-        return Err(Rejection::NodeDown { node });
-    }
-    let mut changed = Vec::new();
-    for &slot in slots {
-        if slot.index() >= ring.slots.slot_count() || !ring.slots.list(slot).contains(&owner) {
-            return Err(Rejection::NotReplica { node, slot });
-        }
-        let found = ring.reigns[slot.index()];
-        if ring.slots.list(slot)[0] == owner {
-            continue;
-        }
-        if found > expected || expected > ring.epoch {
-            return Err(Rejection::StaleTerm {
-                slot,
-                expected,
-                found,
-            });
-        }
-        changed.push(slot);
-    }
-    let mut events = outdate(ring, |one| one.overlaps(&changed));
-    if !changed.is_empty() {
-        events.push(ExternalEvent::OwnerSet(owner, changed).into());
-    }
-    Ok(events)
 }
 
 /// What follows from a forced removal at once, so that no later switch gives the member a slot.

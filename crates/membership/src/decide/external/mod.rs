@@ -1,6 +1,7 @@
 //! Decides the commands of an external ring. Each command of other rings is shared, replaced or refused.
 
 mod members;
+mod owners;
 mod tasks;
 mod transition;
 
@@ -13,7 +14,7 @@ use crate::{
         external::{ExternalCommand, ExternalEvent, Move},
     },
     rules::{
-        external::{NO_SOAK, unsupported},
+        external::{NO_SOAK, too_few_slots, unsupported},
         modes::{Capabilities, Support},
     },
 };
@@ -26,6 +27,7 @@ pub(super) fn decide(
 ) -> Result<Decision, Rejection> {
     let shared = || {
         Ok(extend(
+            state,
             ring,
             super::decide_shared(state, name, ring, command)?,
         ))
@@ -75,7 +77,14 @@ pub(super) fn decide(
         RingCommand::SetLiveness { .. } | RingCommand::AutoRemove { .. } => {
             needs(|it| it.failure_detection)
         }
-        RingCommand::Maintain { .. } | RingCommand::Restart { .. } => needs(|it| it.maintenance),
+        RingCommand::Maintain { .. }
+            if state.rules().extends_external_rings && ring.config.replication.rf > 1 =>
+        {
+            shared()
+        }
+        RingCommand::Maintain { .. } | RingCommand::Restart { .. } => {
+            needs(|it| it.single_maintenance)
+        }
         RingCommand::Rebuild { .. }
         | RingCommand::CancelRebuild { .. }
         | RingCommand::FinishRebuild { .. } => needs(|it| it.rebuilds),
@@ -155,7 +164,7 @@ fn own(
             node,
             slots,
             expected_term,
-        } => members::set_owner(ring, node, slots, *expected_term),
+        } => owners::report(state, ring, node, slots, *expected_term),
         ExternalCommand::Recreate { .. } => Err(Rejection::RingExists { ring: name.clone() }),
         ExternalCommand::Recover { reason, generation } => {
             let is_covered = ring
@@ -172,7 +181,7 @@ fn own(
             lease_ms,
             request,
         } => tasks::claim(state, ring, (*id, *task), mover, *lease_ms, *request),
-        ExternalCommand::Finish { token, result } => tasks::finish(ring, *token, result),
+        ExternalCommand::Finish { token, result } => tasks::finish(state, ring, *token, result),
         ExternalCommand::Open { slots } => transition::open(ring, slots),
         ExternalCommand::PlanOwners { transition, owners } => {
             transition::plan_owners(ring, *transition, owners)
@@ -182,16 +191,47 @@ fn own(
             .map(|_| transition::stop(ring, None)),
         ExternalCommand::End { transition } => transition::end(ring, *transition),
         ExternalCommand::ExpectAudits => Ok(vec![ExternalEvent::AuditsExpected.into()]),
+        ExternalCommand::RenewEpoch { needed } => Ok(Vec::from_iter(
+            (ring.epoch < *needed).then(|| ExternalEvent::EpochRenewed.into()),
+        )),
+        ExternalCommand::SetMoveLimit { moves } => transition::set_move_limit(*moves),
+        ExternalCommand::EvenOwners if !ring.founded => {
+            Err(Rejection::NotFounded { ring: name.clone() })
+        }
+        ExternalCommand::EvenOwners => Ok(vec![ExternalEvent::Evening(true).into()]),
+        ExternalCommand::OwnersEven => Ok(vec![ExternalEvent::Evening(false).into()]),
+        ExternalCommand::OpenHandover { owner, slots } => {
+            owners::open_handover(ring, *owner, slots)
+        }
+        ExternalCommand::Redirect { id } => owners::redirect(ring, *id),
+        ExternalCommand::Detour { transition, goals } => {
+            transition::detour(ring, *transition, goals)
+        }
     };
     events.map(Decision::from)
 }
 
 /// Adds what a shared decision means for the moves.
-fn extend(ring: &RingState, mut decision: Decision) -> Decision {
+fn extend(state: &State, ring: &RingState, mut decision: Decision) -> Decision {
     let mut added: Vec<Event> = Vec::new();
     for event in &mut decision.events {
         match event {
-            Event::Founded { .. } => added.push(ExternalEvent::Bootstrapped.into()),
+            Event::Founded { members, .. } => {
+                added.push(ExternalEvent::Bootstrapped.into());
+                if state.rules().extends_external_rings && ring.config.strategy.is_slots() {
+                    let nodes = members.iter().filter(|one| one.weight.get() > 0).count();
+                    decision.notes.extend(too_few_slots(&ring.config, nodes));
+                }
+            }
+            Event::MaintenanceSet { node, until_ms, .. } => {
+                added.extend(owners::maintained(ring, node, until_ms.is_some()));
+                if until_ms.is_none() && ring.is_down(node) {
+                    decision.notes.push(format!(
+                        "{node} is marked down, and gets no slots back until you run `annulus node up RING {node}` \
+                         and `annulus ring even-owners RING`"
+                    ));
+                }
+            }
             Event::PauseSet { reason: None } => added.push(ExternalEvent::Resumed.into()),
             // The quorums are only informational, so no slot moves for their sake.
             Event::TransitionStarted {

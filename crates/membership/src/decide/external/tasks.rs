@@ -50,6 +50,7 @@ pub(super) fn claim(
     };
     let mut events = vec![ExternalEvent::Claimed(id, claim).into()];
     match task {
+        _ if one.is_handover => {}
         Task::Copy => events.extend(reach(ring, Step::Copying)),
         Task::CatchUp => events.extend(reach(ring, Step::CatchingUp)),
         _ => {}
@@ -58,6 +59,7 @@ pub(super) fn claim(
 }
 
 pub(super) fn finish(
+    state: &State,
     ring: &RingState,
     token: Token,
     result: &TaskResult,
@@ -98,6 +100,11 @@ pub(super) fn finish(
             };
             events.push(ExternalEvent::Switched(id).into());
             events.push(ExternalEvent::Claimed(id, claim).into());
+        }
+        // The activation has overruled any earlier election whose report is still on its way.
+        (Task::Activate, ..) if state.rules().orders_elections && !one.is_first_activation() => {
+            let is_replicated = ring.config.replication.rf > 1;
+            events.extend(is_replicated.then(|| super::owners::confirm(ring, &one.slots)));
         }
         (Task::Delete, _, Some(node))
             if drained(ring, node).is_some() && ring.external.deletions(node).eq([id]) =>

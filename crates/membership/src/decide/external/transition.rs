@@ -1,15 +1,15 @@
 //! Dividing the transition of an external ring into moves, and ending it.
 
-use annulus_ring::{Handle, Slot, TransitionId};
+use annulus_ring::{Handle, Slot, SlotChange, TransitionId};
 
 use super::outdate;
 use crate::{
     decide::{self, suspension},
     model::{
         ChangeId, ChangePhase, Decision, Event, Rejection, RingState,
-        external::{ExternalEvent, MAX_MOVE_SLOTS, MAX_RUNNING_MOVES, Move, Origin, Task},
+        external::{ExternalEvent, MAX_MOVE_SLOTS, MOVE_LIMITS, Move, Origin, Task},
     },
-    rules::external::next_swap,
+    rules::external::{GoalRules, next_swap, unsupported},
 };
 
 pub(super) fn open(ring: &RingState, slots: &[Slot]) -> Result<Vec<Event>, Rejection> {
@@ -24,7 +24,7 @@ pub(super) fn open(ring: &RingState, slots: &[Slot]) -> Result<Vec<Event>, Rejec
     let (outgoing, incoming) = pair.ok_or(Rejection::StaleTarget)?;
     let external = &ring.external;
     let fits = external.stopping.is_none()
-        && external.running().count() < MAX_RUNNING_MOVES
+        && external.in_transition().count() < external.max_running_moves()
         && !external.running().any(|(_, one)| one.overlaps(slots))
         && slots.len() <= MAX_MOVE_SLOTS
         && slots.is_sorted_by(|one, next| one < next)
@@ -59,9 +59,39 @@ pub(super) fn plan_owners(
     Ok(vec![ExternalEvent::OwnersPlanned(owners.to_vec()).into()])
 }
 
+pub(super) fn detour(
+    ring: &RingState,
+    id: TransitionId,
+    goals: &[SlotChange],
+) -> Result<Vec<Event>, Rejection> {
+    let (target, rules) = (&ring.running(id)?.target, GoalRules::of(ring));
+    let is_valid = |SlotChange { slot, to }: &SlotChange| {
+        (target.get(slot)).is_some_and(|planned| rules.allow(*slot, planned, to))
+    };
+    if ring.external.stopping.is_some() || !goals.iter().all(is_valid) {
+        return Err(Rejection::StaleTarget);
+    }
+    let slots = Vec::from_iter(goals.iter().map(|one| one.slot));
+    let mut events = outdate(ring, |one| {
+        one.task.precedes_switch() && !one.is_handover && one.overlaps(&slots)
+    });
+    events.push(ExternalEvent::Detoured(goals.to_vec()).into());
+    Ok(events)
+}
+
+pub(super) fn set_move_limit(moves: u32) -> Result<Vec<Event>, Rejection> {
+    if !MOVE_LIMITS.contains(&moves) {
+        let (least, most) = MOVE_LIMITS.into_inner();
+        return unsupported(&format!(
+            "{moves} concurrent moves; choose from {least} to {most}"
+        ));
+    }
+    Ok(vec![ExternalEvent::MoveLimitSet(moves).into()])
+}
+
 pub(super) fn end(ring: &RingState, id: TransitionId) -> Result<Vec<Event>, Rejection> {
     let transition = ring.running(id)?;
-    if ring.external.running().next().is_some() {
+    if ring.external.in_transition().next().is_some() {
         return Err(Rejection::StaleTarget);
     }
     if ring.external.stopping.is_some() {
@@ -76,7 +106,7 @@ pub(super) fn end(ring: &RingState, id: TransitionId) -> Result<Vec<Event>, Reje
 
 /// Cancels the unswitched moves of the running transition, if there is one.
 pub(super) fn stop(ring: &RingState, aborted: Option<ChangeId>) -> Vec<Event> {
-    let mut events = outdate(ring, |one| one.task.precedes_switch());
+    let mut events = outdate(ring, |one| one.task.precedes_switch() && !one.is_handover);
     events.extend(
         ring.transition
             .as_ref()
@@ -91,7 +121,7 @@ pub(super) fn abort(ring: &RingState, id: ChangeId) -> Result<Decision, Rejectio
         return decide::abort::decide(ring, id);
     }
     let mut notes = Vec::new();
-    if ring.external.running().any(|(_, one)| one.is_started) {
+    if ring.external.in_transition().any(|one| one.is_started) {
         notes.push("the abort completes when a mover has ended the running moves".to_owned());
     }
     if let count @ 1.. = ring.external.switched {

@@ -1,5 +1,6 @@
 //! Applies the events of an external ring.
 
+mod elections;
 mod moves;
 mod transition;
 
@@ -8,7 +9,7 @@ use crate::{
         RingState,
         external::{ExternalEvent, Origin, Task},
     },
-    rules::{chain::without, external::with_owner},
+    rules::external::{has_same_members, with_owner},
 };
 
 impl RingState {
@@ -55,6 +56,12 @@ impl RingState {
             ExternalEvent::Stopped => self.stop_external(),
             ExternalEvent::Settled => self.settle_external(now_ms),
             ExternalEvent::AuditsExpected => self.external.expects_audits = true,
+            ExternalEvent::Elected(owner, slots) => self.record_election(*owner, slots),
+            ExternalEvent::Confirmed(epoch, slots) => self.confirm_owners(*epoch, slots),
+            ExternalEvent::EpochRenewed => {}
+            ExternalEvent::MoveLimitSet(moves) => self.external.move_limit = Some(*moves),
+            ExternalEvent::Evening(is_on) => self.external.evens_owners = *is_on,
+            ExternalEvent::Detoured(goals) => self.detour(goals),
         }
     }
 
@@ -62,14 +69,14 @@ impl RingState {
     fn set_replicas(&mut self, slot: annulus_ring::Slot, set: &[annulus_ring::Handle]) {
         if self.slots.list(slot).first() != set.first() {
             self.reigns[slot.index()] = self.epoch;
+            self.external.confirmed.remove(&slot);
         }
         self.slots.set(slot, set);
         self.last_changes[slot.index()] = self.epoch;
         self.layout_epoch = self.epoch;
         if let Some(transition) = &mut self.transition
             && let Some(goal) = transition.target.get(&slot)
-            && goal.len() == set.len()
-            && without(goal, set).is_empty()
+            && has_same_members(goal, set)
         {
             transition.target.remove(&slot);
         }

@@ -165,7 +165,9 @@ impl RingState {
                 other.slots.retain(|slot| !one.slots.contains(slot));
             }
         }
-        self.external.switched += one.slots.len() as u32;
+        if !one.is_handover {
+            self.external.switched += one.slots.len() as u32;
+        }
         self.external.moves.insert(id, one);
     }
 

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use annulus_ring::{MemberState, NodeId, Step};
+use annulus_ring::{MemberState, NodeId, SlotChange, Step};
 
-use crate::model::{Change, ChangeId, ChangePhase, Rejection, RingState};
+use crate::{
+    model::{Change, ChangeId, ChangePhase, Rejection, RingState},
+    rules::external::has_same_members,
+};
 
 impl RingState {
     pub(super) fn settle_external(&mut self, now_ms: u64) {
@@ -17,6 +20,19 @@ impl RingState {
         self.settle(now_ms);
         gone.iter().for_each(|node| self.dismiss(node));
         self.reset_progress();
+    }
+
+    pub(super) fn detour(&mut self, goals: &[SlotChange]) {
+        let Some(transition) = &mut self.transition else {
+            return;
+        };
+        for SlotChange { slot, to } in goals {
+            let planned = match has_same_members(to, self.slots.list(*slot)) {
+                true => transition.target.remove(slot),
+                false => transition.target.insert(*slot, to.clone()),
+            };
+            self.external.detoured |= planned.is_some_and(|it| !has_same_members(&it, to));
+        }
     }
 
     /// Switched slots stay where they are. The changes that were not aborted continue in the next transition.
@@ -109,6 +125,10 @@ impl RingState {
     }
 
     fn reset_progress(&mut self) {
+        // A later transition restores the balance, once every member is up.
+        if std::mem::take(&mut self.external.detoured) {
+            self.chain.get_or_insert_default();
+        }
         let external = &mut self.external;
         (
             external.switched,

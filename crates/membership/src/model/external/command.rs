@@ -1,6 +1,8 @@
 //! The commands that only an external ring accepts.
 
-use annulus_ring::{Endpoint, Epoch, Generation, Handle, NodeId, Slot, TransitionId, Weight, Zone};
+use annulus_ring::{
+    Endpoint, Epoch, Generation, Handle, NodeId, Slot, SlotChange, TransitionId, Weight, Zone,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveId, Task, Token};
@@ -37,7 +39,7 @@ pub enum ExternalCommand {
         node: NodeId,
         /// The slots.
         slots: Vec<Slot>,
-        /// Refused if the ownership term of any slot began after this epoch.
+        /// The epoch that the reporter read before it read the store. See [`super::External::confirmed`].
         expected_term: Epoch,
     },
     /// Freezes the ring until its members are surveyed. During a recovery, it can raise the survey's token.
@@ -96,6 +98,39 @@ pub enum ExternalCommand {
     },
     /// Records that a mover audits the stores, so that later leaders notice when none does. Safe to repeat.
     ExpectAudits,
+    /// Publishes an epoch unless the ring has reached this one, so that a refused report of an owner can be made again.
+    RenewEpoch {
+        /// The epoch that the report needs.
+        needed: Epoch,
+    },
+    /// Sets how many moves advance at a time.
+    SetMoveLimit {
+        /// The number, within [`super::MOVE_LIMITS`].
+        moves: u32,
+    },
+    /// Asks the leader to even out the owners.
+    EvenOwners,
+    /// Records that no more owners can be evened out. Only the leader proposes this and the following.
+    OwnersEven,
+    /// Creates a move that only changes the owner of slots. It belongs to no transition.
+    OpenHandover {
+        /// The follower that becomes the owner.
+        owner: Handle,
+        /// The slots, sorted.
+        slots: Vec<Slot>,
+    },
+    /// Gives up a move's new owners that are down. An activation gets other owners, and an earlier task is canceled.
+    Redirect {
+        /// The move.
+        id: MoveId,
+    },
+    /// Gives slots other goals, because theirs need a member that is away.
+    Detour {
+        /// The running transition.
+        transition: TransitionId,
+        /// The new goals. A slot whose goal is its current set stays as it is.
+        goals: Vec<SlotChange>,
+    },
 }
 
 /// How an attempt at a task ended.

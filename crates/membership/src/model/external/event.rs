@@ -1,6 +1,6 @@
 //! The events that only an external ring has.
 
-use annulus_ring::{Handle, NodeId, Slot};
+use annulus_ring::{Epoch, Handle, NodeId, Slot, SlotChange};
 
 use super::{Claim, Move, MoveId};
 use crate::model::ChangeId;
@@ -45,6 +45,18 @@ pub enum ExternalEvent {
     Settled,
     /// A mover has begun to audit the stores.
     AuditsExpected,
+    /// The store has reported this member as the owner of these slots.
+    Elected(Handle, Vec<Slot>),
+    /// From now on, a report of another owner for these slots must name at least this epoch.
+    Confirmed(Epoch, Vec<Slot>),
+    /// An epoch was published without a change.
+    EpochRenewed,
+    /// The number of concurrent moves was set.
+    MoveLimitSet(u32),
+    /// The leader begins or ceases to even out the owners.
+    Evening(bool),
+    /// Slots of the running transition got other goals.
+    Detoured(Vec<SlotChange>),
 }
 
 impl ExternalEvent {
@@ -53,6 +65,8 @@ impl ExternalEvent {
             Self::Switched(_)
             | Self::OwnerSet(..)
             | Self::OwnersPlanned(_)
+            | Self::EpochRenewed
+            | Self::Detoured(_)
             | Self::Stopped
             | Self::Settled => true,
             Self::Bootstrapped
@@ -63,6 +77,10 @@ impl ExternalEvent {
             | Self::Outdated(_)
             | Self::Resumed
             | Self::AuditsExpected
+            | Self::Elected(..)
+            | Self::Confirmed(..)
+            | Self::MoveLimitSet(_)
+            | Self::Evening(_)
             | Self::Waived(_)
             | Self::Stopping(_) => false,
         }

@@ -17,7 +17,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use annulus_ring::{Generation, List, NodeId, SessionId, Slot};
+use annulus_ring::{Epoch, Generation, List, NodeId, SessionId, Slot};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -28,10 +28,12 @@ use crate::model::{ChangeId, RequestId};
 
 /// The most slots in one move.
 pub const MAX_MOVE_SLOTS: usize = 64;
-/// The leader opens moves until this many are advancing. It is also the most copies that are claimed at a time.
+/// The default of [`External::concurrent_moves`].
 pub const CONCURRENT_MOVES: usize = 4;
-/// The most moves that run at a time, including those that keep failing, and apart from deletions.
-pub const MAX_RUNNING_MOVES: usize = 12;
+/// The bounds of [`External::concurrent_moves`].
+pub const MOVE_LIMITS: RangeInclusive<u32> = 1..=64;
+/// The most moves that run beside a transition's, to change owners.
+pub const MAX_HANDOVERS: usize = 4;
 /// The most deletions that are claimed at a time.
 pub const MAX_DELETIONS: usize = 2;
 /// The longest cursor or error text of a task, in bytes.
@@ -59,6 +61,33 @@ pub struct External {
     /// Whether a mover has audited the stores in this generation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expects_audits: bool,
+    /// For slots whose owner was confirmed since it last changed, the first epoch published after that. A reporter
+    /// reads the epoch before it reads the store, so only a report that names such an epoch is known to be newer.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub confirmed: BTreeMap<Slot, Epoch>,
+    /// For each slot, the latest owners that the store's elections have replaced, oldest first.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub deposed: BTreeMap<Slot, Vec<Deposed>>,
+    /// The operator's value for [`Self::concurrent_moves`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_limit: Option<u32>,
+    /// Whether the leader is evening out the owners.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub evens_owners: bool,
+    /// Whether the running transition has given up balance to avoid a member that is away.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub detoured: bool,
+}
+
+/// An owner that lost a slot in an election. Its own records may still say that it owns the slot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deposed {
+    /// The former owner.
+    pub node: NodeId,
+    /// The replica that was elected.
+    pub by: NodeId,
+    /// The newest token at that time. An activation with a higher one is newer than the election.
+    pub token: Token,
 }
 
 impl External {
@@ -66,7 +95,46 @@ impl External {
         *self == Self::default()
     }
 
-    /// The moves of the running transition that are neither activated nor canceled yet.
+    /// The leader opens a transition's moves until this many are advancing. It is also the most copies that are
+    /// claimed at a time.
+    #[must_use]
+    pub fn concurrent_moves(&self) -> usize {
+        self.move_limit
+            .map_or(CONCURRENT_MOVES, |moves| moves as usize)
+    }
+
+    /// The most moves of a transition that run at a time, including those that keep failing, and apart from deletions.
+    #[must_use]
+    pub fn max_running_moves(&self) -> usize {
+        3 * self.concurrent_moves().max(CONCURRENT_MOVES)
+    }
+
+    /// The running moves that belong to the transition.
+    pub fn in_transition(&self) -> impl Iterator<Item = &Move> {
+        let running = self.running().map(|(_, one)| one);
+        running.filter(|one| !one.is_handover)
+    }
+
+    /// The running moves that belong to no transition.
+    pub fn handovers(&self) -> impl Iterator<Item = &Move> {
+        let running = self.running().map(|(_, one)| one);
+        running.filter(|one| one.is_handover)
+    }
+
+    /// The slots of the running moves.
+    pub(crate) fn busy_slots(&self) -> BTreeSet<Slot> {
+        let slots = self.running().flat_map(|(_, one)| &one.slots);
+        slots.copied().collect()
+    }
+
+    /// The replica set that a slot had before its switch, while it waits for its activation.
+    #[must_use]
+    pub fn unactivated_set(&self, slot: Slot) -> Option<&List> {
+        let mut switched = self.running().filter(|(_, one)| one.task == Task::Activate);
+        switched.find_map(|(_, one)| one.other_sets.get(one.slots.binary_search(&slot).ok()?))
+    }
+
+    /// The moves that change a replica set or an owner, and are neither activated nor canceled yet.
     pub fn running(&self) -> impl Iterator<Item = (&MoveId, &Move)> {
         let runs = |one: &Move| one.origin == Origin::Transition && one.task != Task::Delete;
         self.moves.iter().filter(move |(_, one)| runs(one))
@@ -149,6 +217,9 @@ pub struct Move {
     pub since_ms: u64,
     /// Set while the slots may be fenced: when that began, as Unix time in ms.
     pub fenced_since_ms: Option<u64>,
+    /// Whether the move only changes the owner, and belongs to no transition.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_handover: bool,
 }
 
 impl Move {
@@ -167,6 +238,7 @@ impl Move {
             failure: None,
             since_ms: 0,
             fenced_since_ms: None,
+            is_handover: false,
         }
     }
 
@@ -192,7 +264,7 @@ impl Move {
 pub enum Origin {
     /// The ring's bootstrap.
     Bootstrap,
-    /// A change of membership or placement.
+    /// A change of membership or placement, or a handover.
     Transition,
     /// The end of a recovery.
     Recovery,

@@ -1263,14 +1263,14 @@ pub enum Rejection {
     },
     /// The slot's owner has changed since the epoch that the caller saw, or the ring has no such epoch.
     #[error(
-        "the current term of slot {slot} began in epoch {found}, and does not include epoch {expected}; read the ring again"
+        "a report of another owner for slot {slot} must name an epoch from {found} to the current one, not {expected}; read the epoch again, and then the store"
     )]
     StaleTerm {
         /// The slot.
         slot: Slot,
         /// The epoch in the request.
         expected: Epoch,
-        /// The slot's ownership term.
+        /// The first epoch that follows the last change or confirmation of the slot's owner.
         found: Epoch,
     },
     /// The ring has no such move.

@@ -1,31 +1,55 @@
 //! The leader's next command for an external ring. It offers and reissues work, and never completes any.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod detours;
+mod handovers;
+
+use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, Slot};
 
 use super::{Next, start, tidy};
 use crate::{
     model::{
-        ChangePhase, RingCommand, RingState, TransitionState,
-        external::{
-            CONCURRENT_MOVES, ExternalCommand, MAX_MOVE_SLOTS, MAX_RUNNING_MOVES, TaskResult,
-        },
+        ChangePhase, RingCommand, RingState, State, TransitionState,
+        external::{ExternalCommand, MAX_MOVE_SLOTS, Move, Task, TaskResult},
     },
     reports::{Movers, Reports},
-    rules::{chain, external::next_swap},
+    rules::{chain, external::next_swap, levels::Feature},
 };
 
 /// A move holds at most one in this many of the ring's slots.
 const RING_FRACTION: usize = 32;
 
-pub(super) fn next(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Option<Next> {
-    let command = match (expiry(ring, &reports.movers, now_ms), &ring.transition) {
-        (Some(expiry), _) => expiry,
+pub(super) fn next(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Option<Next> {
+    let is_replicated = Feature::ReplicatedStores.is_in(state.feature_level);
+    let mut command = expiry(ring, &reports.movers, now_ms);
+    if is_replicated && ring.founded {
+        command = command
+            .or_else(|| detours::next(ring, &mut reports.movers))
+            .or_else(|| handovers::next(ring, reports));
+    }
+    let command = match (command, &ring.transition) {
+        (Some(command), _) => command,
         (None, Some(transition)) => advance(ring, transition, reports)?,
-        (None, None) => return begin(ring, &mut reports.movers),
+        (None, None) => return begin(ring, &mut reports.movers, is_replicated),
     };
     Some(Next::Propose(RingCommand::External(command)))
+}
+
+/// The most slots that the leader puts in one move.
+fn slots_per_move(ring: &RingState) -> usize {
+    (ring.slots.slot_count() / RING_FRACTION).clamp(1, MAX_MOVE_SLOTS)
+}
+
+/// A move that keeps failing or waits for a member gives up its turn, because the cause may concern only its own slots.
+fn is_advancing(ring: &RingState, one: &Move) -> bool {
+    let waits = one.claim.is_none() && one.task != Task::Activate && ring.absence(one).is_some();
+    !waits && one.failure.as_ref().is_none_or(|it| it.count < 2)
 }
 
 fn expiry(ring: &RingState, movers: &Movers, now_ms: u64) -> Option<ExternalCommand> {
@@ -37,7 +61,7 @@ fn expiry(ring: &RingState, movers: &Movers, now_ms: u64) -> Option<ExternalComm
     })
 }
 
-fn begin(ring: &RingState, movers: &mut Movers) -> Option<Next> {
+fn begin(ring: &RingState, movers: &mut Movers, may_detour: bool) -> Option<Next> {
     if !ring.founded || ring.paused.is_some() {
         return None;
     }
@@ -49,7 +73,8 @@ fn begin(ring: &RingState, movers: &mut Movers) -> Option<Next> {
     if movers.complete_at == ring.epoch {
         return None;
     }
-    let repair = tidy::complete_replica_sets(ring);
+    let repair = tidy::complete_replica_sets(ring)
+        .or_else(|| detours::begin_repair(ring).filter(|_| may_detour));
     if repair.is_none() {
         movers.complete_at = ring.epoch;
     }
@@ -62,23 +87,27 @@ fn advance(
     reports: &mut Reports,
 ) -> Option<ExternalCommand> {
     let (external, transition) = (&ring.external, running.id);
-    let moves = external.running().count();
+    let moves = external.in_transition().count();
     if external.stopping.is_some() {
         return (moves == 0).then_some(ExternalCommand::End { transition });
     }
     if is_in_the_way(ring, running) {
         return Some(ExternalCommand::Stop { transition });
     }
-    // A move that keeps failing gives up its turn, because its cause may concern only its own slots.
     let advancing = external
-        .running()
-        .filter(|(_, one)| one.failure.as_ref().is_none_or(|it| it.count < 2));
-    if ring.paused.is_some() || moves >= MAX_RUNNING_MOVES || advancing.count() >= CONCURRENT_MOVES
+        .in_transition()
+        .filter(|one| is_advancing(ring, one));
+    if ring.paused.is_some()
+        || moves >= external.max_running_moves()
+        || advancing.count() >= external.concurrent_moves()
     {
         return None;
     }
     if moves > 0 || !running.target.is_empty() {
-        return next_move(ring, running).map(|slots| ExternalCommand::Open { slots });
+        // A few moves that wait for a member show the cause. More would take the room of those that can advance.
+        let (waits, slots) = next_move(ring, running)?;
+        return (!waits || moves < external.concurrent_moves())
+            .then_some(ExternalCommand::Open { slots });
     }
     if !external.owners_planned {
         // The new weights and pins decide the owners.
@@ -110,18 +139,19 @@ fn is_in_the_way(ring: &RingState, running: &TransitionState) -> bool {
     dead.any(|handle| running.lists(handle))
 }
 
-/// The slots of the next move. Members that are up and have the fewest running moves go first.
-fn next_move(ring: &RingState, running: &TransitionState) -> Option<Vec<Slot>> {
-    let moves = || ring.external.running().map(|(_, one)| one);
-    let busy: BTreeSet<&Slot> = moves().flat_map(|one| &one.slots).collect();
-    let limit = (ring.slots.slot_count() / RING_FRACTION).clamp(1, MAX_MOVE_SLOTS);
-    let mut groups: BTreeMap<[Option<Handle>; 3], Vec<Slot>> = BTreeMap::new();
-    for (slot, goal) in running
-        .target
-        .iter()
-        .filter(|(slot, _)| !busy.contains(slot))
-    {
+/// Whether the next move would wait for a member, and its slots. Members with the fewest running moves go first.
+fn next_move(ring: &RingState, running: &TransitionState) -> Option<(bool, Vec<Slot>)> {
+    let (busy, limit) = (ring.external.busy_slots(), slots_per_move(ring));
+    let mut groups: BTreeMap<(bool, [Option<Handle>; 3]), Vec<Slot>> = BTreeMap::new();
+    for (slot, goal) in &running.target {
+        let old_owner = ring.slots.list(*slot)[0];
+        // A handover takes such a slot first.
+        if busy.contains(slot) || ring.is_maintained(old_owner) {
+            continue;
+        }
         let swap = next_swap(ring, *slot, goal);
+        let mut needed = [old_owner, swap.new[0]].into_iter().chain(swap.incoming);
+        let waits = needed.any(|one| ring.is_away(one));
         // Slots that only change their owner are grouped by the new one.
         let owner = swap
             .outgoing
@@ -129,23 +159,19 @@ fn next_move(ring: &RingState, running: &TransitionState) -> Option<Vec<Slot>> {
             .is_none()
             .then(|| swap.new[0]);
         let group = groups
-            .entry([swap.outgoing, swap.incoming, owner])
+            .entry((waits, [swap.outgoing, swap.incoming, owner]))
             .or_default();
         if group.len() < limit {
             group.push(*slot);
         }
     }
-    let nodes = moves().flat_map(|one| one.source.iter().chain(&one.target));
+    let nodes =
+        (ring.external.in_transition()).flat_map(|one| one.source.iter().chain(&one.target));
     let loaded: Vec<Option<Handle>> = nodes.map(|node| ring.handle(node)).collect();
-    let cost = |members: &[Option<Handle>; 3]| {
-        let is_down = members[1..].iter().flatten().any(|one| !ring.is_up(*one));
-        (
-            is_down,
-            loaded.iter().filter(|one| members.contains(one)).count(),
-        )
-    };
-    let (_, slots) = groups
+    let load =
+        |members: &[Option<Handle>; 3]| loaded.iter().filter(|one| members.contains(one)).count();
+    let ((waits, _), slots) = groups
         .into_iter()
-        .min_by_key(|(members, _)| cost(members))?;
-    Some(slots)
+        .min_by_key(|((waits, members), _)| (*waits, load(members)))?;
+    Some((waits, slots))
 }

@@ -93,7 +93,7 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         .filter(|ring| ring.recovery.is_none())?;
     reports.see(state, ring, now_ms);
     if ring.capabilities().has_movers {
-        return external::next(ring, reports, now_ms);
+        return external::next(state, ring, reports, now_ms);
     }
     ordered_work(state, ring, reports, now_ms)
         .or_else(|| meanwhile::rebalance(state, ring, reports, now_ms).map(Next::Propose))

@@ -43,10 +43,16 @@ pub(super) fn ring(
     for Placed { slot, set, .. } in placed {
         let handles: List = set.iter().filter_map(|node| ring.handle(node)).collect();
         ring.slots.set(*slot, &handles);
+        if let Some(deposed) = ring.external.deposed.get_mut(slot) {
+            deposed.retain(|one| one.node != *set[0]);
+        }
         ring.reigns[slot.index()] = ring.epoch;
         ring.last_changes[slot.index()] = ring.epoch;
     }
     ring.pins = valid_pins(&ring);
+    if ring.founded {
+        ring.realign_later();
+    }
 
     let origin = |node: &NodeId| match surveys.unactivated.contains(node) {
         true => Origin::Bootstrap,
@@ -73,9 +79,12 @@ fn drop_work(ring: &mut RingState) {
     }
     (ring.transition, ring.chain) = (None, None);
     ring.retained.clear();
+    ring.maintenance.clear();
     ring.external = External {
         last_move: MoveId(ring.external.last_move.0 + WIDE_MARGIN),
         counter: ring.external.counter,
+        move_limit: ring.external.move_limit,
+        deposed: std::mem::take(&mut ring.external.deposed),
         ..External::default()
     };
 }

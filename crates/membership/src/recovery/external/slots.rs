@@ -53,9 +53,9 @@ fn place_slot<'a>(
     let newest = records.values().filter_map(|one| one.activated()).max();
     let mut winners = records.clone();
     winners.retain(|_, one| newest.is_some() && one.activated() == newest);
-    let last = match newest {
+    let (last, is_certain) = match newest {
         Some(_) => agreed_set(surveys, slot, &winners)?,
-        None => surveys.known_set(slot),
+        None => (surveys.known_set(slot), true),
     };
     let givers = winners.keys().filter(|_| last.is_empty());
     for &node in last.iter().chain(givers) {
@@ -82,48 +82,57 @@ fn place_slot<'a>(
     let fence = records
         .get(owner)
         .filter(|one| one.state == SlotState::Fenced);
-    let is_current = owner == last[0]
+    let is_current = is_certain
+        && owner == last[0]
         && fence.is_none_or(|fence| is_unswitched(fence, records, &set, set == last));
     if !is_current {
         set.sort_by_key(|node| {
-            records
+            let is_staged = records
                 .get(node)
-                .is_some_and(|one| one.state == SlotState::Staged)
+                .is_some_and(|one| one.state == SlotState::Staged);
+            (is_staged, surveys.is_deposed(slot, node))
         });
     }
     let loss = (!is_current).then_some(Loss::OlderCopy);
     Ok(Placed { slot, set, loss })
 }
 
-/// The replica set of the winners that still have the slot. Empty if all have given it away.
+/// The replica set of the winners that still have the slot, and whether its owner is certain. Empty if all have given
+/// the slot away.
 fn agreed_set<'a>(
     surveys: &Surveys<'a>,
     slot: Slot,
     winners: &Records<'a>,
-) -> Result<Vec<&'a NodeId>, Rejection> {
-    let holders = winners
-        .iter()
-        .filter(|(_, one)| one.state >= SlotState::Fenced);
-    let mut sets = holders.map(|(&node, &record)| match surveys.known.slots.rf() {
-        1 => (node, vec![node]),
-        _ => (node, record.replicas.iter().collect()),
-    });
-    let Some((node, mut set)) = sets.next() else {
-        return Ok(Vec::new());
+) -> Result<(Vec<&'a NodeId>, bool), Rejection> {
+    let mut holders = winners.clone();
+    holders.retain(|_, one| one.state >= SlotState::Fenced);
+    if holders.keys().any(|node| !surveys.is_deposed(slot, node)) {
+        holders.retain(|node, _| !surveys.is_deposed(slot, node));
+    }
+    let is_single = surveys.known.slots.rf() == 1;
+    let owner =
+        |node: &'a NodeId, record: &'a Record| if is_single { node } else { &record.replicas[0] };
+    let Some((node, mut record)) = holders.pop_first() else {
+        return Ok((Vec::new(), true));
     };
-    for (other, theirs) in sets {
-        if theirs[0] != set[0] {
+    let agreed = owner(node, record);
+    for (other, theirs) in holders {
+        if owner(other, theirs) != agreed {
             return Err(cannot_adopt(format!(
-                "{node} reports that {} owns slot {slot}, and {other} that {} does, under the same \
+                "{node} reports that {agreed} owns slot {slot}, and {other} that {} does, under the same \
                  activation; correct the stores' records, and survey them again",
-                set[0], theirs[0]
+                owner(other, theirs)
             )));
         }
-        if other == set[0] {
-            set = theirs;
+        if other == agreed {
+            record = theirs;
         }
     }
-    Ok(set)
+    if is_single {
+        return Ok((vec![node], true));
+    }
+    let (record, is_certain) = surveys.follow_elections(slot, record);
+    Ok((record.replicas.iter().collect(), is_certain))
 }
 
 /// Whether the node for which an owner was fenced still waits for its activation. A fence needs a staged copy, so

@@ -43,6 +43,7 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
     }
     if !after.strategy.is_slots() && matches!(change, Change::Join { .. } | Change::Layout { .. }) {
         notes.extend(strategy::too_few_slots(
+            ring,
             after.strategy,
             ring.config.slot_bits,
             after.weighted(),

@@ -6,13 +6,14 @@ use annulus_membership::{
     Change, PinKind, Rejection, Reports, RingCommand, RingConfig, Spans, State,
     external::ExternalCommand, plan_command,
 };
-use annulus_ring::{Availability, Generation, NodeId, Slot, Snapshot, Weight};
+use annulus_ring::{Availability, Generation, NodeId, Slot, Snapshot, Strategy, Weight};
 use annulus_test_support::external::{Failure, Run, SlotState};
 use fastrand::Rng;
 
 use super::{
     invariants::{check_settled, check_store, is_idle},
     operator::{drain, join, remove},
+    reporter::{Report, Reporter},
     suite::{World, config, id, token},
 };
 use crate::{run::number, variants};
@@ -29,6 +30,10 @@ struct Episode {
     frozen: Vec<Run>,
     /// Commands that a leader has derived, and not yet committed.
     late: Vec<RingCommand>,
+    /// The elections that the servers have yet to accept.
+    reporters: Vec<Reporter>,
+    /// Copies of reports, which the network may deliver at any time.
+    repeats: Vec<Report>,
     /// Earlier states, which serve as backups and as the maps of stale clients.
     history: Vec<(State, Snapshot)>,
 }
@@ -39,6 +44,10 @@ impl Episode {
         let config = RingConfig {
             // A move has several slots only from 2^6 slots on.
             slot_bits: if number % 7 == 6 { 6 } else { 3 },
+            strategy: match number % 4 {
+                3 => Strategy::Tokens { count: 8 },
+                _ => Strategy::Slots,
+            },
             ..config([1, 3, 1, 3, 2][number as usize % 5])
         };
         let mut world = World::declared(config, random.usize(1..7));
@@ -51,6 +60,8 @@ impl Episode {
             runs: Vec::new(),
             frozen: Vec::new(),
             late: Vec::new(),
+            reporters: Vec::new(),
+            repeats: Vec::new(),
         };
         (0..STEPS).for_each(|_| episode.step());
         episode.calm();
@@ -60,6 +71,14 @@ impl Episode {
     fn step(&mut self) {
         self.world.now_ms += self.random.u64(..300);
         match self.random.u8(..100) {
+            0..4 => self.elect(),
+            4..24 => self.advance_report(),
+            24..27 => {
+                drop(take(&mut self.random, &mut self.repeats).map(|it| self.world.deliver(&it)))
+            }
+            _ => {}
+        }
+        match self.random.u8(..100) {
             0..40 => self.advance_task(),
             40..60 => self.claim(),
             60..72 => drop(self.world.leader_acts()),
@@ -68,6 +87,38 @@ impl Episode {
             88..97 => self.fault(),
             _ => self.repair(),
         }
+    }
+
+    /// Prefers a slot that is moving or has just had an election.
+    fn elect(&mut self) {
+        let (world, random) = (&mut self.world, &mut self.random);
+        let moves = world
+            .ring()
+            .external
+            .running()
+            .flat_map(|(_, one)| &one.slots);
+        let mut slots = Vec::from_iter(
+            moves
+                .map(|slot| slot.0)
+                .chain(self.reporters.iter().map(Reporter::slot)),
+        );
+        slots.push(random.u32(world.slots()));
+        let slot = random.choice(slots).unwrap();
+        if let Some(node) = random.choice(world.nodes.replicas(slot)).cloned()
+            && world.nodes.elect(slot, &node)
+        {
+            self.reporters.push(Reporter::ReadsEpoch(slot));
+        }
+    }
+
+    fn advance_report(&mut self) {
+        let Some(reporter) = take(&mut self.random, &mut self.reporters) else {
+            return;
+        };
+        if let Reporter::Sends(report) = &reporter {
+            self.repeats.push(report.clone());
+        }
+        self.reporters.extend(reporter.step(&mut self.world));
     }
 
     fn claim(&mut self) {
@@ -181,7 +232,7 @@ impl Episode {
             .iter()
             .filter(|(_, one)| !one.phase.ended());
         let open = Vec::from_iter(open.map(|(id, _)| *id));
-        match self.random.u8(..25) {
+        match self.random.u8(..30) {
             0..11 if open.len() < 4 => {
                 let change = self.draw_change();
                 self.world.change(change).map(drop)
@@ -217,6 +268,11 @@ impl Episode {
             20 => self.world.promote_standby(&node),
             21 => self.world.mark(&member, Availability::Down),
             22 => self.world.external(ExternalCommand::ExpectAudits),
+            23..26 => self.world.maintain(&member, self.random.u8(..3) > 0),
+            26 => self.world.external(ExternalCommand::EvenOwners),
+            27 => self.world.external(ExternalCommand::SetMoveLimit {
+                moves: self.random.u32(..8),
+            }),
             _ => self.kill(&member),
         }
     }
@@ -229,8 +285,14 @@ impl Episode {
             .members
             .keys()
             .any(|it| world.lost.contains(it))
-            || !world.elect_successors(node)
         {
+            return Ok(());
+        }
+        let owned = world
+            .slots()
+            .filter(|slot| world.nodes.replicas(*slot).first() == Some(&node.to_string()));
+        self.reporters.extend(owned.map(Reporter::ReadsEpoch));
+        if !world.elect_successors(node) {
             return Ok(());
         }
         world.report_owners();
@@ -245,7 +307,7 @@ impl Episode {
     }
 
     fn fault(&mut self) {
-        let (node, slot) = (self.member(), self.random.u32(self.world.slots()));
+        let node = self.member();
         let (world, random) = (&mut self.world, &mut self.random);
         match random.u8(..40) {
             0..9 => self.frozen.extend(take(random, &mut self.runs)),
@@ -265,7 +327,7 @@ impl Episode {
             25 => world.reports = Reports::default(),
             26..29 => self.late.extend(world.next_step()),
             29..32 => drop(take(random, &mut self.late).map(|command| world.propose(command))),
-            32..39 => drop(world.nodes.elect(slot, node.as_str())),
+            32..39 => self.elect(),
             _ if random.bool() => self.recover(),
             _ => {}
         }
@@ -295,6 +357,11 @@ impl Episode {
             self.advance_task();
         }
         self.world.adopt(&surveys);
+        // No report is delayed across a whole recovery.
+        self.repeats.clear();
+        for reporter in &mut self.reporters {
+            *reporter = Reporter::ReadsEpoch(reporter.slot());
+        }
     }
 
     /// Ends the passing faults.
@@ -312,8 +379,8 @@ impl Episode {
             {
                 world.mark(&node, Availability::Up).unwrap();
             }
+            let _ = world.maintain(&node, false);
         }
-        world.report_owners();
     }
 
     /// Removes a lost node again, after its removal was aborted or refused.
@@ -340,6 +407,7 @@ impl Episode {
     fn calm(&mut self) {
         for _ in 0..60 {
             self.repair();
+            (0..10 * self.reporters.len()).for_each(|_| self.advance_report());
             self.world
                 .lost
                 .clone()
@@ -347,13 +415,16 @@ impl Episode {
                 .for_each(|node| self.dispose_of(node));
             self.world.work(None);
             self.world.lead(10_000);
-            if is_idle(self.world.ring()) {
+            if is_idle(self.world.ring()) && self.reporters.is_empty() {
                 break;
             }
         }
         self.runs.append(&mut self.frozen);
         while !self.runs.is_empty() {
             self.advance_task();
+        }
+        while let Some(report) = take(&mut self.random, &mut self.repeats) {
+            let _ = self.world.deliver(&report);
         }
         check_settled(&mut self.world);
     }
@@ -390,7 +461,7 @@ fn invariants_hold_in_the_first_episodes() {
 fn every_promise_holds_on_external_rings() {
     let seen = play((number("ANNULUS_MODEL_STEPS", 0) / STEPS).max(100));
     let cases = "Join, Drain, Replace, Remove, Weight, Zone, DrainZone, Pin, Unpin, ChangeBySteps, CommitPlan, \
-        Realign, Abort, Pause, Hold, DiscardRetained, Forget, Availability, Adopt, request Sealed, request Moved, \
+        Realign, Abort, Pause, Hold, DiscardRetained, Forget, Availability, Maintain, Adopt, the outgoing replica is elected, request Sealed, request Moved, \
         request Unreachable, a slot returns, recovery while fenced, catch_up to copy, unfence to copy, \
         unfence to catch_up, fence to catch_up, copy to cancel, catch_up to cancel, fence to cancel, \
         unfence to cancel, cancel to delete, activate to delete";

@@ -3,7 +3,7 @@
 use annulus_membership::{
     ChangePhase, Rejection, Reports, RingCommand, Wait,
     condition::{Code, conditions},
-    external::{CONCURRENT_MOVES, DEFAULT_LEASE_MS, ExternalCommand, MAX_RUNNING_MOVES, Task},
+    external::{CONCURRENT_MOVES, DEFAULT_LEASE_MS, ExternalCommand, Task},
 };
 use annulus_ring::Availability;
 use annulus_test_support::external::{Failure, Run};
@@ -119,7 +119,7 @@ fn copies_that_all_failed_start_again_four_at_a_time() {
     world.change(replacement).unwrap();
     let all = Vec::from_iter(world.slots());
     work_except(&mut world, Task::Copy, &all, |_| {});
-    assert_eq!(world.ring().external.running().count(), MAX_RUNNING_MOVES);
+    assert_eq!(world.ring().external.running().count(), 12);
     world.lead(DEFAULT_LEASE_MS);
     for _ in 0..CONCURRENT_MOVES {
         world.claim(world.offer().unwrap()).unwrap();
@@ -275,14 +275,6 @@ fn a_dead_replica_is_removed_in_any_task_once_its_slots_have_new_owners() {
         ));
         assert!(world.elect_successors(&dead));
         world.report_owners();
-        // The store may have elected the replica that has just left.
-        for slot in world.slots() {
-            if let [owner, next, ..] = &world.replicas(slot)[..]
-                && *owner == dead
-            {
-                world.set_owner(next, slot).unwrap();
-            }
-        }
         world.change(remove(&dead)).unwrap();
         world.settle();
         assert_eq!(world.ring().changes[&join].phase, ChangePhase::Done);

@@ -2,7 +2,7 @@
 
 use annulus_membership::{
     Command, Effect, Entry, RingCommand, RingState,
-    external::{CONCURRENT_MOVES, ExternalCommand, MAX_RUNNING_MOVES, Move, Task, TaskResult},
+    external::{ExternalCommand, MAX_HANDOVERS, Move, Task, TaskResult},
 };
 use annulus_ring::{MemberState, NodeId, Slot};
 use annulus_test_support::external::SlotState;
@@ -24,7 +24,7 @@ pub fn check_entry(world: &mut World, entry: &Entry, effect: &Effect) {
             "EPOCH-CHAIN: {command:?}"
         ),
     }
-    check_moves(after);
+    check_moves(before, after);
     check_table(before, after, command);
     let suite = &mut world.suite;
     suite.seen.insert(match command {
@@ -82,19 +82,28 @@ fn holds(ring: &RingState, node: &NodeId, slot: Slot) -> bool {
         .is_some_and(|member| ring.slots.list(slot).contains(&member.handle))
 }
 
-fn check_moves(ring: &RingState) {
+/// A lower limit stops no move, so only a count that has grown must be within it.
+fn check_moves(before: &RingState, ring: &RingState) {
     let running: Vec<&Move> = ring.external.running().map(|(_, one)| one).collect();
     let fenced = running.iter().filter(|one| one.fenced_since_ms.is_some());
     assert!(fenced.count() <= 1, "ONE-FENCE: {running:?}");
-    let copies = running
-        .iter()
-        .filter(|one| one.task == Task::Copy && one.claim.is_some());
+    let copies = |ring: &RingState| {
+        let moves = ring.external.in_transition();
+        moves
+            .filter(|one| one.task == Task::Copy && one.claim.is_some())
+            .count()
+    };
+    let moves = |ring: &RingState| ring.external.in_transition().count();
+    let limit = ring
+        .transition
+        .as_ref()
+        .map_or(0, |_| moves(before).max(ring.external.max_running_moves()));
     assert!(
-        copies.count() <= CONCURRENT_MOVES,
+        copies(ring) <= copies(before).max(ring.external.concurrent_moves())
+            && moves(ring) <= limit
+            && ring.external.handovers().count() <= MAX_HANDOVERS,
         "ONE-TRANSITION: {running:?}"
     );
-    let limit = ring.transition.as_ref().map_or(0, |_| MAX_RUNNING_MOVES);
-    assert!(running.len() <= limit, "ONE-TRANSITION: {running:?}");
     for (at, one) in running.iter().enumerate() {
         assert!(
             !running[..at].iter().any(|it| it.overlaps(&one.slots)),
@@ -121,6 +130,7 @@ fn check_table(before: &RingState, after: &RingState, command: &RingCommand) {
     let allowed: &[Slot] = match command {
         RingCommand::Found { .. } | RingCommand::Adopt(_) => return,
         RingCommand::External(ExternalCommand::SetOwner { slots, .. }) => slots,
+        RingCommand::External(ExternalCommand::Redirect { id }) => &before.external.moves[id].slots,
         RingCommand::External(ExternalCommand::Finish {
             token,
             result: TaskResult::Done { .. },
@@ -200,6 +210,7 @@ pub fn is_idle(ring: &RingState) -> bool {
     ring.external.moves.is_empty()
         && ring.transition.is_none()
         && ring.chain.is_none()
+        && !ring.external.evens_owners
         && ring.retained.is_empty()
         && ring.changes.values().all(|one| one.phase.ended())
         && ring
@@ -229,6 +240,10 @@ pub fn check_settled(world: &mut World) {
                 "NEVER-STUCK: slot {slot} on {node} is left as {record:?}"
             );
         }
+    }
+    for slot in world.slots() {
+        let (mapped, elected) = (&world.replicas(slot)[0], &world.nodes.replicas(slot)[0]);
+        assert_eq!(mapped.as_str(), elected, "TRUE-OWNER: slot {slot}");
     }
     assert_eq!(world.unavailable(), [0; 0], "AVAILABLE");
     world.restart_twin();

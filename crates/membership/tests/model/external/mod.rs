@@ -4,9 +4,13 @@
 //! [`invariants`] are checked after each of their entries too.
 
 mod changes;
+mod elections;
 mod episode;
 mod failures;
 mod invariants;
+mod maintenance;
 mod operator;
 mod refusals;
+mod repairs;
+mod reporter;
 mod suite;

@@ -156,15 +156,23 @@ impl World {
             })
     }
 
-    /// Tells the servers each owner that differs from theirs. They refuse one that is down or has just left the set.
+    /// Tells the servers each owner that differs from theirs. They refuse one that is down.
     pub fn report_owners(&mut self) {
         for slot in self.slots() {
             if let Some(owner) = self.nodes.replicas(slot).first().map(|it| id(it))
                 && owner != self.replicas(slot)[0]
             {
-                let _ = self.set_owner(&owner, slot);
+                let _ = (0..2).any(|_| self.deliver(&self.observe(slot)).is_ok());
             }
         }
+    }
+
+    pub fn maintain(&mut self, node: &NodeId, is_on: bool) -> Result<(), Rejection> {
+        self.propose(RingCommand::Maintain {
+            node: node.clone(),
+            for_ms: is_on.then_some(3_600_000),
+            accept: false,
+        })
     }
 
     pub fn restore(&mut self, backup: &State) {

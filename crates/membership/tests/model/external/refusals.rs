@@ -37,6 +37,21 @@ fn level_4_refuses_external_rings_and_their_commands() {
 }
 
 #[test]
+fn tokens_and_maintenance_need_level_6() {
+    let mut world = World::cluster(External::default(), FeatureLevel(5));
+    let strategy = Strategy::Tokens { count: 8 };
+    assert_eq!(
+        reason(world.propose(create(RingConfig {
+            strategy,
+            ..config(3)
+        }))),
+        "NotForExternal"
+    );
+    world.propose(create(config(3))).unwrap();
+    assert_eq!(reason(world.maintain(&id("n0"), true)), "NotForExternal");
+}
+
+#[test]
 fn a_ring_with_agents_refuses_external_commands_and_serializes_as_before() {
     let mut world = World::declared(
         RingConfig {
