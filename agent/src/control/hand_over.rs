@@ -60,6 +60,7 @@ pub(crate) async fn run(shared: &Shared, away: Duration, timeout: Duration) -> H
         let _late = timeout_at(deadline, sleep(LINGER)).await;
     }
     match (released, owned(shared)) {
+        (Ok(false), 0) if shared.status.borrow().refused.is_some() => HandOver::Complete,
         (Ok(false), _) => HandOver::NoControlPlane,
         (_, 0) => HandOver::Complete,
         (Ok(true), owned) => HandOver::Partial { owned },

@@ -67,7 +67,10 @@ pub(crate) fn ring(
             // Primary rebalancing runs without a transition, so its wait reasons are shown as warnings.
             warnings.extend(waiting.clone());
             let computed = ring.founded && ring.chain.is_none() && !ring.config.strategy.is_slots();
-            if computed && reports.is_some_and(|reports| !reports.is_tidy(ring)) {
+            if computed
+                && ring.capabilities().has_agents
+                && reports.is_some_and(|reports| !reports.is_tidy(ring))
+            {
                 warnings.push("handovers to the layout's owners are still pending".to_owned());
             }
         }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use annulus_ring::{Epoch, Handle, Slot, copies::changed_since};
 use tokio::time::Instant;
-use tracing::{debug, error, warn};
+use tracing::{debug, error, info, warn};
 
 use super::{Adopter, Current, StepError};
 use crate::{control::wire::View, guard::NodeView, transfer::catch_up_for_move, types::simulated};
@@ -201,7 +201,7 @@ impl Adopter {
                 .any(|member| member.endpoint == *endpoint)
         });
         if was_member && own.is_none() {
-            warn!(epoch = %view.epoch(), "no longer a member, reconnecting to the leader for instructions");
+            info!(epoch = %view.epoch(), "no longer a member, reconnecting to the leader for instructions");
             self.shared.forbid_resume();
             self.shared.rejected.notify_one();
         }

@@ -177,6 +177,8 @@ impl<'a> Gossip<'a> {
         match &used {
             Ok(true) => info!("no leader is reachable, asking the peers to confirm the saved view"),
             Ok(false) => {}
+            // The leader has answered, and its reason is in the log.
+            Err(_) if self.shared.status.borrow().refused.is_some() => {}
             // A new node may well start before the servers.
             Err(Unusable::Missing) => {
                 info!("no leader is reachable, and this node has no saved view to serve from")

@@ -107,7 +107,7 @@ pub fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
              see docs/external/operate.md#a-store-contradicts-the-map"
         }
         Code::NoWriteQuorum => {
-            "restore the stores, or replace those that are lost; see docs/external/replicas.md"
+            "restore the stores, or replace those that are lost; see docs/external/operate.md#several-replicas"
         }
         Code::OwnersUneven => "run `annulus ring even-owners RING` once the stores have caught up",
         Code::TooFewSlots => {

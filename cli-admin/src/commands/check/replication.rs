@@ -123,8 +123,16 @@ fn restore_replicas(ring: &RingView, replicas: &[&NodeView]) -> String {
         if stopped.len() > NAMED {
             names += " and the others in `annulus node list RING`";
         }
+        let away = replicas
+            .iter()
+            .filter(|node| node.is_away || is_planned_stop(node));
+        let away = Vec::from_iter(away.take(NAMED).map(|node| node.node.as_str()));
+        let also = match away.is_empty() {
+            true => String::new(),
+            false => format!(" or stopped for maintenance ({})", away.join(", ")),
+        };
         format!(
-            "restart the nodes that are down ({names}); before removing or replacing one, see \
+            "restart the nodes that are down ({names}){also}; before removing or replacing one, see \
              `annulus node at-risk --help`"
         )
     } else if down().any(|node| is_planned_stop(node)) {
@@ -263,8 +271,8 @@ fn advice(ring: &RingView, snapshot: Option<&Snapshot>, code: Code, one: &Condit
         Code::NoWriteQuorum => return unblock(&[one]),
         Code::OwnerDown if ring.mode().capabilities().recovers_lost_servers && ring.rf == 1 => {
             return unblock(&[one]).with_code("failover_blocked").with_message(format!(
-                "{} slot(s) may take no writes: their only node {node} is down. If just its agent has \
-                 stopped, a Redis server still serves them, but is not monitored",
+                "{} slot(s) may take no writes: their only node {node} is down. If it is a Redis server and just its \
+                 agent has stopped, it still serves them, but is not monitored",
                 one.slot_count
             ));
         }

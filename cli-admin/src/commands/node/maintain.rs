@@ -40,7 +40,7 @@ pub async fn run(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Re
         answer.epoch = waited.map_err(|_| {
             Failure::unknown(
                 format!("{node} is in maintenance, but could not be stopped within --max-wait"),
-                format!("see `annulus node ok-to-restart {ring} {node}`"),
+                format!("see `annulus node ok-to-restart {ring} {node}`, and `annulus status {ring}` for the cause"),
             )
         })??;
         what += " and can be stopped";

@@ -98,7 +98,9 @@ impl Observed<'_> {
         found.extend(aborted.map(|&change| ExternalDetail::Aborting { change }.at(None)));
         self.troubled_moves(found);
         let movers = &self.reports.movers;
-        if let quiet_ms @ MOVER_TIMEOUT_MS.. = movers.quiet_ms(self.now_ms)
+        let quiet_ms = movers.quiet_ms(self.now_ms);
+        // A new leader has heard from no mover yet, and cannot assume that one runs.
+        if (quiet_ms >= MOVER_TIMEOUT_MS || movers.connected().next().is_none())
             && let tasks @ 1.. = movers.waiting_tasks(state, self.ring, self.now_ms)
         {
             let missing = ExternalDetail::MoverMissing { tasks }.at(None);
@@ -130,10 +132,9 @@ impl Observed<'_> {
             let outage = outage.with_slots(ring.owned_by(member.handle));
             found.extend((outage.slot_count > 0).then_some(outage));
         }
-        let has_owner = |slot: &Slot| ring.is_up(ring.slots.list(*slot)[0]);
         let outage = ExternalDetail::NoQuorum
             .at(None)
-            .with_slots(ring.slots_without_quorum().filter(has_owner));
+            .with_slots(ring.slots_without_quorum());
         found.extend((outage.slot_count > 0).then_some(outage));
         let first = ring
             .external

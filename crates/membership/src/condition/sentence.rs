@@ -175,7 +175,7 @@ impl Display for Condition {
                 }
                 write!(
                     f,
-                    "; end maintenance with `annulus node maintain RING {node} --end`"
+                    "; when it runs again, end maintenance with `annulus node maintain RING {node} --end`"
                 )
             }
             Detail::DrainedNodeDown => write!(

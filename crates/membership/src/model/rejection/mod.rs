@@ -1261,7 +1261,7 @@ pub enum Rejection {
         /// The slot.
         slot: Slot,
     },
-    /// The slot's owner has changed since the epoch that the caller saw, or the ring has no such epoch.
+    /// Another owner of the slot may have been reported since the caller's epoch, or the ring has no such epoch.
     #[error(
         "a report of another owner for slot {slot} must name an epoch from {found} to the current one, not {expected}; read the epoch again, and then the store"
     )]

@@ -47,6 +47,23 @@ fn a_new_leader_warns_when_an_audited_ring_is_no_longer_audited() {
 }
 
 #[test]
+fn a_new_leader_reports_a_missing_mover_until_one_calls() {
+    let mut world = World::serving(1, 2);
+    world.join_new();
+    world.reports = Reports::default();
+    for is_missing in [true, false] {
+        world.lead(0);
+        let found = conditions(&world.state, world.ring(), &world.reports, world.now_ms);
+        assert_eq!(
+            found.iter().any(|one| one.code() == Code::MoverMissing),
+            is_missing
+        );
+        let now_ms = world.now_ms;
+        world.reports.movers.heard("mover", now_ms);
+    }
+}
+
+#[test]
 fn a_failed_fence_is_lifted_without_the_target_and_retried_after_a_delay() {
     let (mut world, fence) = joining(Task::Fence);
     world.perform(&fence).unwrap();
