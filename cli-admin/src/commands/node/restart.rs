@@ -114,8 +114,8 @@ impl Answer {
             && !self.blocked.iter().any(|one| needs_all(&one))
         {
             format!(
-                "when the other stores have returned and caught up, run `annulus node up` or `annulus node maintain \
-                 --end` for them; `annulus status {ring}` shows which are down or in maintenance"
+                "when the other stores have returned and caught up, mark them up or end their \
+                 maintenance; `annulus status {ring}` shows which are down or in maintenance"
             )
         } else if let Some(Blocked { node, .. }) = self.blocked.iter().find(needs_all) {
             let is_cold = |view: &RingView| {

@@ -152,18 +152,27 @@ impl<'a> Membership<'a> {
             tokio::time::sleep(POLL_DELAY.0).await;
         }
         if !is_deleted && is_new && sidecar.status().incarnation.0 > 1 {
-            let is_clean = |ring: v1::RingStatus| {
-                let last = rejoin::last_done(&ring, self.node.as_str());
+            let is_clean = |ring: &v1::RingStatus| {
+                let last = rejoin::last_done(ring, self.node.as_str());
                 ring.exclusive
                     || (has_hooks
                         && last.is_some_and(|one| ChangeKind::of(&one.kind) == ChangeKind::Drain))
             };
             let ring = self.admin.ring(self.ring, Read::Linearizable).await;
-            if !ring.is_ok_and(is_clean) {
+            // An operator has just rebuilt such a node, and `annulus check` must show when that has succeeded.
+            let is_rebuilt = |ring: &v1::RingStatus| {
+                let mut nodes = ring
+                    .nodes
+                    .iter()
+                    .filter(|one| one.node_id == self.node.as_str());
+                nodes.any(|one| one.member && one.state() == v1::MemberState::Active)
+            };
+            if !ring.as_ref().is_ok_and(is_clean) {
                 let message = "this node may have been a member before; if its service has kept state from that time, \
                                clear it, or the service can return old values";
                 warn!("{message}");
-                let _shown = sidecar.show_warning(message);
+                let is_shown = !ring.as_ref().is_ok_and(is_rebuilt);
+                let _shown = is_shown.then(|| sidecar.show_warning(message));
                 tokio::time::sleep(KEPT_STATE_WARNING_TIME).await;
             }
         }

@@ -135,7 +135,9 @@ impl Observed<'_> {
         let outage = ExternalDetail::NoQuorum
             .at(None)
             .with_slots(ring.slots_without_quorum());
-        found.extend((outage.slot_count > 0).then_some(outage));
+        // With one replica, `owner_down` says the same.
+        let is_shown = outage.slot_count > 0 && ring.config.replication.rf > 1;
+        found.extend(is_shown.then_some(outage));
         let first = ring
             .external
             .moves

@@ -114,6 +114,11 @@ fn slots_without_a_write_quorum_are_reported() {
         world.mark(&id(node), Availability::Down).unwrap();
         assert_eq!(has(&mut world, Code::NoWriteQuorum), is_short);
     }
+    for rf in [1, 2] {
+        let mut world = World::serving(rf, 2);
+        world.mark(&id("n0"), Availability::Down).unwrap();
+        assert!(!has(&mut world, Code::NoWriteQuorum), "rf {rf}");
+    }
 }
 
 #[test]
