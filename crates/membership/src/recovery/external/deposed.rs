@@ -1,5 +1,5 @@
-//! Weighs the stores' records against the elections that the servers have recorded. An owner that was cut off
-//! before an election goes on recording that it owns the slot.
+//! Weighs the stores' records against each other, and against the elections that the servers have recorded. An owner
+//! that was cut off before an election goes on recording that it owns the slot.
 
 use annulus_ring::{NodeId, Slot};
 
@@ -28,7 +28,7 @@ impl<'a> Surveys<'a> {
         })
     }
 
-    /// Follows the recorded elections from `record` to the newest record that the stores have. Also returns whether
+    /// Follows the elections from `record` to the newest record that the stores have. Also returns whether
     /// its owner is certain. The store may have elected a deposed owner again, but only its successor can confirm that.
     pub(super) fn follow_elections(
         &self,
@@ -36,8 +36,9 @@ impl<'a> Surveys<'a> {
         mut record: &'a Record,
     ) -> (&'a Record, bool) {
         for _ in 0..=self.known.slots.rf() {
-            let Some(successor) = self.elected_since(slot, record) else {
-                return (record, !self.stands_alone(slot, record));
+            let successor = self.elected_since(slot, record);
+            let Some(successor) = successor.or_else(|| self.outvoted_by(slot, record)) else {
+                return (record, self.is_confirmed(slot, record));
             };
             match self.holder(slot, successor) {
                 Some(theirs) if theirs.replicas.first() == record.replicas.first() => {
@@ -50,19 +51,33 @@ impl<'a> Surveys<'a> {
         (record, false)
     }
 
-    /// Whether the servers know another owner, which is gone, and no follower supports the record's owner. This covers
-    /// elections that the servers recorded without the deposed owner, below feature level 6.
-    fn stands_alone(&self, slot: Slot, record: &Record) -> bool {
-        let (known, owner) = (self.known_set(slot), &record.replicas[0]);
-        let supports = |node| {
-            self.holder(slot, node)
-                .is_some_and(|one| one.replicas[0] == *owner)
-        };
-        record.replicas.len() > 2
-            && record.activated() <= Some(self.known.newest_token())
-            && known
-                .first()
-                .is_some_and(|it| *it != owner && self.absent.contains(it))
-            && !record.replicas[1..].iter().any(supports)
+    /// Whether `node` serves the slot as its owner, and has not lost it in a recorded election.
+    fn claims(&self, slot: Slot, node: &NodeId) -> bool {
+        let record = self.holder(slot, node);
+        record.is_some_and(|one| one.state == SlotState::Serving && one.replicas[0] == *node)
+            && !self.is_deposed(slot, node)
+    }
+
+    /// The follower in `record` that a majority of its replicas have made the owner, without a report.
+    fn outvoted_by(&self, slot: Slot, record: &'a Record) -> Option<&'a NodeId> {
+        let set = &record.replicas;
+        set[1..].iter().find(|rival| {
+            let records = set.iter().filter_map(|node| self.holder(slot, node));
+            let votes = records.filter(|one| one.replicas[0] == **rival).count();
+            self.claims(slot, rival) && votes * 2 > set.len()
+        })
+    }
+
+    /// Whether a majority of the record's replicas rule out an election that its owner has missed. The servers may
+    /// never have had the report of one.
+    fn is_confirmed(&self, slot: Slot, record: &Record) -> bool {
+        let (owner, followers) = (&record.replicas[0], &record.replicas[1..]);
+        let doubters = followers.iter().filter(|node| {
+            let named = self.holder(slot, node).map(|one| &one.replicas[0]);
+            let is_recorded = self.by_slot[slot.index()].contains_key(node);
+            named.is_some_and(|it| it != owner && followers.contains(it) && self.claims(slot, it))
+                || !(is_recorded || self.unactivated.contains(node))
+        });
+        doubters.count() * 2 < record.replicas.len()
     }
 }
