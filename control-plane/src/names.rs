@@ -130,6 +130,7 @@ names! {
         Paused = "paused",
         Degraded = "degraded",
         Unmeasured = "unmeasured",
+        Capacity = "capacity",
         Plan = "plan",
     }
 }

@@ -134,6 +134,7 @@ pub async fn run(global: &Global, command: MoveCommand) -> Result {
             let request = v1::RenewTaskRequest {
                 ring: claim.ring.to_string(),
                 token: Some(claim.token.into()),
+                progress: String::new(),
             };
             admin.renew_task(request).await?;
             claim.receipt("renewed")

@@ -72,7 +72,7 @@ pub enum Measure {
     /// The request rate
     #[default]
     Requests,
-    /// The memory that keys and values use
+    /// The memory that keys and values use, or the live data of an external ring
     Bytes,
     /// The number of keys
     Keys,

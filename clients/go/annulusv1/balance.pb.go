@@ -81,7 +81,7 @@ type BalanceMeasure int32
 const (
 	BalanceMeasure_BALANCE_MEASURE_UNSPECIFIED BalanceMeasure = 0
 	BalanceMeasure_BALANCE_MEASURE_REQUESTS    BalanceMeasure = 1
-	// The sizes need a Redis ring with one replica and a warm-up.
+	// The sizes need a Redis ring with one replica and a warm-up. An external ring with one replica takes only bytes.
 	BalanceMeasure_BALANCE_MEASURE_BYTES BalanceMeasure = 2
 	BalanceMeasure_BALANCE_MEASURE_KEYS  BalanceMeasure = 3
 )
@@ -216,7 +216,7 @@ type BalanceStatus struct {
 	// "unsupported". "limited" means that the load is uneven and no move would help. Ignore values that you do
 	// not know.
 	State string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
-	// For "waiting", stable: "change", "paused", "degraded", "unmeasured" or "plan".
+	// For "waiting", stable: "change", "paused", "degraded", "unmeasured", "capacity" or "plan".
 	WaitingFor string `protobuf:"bytes,4,opt,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// A sentence that explains `state`, for display.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`

@@ -447,7 +447,9 @@ type MoveStatus struct {
 	// When the move reached this task, as Unix time in ms.
 	SinceMs uint64 `protobuf:"varint,15,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
 	// Present while the slots may be fenced: for how long.
-	FencedMs      *uint64 `protobuf:"varint,16,opt,name=fenced_ms,json=fencedMs,proto3,oneof" json:"fenced_ms,omitempty"`
+	FencedMs *uint64 `protobuf:"varint,16,opt,name=fenced_ms,json=fencedMs,proto3,oneof" json:"fenced_ms,omitempty"`
+	// How far the current task has come, as its mover last said. Leader only.
+	Progress      string `protobuf:"bytes,17,opt,name=progress,proto3" json:"progress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -594,6 +596,13 @@ func (x *MoveStatus) GetFencedMs() uint64 {
 	return 0
 }
 
+func (x *MoveStatus) GetProgress() string {
+	if x != nil {
+		return x.Progress
+	}
+	return ""
+}
+
 // The part of RingStatus that only an external ring has.
 type ExternalStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -609,7 +618,9 @@ type ExternalStatus struct {
 	// How many moves advance at a time. 0 from a server that cannot change it.
 	ConcurrentMoves uint32 `protobuf:"varint,7,opt,name=concurrent_moves,json=concurrentMoves,proto3" json:"concurrent_moves,omitempty"`
 	// Whether the leader is evening out the owners.
-	EvensOwners   bool `protobuf:"varint,8,opt,name=evens_owners,json=evensOwners,proto3" json:"evens_owners,omitempty"`
+	EvensOwners bool `protobuf:"varint,8,opt,name=evens_owners,json=evensOwners,proto3" json:"evens_owners,omitempty"`
+	// Each slot's estimated bytes. Empty unless a mover has reported them to the leader in the last minute.
+	SlotBytes     []uint64 `protobuf:"varint,9,rep,packed,name=slot_bytes,json=slotBytes,proto3" json:"slot_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -698,6 +709,13 @@ func (x *ExternalStatus) GetEvensOwners() bool {
 		return x.EvensOwners
 	}
 	return false
+}
+
+func (x *ExternalStatus) GetSlotBytes() []uint64 {
+	if x != nil {
+		return x.SlotBytes
+	}
+	return nil
 }
 
 type ClaimTaskRequest struct {
@@ -871,9 +889,11 @@ func (x *ClaimTaskResponse) GetClusterId() []byte {
 }
 
 type RenewTaskRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ring          string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
-	Token         *MoveToken             `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Ring  string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
+	Token *MoveToken             `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
+	// How far the task has come, for display. At most 1,024 printable bytes. Empty = unchanged.
+	Progress      string `protobuf:"bytes,3,opt,name=progress,proto3" json:"progress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -920,6 +940,13 @@ func (x *RenewTaskRequest) GetToken() *MoveToken {
 		return x.Token
 	}
 	return nil
+}
+
+func (x *RenewTaskRequest) GetProgress() string {
+	if x != nil {
+		return x.Progress
+	}
+	return ""
 }
 
 type RenewTaskResponse struct {
@@ -1107,7 +1134,9 @@ type AuditStoresRequest struct {
 	// At most one per member.
 	Findings []*AuditStoresRequest_Finding `protobuf:"bytes,3,rep,name=findings,proto3" json:"findings,omitempty"`
 	// Advice that does not make the ring unhealthy. At most 100, each of at most 1,024 printable bytes.
-	Notices       []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
+	Notices []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
+	// Independent of `token`. Repeat them every 5 s while they are current. Version 0.4.0 ignores them.
+	Sizes         []*StoreSize `protobuf:"bytes,5,rep,name=sizes,proto3" json:"sizes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1170,20 +1199,109 @@ func (x *AuditStoresRequest) GetNotices() []string {
 	return nil
 }
 
+func (x *AuditStoresRequest) GetSizes() []*StoreSize {
+	if x != nil {
+		return x.Sizes
+	}
+	return nil
+}
+
+// The estimated data of one member or declared node.
+type StoreSize struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// The epoch of the map by which it was measured.
+	Epoch uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// The slots that it owned in that map, and the live bytes of each.
+	Slots []uint32 `protobuf:"varint,3,rep,packed,name=slots,proto3" json:"slots,omitempty"`
+	Bytes []uint64 `protobuf:"varint,4,rep,packed,name=bytes,proto3" json:"bytes,omitempty"`
+	// The bytes that copies may still add to it. Absent = it has no declared capacity.
+	RoomBytes     *uint64 `protobuf:"varint,5,opt,name=room_bytes,json=roomBytes,proto3,oneof" json:"room_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoreSize) Reset() {
+	*x = StoreSize{}
+	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoreSize) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoreSize) ProtoMessage() {}
+
+func (x *StoreSize) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoreSize.ProtoReflect.Descriptor instead.
+func (*StoreSize) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *StoreSize) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *StoreSize) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *StoreSize) GetSlots() []uint32 {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+func (x *StoreSize) GetBytes() []uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return nil
+}
+
+func (x *StoreSize) GetRoomBytes() uint64 {
+	if x != nil && x.RoomBytes != nil {
+		return *x.RoomBytes
+	}
+	return 0
+}
+
 type AuditStoresResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A "survey" that must raise no token. Its groups have every slot's replica set, and its members are those to
 	// audit. Its token is the newest one so far: ignore records with a higher one. Absent after a report.
 	Map *MoveTask `protobuf:"bytes,1,opt,name=map,proto3" json:"map,omitempty"`
 	// The slots that a move may have paused.
-	FencedSlots   []uint32 `protobuf:"varint,2,rep,packed,name=fenced_slots,json=fencedSlots,proto3" json:"fenced_slots,omitempty"`
+	FencedSlots []uint32 `protobuf:"varint,2,rep,packed,name=fenced_slots,json=fencedSlots,proto3" json:"fenced_slots,omitempty"`
+	// The declared nodes that are not members.
+	Declared      []*MoveTask_Member `protobuf:"bytes,3,rep,name=declared,proto3" json:"declared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AuditStoresResponse) Reset() {
 	*x = AuditStoresResponse{}
-	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	mi := &file_annulus_v1_external_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1195,7 +1313,7 @@ func (x *AuditStoresResponse) String() string {
 func (*AuditStoresResponse) ProtoMessage() {}
 
 func (x *AuditStoresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	mi := &file_annulus_v1_external_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1208,7 +1326,7 @@ func (x *AuditStoresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditStoresResponse.ProtoReflect.Descriptor instead.
 func (*AuditStoresResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{13}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AuditStoresResponse) GetMap() *MoveTask {
@@ -1221,6 +1339,13 @@ func (x *AuditStoresResponse) GetMap() *MoveTask {
 func (x *AuditStoresResponse) GetFencedSlots() []uint32 {
 	if x != nil {
 		return x.FencedSlots
+	}
+	return nil
+}
+
+func (x *AuditStoresResponse) GetDeclared() []*MoveTask_Member {
+	if x != nil {
+		return x.Declared
 	}
 	return nil
 }
@@ -1245,7 +1370,7 @@ type DeclareNodeRequest struct {
 
 func (x *DeclareNodeRequest) Reset() {
 	*x = DeclareNodeRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[14]
+	mi := &file_annulus_v1_external_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1257,7 +1382,7 @@ func (x *DeclareNodeRequest) String() string {
 func (*DeclareNodeRequest) ProtoMessage() {}
 
 func (x *DeclareNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[14]
+	mi := &file_annulus_v1_external_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1270,7 +1395,7 @@ func (x *DeclareNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareNodeRequest.ProtoReflect.Descriptor instead.
 func (*DeclareNodeRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{14}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeclareNodeRequest) GetRequestId() []byte {
@@ -1341,7 +1466,7 @@ type SetAvailabilityRequest struct {
 
 func (x *SetAvailabilityRequest) Reset() {
 	*x = SetAvailabilityRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[15]
+	mi := &file_annulus_v1_external_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1353,7 +1478,7 @@ func (x *SetAvailabilityRequest) String() string {
 func (*SetAvailabilityRequest) ProtoMessage() {}
 
 func (x *SetAvailabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[15]
+	mi := &file_annulus_v1_external_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1366,7 +1491,7 @@ func (x *SetAvailabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAvailabilityRequest.ProtoReflect.Descriptor instead.
 func (*SetAvailabilityRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{15}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SetAvailabilityRequest) GetRequestId() []byte {
@@ -1408,14 +1533,17 @@ type SetOwnerRequest struct {
 	From  string      `protobuf:"bytes,5,opt,name=from,proto3" json:"from,omitempty"`
 	// The epoch that the caller read before it asked the store for its owner. Fails with StaleTerm if another owner of
 	// any slot may have been recorded or confirmed since. Read the epoch again then, and after that the store.
-	ExpectedTerm  uint64 `protobuf:"varint,6,opt,name=expected_term,json=expectedTerm,proto3" json:"expected_term,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ExpectedTerm uint64 `protobuf:"varint,6,opt,name=expected_term,json=expectedTerm,proto3" json:"expected_term,omitempty"`
+	// The ring's generation, read together with that epoch. Fails with StaleTerm if the ring has been recovered or created
+	// again since, which can reuse an epoch. 0 = not checked. Version 0.4.0 ignores this field.
+	ExpectedGeneration uint64 `protobuf:"varint,7,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *SetOwnerRequest) Reset() {
 	*x = SetOwnerRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[16]
+	mi := &file_annulus_v1_external_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1427,7 +1555,7 @@ func (x *SetOwnerRequest) String() string {
 func (*SetOwnerRequest) ProtoMessage() {}
 
 func (x *SetOwnerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[16]
+	mi := &file_annulus_v1_external_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1440,7 +1568,7 @@ func (x *SetOwnerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetOwnerRequest.ProtoReflect.Descriptor instead.
 func (*SetOwnerRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{16}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SetOwnerRequest) GetRequestId() []byte {
@@ -1485,6 +1613,13 @@ func (x *SetOwnerRequest) GetExpectedTerm() uint64 {
 	return 0
 }
 
+func (x *SetOwnerRequest) GetExpectedGeneration() uint64 {
+	if x != nil {
+		return x.ExpectedGeneration
+	}
+	return 0
+}
+
 type SetMoveLimitRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	RequestId []byte                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1497,7 +1632,7 @@ type SetMoveLimitRequest struct {
 
 func (x *SetMoveLimitRequest) Reset() {
 	*x = SetMoveLimitRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	mi := &file_annulus_v1_external_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1509,7 +1644,7 @@ func (x *SetMoveLimitRequest) String() string {
 func (*SetMoveLimitRequest) ProtoMessage() {}
 
 func (x *SetMoveLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	mi := &file_annulus_v1_external_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1522,7 +1657,7 @@ func (x *SetMoveLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetMoveLimitRequest.ProtoReflect.Descriptor instead.
 func (*SetMoveLimitRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{17}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SetMoveLimitRequest) GetRequestId() []byte {
@@ -1556,7 +1691,7 @@ type EvenOwnersRequest struct {
 
 func (x *EvenOwnersRequest) Reset() {
 	*x = EvenOwnersRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	mi := &file_annulus_v1_external_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1703,7 @@ func (x *EvenOwnersRequest) String() string {
 func (*EvenOwnersRequest) ProtoMessage() {}
 
 func (x *EvenOwnersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	mi := &file_annulus_v1_external_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1716,7 @@ func (x *EvenOwnersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvenOwnersRequest.ProtoReflect.Descriptor instead.
 func (*EvenOwnersRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{18}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *EvenOwnersRequest) GetRequestId() []byte {
@@ -1611,7 +1746,7 @@ type SlotMap struct {
 
 func (x *SlotMap) Reset() {
 	*x = SlotMap{}
-	mi := &file_annulus_v1_external_proto_msgTypes[19]
+	mi := &file_annulus_v1_external_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +1758,7 @@ func (x *SlotMap) String() string {
 func (*SlotMap) ProtoMessage() {}
 
 func (x *SlotMap) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[19]
+	mi := &file_annulus_v1_external_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +1771,7 @@ func (x *SlotMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotMap.ProtoReflect.Descriptor instead.
 func (*SlotMap) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SlotMap) GetRows() []*SlotMap_Row {
@@ -1665,7 +1800,7 @@ type BeginRecoveryRequest struct {
 
 func (x *BeginRecoveryRequest) Reset() {
 	*x = BeginRecoveryRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[20]
+	mi := &file_annulus_v1_external_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1677,7 +1812,7 @@ func (x *BeginRecoveryRequest) String() string {
 func (*BeginRecoveryRequest) ProtoMessage() {}
 
 func (x *BeginRecoveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[20]
+	mi := &file_annulus_v1_external_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1690,7 +1825,7 @@ func (x *BeginRecoveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRecoveryRequest.ProtoReflect.Descriptor instead.
 func (*BeginRecoveryRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{20}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *BeginRecoveryRequest) GetRequestId() []byte {
@@ -1731,7 +1866,7 @@ type MemberSurvey struct {
 
 func (x *MemberSurvey) Reset() {
 	*x = MemberSurvey{}
-	mi := &file_annulus_v1_external_proto_msgTypes[21]
+	mi := &file_annulus_v1_external_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1878,7 @@ func (x *MemberSurvey) String() string {
 func (*MemberSurvey) ProtoMessage() {}
 
 func (x *MemberSurvey) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[21]
+	mi := &file_annulus_v1_external_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1891,7 @@ func (x *MemberSurvey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberSurvey.ProtoReflect.Descriptor instead.
 func (*MemberSurvey) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MemberSurvey) GetNode() string {
@@ -1814,7 +1949,7 @@ type MoveTask_Member struct {
 
 func (x *MoveTask_Member) Reset() {
 	*x = MoveTask_Member{}
-	mi := &file_annulus_v1_external_proto_msgTypes[22]
+	mi := &file_annulus_v1_external_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1961,7 @@ func (x *MoveTask_Member) String() string {
 func (*MoveTask_Member) ProtoMessage() {}
 
 func (x *MoveTask_Member) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[22]
+	mi := &file_annulus_v1_external_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +2017,7 @@ type MoveTask_Group struct {
 
 func (x *MoveTask_Group) Reset() {
 	*x = MoveTask_Group{}
-	mi := &file_annulus_v1_external_proto_msgTypes[23]
+	mi := &file_annulus_v1_external_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +2029,7 @@ func (x *MoveTask_Group) String() string {
 func (*MoveTask_Group) ProtoMessage() {}
 
 func (x *MoveTask_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[23]
+	mi := &file_annulus_v1_external_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +2079,7 @@ type AuditStoresRequest_Finding struct {
 
 func (x *AuditStoresRequest_Finding) Reset() {
 	*x = AuditStoresRequest_Finding{}
-	mi := &file_annulus_v1_external_proto_msgTypes[24]
+	mi := &file_annulus_v1_external_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1956,7 +2091,7 @@ func (x *AuditStoresRequest_Finding) String() string {
 func (*AuditStoresRequest_Finding) ProtoMessage() {}
 
 func (x *AuditStoresRequest_Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[24]
+	mi := &file_annulus_v1_external_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2141,7 @@ type SlotMap_Row struct {
 
 func (x *SlotMap_Row) Reset() {
 	*x = SlotMap_Row{}
-	mi := &file_annulus_v1_external_proto_msgTypes[25]
+	mi := &file_annulus_v1_external_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2153,7 @@ func (x *SlotMap_Row) String() string {
 func (*SlotMap_Row) ProtoMessage() {}
 
 func (x *SlotMap_Row) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[25]
+	mi := &file_annulus_v1_external_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +2166,7 @@ func (x *SlotMap_Row) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotMap_Row.ProtoReflect.Descriptor instead.
 func (*SlotMap_Row) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19, 0}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{20, 0}
 }
 
 func (x *SlotMap_Row) GetSlots() []*SlotSpan {
@@ -2074,7 +2209,7 @@ type MemberSurvey_Entry struct {
 
 func (x *MemberSurvey_Entry) Reset() {
 	*x = MemberSurvey_Entry{}
-	mi := &file_annulus_v1_external_proto_msgTypes[26]
+	mi := &file_annulus_v1_external_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2086,7 +2221,7 @@ func (x *MemberSurvey_Entry) String() string {
 func (*MemberSurvey_Entry) ProtoMessage() {}
 
 func (x *MemberSurvey_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[26]
+	mi := &file_annulus_v1_external_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2099,7 +2234,7 @@ func (x *MemberSurvey_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberSurvey_Entry.ProtoReflect.Descriptor instead.
 func (*MemberSurvey_Entry) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21, 0}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{22, 0}
 }
 
 func (x *MemberSurvey_Entry) GetSlots() []uint32 {
@@ -2189,7 +2324,7 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\"Y\n" +
 	"\x11ListMovesResponse\x12,\n" +
 	"\x05moves\x18\x01 \x03(\v2\x16.annulus.v1.MoveStatusR\x05moves\x12\x16\n" +
-	"\x06movers\x18\x02 \x03(\tR\x06movers\"\xf7\x03\n" +
+	"\x06movers\x18\x02 \x03(\tR\x06movers\"\x93\x04\n" +
 	"\n" +
 	"MoveStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
@@ -2210,10 +2345,11 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"failedTask\x12\x14\n" +
 	"\x05error\x18\x0e \x01(\tR\x05error\x12\x19\n" +
 	"\bsince_ms\x18\x0f \x01(\x04R\asinceMs\x12 \n" +
-	"\tfenced_ms\x18\x10 \x01(\x04H\x01R\bfencedMs\x88\x01\x01B\x10\n" +
+	"\tfenced_ms\x18\x10 \x01(\x04H\x01R\bfencedMs\x88\x01\x01\x12\x1a\n" +
+	"\bprogress\x18\x11 \x01(\tR\bprogressB\x10\n" +
 	"\x0e_lease_left_msB\f\n" +
 	"\n" +
-	"_fenced_ms\"\xb6\x02\n" +
+	"_fenced_ms\"\xd5\x02\n" +
 	"\x0eExternalStatus\x12,\n" +
 	"\x05moves\x18\x01 \x03(\v2\x16.annulus.v1.MoveStatusR\x05moves\x12\x1d\n" +
 	"\n" +
@@ -2223,7 +2359,9 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x0eswitched_slots\x18\x05 \x01(\rR\rswitchedSlots\x12'\n" +
 	"\x0fremaining_slots\x18\x06 \x01(\rR\x0eremainingSlots\x12)\n" +
 	"\x10concurrent_moves\x18\a \x01(\rR\x0fconcurrentMoves\x12!\n" +
-	"\fevens_owners\x18\b \x01(\bR\vevensOwners\"\x82\x02\n" +
+	"\fevens_owners\x18\b \x01(\bR\vevensOwners\x12\x1d\n" +
+	"\n" +
+	"slot_bytes\x18\t \x03(\x04R\tslotBytes\"\x82\x02\n" +
 	"\x10ClaimTaskRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -2238,10 +2376,11 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x04task\x18\x01 \x01(\v2\x14.annulus.v1.MoveTaskR\x04task\x12\x18\n" +
 	"\aservers\x18\x02 \x03(\tR\aservers\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x03 \x01(\fR\tclusterId\"S\n" +
+	"cluster_id\x18\x03 \x01(\fR\tclusterId\"o\n" +
 	"\x10RenewTaskRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12+\n" +
-	"\x05token\x18\x02 \x01(\v2\x15.annulus.v1.MoveTokenR\x05token\"\x13\n" +
+	"\x05token\x18\x02 \x01(\v2\x15.annulus.v1.MoveTokenR\x05token\x12\x1a\n" +
+	"\bprogress\x18\x03 \x01(\tR\bprogress\"\x13\n" +
 	"\x11RenewTaskResponse\"\x83\x03\n" +
 	"\x11FinishTaskRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12+\n" +
@@ -2259,19 +2398,29 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\a_cursor\"T\n" +
 	"\x12FinishTaskResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12(\n" +
-	"\x04next\x18\x02 \x01(\v2\x14.annulus.v1.MoveTaskR\x04next\"\x88\x02\n" +
+	"\x04next\x18\x02 \x01(\v2\x14.annulus.v1.MoveTaskR\x04next\"\xb5\x02\n" +
 	"\x12AuditStoresRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12+\n" +
 	"\x05token\x18\x02 \x01(\v2\x15.annulus.v1.MoveTokenR\x05token\x12B\n" +
 	"\bfindings\x18\x03 \x03(\v2&.annulus.v1.AuditStoresRequest.FindingR\bfindings\x12\x18\n" +
-	"\anotices\x18\x04 \x03(\tR\anotices\x1aS\n" +
+	"\anotices\x18\x04 \x03(\tR\anotices\x12+\n" +
+	"\x05sizes\x18\x05 \x03(\v2\x15.annulus.v1.StoreSizeR\x05sizes\x1aS\n" +
 	"\aFinding\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
 	"\bdiverged\x18\x02 \x01(\bR\bdiverged\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"`\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\x94\x01\n" +
+	"\tStoreSize\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x14\n" +
+	"\x05slots\x18\x03 \x03(\rR\x05slots\x12\x14\n" +
+	"\x05bytes\x18\x04 \x03(\x04R\x05bytes\x12\"\n" +
+	"\n" +
+	"room_bytes\x18\x05 \x01(\x04H\x00R\troomBytes\x88\x01\x01B\r\n" +
+	"\v_room_bytes\"\x99\x01\n" +
 	"\x13AuditStoresResponse\x12&\n" +
 	"\x03map\x18\x01 \x01(\v2\x14.annulus.v1.MoveTaskR\x03map\x12!\n" +
-	"\ffenced_slots\x18\x02 \x03(\rR\vfencedSlots\"\x92\x02\n" +
+	"\ffenced_slots\x18\x02 \x03(\rR\vfencedSlots\x127\n" +
+	"\bdeclared\x18\x03 \x03(\v2\x1b.annulus.v1.MoveTask.MemberR\bdeclared\"\x92\x02\n" +
 	"\x12DeclareNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -2292,7 +2441,7 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12\x12\n" +
-	"\x04down\x18\x04 \x01(\bR\x04down\"\xbd\x01\n" +
+	"\x04down\x18\x04 \x01(\bR\x04down\"\xee\x01\n" +
 	"\x0fSetOwnerRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -2300,7 +2449,8 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12*\n" +
 	"\x05slots\x18\x04 \x03(\v2\x14.annulus.v1.SlotSpanR\x05slots\x12\x12\n" +
 	"\x04from\x18\x05 \x01(\tR\x04from\x12#\n" +
-	"\rexpected_term\x18\x06 \x01(\x04R\fexpectedTerm\"s\n" +
+	"\rexpected_term\x18\x06 \x01(\x04R\fexpectedTerm\x12/\n" +
+	"\x13expected_generation\x18\a \x01(\x04R\x12expectedGeneration\"s\n" +
 	"\x13SetMoveLimitRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
@@ -2367,7 +2517,7 @@ func file_annulus_v1_external_proto_rawDescGZIP() []byte {
 }
 
 var file_annulus_v1_external_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_annulus_v1_external_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_annulus_v1_external_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_annulus_v1_external_proto_goTypes = []any{
 	(FinishTaskRequest_TaskResult)(0),  // 0: annulus.v1.FinishTaskRequest.TaskResult
 	(*MoveToken)(nil),                  // 1: annulus.v1.MoveToken
@@ -2383,30 +2533,31 @@ var file_annulus_v1_external_proto_goTypes = []any{
 	(*FinishTaskRequest)(nil),          // 11: annulus.v1.FinishTaskRequest
 	(*FinishTaskResponse)(nil),         // 12: annulus.v1.FinishTaskResponse
 	(*AuditStoresRequest)(nil),         // 13: annulus.v1.AuditStoresRequest
-	(*AuditStoresResponse)(nil),        // 14: annulus.v1.AuditStoresResponse
-	(*DeclareNodeRequest)(nil),         // 15: annulus.v1.DeclareNodeRequest
-	(*SetAvailabilityRequest)(nil),     // 16: annulus.v1.SetAvailabilityRequest
-	(*SetOwnerRequest)(nil),            // 17: annulus.v1.SetOwnerRequest
-	(*SetMoveLimitRequest)(nil),        // 18: annulus.v1.SetMoveLimitRequest
-	(*EvenOwnersRequest)(nil),          // 19: annulus.v1.EvenOwnersRequest
-	(*SlotMap)(nil),                    // 20: annulus.v1.SlotMap
-	(*BeginRecoveryRequest)(nil),       // 21: annulus.v1.BeginRecoveryRequest
-	(*MemberSurvey)(nil),               // 22: annulus.v1.MemberSurvey
-	(*MoveTask_Member)(nil),            // 23: annulus.v1.MoveTask.Member
-	(*MoveTask_Group)(nil),             // 24: annulus.v1.MoveTask.Group
-	(*AuditStoresRequest_Finding)(nil), // 25: annulus.v1.AuditStoresRequest.Finding
-	(*SlotMap_Row)(nil),                // 26: annulus.v1.SlotMap.Row
-	(*MemberSurvey_Entry)(nil),         // 27: annulus.v1.MemberSurvey.Entry
-	(*SlotSpan)(nil),                   // 28: annulus.v1.SlotSpan
+	(*StoreSize)(nil),                  // 14: annulus.v1.StoreSize
+	(*AuditStoresResponse)(nil),        // 15: annulus.v1.AuditStoresResponse
+	(*DeclareNodeRequest)(nil),         // 16: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),     // 17: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),            // 18: annulus.v1.SetOwnerRequest
+	(*SetMoveLimitRequest)(nil),        // 19: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),          // 20: annulus.v1.EvenOwnersRequest
+	(*SlotMap)(nil),                    // 21: annulus.v1.SlotMap
+	(*BeginRecoveryRequest)(nil),       // 22: annulus.v1.BeginRecoveryRequest
+	(*MemberSurvey)(nil),               // 23: annulus.v1.MemberSurvey
+	(*MoveTask_Member)(nil),            // 24: annulus.v1.MoveTask.Member
+	(*MoveTask_Group)(nil),             // 25: annulus.v1.MoveTask.Group
+	(*AuditStoresRequest_Finding)(nil), // 26: annulus.v1.AuditStoresRequest.Finding
+	(*SlotMap_Row)(nil),                // 27: annulus.v1.SlotMap.Row
+	(*MemberSurvey_Entry)(nil),         // 28: annulus.v1.MemberSurvey.Entry
+	(*SlotSpan)(nil),                   // 29: annulus.v1.SlotSpan
 }
 var file_annulus_v1_external_proto_depIdxs = []int32{
 	1,  // 0: annulus.v1.MoveTask.token:type_name -> annulus.v1.MoveToken
-	23, // 1: annulus.v1.MoveTask.source:type_name -> annulus.v1.MoveTask.Member
-	23, // 2: annulus.v1.MoveTask.target:type_name -> annulus.v1.MoveTask.Member
-	24, // 3: annulus.v1.MoveTask.groups:type_name -> annulus.v1.MoveTask.Group
-	23, // 4: annulus.v1.MoveTask.members:type_name -> annulus.v1.MoveTask.Member
+	24, // 1: annulus.v1.MoveTask.source:type_name -> annulus.v1.MoveTask.Member
+	24, // 2: annulus.v1.MoveTask.target:type_name -> annulus.v1.MoveTask.Member
+	25, // 3: annulus.v1.MoveTask.groups:type_name -> annulus.v1.MoveTask.Group
+	24, // 4: annulus.v1.MoveTask.members:type_name -> annulus.v1.MoveTask.Member
 	5,  // 5: annulus.v1.ListMovesResponse.moves:type_name -> annulus.v1.MoveStatus
-	28, // 6: annulus.v1.MoveStatus.slots:type_name -> annulus.v1.SlotSpan
+	29, // 6: annulus.v1.MoveStatus.slots:type_name -> annulus.v1.SlotSpan
 	1,  // 7: annulus.v1.MoveStatus.token:type_name -> annulus.v1.MoveToken
 	5,  // 8: annulus.v1.ExternalStatus.moves:type_name -> annulus.v1.MoveStatus
 	1,  // 9: annulus.v1.ClaimTaskRequest.newest_token:type_name -> annulus.v1.MoveToken
@@ -2417,29 +2568,31 @@ var file_annulus_v1_external_proto_depIdxs = []int32{
 	1,  // 14: annulus.v1.FinishTaskRequest.stored_token:type_name -> annulus.v1.MoveToken
 	2,  // 15: annulus.v1.FinishTaskResponse.next:type_name -> annulus.v1.MoveTask
 	1,  // 16: annulus.v1.AuditStoresRequest.token:type_name -> annulus.v1.MoveToken
-	25, // 17: annulus.v1.AuditStoresRequest.findings:type_name -> annulus.v1.AuditStoresRequest.Finding
-	2,  // 18: annulus.v1.AuditStoresResponse.map:type_name -> annulus.v1.MoveTask
-	28, // 19: annulus.v1.SetOwnerRequest.slots:type_name -> annulus.v1.SlotSpan
-	26, // 20: annulus.v1.SlotMap.rows:type_name -> annulus.v1.SlotMap.Row
-	1,  // 21: annulus.v1.MemberSurvey.token:type_name -> annulus.v1.MoveToken
-	27, // 22: annulus.v1.MemberSurvey.entries:type_name -> annulus.v1.MemberSurvey.Entry
-	28, // 23: annulus.v1.SlotMap.Row.slots:type_name -> annulus.v1.SlotSpan
-	1,  // 24: annulus.v1.MemberSurvey.Entry.activation:type_name -> annulus.v1.MoveToken
-	3,  // 25: annulus.v1.Mover.ListMoves:input_type -> annulus.v1.ListMovesRequest
-	7,  // 26: annulus.v1.Mover.ClaimTask:input_type -> annulus.v1.ClaimTaskRequest
-	9,  // 27: annulus.v1.Mover.RenewTask:input_type -> annulus.v1.RenewTaskRequest
-	11, // 28: annulus.v1.Mover.FinishTask:input_type -> annulus.v1.FinishTaskRequest
-	13, // 29: annulus.v1.Mover.AuditStores:input_type -> annulus.v1.AuditStoresRequest
-	4,  // 30: annulus.v1.Mover.ListMoves:output_type -> annulus.v1.ListMovesResponse
-	8,  // 31: annulus.v1.Mover.ClaimTask:output_type -> annulus.v1.ClaimTaskResponse
-	10, // 32: annulus.v1.Mover.RenewTask:output_type -> annulus.v1.RenewTaskResponse
-	12, // 33: annulus.v1.Mover.FinishTask:output_type -> annulus.v1.FinishTaskResponse
-	14, // 34: annulus.v1.Mover.AuditStores:output_type -> annulus.v1.AuditStoresResponse
-	30, // [30:35] is the sub-list for method output_type
-	25, // [25:30] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	26, // 17: annulus.v1.AuditStoresRequest.findings:type_name -> annulus.v1.AuditStoresRequest.Finding
+	14, // 18: annulus.v1.AuditStoresRequest.sizes:type_name -> annulus.v1.StoreSize
+	2,  // 19: annulus.v1.AuditStoresResponse.map:type_name -> annulus.v1.MoveTask
+	24, // 20: annulus.v1.AuditStoresResponse.declared:type_name -> annulus.v1.MoveTask.Member
+	29, // 21: annulus.v1.SetOwnerRequest.slots:type_name -> annulus.v1.SlotSpan
+	27, // 22: annulus.v1.SlotMap.rows:type_name -> annulus.v1.SlotMap.Row
+	1,  // 23: annulus.v1.MemberSurvey.token:type_name -> annulus.v1.MoveToken
+	28, // 24: annulus.v1.MemberSurvey.entries:type_name -> annulus.v1.MemberSurvey.Entry
+	29, // 25: annulus.v1.SlotMap.Row.slots:type_name -> annulus.v1.SlotSpan
+	1,  // 26: annulus.v1.MemberSurvey.Entry.activation:type_name -> annulus.v1.MoveToken
+	3,  // 27: annulus.v1.Mover.ListMoves:input_type -> annulus.v1.ListMovesRequest
+	7,  // 28: annulus.v1.Mover.ClaimTask:input_type -> annulus.v1.ClaimTaskRequest
+	9,  // 29: annulus.v1.Mover.RenewTask:input_type -> annulus.v1.RenewTaskRequest
+	11, // 30: annulus.v1.Mover.FinishTask:input_type -> annulus.v1.FinishTaskRequest
+	13, // 31: annulus.v1.Mover.AuditStores:input_type -> annulus.v1.AuditStoresRequest
+	4,  // 32: annulus.v1.Mover.ListMoves:output_type -> annulus.v1.ListMovesResponse
+	8,  // 33: annulus.v1.Mover.ClaimTask:output_type -> annulus.v1.ClaimTaskResponse
+	10, // 34: annulus.v1.Mover.RenewTask:output_type -> annulus.v1.RenewTaskResponse
+	12, // 35: annulus.v1.Mover.FinishTask:output_type -> annulus.v1.FinishTaskResponse
+	15, // 36: annulus.v1.Mover.AuditStores:output_type -> annulus.v1.AuditStoresResponse
+	32, // [32:37] is the sub-list for method output_type
+	27, // [27:32] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_external_proto_init() }
@@ -2450,15 +2603,16 @@ func file_annulus_v1_external_proto_init() {
 	file_annulus_v1_plan_proto_init()
 	file_annulus_v1_external_proto_msgTypes[4].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[10].OneofWrappers = []any{}
-	file_annulus_v1_external_proto_msgTypes[14].OneofWrappers = []any{}
-	file_annulus_v1_external_proto_msgTypes[21].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[13].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[15].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_external_proto_rawDesc), len(file_annulus_v1_external_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

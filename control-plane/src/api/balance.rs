@@ -5,6 +5,7 @@ use annulus_membership::{
     Held, Reports, RingState,
     balance::{Measure, Mode, Round, Transfer},
     loads::{Activity, EVEN_PERMILLE, LoadReport, Loads, PLAN_HOLD_MS, Sizes, Wait},
+    plan::space::Size,
 };
 use annulus_proto::v1;
 use annulus_ring::{Epoch, Handle, RingName, Slot};
@@ -62,6 +63,7 @@ pub(super) fn status(
         Mode::On => v1::BalanceMode::On,
     };
     let by = match ring.balance_measure() {
+        _ if ring.capabilities().has_movers => v1::BalanceMeasure::Bytes,
         Measure::Requests => v1::BalanceMeasure::Requests,
         Measure::Bytes => v1::BalanceMeasure::Bytes,
         Measure::Keys => v1::BalanceMeasure::Keys,
@@ -84,13 +86,42 @@ pub(super) fn status(
         (_, Activity::Off) => (&Activity::Measuring, 0),
         (_, activity) => (activity, loads.activity_ms(now_ms)),
     };
-    let (state, waiting_for, reason) = describe(name, ring, activity, loads);
+    let (state, waiting_for, mut reason) = describe(name, ring, activity, loads);
+    if let (Activity::Limited, Some(reports), true) =
+        (activity, reports, ring.capabilities().has_movers)
+    {
+        reason = store_limit(ring, reports.movers.sizes.slot_bytes(now_ms), loads.plan());
+    }
     (status.state, status.waiting_for) = (state.to_owned(), waiting_for.to_owned());
     (status.reason, status.state_ms) = (reason, state_ms);
     if let Some(plan) = loads.plan().filter(|_| settings.mode != Mode::Off) {
         add_plan(&mut status, ring, plan, lists_slots);
     }
     status
+}
+
+/// Why an uneven external ring has no move.
+fn store_limit(ring: &RingState, slot_bytes: &[u64], plan: Option<&Plan>) -> String {
+    let largest = ring
+        .slots
+        .slots()
+        .zip(slot_bytes)
+        .max_by_key(|(_, bytes)| **bytes);
+    let oversized = largest.and_then(|(slot, &bytes)| {
+        let owner = ring.by_handle(*ring.slots.list(slot).first()?)?;
+        let share = plan?.nodes.iter().find(|it| it.handle == owner.handle)?.share / 1_000;
+        (bytes > share).then(|| {
+            format!(
+                "slot {slot} alone has {}, and the share of {} is {}; a slot cannot be split, so raise that node's weight",
+                Size(bytes),
+                owner.node_id,
+                Size(share)
+            )
+        })
+    });
+    let other = "the sizes are uneven, but the slots that would help are pinned, have just moved, or exceed half of the \
+        other members' room";
+    oversized.unwrap_or_else(|| other.to_owned())
 }
 
 fn excluded(ring: &RingState) -> Vec<String> {
@@ -179,6 +210,13 @@ fn describe(
         .plan()
         .is_some_and(|it| it.bound_permille > EVEN_PERMILLE);
     let (state, reason) = match activity {
+        Activity::Waiting(Wait::Unmeasured(node)) if ring.capabilities().has_movers => {
+            let reason = format!(
+                "no mover has reported the size of {node} lately; run `annulus postgres mover`, or `annulus mover` \
+                 with --sizes"
+            );
+            return ("waiting", "unmeasured", reason);
+        }
         Activity::Waiting(Wait::Unmeasured(node)) if loads.lacks_sizes(node) => {
             let reason = format!(
                 "node {node} does not report the sizes of its slots; that needs a Redis agent of 0.4.0 or \
@@ -257,6 +295,12 @@ fn describe_wait(name: &RingName, ring: &RingState, wait: &Wait) -> (&'static st
             "unmeasured",
             format!(
                 "node {node} does not report its load by slot; make its service or its clients report it"
+            ),
+        ),
+        Wait::NoCapacity(node) => (
+            "capacity",
+            format!(
+                "node {node} has no declared capacity; set one in the tables file, or report its room_bytes"
             ),
         ),
         Wait::Plan(id) => (

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_membership::{Reports, RingState};
+use annulus_membership::{Reports, RingState, plan::space::Disks};
 use annulus_proto::v1;
 use annulus_ring::{MemberState, NodeId, RingName};
 
@@ -53,6 +53,11 @@ impl RingLoad {
                     let load = nodes.entry(node.clone()).or_default();
                     (load.free_bytes, load.room_bytes) = (report.free(), report.room());
                 }
+            }
+            let stores = reports.map(|it| Disks::of_stores(ring, it, context.clock.now_ms()).0);
+            for (node, disk) in stores.unwrap_or_default() {
+                let load = nodes.entry(node).or_default();
+                (load.bytes, load.room_bytes) = (disk.held, disk.room);
             }
         });
         nodes.retain(|node, _| ring.registered(node).is_some());

@@ -45,6 +45,7 @@ pub(super) fn status(
         movers: connected(reports),
         fenced_slots: count(fenced.map(|one| one.slots.len()).sum()),
         concurrent_moves: count(ring.external.concurrent_moves()),
+        slot_bytes: reports.map_or_else(Vec::new, |it| it.movers.sizes.slot_bytes(now_ms).to_vec()),
         evens_owners: ring.external.evens_owners,
         switched_slots: ring.external.switched,
         remaining_slots: count(ring.transition.as_ref().map_or(0, |one| one.target.len())),
@@ -80,6 +81,10 @@ fn messages(
         .into_iter()
         .map(move |(id, one, wait)| v1::MoveStatus {
             lease_left_ms: movers.and_then(|movers| movers.lease_left_ms(id, one, now_ms)),
+            progress: movers
+                .and_then(|movers| movers.progress(id))
+                .unwrap_or_default()
+                .to_owned(),
             ..message(id, one, wait, wall_ms)
         })
 }
@@ -112,6 +117,7 @@ fn message(id: MoveId, one: &Move, wait: Option<Wait>, wall_ms: u64) -> v1::Move
         mover: claim.map(|claim| claim.mover.clone()).unwrap_or_default(),
         token: claim.map(|claim| move_task::token(claim.token)),
         lease_left_ms: None,
+        progress: String::new(),
         failures: failure.map_or(0, |failure| failure.count),
         failed_task: failure
             .map_or("", |failure| failure.task.as_str())

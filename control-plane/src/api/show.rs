@@ -168,7 +168,8 @@ pub(crate) fn ring(
             }),
             projected: Some(projected(ring)),
             external: (!has_agents).then(|| moves::status(state, ring, reports, now_ms, wall_ms)),
-            balance: has_agents.then(|| super::balance::status(name, ring, reports, now_ms, false)),
+            balance: (has_agents || ring.balance.settings.by.is_some())
+                .then(|| super::balance::status(name, ring, reports, now_ms, false)),
             batches: count(ring.batches.len()),
             // Use the starting epoch, which stays the same while a client waits for its conversion to
             // end.

@@ -216,6 +216,12 @@ fn balancer(ring: &RingStatus, found: &mut Vec<Condition>) {
             format!("the balancer has waited {seconds} s for its members' load: {reason}");
         warn(Code::BalanceUnmeasured, message);
     }
+    if BalanceWait::of(&balance.waiting_for) == BalanceWait::Capacity {
+        warn(
+            Code::BalanceUnmeasured,
+            format!("the balancer moves nothing: {reason}"),
+        );
+    }
     for sentence in &balance.excluded {
         warn(Code::BalanceNodeExcluded, sentence.clone());
     }

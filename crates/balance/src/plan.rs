@@ -39,6 +39,10 @@ pub struct Room {
     pub slot_bytes: Vec<u64>,
     /// How much each node may receive. A missing node has no limit.
     pub free_bytes: BTreeMap<Handle, u64>,
+    /// How much the whole plan may copy. Its first move may exceed that.
+    pub plan_bytes: Option<u64>,
+    /// How much the plan copies so far.
+    pub taken_bytes: u64,
 }
 
 impl Room {
@@ -47,11 +51,14 @@ impl Room {
     }
 
     pub(crate) fn fits(&self, slot: Slot, node: Handle) -> bool {
-        (self.free_bytes.get(&node)).is_none_or(|free| self.size(slot) <= *free)
+        let total = self.taken_bytes.saturating_add(self.size(slot));
+        (self.taken_bytes == 0 || self.plan_bytes.is_none_or(|limit| total <= limit))
+            && (self.free_bytes.get(&node)).is_none_or(|free| self.size(slot) <= *free)
     }
 
     pub(crate) fn take(&mut self, slot: Slot, node: Handle) {
         let size = self.size(slot);
+        self.taken_bytes = self.taken_bytes.saturating_add(size);
         if let Some(free) = self.free_bytes.get_mut(&node) {
             *free = free.saturating_sub(size);
         }

@@ -12,10 +12,12 @@ mod task;
 
 pub use exec::{COPY_AGAIN_EXIT_CODE, Exec, ProgramError};
 pub use metrics::Metrics;
-pub use mover::{Audit, AuditReport, Config, Finding, Mover, RunError};
+pub use mover::{Audit, AuditReport, Config, Finding, Mover, RunError, StoreSize};
 pub use task::{
     Group, InvalidTask, Member, Origin, Output, SurveyEntry, Task, TaskError, TaskKind, Token,
 };
+
+use std::time::Duration;
 
 /// Does the work of tasks on a ring's stores.
 pub trait Perform: Send + Sync {
@@ -29,6 +31,21 @@ pub trait Perform: Send + Sync {
     /// # Errors
     /// [`TaskError`] unless all of the work is complete and durable.
     fn perform(&self, task: &Task) -> impl Future<Output = Result<Output, TaskError>> + Send;
+
+    /// How far a running task has come, for `annulus move list`. A [`Mover`] asks every 2 s.
+    fn progress(&self, _task: &Task) -> Option<String> {
+        None
+    }
+
+    /// The shortest time between two calls of [`Self::sizes`], unless the ring has a new node. `None` means never.
+    fn size_interval(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Estimates the data of `map.members`, which here include the declared nodes. Omits those that it cannot measure.
+    fn sizes(&self, _map: &Task) -> impl Future<Output = Vec<StoreSize>> + Send {
+        std::future::ready(Vec::new())
+    }
 
     /// Compares the stores with the map, while tasks run. Returns at most one finding per member.
     fn audit(&self, _audit: &Audit) -> impl Future<Output = Vec<Finding>> + Send {

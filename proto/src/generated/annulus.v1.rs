@@ -343,7 +343,7 @@ pub struct BalanceStatus {
     /// not know.
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
-    /// For "waiting", stable: "change", "paused", "degraded", "unmeasured" or "plan".
+    /// For "waiting", stable: "change", "paused", "degraded", "unmeasured", "capacity" or "plan".
     #[prost(string, tag = "4")]
     pub waiting_for: ::prost::alloc::string::String,
     /// A sentence that explains `state`, for display.
@@ -489,7 +489,7 @@ impl BalanceMode {
 pub enum BalanceMeasure {
     Unspecified = 0,
     Requests = 1,
-    /// The sizes need a Redis ring with one replica and a warm-up.
+    /// The sizes need a Redis ring with one replica and a warm-up. An external ring with one replica takes only bytes.
     Bytes = 2,
     Keys = 3,
 }
@@ -1357,6 +1357,9 @@ pub struct MoveStatus {
     /// Present while the slots may be fenced: for how long.
     #[prost(uint64, optional, tag = "16")]
     pub fenced_ms: ::core::option::Option<u64>,
+    /// How far the current task has come, as its mover last said. Leader only.
+    #[prost(string, tag = "17")]
+    pub progress: ::prost::alloc::string::String,
 }
 /// The part of RingStatus that only an external ring has.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1382,6 +1385,9 @@ pub struct ExternalStatus {
     /// Whether the leader is evening out the owners.
     #[prost(bool, tag = "8")]
     pub evens_owners: bool,
+    /// Each slot's estimated bytes. Empty unless a mover has reported them to the leader in the last minute.
+    #[prost(uint64, repeated, tag = "9")]
+    pub slot_bytes: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClaimTaskRequest {
@@ -1427,6 +1433,9 @@ pub struct RenewTaskRequest {
     pub ring: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub token: ::core::option::Option<MoveToken>,
+    /// How far the task has come, for display. At most 1,024 printable bytes. Empty = unchanged.
+    #[prost(string, tag = "3")]
+    pub progress: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewTaskResponse {}
@@ -1517,6 +1526,9 @@ pub struct AuditStoresRequest {
     /// Advice that does not make the ring unhealthy. At most 100, each of at most 1,024 printable bytes.
     #[prost(string, repeated, tag = "4")]
     pub notices: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Independent of `token`. Repeat them every 5 s while they are current. Version 0.4.0 ignores them.
+    #[prost(message, repeated, tag = "5")]
+    pub sizes: ::prost::alloc::vec::Vec<StoreSize>,
 }
 /// Nested message and enum types in `AuditStoresRequest`.
 pub mod audit_stores_request {
@@ -1532,6 +1544,23 @@ pub mod audit_stores_request {
         pub message: ::prost::alloc::string::String,
     }
 }
+/// The estimated data of one member or declared node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreSize {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The epoch of the map by which it was measured.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// The slots that it owned in that map, and the live bytes of each.
+    #[prost(uint32, repeated, tag = "3")]
+    pub slots: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint64, repeated, tag = "4")]
+    pub bytes: ::prost::alloc::vec::Vec<u64>,
+    /// The bytes that copies may still add to it. Absent = it has no declared capacity.
+    #[prost(uint64, optional, tag = "5")]
+    pub room_bytes: ::core::option::Option<u64>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AuditStoresResponse {
     /// A "survey" that must raise no token. Its groups have every slot's replica set, and its members are those to
@@ -1541,6 +1570,9 @@ pub struct AuditStoresResponse {
     /// The slots that a move may have paused.
     #[prost(uint32, repeated, tag = "2")]
     pub fenced_slots: ::prost::alloc::vec::Vec<u32>,
+    /// The declared nodes that are not members.
+    #[prost(message, repeated, tag = "3")]
+    pub declared: ::prost::alloc::vec::Vec<move_task::Member>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeclareNodeRequest {
@@ -1594,6 +1626,10 @@ pub struct SetOwnerRequest {
     /// any slot may have been recorded or confirmed since. Read the epoch again then, and after that the store.
     #[prost(uint64, tag = "6")]
     pub expected_term: u64,
+    /// The ring's generation, read together with that epoch. Fails with StaleTerm if the ring has been recovered or created
+    /// again since, which can reuse an epoch. 0 = not checked. Version 0.4.0 ignores this field.
+    #[prost(uint64, tag = "7")]
+    pub expected_generation: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetMoveLimitRequest {

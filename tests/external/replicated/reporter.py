@@ -36,11 +36,12 @@ class Reporter:
         # The epoch is read before the stores are asked, so that a delayed report is refused.
         if status := self.annulus(f"status {self.ring}"):
             ring = status["rings"][0]
+            as_of = f"--generation {ring['generation']} --epoch {ring['epoch']}"
             for node in ring["nodes"]:
                 if node["member"]:
-                    self.report_member(node, ring["epoch"])
+                    self.report_member(node, as_of)
 
-    def report_member(self, node: Json, epoch: str) -> None:
+    def report_member(self, node: Json, as_of: str) -> None:
         name, address = node["node"], node["endpoint"]
         try:
             status = call(address, "status", PROBE_TIMEOUT)
@@ -57,12 +58,12 @@ class Reporter:
         for slot, term in status["primary_of"]:
             if term > self.reported_terms.get(slot, 0):
                 with suppress(Refused, OSError):
-                    self.report_primary(name, address, slot, epoch)
+                    self.report_primary(name, address, slot, as_of)
 
-    def report_primary(self, name: str, address: str, slot: int, epoch: str) -> None:
+    def report_primary(self, name: str, address: str, slot: int, as_of: str) -> None:
         # A deposed primary may not know it yet, so a quorum has to confirm the answer.
         term = call(address, "inspect", slot=slot)["version"][0]
-        line = f"node promote {self.ring} {name} --slots {slot} --epoch {epoch}"
+        line = f"node promote {self.ring} {name} --slots {slot} {as_of}"
         if self.annulus(line) is not None:
             self.reported_terms[slot] = term
 

@@ -181,6 +181,7 @@ impl Difference {
             Some(every),
             file.balance_every,
         );
+        let is_external = found.mode() == RingMode::External;
         let by = found.balance_by.unwrap_or_default();
         self.balance_by = self.changed(Action::Set, "balance_by", Some(by), file.balance_by);
         if new_mode.is_none() && new_every.is_none() && self.balance_by.is_none() {
@@ -192,15 +193,18 @@ impl Difference {
         let is_cache = found.mode() == RingMode::Cache;
         let warms_up = (file.warm_up.or(found.warm_up)).is_some_and(|limit| limit.0.is_some());
         if let Some(by @ (Measure::Bytes | Measure::Keys)) = self.balance_by
-            && !(is_cache && rf == 1)
+            && !(is_external || (is_cache && rf == 1))
         {
             let message = format!("balance_by = \"{by}\" needs a Redis ring with rf 1");
             return Err(Failure::rejected("CannotBalance", &message, CORRECT_FILE));
         }
         let needs = match mode {
+            _ if is_external && (rf > 1 || self.balance_by.unwrap_or(by) != Measure::Bytes) => {
+                "balance_by = \"bytes\" and rf 1 on an external ring".to_owned()
+            }
             Mode::Off => return Ok(()),
             _ if layout != Strategy::Slots.name() => format!("the slots layout, not {layout}"),
-            _ if is_cache && warms_up => return Ok(()),
+            _ if is_external || (is_cache && warms_up) => return Ok(()),
             _ if rf == 1 && !found.is_exclusive() => {
                 "an rf above 1, a cache with a warm-up, or an exclusive ring".to_owned()
             }

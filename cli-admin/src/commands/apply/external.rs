@@ -9,7 +9,6 @@ use annulus_proto::v1::DeclareNodeRequest;
 use super::file::{Member, RingFile};
 use crate::{
     exit::{Failure, Result},
-    input::balance::Mode,
     output::views::NodeView,
 };
 
@@ -115,13 +114,7 @@ fn check_settings(file: &RingFile) -> Result {
         ("suspect_after", file.suspect_after.is_some()),
         ("down_after", file.down_after.is_some()),
         ("auto_remove", file.auto_remove.is_some()),
-        (
-            "balance",
-            file.balance.is_some_and(|mode| mode != Mode::Off),
-        ),
         ("self_service", file.self_service == Some(true)),
-        ("balance_every", file.balance_every.is_some()),
-        ("balance_by", file.balance_by.is_some()),
     ];
     match unsupported.into_iter().find(|(_, is_set)| *is_set) {
         None => Ok(()),

@@ -403,9 +403,9 @@ impl RingFile {
             self_service: ring.self_service,
             balance: balance.and_then(|balance| Mode::from_name(balance.mode)),
             balance_every: balance.map(|balance| Time(balance.every_ms.0)),
-            balance_by: balance
-                .map(|balance| balance.by)
-                .filter(|_| view.mode() == RingMode::Cache && next.rf == 1),
+            balance_by: balance.map(|balance| balance.by).filter(|_| {
+                matches!(view.mode(), RingMode::Cache | RingMode::External) && next.rf == 1
+            }),
             members: view.founded.then(|| members.collect()),
         }
     }

@@ -80,6 +80,9 @@ pub enum ExternalCommand {
         /// The epoch that `status` showed before you asked the store; fails if another owner may have been reported since
         #[arg(long, value_parser = from_one::<u64>)]
         epoch: u64,
+        /// The generation that `status -o json` showed with that epoch; fails if the ring has been recovered since
+        #[arg(long, value_parser = from_one::<u64>)]
+        generation: Option<u64>,
     },
 }
 
@@ -135,6 +138,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, command: ExternalC
             slots,
             from,
             epoch,
+            generation,
         } => {
             let request = v1::SetOwnerRequest {
                 request_id: admin.request_id(),
@@ -143,6 +147,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, command: ExternalC
                 slots: slots.unwrap_or_default().0,
                 from: from.map(|node| node.to_string()).unwrap_or_default(),
                 expected_term: epoch,
+                expected_generation: generation.unwrap_or(0),
             };
             (admin.set_owner(request).await?, "promoted".into(), name)
         }

@@ -31,7 +31,7 @@ pub struct BalanceArgs {
     /// Length of a round, from 2s to 1h (1m on a new ring)
     #[arg(long, value_name = "TIME", value_parser = parse_round)]
     pub every: Option<Duration>,
-    /// What to even out; sizes need Redis with rf 1
+    /// What to even out; sizes need Redis with rf 1, or bytes an external ring with rf 1
     #[arg(long, value_name = "WHAT")]
     pub by: Option<Measure>,
 }

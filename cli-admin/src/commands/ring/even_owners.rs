@@ -44,6 +44,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: EvenOwnersAr
         request_id: admin.request_id(),
         ring: ring.to_string(),
     };
+    let generation = ring_view(admin, ring).await?.generation.0;
     let mut response = admin.even_owners(request).await?;
     let accepted = "evening out its owners";
     if args.detach {
@@ -52,7 +53,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: EvenOwnersAr
     progress::print_accepted(global, &format!("ring {ring} is {accepted}"), &[]);
     let waited = tokio::time::timeout(
         args.max_wait.unwrap_or(Duration::MAX),
-        until_even(admin, ring),
+        until_even(admin, ring, generation),
     )
     .await;
     response.epoch = waited.map_err(|_| {
@@ -65,10 +66,16 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: EvenOwnersAr
 }
 
 /// Prints each kind of obstacle once. Returns the ring's epoch at the end.
-async fn until_even(admin: &AdminClient, ring: &RingName) -> Result<u64> {
+async fn until_even(admin: &AdminClient, ring: &RingName, generation: u64) -> Result<u64> {
     let mut unseen = Vec::from(OBSTACLES.map(Code::as_str));
     loop {
         let view = ring_view(admin, ring).await?;
+        if view.generation.0 != generation {
+            return Err(Failure::failed(
+                format!("ring {ring} was recovered, which dropped the request"),
+                format!("run `annulus ring even-owners {ring}` again"),
+            ));
+        }
         if view.external.as_ref().is_none_or(|it| !it.evens_owners) {
             return Ok(view.epoch.0);
         }

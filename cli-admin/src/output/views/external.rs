@@ -32,6 +32,9 @@ pub struct ExternalView {
     pub concurrent_moves: usize,
     /// Whether the leader is evening out the owners.
     pub evens_owners: bool,
+    /// Each slot's estimated bytes, if a mover reports them. Leader only.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub slot_bytes: Vec<Wide>,
 }
 
 /// A move that has a task left.
@@ -71,6 +74,8 @@ pub struct MoveView {
     pub since_ms: Wide,
     /// For how long the slots may have been fenced.
     pub fenced_ms: Option<Wide>,
+    /// How far the task has come, as its mover last said. Leader only.
+    pub progress: Option<String>,
 }
 
 impl From<v1::ExternalStatus> for ExternalView {
@@ -87,6 +92,7 @@ impl From<v1::ExternalStatus> for ExternalView {
                 moves => moves as usize,
             },
             evens_owners: status.evens_owners,
+            slot_bytes: status.slot_bytes.into_iter().map(Wide).collect(),
         }
     }
 }
@@ -112,6 +118,7 @@ impl From<v1::MoveStatus> for MoveView {
             error: given(one.error),
             since_ms: one.since_ms.into(),
             fenced_ms: one.fenced_ms.map(Into::into),
+            progress: given(one.progress),
         }
     }
 }
@@ -145,6 +152,9 @@ impl MoveView {
         let parts = [
             self.fenced_ms
                 .map(|ms| format!("FENCED for {}", span(ms.0))),
+            self.progress
+                .as_ref()
+                .map(|text| printable(text).to_string()),
             self.mover
                 .as_ref()
                 .map(|name| format!("by {}", printable(name))),

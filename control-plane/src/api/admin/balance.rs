@@ -75,7 +75,10 @@ pub(super) async fn get(
     let now_ms = admin.context.clock.now_ms();
     admin.context.read_state(|state| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        super::external::require_agents(ring, "balancing by load, which agents measure")?;
+        if !ring.may_balance_stores(state) {
+            let refusal = ring.capabilities().balancing.err().unwrap_or_default();
+            super::external::require_agents(ring, refusal)?;
+        }
         Ok((admin.context.streams).while_leading(&name, |reports| {
             balance::status(&name, ring, reports, now_ms, true)
         }))

@@ -156,6 +156,17 @@ pub(super) async fn set_owner(
             }
         };
         let expected_term = Epoch(request.expected_term);
+        if let generation @ 1.. = request.expected_generation {
+            let checked = ring.check_history(Generation(generation), expected_term, slots[0]);
+            checked.map_err(|rejection| ApiError::Reworded {
+                rejection: Box::new(rejection),
+                message: format!(
+                    "the report is from generation {generation}, but the ring is in generation {}; read the \
+                     generation and the epoch again, and then ask the store",
+                    ring.generation.0
+                ),
+            })?;
+        }
         Ok(RingCommand::External(ExternalCommand::SetOwner {
             node,
             slots,
@@ -302,6 +313,10 @@ fn advice(rejection: &Rejection) -> Option<String> {
              one that it was created with"
             )
         }
+        Rejection::NotForExternal { what } if is_refusal(what, external.balancing) => format!(
+            "an external ring is balanced only with `--by bytes`, with one replica, and from feature level {level}; otherwise \
+             change weights or pins"
+        ),
         Rejection::NoFounders => format!(
             "no nodes to bootstrap the ring with; declare each with {}",
             add("NODE")

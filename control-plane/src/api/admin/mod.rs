@@ -148,6 +148,7 @@ impl Admin {
             check_not_recovering(&self.context, &ring)?;
         }
         let warnings = Box::pin(memory::warnings(self, call, &ring, &command)).await;
+        let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;
         if accept && self.checks_formats(&ring) {
             command = RingCommand::AcceptUnreadable(command.into());
         } else if !accept && foreign_keys::needs_mark(self, &ring, &command) {
@@ -163,7 +164,9 @@ impl Admin {
             Err(error) => return Err(risk::unless_held(self, call, &ring, error).await),
         };
         earlier.add_to(&mut response, &ring);
-        response.notes.extend(warnings.unwrap_or_default());
+        response
+            .notes
+            .extend(warnings.into_iter().chain(unchecked).flatten());
         if joins {
             let shared = self.context.node.shared();
             response

@@ -133,10 +133,16 @@ pub(super) async fn get(
         let kept = outdated.then(|| snapshot_store.get(&name, plan.base_layout_epoch));
         Ok::<_, ApiError>((ring.clone(), kept))
     })?;
-    let mut facts = admin
-        .context
-        .streams
-        .while_leading(&name, |reports| reports.map(Facts::of));
+    let mut facts = admin.context.streams.while_leading(&name, |reports| {
+        match ring.capabilities().has_movers {
+            true => Some(Facts::of_stores(
+                &ring,
+                reports?,
+                admin.context.clock.now_ms(),
+            )),
+            false => reports.map(Facts::of),
+        }
+    });
     if let Some(facts) = &mut facts {
         for (node, load) in admin.context.streams.loads(&name, 0) {
             facts.add_usage(&node, load.keys, load.bytes, load.foreign_keys);

@@ -42,7 +42,7 @@ pub(super) async fn check(
         return Ok(());
     }
     let context = &admin.context;
-    let disks = disks(admin, call, name).await;
+    let (disks, slot_bytes) = disks(admin, call, name).await;
     if disks.fit_anything() {
         return Ok(());
     }
@@ -53,8 +53,9 @@ pub(super) async fn check(
         ring.filter(|_| state.answer(request_id).is_none()).cloned()
     });
     let Some(ring) = ring else { return Ok(()) };
-    let planned = command.clone();
-    let shortages = run_blocking(move || disks.shortages(ring, &planned)).await?;
+    let (planned, is_external) = (command.clone(), ring.capabilities().has_movers);
+    let shortages =
+        run_blocking(move || disks.lacks(disks.incoming(ring, &planned, &slot_bytes))).await?;
     if shortages.is_empty() {
         return Ok(());
     }
@@ -69,13 +70,20 @@ pub(super) async fn check(
     let is_new_and_valid = context
         .read_state(|state| state.answer(request_id).is_none() && state.check(&request).is_ok());
     if is_new_and_valid {
-        return Err(refusal(&shortages, command));
+        return Err(refusal(&shortages, command, is_external));
     }
     Ok(())
 }
 
-fn refusal(shortages: &[Shortage], command: &RingCommand) -> ApiError {
-    let mut lacks = Vec::from_iter(shortages.iter().take(NAMED_NODES).map(Shortage::to_string));
+fn refusal(shortages: &[Shortage], command: &RingCommand, is_external: bool) -> ApiError {
+    let (sentence, remedy): (fn(&Shortage) -> String, _) = match is_external {
+        true => (
+            Shortage::beyond_capacity,
+            "raise the capacity and wait for a mover to report it,",
+        ),
+        false => (Shortage::to_string, "free up space"),
+    };
+    let mut lacks = Vec::from_iter(shortages.iter().take(NAMED_NODES).map(sentence));
     if let more @ 1.. = shortages.len().saturating_sub(NAMED_NODES) {
         lacks.push(format!("{more} more node(s) lack room"));
     }
@@ -93,19 +101,68 @@ fn refusal(shortages: &[Shortage], command: &RingCommand) -> ApiError {
             .to_owned(),
     };
     ApiError::NotEnoughSpace(format!(
-        "{}; free up space or add nodes first. To go ahead anyway, {anyway}",
-        lacks.join("; ")
+        "{}; {remedy} or add nodes first. To {verb} anyway, {anyway}",
+        lacks.join("; "),
+        verb = if is_external { "start it" } else { "go ahead" }
     ))
 }
 
-/// The disks as the leader knows them. Empty if there is no leader or it does not respond.
-async fn disks(admin: &Admin, call: &Call, name: &RingName) -> Disks {
+/// What `command` will copy to the nodes of an external ring whose room is unknown. It must not have been proposed
+/// yet. `None` unless the ring's movers audit or measure its stores.
+pub(super) async fn unchecked(
+    admin: &Admin,
+    call: &Call,
+    name: &RingName,
+    command: &RingCommand,
+) -> Option<Vec<String>> {
+    use RingCommand::{Change, ChangeBySteps, CommitPlan};
+    let ring = admin.context.read_state(|state| {
+        let is_change = matches!(
+            command,
+            Change { .. } | ChangeBySteps { .. } | CommitPlan { .. }
+        );
+        state
+            .rings
+            .get(name)
+            .filter(|ring| is_change && ring.capabilities().has_movers)
+            .cloned()
+    })?;
+    let (disks, slot_bytes) = disks(admin, call, name).await;
+    if slot_bytes.is_empty() {
+        let note =
+            "no mover has reported the slots' sizes lately, so the stores' room was not checked";
+        return ring.external.expects_audits.then(|| vec![note.to_owned()]);
+    }
+    let command = command.clone();
+    let mut notes =
+        run_blocking(move || disks.unchecked(&disks.incoming(ring, &command, &slot_bytes)))
+            .await
+            .ok()?;
+    if let more @ 1.. = notes.len().saturating_sub(NAMED_NODES) {
+        notes.truncate(NAMED_NODES);
+        notes.push(format!("the room of {more} more node(s) was not checked"));
+    }
+    Some(notes)
+}
+
+/// The disks as the leader knows them, and the slots' sizes if movers report them. Empty if there is no leader or
+/// it does not respond.
+async fn disks(admin: &Admin, call: &Call, name: &RingName) -> (Disks, Vec<u64>) {
     let context = &admin.context;
     let standing = context.node.standing();
     let Some(leader) = standing.leader.as_ref().filter(|_| !standing.is_leader()) else {
         let own = context.read_state(|state| {
             let ring = state.rings.get(name)?;
-            (context.streams).while_leading(name, |reports| Some(Disks::of(ring, reports?)))
+            (context.streams).while_leading(name, |reports| {
+                let (sizes, now_ms) = (&reports?.movers.sizes, context.clock.now_ms());
+                Some(match ring.capabilities().has_movers {
+                    true => (
+                        Disks::of_stores(ring, reports?, now_ms),
+                        sizes.slot_bytes(now_ms).to_vec(),
+                    ),
+                    false => (Disks::of(ring, reports?), Vec::new()),
+                })
+            })
         });
         return own.unwrap_or_default();
     };
@@ -113,13 +170,16 @@ async fn disks(admin: &Admin, call: &Call, name: &RingName) -> Disks {
     let asked = tokio::time::timeout(timeout, ring_status(admin, call, leader, name)).await;
     let Ok(Ok(status)) = asked else {
         tracing::debug!(ring = %name, "cannot ask the leader for free disk space, skipping the check");
-        return Disks::default();
+        return Default::default();
     };
     let disks = status.node_load.into_iter().filter_map(|(node, load)| {
         let (held, room) = (load.bytes, load.room_bytes);
         Some((NodeId::new(node).ok()?, Disk { held, room }))
     });
-    Disks(disks.collect())
+    (
+        Disks(disks.collect()),
+        status.external.unwrap_or_default().slot_bytes,
+    )
 }
 
 /// The ring's status as `leader` knows it.

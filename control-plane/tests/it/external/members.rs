@@ -85,14 +85,13 @@ async fn calls_that_need_agents_are_refused_and_no_upgrade_awaits_one() {
     let convert = request!(ConvertRequest { seed: Some(7) });
     let reasons = [
         refusal(admin.ok_to_restart(request!(OkToRestartRequest {})).await),
-        refusal(admin.get_balance(request!(GetBalanceRequest {})).await),
         refusal(admin.run_node_task(scrub).await),
         refusal(admin.set_balance(balance).await),
         refusal(admin.get_slots_at_risk(risk).await),
         refusal(admin.plan_repartition(plan).await),
         refusal(admin.convert_ring(convert).await),
     ];
-    assert_eq!(reasons, ["NotForExternal"; 7]);
+    assert_eq!(reasons, ["NotForExternal"; 6]);
     let upgrade = admin.get_upgrade_status(v1::UpgradeStatusRequest {}).await;
     assert!(upgrade.unwrap().into_inner().blockers.is_empty());
 }
@@ -186,6 +185,14 @@ async fn only_the_first_of_two_promotions_succeeds_and_the_dead_owner_can_be_rep
             expected_term: epoch
         })
     };
+    let of_another_history = v1::SetOwnerRequest {
+        expected_generation: u64::MAX,
+        ..promote("b")
+    };
+    assert_eq!(
+        refusal(admin.set_owner(of_another_history).await),
+        "StaleTerm"
+    );
     let first = promote("b");
     for _ in 0..2 {
         assert_eq!(

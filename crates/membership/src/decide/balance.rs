@@ -30,7 +30,9 @@ pub(super) fn configure(
         return Err(Rejection::BadRoundLength { found_ms: every_ms });
     }
     let is_single = ring.config.replication.rf == 1;
-    let may_copy = state.rules().balances_by_copying && ring.capabilities().may_drop_entries;
+    let is_external = ring.capabilities().has_movers;
+    let may_copy =
+        is_external || state.rules().balances_by_copying && ring.capabilities().may_drop_entries;
     if by.is_some_and(|by| by != Measure::Requests) && !(may_copy && is_single) {
         return Err(Unsupported::BySize.into());
     }

@@ -38,6 +38,15 @@ pub struct Shortage {
 }
 
 impl Shortage {
+    /// The sentence for a store of an external ring.
+    #[must_use]
+    pub fn beyond_capacity(&self) -> String {
+        let (node, incoming, room) = (&self.node, Size(self.incoming), Size(self.room));
+        format!(
+            "{node} would receive about {incoming}, but its declared capacity leaves room for {room}"
+        )
+    }
+
     /// The warning for a cache node whose `room` is memory.
     #[must_use]
     pub fn memory_warning(&self) -> String {
@@ -61,7 +70,7 @@ impl fmt::Display for Shortage {
 
 /// Displays bytes in a binary unit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Size(pub u64);
+pub struct Size(pub u64);
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -77,7 +86,7 @@ impl fmt::Display for Size {
 }
 
 /// The bytes that each node receives.
-type Incoming = BTreeMap<NodeId, u64>;
+pub type Incoming = BTreeMap<NodeId, u64>;
 
 impl Disks {
     /// The disks as last reported. The room of a node that is not connected is unknown.
@@ -94,6 +103,31 @@ impl Disks {
         disks
     }
 
+    /// The stores of an external ring that movers have measured lately. Empty unless each slot's size is known.
+    #[must_use]
+    pub fn of_stores(ring: &RingState, reports: &Reports, now_ms: u64) -> Self {
+        let sizes = &reports.movers.sizes;
+        let mut held = Incoming::new();
+        for (slot, bytes) in ring.slots.slots().zip(sizes.slot_bytes(now_ms)) {
+            for member in ring
+                .slots
+                .list(slot)
+                .iter()
+                .filter_map(|it| ring.by_handle(*it))
+            {
+                add(&mut held, &member.node_id, *bytes);
+            }
+        }
+        let disks = sizes
+            .rooms(now_ms)
+            .filter(|_| !held.is_empty())
+            .map(|(node, room)| {
+                let held = Some(held.get(node).copied().unwrap_or(0));
+                (node.clone(), Disk { held, room })
+            });
+        Self(disks.collect())
+    }
+
     /// Whether every node has room for all of the ring's data, so that any change fits. O(nodes).
     #[must_use]
     pub fn fit_anything(&self) -> bool {
@@ -107,8 +141,23 @@ impl Disks {
     /// first. Empty if the command is invalid, or only earlier changes fill those nodes. It computes up
     /// to two placements, which take up to a second each on the largest rings.
     #[must_use]
-    pub fn shortages(&self, mut ring: RingState, command: &RingCommand) -> Vec<Shortage> {
-        let sizes = self.slot_sizes(&ring);
+    pub fn shortages(&self, ring: RingState, command: &RingCommand) -> Vec<Shortage> {
+        self.lacks(self.incoming(ring, command, &[]))
+    }
+
+    /// The bytes that `command` brings to each node, as in [`Self::shortages`]. `slot_bytes` has each slot's size,
+    /// or is empty if only the nodes' totals are known.
+    #[must_use]
+    pub fn incoming(
+        &self,
+        mut ring: RingState,
+        command: &RingCommand,
+        slot_bytes: &[u64],
+    ) -> Incoming {
+        let sizes = match slot_bytes.len() == ring.slots.slot_count() {
+            true => Vec::from_iter(slot_bytes.iter().map(|bytes| (*bytes).max(1))),
+            false => self.slot_sizes(&ring),
+        };
         let found = match command {
             RingCommand::CommitPlan { plan } => (ring.plans.get(plan))
                 .filter(|plan| plan.base_layout_epoch == ring.layout_epoch)
@@ -123,7 +172,7 @@ impl Disks {
             }
             _ => None,
         };
-        self.lacks(found.unwrap_or_default())
+        found.unwrap_or_default()
     }
 
     /// All that the nodes which `change` gives more data to have yet to receive. Ends the running
@@ -218,7 +267,33 @@ impl Disks {
         ring.slots.slots().map(size).collect()
     }
 
-    fn lacks(&self, incoming: Incoming) -> Vec<Shortage> {
+    /// A note for each node that receives data although its room is unknown.
+    #[must_use]
+    pub fn unchecked(&self, incoming: &Incoming) -> Vec<String> {
+        let has_room = |node| {
+            self.0
+                .get(node)
+                .is_some_and(|disk: &Disk| disk.room.is_some())
+        };
+        let notes = incoming
+            .iter()
+            .filter(|(node, _)| !has_room(*node))
+            .map(|(node, bytes)| {
+                let cause = match self.0.contains_key(node) {
+                    true => "it has no declared capacity",
+                    false => "no mover has measured it",
+                };
+                format!(
+                    "{node} will receive about {}; its room was not checked, because {cause}",
+                    Size(*bytes)
+                )
+            });
+        notes.collect()
+    }
+
+    /// The nodes that lack room for their incoming bytes, the largest lack first.
+    #[must_use]
+    pub fn lacks(&self, incoming: Incoming) -> Vec<Shortage> {
         let lack = |(node, incoming): (NodeId, u64)| {
             let room = self.0.get(&node)?.room?;
             (incoming > room).then_some(Shortage {
@@ -266,7 +341,8 @@ fn finish_transition(ring: &mut RingState, sizes: &[u64]) -> Option<Incoming> {
     if transition.step == Step::FlippingBack {
         return None;
     }
-    for (slot, new) in (transition.target.iter()).filter(|_| transition.step < Step::Copying) {
+    let is_pending = transition.step < Step::Copying || ring.capabilities().has_movers;
+    for (slot, new) in (transition.target.iter()).filter(|_| is_pending) {
         for handle in without(new, ring.slots.list(*slot)) {
             add(
                 &mut incoming,

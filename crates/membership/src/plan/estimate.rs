@@ -6,11 +6,19 @@ use std::collections::BTreeMap;
 use annulus_ring::{Handle, Incarnation, NodeId};
 
 use super::Base;
-use crate::reports::{Held, NodeReport, Reports};
+use crate::{
+    health::space::Disks,
+    model::RingState,
+    reports::{Held, NodeReport, Reports},
+};
 
 /// The parts of the nodes' reports that plans need, small enough to copy cheaply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts(BTreeMap<NodeId, Fact>);
+pub struct Facts {
+    nodes: BTreeMap<NodeId, Fact>,
+    /// Each slot's size, if movers have estimated it.
+    pub(super) slot_bytes: Vec<u64>,
+}
 
 /// One node's reported size, free space and copy limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +65,33 @@ impl Facts {
         let facts = reports
             .nodes()
             .map(|(node, report)| (node.clone(), fact(report)));
-        Self(facts.collect())
+        Self {
+            nodes: facts.collect(),
+            slot_bytes: Vec::new(),
+        }
+    }
+
+    /// The facts about an external ring's stores.
+    #[must_use]
+    pub fn of_stores(ring: &RingState, reports: &Reports, now_ms: u64) -> Self {
+        let sizes = &reports.movers.sizes;
+        let facts = Disks::of_stores(ring, reports, now_ms)
+            .0
+            .into_iter()
+            .filter_map(|(node, disk)| {
+                let fact = Fact {
+                    incarnation: ring.registered(&node)?.incarnation,
+                    held: disk.held.map(|bytes| Held { bytes, keys: 0 }),
+                    free_bytes: disk.room,
+                    room_bytes: disk.room,
+                    ..Fact::default()
+                };
+                Some((node, fact))
+            });
+        Self {
+            nodes: facts.collect(),
+            slot_bytes: sizes.slot_bytes(now_ms).to_vec(),
+        }
     }
 
     /// Adds the totals of a node's store. Its size is used if the node reports none for its replicas.
@@ -68,7 +102,7 @@ impl Facts {
         bytes: Option<u64>,
         foreign_keys: u64,
     ) {
-        if let Some(fact) = self.0.get_mut(node) {
+        if let Some(fact) = self.nodes.get_mut(node) {
             fact.foreign_keys = foreign_keys;
             if fact.held.is_none() {
                 (fact.keys, fact.bytes) = (keys, bytes);
@@ -78,7 +112,7 @@ impl Facts {
 
     /// The facts that this incarnation of the node reported.
     pub(super) fn get(&self, node: &NodeId, incarnation: Incarnation) -> Option<&Fact> {
-        let fact = self.0.get(node)?;
+        let fact = self.nodes.get(node)?;
         (fact.incarnation == incarnation).then_some(fact)
     }
 }

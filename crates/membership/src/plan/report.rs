@@ -200,10 +200,13 @@ struct Moves {
     lost: BTreeMap<Handle, u32>,
     /// The number of slots handed over, by (outgoing owner, successor).
     leaving: BTreeMap<(Handle, Handle), usize>,
+    /// The sizes of `pairs` and of `lost`, if each slot's size is known.
+    pair_bytes: BTreeMap<(Handle, Handle), Held>,
+    lost_bytes: BTreeMap<Handle, Held>,
 }
 
 impl Moves {
-    fn add(&mut self, old: &[Handle], new: &[Handle]) {
+    fn add(&mut self, old: &[Handle], new: &[Handle], bytes: Option<u64>) {
         if old == new {
             return;
         }
@@ -212,10 +215,12 @@ impl Moves {
             *self.gained.entry(gainer).or_default() += 1;
             if let Some(source) = old.first() {
                 *self.pairs.entry((*source, gainer)).or_default() += 1;
+                add_bytes(&mut self.pair_bytes, (*source, gainer), bytes);
             }
         }
         for outgoing in without(old, new) {
             *self.lost.entry(outgoing).or_default() += 1;
+            add_bytes(&mut self.lost_bytes, outgoing, bytes);
         }
         if let (Some(owner), Some(successor)) = (old.first(), new.first())
             && owner != successor
@@ -224,6 +229,13 @@ impl Moves {
         {
             *self.leaving.entry((*owner, *successor)).or_default() += 1;
         }
+    }
+}
+
+fn add_bytes<K: Ord>(sums: &mut BTreeMap<K, Held>, key: K, bytes: Option<u64>) {
+    if let Some(bytes) = bytes {
+        let sum = sums.entry(key).or_default();
+        sum.bytes = sum.bytes.saturating_add(bytes);
     }
 }
 
@@ -277,10 +289,14 @@ pub fn outlook(
 ) -> Outlook {
     let parties = parties(base, plan);
     let (mut before, mut end, mut moves) = (Tally::default(), Tally::default(), Moves::default());
-    for (_, old, new) in each(base, &plan.target) {
+    for (slot, old, new) in each(base, &plan.target) {
         before.add(old);
         end.add(new);
-        moves.add(old, new);
+        moves.add(
+            old,
+            new,
+            facts.and_then(|it| it.slot_bytes.get(slot.index()).copied()),
+        );
     }
     let estimate = Estimate::new(base, &before.ranges, facts);
     let pairs = pairs(&parties, &moves, &estimate);
@@ -339,7 +355,8 @@ fn pairs(
                 source: from.node.clone(),
                 gainer: to.node.clone(),
                 ranges: *ranges,
-                estimate: estimate.ranges(from.node, *ranges),
+                estimate: (moves.pair_bytes.get(&(*source, *gainer)).copied())
+                    .or_else(|| estimate.ranges(from.node, *ranges)),
                 crosses_zones: from.zone != to.zone,
             })
         })
@@ -382,7 +399,12 @@ fn node(
     let kept = unassigned.map(|all| minus(all, share(all, gained, slots)));
     let held = reported.or(unassigned).or_else(|| size(holds));
     let total = sum([kept.or(held), gained_estimate].into_iter());
-    let held_after = total.and_then(|total| Some(minus(total, size(lost)?)));
+    let lost_size = moves
+        .lost_bytes
+        .get(&handle)
+        .copied()
+        .or_else(|| size(lost));
+    let held_after = total.and_then(|total| Some(minus(total, lost_size?)));
     let retained: usize = ring
         .retained
         .iter()

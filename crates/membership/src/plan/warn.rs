@@ -19,11 +19,13 @@ pub(super) fn warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     layout(outlook, base, plan.rf(base.rf), &mut warnings);
-    // The members of an external ring report nothing, and its owners change only within a transition.
+    // The members of an external ring have no connection, and its owners change only within a transition.
     let has_agents = ring.capabilities().has_agents;
     if has_agents {
         disks(outlook, ring, &mut warnings);
         parties(outlook, plan, facts, &mut warnings);
+    } else {
+        capacities(outlook, &mut warnings);
     }
     if outlook.nodes.iter().any(|node| node.gained > 0) {
         warnings.extend(ring.cold_start_warning());
@@ -114,6 +116,17 @@ fn layout(outlook: &Outlook, base: &Base<'_>, rf: u8, warnings: &mut Vec<String>
                 node.node
             ));
         }
+    }
+}
+
+fn capacities(outlook: &Outlook, warnings: &mut Vec<String>) {
+    for node in outlook.nodes.iter().filter(|node| node.lacking_bytes > 0) {
+        warnings.push(format!(
+            "{} will receive about {}, and its declared capacity leaves room for {}; raise it, or the commit is refused",
+            node.node,
+            Size(node.gained_estimate.unwrap_or_default().bytes),
+            Size(node.free_bytes.unwrap_or(0))
+        ));
     }
 }
 

@@ -22,7 +22,7 @@ impl Reports {
         ring.members.values().filter(|one| {
             one.state != MemberState::Draining
                 && one.weight.get() > 0
-                && !self.is_set_aside(&one.node_id)
+                && (ring.capabilities().has_movers || !self.is_set_aside(&one.node_id))
         })
     }
 
@@ -30,7 +30,9 @@ impl Reports {
     pub(crate) fn see_loads(&mut self, ring: &RingState, wall_ms: u64, now_ms: u64) {
         self.loads.see_stored_plan(ring, wall_ms, now_ms);
         self.loads.advance(ring, now_ms);
-        self.see_unmeasured(ring, now_ms);
+        if ring.capabilities().has_agents {
+            self.see_unmeasured(ring, now_ms);
+        }
         let activity = self.activity(ring, now_ms);
         if activity != self.loads.activity {
             (self.loads.activity, self.loads.activity_since_ms) = (activity, now_ms);
@@ -76,13 +78,11 @@ impl Reports {
         if ring.transition.is_some() {
             return Activity::Moving;
         }
-        let unmeasured = self
-            .serving(ring)
-            .find(|one| !loads.is_measured(&one.node_id, now_ms));
+        let unmeasured =
+            (self.serving(ring)).find_map(|one| self.missing_figure(ring, one, now_ms));
         match (unmeasured, &loads.plan) {
-            (Some(member), _) if loads.planner.rounds() >= WARM_UP_ROUNDS => {
-                Activity::Waiting(Wait::Unmeasured(member.node_id.clone()))
-            }
+            (Some(wait @ Wait::NoCapacity(_)), _) => Activity::Waiting(wait),
+            (Some(wait), _) if loads.planner.rounds() >= WARM_UP_ROUNDS => Activity::Waiting(wait),
             (_, None) => Activity::Measuring,
             (_, Some(plan)) if !plan.moves.is_empty() && mode == Mode::On => Activity::Moving,
             (_, Some(plan)) if !plan.moves.is_empty() => Activity::Suggesting,
@@ -95,6 +95,21 @@ impl Reports {
                 Activity::Limited
             }
             (_, Some(_)) => Activity::Balanced,
+        }
+    }
+
+    /// What the balancer has yet to learn about a member.
+    fn missing_figure(&self, ring: &RingState, member: &Member, now_ms: u64) -> Option<Wait> {
+        let node = &member.node_id;
+        if ring.capabilities().has_agents {
+            return (!self.loads.is_measured(node, now_ms)).then(|| Wait::Unmeasured(node.clone()));
+        }
+        match self.movers.sizes.current(node, now_ms) {
+            None => Some(Wait::Unmeasured(node.clone())),
+            Some(size) => size
+                .room_bytes
+                .is_none()
+                .then(|| Wait::NoCapacity(node.clone())),
         }
     }
 
@@ -129,16 +144,20 @@ impl Reports {
         if ring.paused.is_some() {
             return Some(Wait::Paused);
         }
-        if let Some(member) = self
-            .serving(ring)
-            .find(|one| !self.health(ring, one).at(now_ms).allows(Purpose::Balancing))
-        {
+        let is_degraded = |one: &&Member| match ring.capabilities().has_movers {
+            true => ring.is_away(one.handle),
+            false => !self.health(ring, one).at(now_ms).allows(Purpose::Balancing),
+        };
+        if let Some(member) = self.serving(ring).find(is_degraded) {
             return Some(Wait::Degraded(member.node_id.clone()));
         }
         let (id, until_ms) = self.loads.stored_plan;
         let is_open = ring
             .plans
             .get(&id)
+            .filter(|it| {
+                ring.capabilities().has_agents || it.base_layout_epoch == ring.layout_epoch
+            })
             .is_some_and(|it| it.committed.is_empty());
         if is_open && now_ms < until_ms && ring.balances_load() {
             return Some(Wait::Plan(id));

@@ -15,6 +15,7 @@ impl Reports {
     pub fn see(&mut self, state: &State, ring: &RingState, now_ms: u64) {
         self.refreshed_ms = now_ms;
         if ring.capabilities().has_movers {
+            self.see_loads(ring, state.wall_ms, now_ms);
             return self.movers.see(ring, now_ms);
         }
         self.liveness = ring.config.liveness;

@@ -58,6 +58,8 @@ pub enum Wait {
     Plan(PlanId),
     /// This member's load is unknown.
     Unmeasured(NodeId),
+    /// This member of an external ring has no declared capacity.
+    NoCapacity(NodeId),
 }
 
 /// What the balancer is doing.

@@ -20,6 +20,7 @@ mod repairs;
 mod retries;
 pub(crate) mod sizes;
 mod stops;
+mod stores;
 mod warm_up;
 
 use std::collections::BTreeMap;
@@ -41,6 +42,7 @@ pub use self::{
     },
     probes::{Address, Probe, ProbeFailure, Probes},
     problems::{Problem, Severity},
+    stores::{StoreSize, StoreSizes},
     warm_up::WarmUpLoss,
 };
 use crate::model::{ChangeId, Liveness, RingState};

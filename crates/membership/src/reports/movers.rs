@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Epoch, Generation, Handle, NodeId};
 
+use super::StoreSizes;
 use crate::{
     model::{
         RingState, State,
@@ -62,6 +63,10 @@ pub struct Movers {
     /// The last epoch in which the owners were compared with an even spread, and the result.
     pub(crate) uneven: (Epoch, Option<Unevenness>),
     pub(crate) audit: Option<Audit>,
+    /// What movers have estimated of the stores' data.
+    pub sizes: StoreSizes,
+    /// What a mover last said about a move's task.
+    progress: BTreeMap<MoveId, (Task, String)>,
     /// When the last audit arrived, or else when this leader first examined the ring.
     unaudited_since_ms: Option<u64>,
 }
@@ -77,6 +82,8 @@ impl Movers {
             (*id, (attempt(one), now_ms - self.age_ms(*id, one, now_ms)))
         };
         self.timers = timed.map(timer).collect();
+        let moves = &ring.external.moves;
+        (self.progress).retain(|id, (task, _)| moves.get(id).is_some_and(|one| one.task == *task));
     }
 
     /// Notes a call of the mover with this name.
@@ -129,6 +136,19 @@ impl Movers {
             self.heard(&claim.mover, now_ms);
         }
         true
+    }
+
+    /// Notes how far the task with this token has come.
+    pub fn note_progress(&mut self, ring: &RingState, token: Token, text: &str) {
+        if let Some((id, one)) = ring.external.claimed(|claim| claim.token == token) {
+            self.progress.insert(id, (one.task, text.to_owned()));
+        }
+    }
+
+    /// How far a move's current task has come, also in an earlier attempt.
+    #[must_use]
+    pub fn progress(&self, id: MoveId) -> Option<&str> {
+        self.progress.get(&id).map(|(_, text)| text.as_str())
     }
 
     /// The time until a move's claim expires, in ms, if it has one.

@@ -12,7 +12,7 @@ use annulus_ring::{
 };
 
 use crate::model::{
-    HandoverBatch, PinKind, Rejection, RingState, TransitionState,
+    HandoverBatch, PinKind, Rejection, RingState, State, TransitionState,
     balance::{Cause, Measure, Mode},
 };
 
@@ -50,6 +50,7 @@ impl Unsupported {
         }
         match by {
             _ if ring.config.replication.rf > 1 || ring.capabilities().switches_by_batch => None,
+            _ if ring.capabilities().has_movers => None,
             None => Some(Self::SingleReplica),
             Some(_) => ring.config.warm_up.is_none().then_some(Self::NoWarmUp),
         }
@@ -92,13 +93,21 @@ impl From<Unsupported> for Rejection {
 }
 
 impl RingState {
+    /// Whether the ring is external, and the balancer is available for it.
+    #[must_use]
+    pub fn may_balance_stores(&self, state: &State) -> bool {
+        self.capabilities().has_movers
+            && self.config.replication.rf == 1
+            && state.rules().extends_external_rings
+    }
+
     /// Whether the balancer is on, and the ring's settings support it.
     #[must_use]
     pub fn balances_load(&self) -> bool {
         self.balance.settings.mode == Mode::On && Unsupported::of(self).is_none()
     }
 
-    /// Whether the ring is a plain cache on which the balancer's moves are copies.
+    /// Whether the ring is a plain cache or an external ring, on which the balancer's moves are copies.
     #[must_use]
     pub fn balances_by_copying(&self) -> bool {
         self.balance.settings.by.is_some() && self.config.replication.rf == 1
@@ -121,7 +130,7 @@ impl RingState {
         }
     }
 
-    /// The running transition, if it is the balancer's on a plain cache.
+    /// The running transition, if it is the balancer's on a plain cache or an external ring.
     pub(crate) fn cache_round(&self) -> Option<&TransitionState> {
         (self.transition.as_ref())
             .filter(|one| one.balances && !self.capabilities().switches_by_batch)

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 pub use self::program::ProgramError;
-use crate::{Output, Perform, Task, TaskError, Token};
+use crate::{Output, Perform, StoreSize, Task, TaskError, Token};
 
 /// The exit code with which a catch-up or fence asks for a new copy. It is `EX_DATAERR` of `sysexits.h`.
 pub const COPY_AGAIN_EXIT_CODE: i32 = 65;
@@ -38,6 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Exec {
     program: PathBuf,
     args: Vec<OsString>,
+    size_interval: Option<Duration>,
 }
 
 impl Exec {
@@ -47,7 +48,18 @@ impl Exec {
     /// [`ProgramError`] if the program or its interpreter is missing or not executable.
     pub fn new(program: impl Into<PathBuf>, args: Vec<OsString>) -> Result<Self, ProgramError> {
         let program = program::find(program.into())?;
-        Ok(Self { program, args })
+        Ok(Self {
+            program,
+            args,
+            size_interval: None,
+        })
+    }
+
+    /// Also runs `PROGRAM [ARGS] sizes`, at most this often.
+    #[must_use]
+    pub fn with_sizes(mut self, interval: Duration) -> Self {
+        self.size_interval = Some(interval);
+        self
     }
 
     /// Runs the program for something other than a task. Returns its standard output if it succeeds.
@@ -96,6 +108,22 @@ impl Perform for Exec {
         let input = serde_json::to_string(task).map_err(TaskError::new)?;
         let ended = self.run(task.kind.as_str(), input, task.token).await?;
         output::interpret(task.kind, ended.status, &ended.stdout, &ended.stderr)
+    }
+
+    fn size_interval(&self) -> Option<Duration> {
+        self.size_interval
+    }
+
+    async fn sizes(&self, map: &Task) -> Vec<StoreSize> {
+        let mut input = serde_json::json!(map);
+        input["task"] = "sizes".into();
+        let printed = self.output("sizes", input.to_string()).await;
+        printed
+            .and_then(|stdout| output::sizes(&stdout))
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot estimate the stores' sizes");
+                Vec::new()
+            })
     }
 }
 

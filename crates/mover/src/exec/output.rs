@@ -10,7 +10,7 @@ use tokio::{
 
 use super::COPY_AGAIN_EXIT_CODE;
 use crate::{
-    Output, SurveyEntry, TaskError, TaskKind, Token,
+    Output, StoreSize, SurveyEntry, TaskError, TaskKind, Token,
     task::{MAX_TEXT_BYTES, one_line},
 };
 
@@ -88,6 +88,18 @@ pub(super) fn interpret(
         stored_token,
         ..failure(&cause, stderr)
     })
+}
+
+pub(super) fn sizes(stdout: &[u8]) -> Result<Vec<StoreSize>, TaskError> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Sizes {
+        sizes: Vec<StoreSize>,
+    }
+    let printed = serde_json::from_slice::<Sizes>(stdout);
+    let invalid =
+        |error| TaskError::new(format!("the JSON on standard output is invalid ({error})"));
+    Ok(printed.map_err(invalid)?.sizes)
 }
 
 fn parse(stdout: &[u8]) -> Result<Printed, String> {

@@ -160,3 +160,17 @@ fn a_program_that_cannot_run_is_refused_with_the_reason() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
+
+#[tokio::test]
+async fn sizes_come_from_the_program_and_a_misspelled_field_gives_none() {
+    for (field, expected) in [("room_bytes", 1), ("room", 0)] {
+        let printed = json!({"sizes": [{"node": "db1", "slots": {"7": 512}, field: 9}]});
+        let script = format!(r#"grep -q '"task":"sizes"' && [ "$1" = sizes ] && echo '{printed}'"#);
+        let exec = Exec::new("sh", ["-c", &script, "sh"].map(OsString::from).into()).unwrap();
+        let sizes = exec.sizes(&task("survey")).await;
+        assert_eq!(sizes.len(), expected);
+        for size in sizes {
+            assert_eq!((size.slots[&7], size.room_bytes), (512, Some(9)));
+        }
+    }
+}

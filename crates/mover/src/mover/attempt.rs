@@ -64,7 +64,7 @@ impl<P: Perform> Mover<P> {
                 (if result.is_ok() { "done" } else { "failed" }, Some(result))
             }
             error = self.time_limit(task.kind) => ("timed_out", Some(Err(error))),
-            () = renew_until_ended(admin, task) => ("claim_lost", None),
+            () = renew_until_ended(admin, task, &self.performer) => ("claim_lost", None),
         };
         let took = began.elapsed();
         self.metrics.count(task.kind, label, took);
@@ -121,15 +121,19 @@ impl<P: Perform> Mover<P> {
 }
 
 /// Unreachable servers do not end a claim: a new leader starts every lease again.
-async fn renew_until_ended(admin: &AdminClient, task: &Task) {
-    let request = v1::RenewTaskRequest {
-        ring: task.ring.clone(),
-        token: Some(task.token.into()),
-    };
+async fn renew_until_ended(admin: &AdminClient, task: &Task, performer: &impl Perform) {
     let mut delay = RENEW_INTERVAL;
     loop {
         sleep(delay).await;
-        delay = match admin.renew_task(request.clone()).await {
+        let request = v1::RenewTaskRequest {
+            ring: task.ring.clone(),
+            token: Some(task.token.into()),
+            progress: one_line(
+                &performer.progress(task).unwrap_or_default(),
+                MAX_TEXT_BYTES,
+            ),
+        };
+        delay = match admin.renew_task(request).await {
             Ok(_) => RENEW_INTERVAL,
             Err(error) if !is_transient(&error) => {
                 warn!(%error, "the claim has ended, stopping its work");

@@ -2,6 +2,7 @@
 
 mod attempt;
 mod audit;
+mod sizes;
 mod stop;
 
 use std::{
@@ -21,7 +22,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-pub use self::audit::{Audit, AuditReport, Finding};
+pub use self::{
+    audit::{Audit, AuditReport, Finding},
+    sizes::StoreSize,
+};
 use crate::{Metrics, Perform, Token};
 
 /// The servers run at most twelve moves and two deletions, so only first activations ever wait for this limit.
@@ -133,6 +137,7 @@ impl<P: Perform> Mover<P> {
             () = stop_timeout => Err(RunError::LeftFenced),
             result = work => result,
             never = Box::pin(self.audit_stores()), if P::AUDITS => match never {},
+            never = Box::pin(self.report_sizes()) => match never {},
         }
     }
 

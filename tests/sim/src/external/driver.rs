@@ -76,7 +76,7 @@ impl Driver {
         }
     }
 
-    pub fn start(&mut self, rf: u32, movers: u64) -> Result {
+    pub fn start(&mut self, rf: u32, has_tokens: bool, movers: u64) -> Result {
         self.world.say(&format!(
             "an external ring with rf {rf} and {movers} mover(s)"
         ));
@@ -87,7 +87,7 @@ impl Driver {
             self.world
                 .add_program(move |plan| mover::run(plan, admin.clone(), shared.clone()));
         }
-        self.bootstrap(rf)?;
+        self.bootstrap(rf, has_tokens)?;
         for latency in [2, 200].map(Duration::from_millis) {
             let shared = self.shared.clone();
             self.world
@@ -114,7 +114,10 @@ impl Driver {
         });
     }
 
-    fn bootstrap(&mut self, rf: u32) -> Result {
+    fn bootstrap(&mut self, rf: u32, has_tokens: bool) -> Result {
+        if has_tokens {
+            self.drew("tokens layout");
+        }
         let servers = Vec::from_iter((1..).zip(self.world.control()));
         self.call("init", async move |admin, _| {
             admin.client.init_cluster(servers.clone()).await
@@ -127,6 +130,7 @@ impl Driver {
                 slot_bits: SLOT_BITS,
                 rf,
                 grace_ms: Some(GRACE_MS),
+                layout: if has_tokens { "tokens" } else { "slots" }.to_owned(),
                 ..Default::default()
             };
             admin.client.create_ring(request).await
@@ -234,7 +238,7 @@ impl Driver {
         Ok(())
     }
 
-    fn replica_sets(&mut self) -> Result<Vec<Vec<String>>> {
+    pub fn replica_sets(&mut self) -> Result<Vec<Vec<String>>> {
         self.read(|ring| {
             let set = |slot| {
                 let members = ring

@@ -1,5 +1,6 @@
 //! Simulates an external ring: real servers, movers and routers around an in-memory store.
 
+mod balance;
 mod client;
 mod driver;
 mod faults;
@@ -48,6 +49,8 @@ pub fn scheduled() -> impl Iterator<Item = &'static str> {
         "forced removal",
         "maintenance",
         "crossed reports",
+        "tokens layout",
+        "balancing",
     ])
 }
 
@@ -59,6 +62,9 @@ pub fn incidental() -> impl Iterator<Item = &'static str> {
         "late task refused",
         "long task",
         "timed-out task",
+        "elected outgoing replica",
+        "redirected activation",
+        "detour",
     ];
     TASKS.map(TaskKind::as_str).into_iter().chain(effects)
 }
@@ -77,6 +83,10 @@ struct State {
     orphans: Vec<store::Run>,
     /// The task that makes no progress.
     hung: Option<Token>,
+    /// Whether the next activation of a move becomes that task.
+    hangs_activation: bool,
+    /// The sizes that movers report. Without any, they report nothing.
+    slot_bytes: BTreeMap<u32, u64>,
     /// Whether the next fence fails after it has done its work.
     fails_fence: bool,
     /// The host of the mover that does not run.
@@ -122,7 +132,7 @@ impl Shared {
     }
 }
 
-/// Runs one seed on this thread. Every third has three replicas, and every other a second mover.
+/// Runs one seed on this thread. Every third has three replicas, every fourth tokens, and every other a second mover.
 #[must_use]
 pub fn run(seed: u64, record: Record) -> Run {
     let began = cpu();
@@ -141,7 +151,8 @@ pub fn run(seed: u64, record: Record) -> Run {
 
 fn play(driver: &mut Driver, seed: u64) -> Result<(), String> {
     let rf = if seed.is_multiple_of(3) { 3 } else { 1 };
-    driver.start(rf, 1 + seed % 2)?;
+    let has_tokens = seed % 4 == 2;
+    driver.start(rf, has_tokens, 1 + seed % 2)?;
     driver.save_backup()?;
     // The lists' lengths are coprime, so consecutive seeds go through all pairs.
     for round in (seed as usize * ROUNDS..).take(ROUNDS) {
@@ -155,7 +166,11 @@ fn play(driver: &mut Driver, seed: u64) -> Result<(), String> {
     if rf > 1 {
         driver.maintain(FAULTS[seed as usize % 2])?;
         driver.cross_reports()?;
+        driver.lose_new_owner(true)?;
+        driver.lose_new_owner(false)?;
         driver.remove_dead_member()?;
+    } else if !has_tokens {
+        driver.balance(FAULTS[seed as usize % 4])?;
     }
     driver.audit()
 }

@@ -4,7 +4,7 @@ use std::{pin::pin, time::Duration};
 
 use annulus_client::{AdminClient, AdminConfig};
 use annulus_mover::{
-    Config, Mover, Output, Perform, SurveyEntry, Task, TaskError, TaskKind, Token,
+    Config, Mover, Output, Perform, StoreSize, SurveyEntry, Task, TaskError, TaskKind, Token,
 };
 use annulus_test_support::external::{self as store, Failure, SlotState};
 use tokio::time::{sleep, timeout};
@@ -54,6 +54,22 @@ pub(super) struct Program {
 }
 
 impl Perform for Program {
+    fn size_interval(&self) -> Option<Duration> {
+        Some(Duration::from_secs(1))
+    }
+
+    async fn sizes(&self, map: &Task) -> Vec<StoreSize> {
+        let slots = self.shared.with(|state| state.slot_bytes.clone());
+        let members = map.members.iter().filter(|_| !slots.is_empty());
+        let sizes = members.map(|member| {
+            let mut size = StoreSize::default();
+            (size.node, size.slots, size.room_bytes) =
+                (member.node.clone(), slots.clone(), Some(1 << 40));
+            size
+        });
+        sizes.collect()
+    }
+
     async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
         let mut process = Process::start(self, task);
         let store::Task { source, target, .. } = &process.run.task;
@@ -99,6 +115,12 @@ impl Process {
             state
                 .running
                 .insert(task.token, (program.host.clone(), task.clone()));
+            if task.kind == TaskKind::Activate
+                && task.source.is_some()
+                && std::mem::take(&mut state.hangs_activation)
+            {
+                state.hung = Some(task.token);
+            }
             if let (TaskKind::Copy, Some(target)) = (task.kind, &task.target)
                 && state.store.record(&target.node, task.slots[0]).state == SlotState::Retained
             {

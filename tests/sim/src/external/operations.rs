@@ -60,7 +60,7 @@ impl Driver {
     }
 
     /// Returns the change's ID.
-    fn ask(&mut self, request: AdminRequest) -> Result<u64> {
+    pub fn ask(&mut self, request: AdminRequest) -> Result<u64> {
         self.call(&request.to_string(), async move |admin, id| {
             Ok(admin.call(request.clone(), id).await?.change_id)
         })
@@ -79,7 +79,7 @@ impl Driver {
         Ok(members)
     }
 
-    fn join(&mut self) -> Result<u64> {
+    pub fn join(&mut self) -> Result<u64> {
         let node = self.add_node(None)?;
         self.ask(AdminRequest::Join(node))
     }
@@ -172,26 +172,18 @@ impl Driver {
         )
     }
 
-    /// A member dies for good. The store elects new owners, and the ring replaces its replicas.
+    /// A member dies for good. The store elects new owners, and the ring replaces its replicas without waiting for
+    /// another member that is marked down.
     pub fn remove_dead_member(&mut self) -> Result {
-        let (dead, _) = self.members()?.remove(0);
+        let mut members = self.members()?;
+        let ((dead, _), (absent, _)) = (members.remove(0), members.remove(0));
         self.shared
             .with(|state| state.store.node(&dead).is_up = false);
-        let node = dead.clone();
-        self.call(
-            &format!("{dead} is down"),
-            async move |admin, request_id| {
-                let request = v1::SetAvailabilityRequest {
-                    request_id,
-                    ring: admin.ring.to_string(),
-                    node: node.clone(),
-                    down: true,
-                };
-                admin.client.set_availability(request).await
-            },
-        )?;
-        for (heir, _) in self.members()? {
-            self.elect(heir, dead.clone())?;
+        for node in [&dead, &absent] {
+            self.mark(node.clone(), true)?;
+            for (heir, _) in &members {
+                self.elect(heir.clone(), node.clone())?;
+            }
         }
         let concurrent_moves = self.random.u32(1..9);
         self.call("limit the moves", async move |admin, request_id| {
@@ -204,7 +196,33 @@ impl Driver {
         })?;
         self.ask(AdminRequest::RemoveStopped(dead))?;
         self.drew("forced removal");
+        let has_detoured = std::cell::Cell::new(false);
+        self.wait("a repair without the absent member", |world, _| {
+            ring_is(world, |ring| {
+                has_detoured.set(has_detoured.get() || ring.external.detoured);
+                ring.changes.values().all(|change| change.phase.ended())
+            })
+        })?;
+        if has_detoured.get() {
+            self.drew("detour");
+        }
+        self.mark(absent, false)?;
         self.settle()
+    }
+
+    pub fn mark(&mut self, node: String, down: bool) -> Result {
+        self.call(
+            &format!("{node} is down: {down}"),
+            async move |admin, request_id| {
+                let request = v1::SetAvailabilityRequest {
+                    request_id,
+                    ring: admin.ring.to_string(),
+                    node: node.clone(),
+                    down,
+                };
+                admin.client.set_availability(request).await.map(drop)
+            },
+        )
     }
 
     /// Gives `heir` the slots of `dead` that it replicates.
@@ -218,7 +236,8 @@ impl Driver {
         if elected == 0 {
             return Ok(());
         }
-        let expected_term = self.read(|ring| ring.epoch.0)?;
+        let (expected_generation, expected_term) =
+            self.read(|ring| (ring.generation.0, ring.epoch.0))?;
         self.call(
             &format!("promote {heir}"),
             async move |admin, request_id| {
@@ -229,6 +248,7 @@ impl Driver {
                     slots: Vec::new(),
                     from: dead.clone(),
                     expected_term,
+                    expected_generation,
                 };
                 admin.client.set_owner(request).await.map(drop)
             },

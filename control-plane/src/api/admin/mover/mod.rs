@@ -114,11 +114,15 @@ async fn renew(
         let response = client.renew_task(call.forwarded_request(request));
         return await_leader(call, &leader, Access::Read, response).await;
     }
+    stores::check_text("progress", &request.progress)?;
     context.read_state(|state| {
         let (ring, now_ms) = (running_ring(state, name)?, context.clock.now_ms());
-        let is_current = context
-            .streams
-            .with_reports(name, |reports| reports.movers.renew(ring, token, now_ms));
+        let is_current = context.streams.with_reports(name, |reports| {
+            if !request.progress.is_empty() {
+                reports.movers.note_progress(ring, token, &request.progress);
+            }
+            reports.movers.renew(ring, token, now_ms)
+        });
         if !is_current {
             return Err(Rejection::StaleToken { token }.into());
         }

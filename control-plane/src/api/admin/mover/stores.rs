@@ -1,13 +1,14 @@
-//! `AuditStores`: gives a mover the map to compare the stores with, and keeps its findings in memory.
+//! `AuditStores`: gives a mover the map to compare the stores with, and keeps its findings and sizes in memory.
 
 use std::collections::BTreeMap;
 
 use annulus_membership::{
     Command, RingCommand,
     external::{ExternalCommand, MAX_TASK_TEXT},
+    reports::StoreSize,
 };
-use annulus_proto::v1;
-use annulus_ring::{NodeId, RingName};
+use annulus_proto::{convert, v1};
+use annulus_ring::{Epoch, NodeId, RingName, Slot};
 
 use super::{Mover, running_ring};
 use crate::{
@@ -16,7 +17,7 @@ use crate::{
         move_task,
         status::ApiError,
     },
-    context::counters,
+    context::{Context, counters},
 };
 
 const MAX_NOTICES: usize = 100;
@@ -33,6 +34,7 @@ pub(super) async fn audit(
         let response = client.audit_stores(call.forwarded_request(request));
         return await_leader(call, &leader, Access::Read, response).await;
     }
+    take_sizes(context, name, &request.sizes)?;
     let Some(token) = request.token.map(move_task::token_of) else {
         return context
             .read_state(|state| Ok(move_task::audit(state, name, running_ring(state, name)?)));
@@ -80,7 +82,32 @@ pub(super) async fn audit(
     Ok(v1::AuditStoresResponse::default())
 }
 
-fn check_text(field: &'static str, text: &str) -> Result<(), ApiError> {
+fn take_sizes(context: &Context, name: &RingName, sizes: &[v1::StoreSize]) -> Result<(), ApiError> {
+    if sizes.iter().any(|one| one.slots.len() != one.bytes.len()) {
+        return Err(ApiError::field(
+            "sizes",
+            "expected one number of bytes for each slot",
+        ));
+    }
+    context.read_state(|state| {
+        let (ring, now_ms) = (running_ring(state, name)?, context.clock.now_ms());
+        for one in sizes {
+            let slots = one.slots.iter().copied().map(Slot);
+            let size = StoreSize {
+                epoch: Epoch(one.epoch),
+                slots: slots.zip(one.bytes.iter().copied()).collect(),
+                room_bytes: one.room_bytes,
+            };
+            let node = convert::node_id("node", &one.node)?;
+            (context.streams).with_reports(name, |reports| {
+                reports.movers.sizes.take(ring, &node, &size, now_ms)
+            });
+        }
+        Ok(())
+    })
+}
+
+pub(super) fn check_text(field: &'static str, text: &str) -> Result<(), ApiError> {
     if text.len() > MAX_TASK_TEXT || text.contains(char::is_control) {
         let reason = format!("expected at most {MAX_TASK_TEXT} printable bytes");
         return Err(ApiError::field(field, reason));

@@ -11,6 +11,7 @@ use super::Decision;
 use crate::{
     model::{
         Event, Rejection, RingCommand, RingConfig, RingState, State,
+        balance::Measure,
         external::{ExternalCommand, ExternalEvent, Move},
     },
     rules::{
@@ -73,6 +74,13 @@ pub(super) fn decide(
         | RingCommand::Repartition { .. }
         | RingCommand::BeginCutover { .. }
         | RingCommand::AbortRepartition => needs(|it| it.conversions),
+        RingCommand::SetBalance { by, .. }
+            if ring.may_balance_stores(state)
+                && by.or(ring.balance.settings.by) == Some(Measure::Bytes) =>
+        {
+            shared()
+        }
+        RingCommand::Balance { .. } if ring.balances_by_copying() => shared(),
         RingCommand::SetBalance { .. } | RingCommand::Balance { .. } => needs(|it| it.balancing),
         RingCommand::SetLiveness { .. } | RingCommand::AutoRemove { .. } => {
             needs(|it| it.failure_detection)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Epoch, Handle, NodeId, Slot};
+use annulus_ring::{Epoch, Generation, Handle, NodeId, Slot};
 
 use super::outdate;
 use crate::{
@@ -139,4 +139,28 @@ pub(super) fn maintained(ring: &RingState, node: &NodeId, begins: bool) -> Vec<E
     outdate(ring, |one| {
         one.task.precedes_switch() && ring.owners_of(one).any(|it| Some(it) == handle)
     })
+}
+
+impl RingState {
+    /// Checks that a report about `slot` was made in the ring's current generation. Two restores of one backup use
+    /// the same epochs, so the epoch alone does not show that.
+    ///
+    /// # Errors
+    /// [`Rejection::StaleTerm`] if it was not.
+    pub fn check_history(
+        &self,
+        generation: Generation,
+        expected: Epoch,
+        slot: Slot,
+    ) -> Result<(), Rejection> {
+        if generation == self.generation {
+            return Ok(());
+        }
+        let found = self.epoch;
+        Err(Rejection::StaleTerm {
+            slot,
+            expected,
+            found,
+        })
+    }
 }

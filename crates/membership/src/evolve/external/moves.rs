@@ -157,6 +157,9 @@ impl RingState {
         };
         for (slot, set) in one.slots.iter().zip(&mut one.other_sets) {
             let new = std::mem::replace(set, List::from_slice(self.slots.list(*slot)));
+            if self.cache_round().is_some() {
+                self.credit_round(*slot, new[0]);
+            }
             self.set_replicas(*slot, &new);
         }
         // A member that was declared dead may still await its first activation, and its removal may be aborted.

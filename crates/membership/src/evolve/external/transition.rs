@@ -57,7 +57,9 @@ impl RingState {
             self.stop_change(id, aborted.contains(&id), &joined);
         }
         // A queued drain restores the balance by itself.
-        let is_uneven = self.external.switched > 0 && self.next_change == first_new;
+        let is_uneven = self.external.switched > 0
+            && self.next_change == first_new
+            && self.cache_round().is_none();
         if is_uneven || self.chained().next().is_some() {
             self.chain.get_or_insert_default();
         }

@@ -71,7 +71,7 @@ fn start_round(ring: &RingState, reports: &mut Reports) -> Option<RingCommand> {
     })
 }
 
-fn moves_of(ring: &RingState, plan: &Plan) -> Moves {
+pub(super) fn moves_of(ring: &RingState, plan: &Plan) -> Moves {
     let permille = BTreeMap::from_iter(plan.nodes.iter().map(|node| {
         let permille = (u128::from(node.before) * 1_000).checked_div(node.share.into());
         let permille = u64::try_from(permille.unwrap_or(0)).unwrap_or(u64::MAX);

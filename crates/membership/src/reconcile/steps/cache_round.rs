@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// A ring with less data per member is idle. An empty server's own memory would distort smaller sizes.
-const MIN_BYTES: u64 = 4 << 20;
+pub(super) const MIN_BYTES: u64 = 4 << 20;
 const MIN_KEYS: u64 = 1_000;
 
 /// The next plan. `None` while a member is still estimating the sizes of the slots that it now owns.
@@ -42,6 +42,7 @@ pub(super) fn plan(ring: &RingState, reports: &mut Reports) -> Option<Plan> {
     let room = Room {
         slot_bytes: sizes::by_slot(&ring.slots, &members, |size| size.bytes),
         free_bytes: halves.collect(),
+        ..Room::default()
     };
     let count = members.len() as u64;
     match ring.balance_measure() {

@@ -1,5 +1,6 @@
 //! The leader's next command for an external ring. It offers and reissues work, and never completes any.
 
+mod balance;
 mod detours;
 mod handovers;
 
@@ -35,8 +36,11 @@ pub(super) fn next(
     }
     let command = match (command, &ring.transition) {
         (Some(command), _) => command,
-        (None, Some(transition)) => advance(ring, transition, reports)?,
-        (None, None) => return begin(ring, &mut reports.movers, is_replicated),
+        (None, Some(transition)) => advance(ring, transition, reports, now_ms)?,
+        (None, None) => {
+            return begin(ring, &mut reports.movers, is_replicated)
+                .or_else(|| balance::start_round(ring, reports, now_ms).map(Next::Propose));
+        }
     };
     Some(Next::Propose(RingCommand::External(command)))
 }
@@ -85,13 +89,14 @@ fn advance(
     ring: &RingState,
     running: &TransitionState,
     reports: &mut Reports,
+    now_ms: u64,
 ) -> Option<ExternalCommand> {
     let (external, transition) = (&ring.external, running.id);
     let moves = external.in_transition().count();
     if external.stopping.is_some() {
         return (moves == 0).then_some(ExternalCommand::End { transition });
     }
-    if is_in_the_way(ring, running) {
+    if is_in_the_way(ring, running) || balance::gives_way(ring, running, reports, now_ms) {
         return Some(ExternalCommand::Stop { transition });
     }
     let advancing = external

@@ -36,6 +36,25 @@ fn a_late_report_cannot_undo_a_confirmation() {
 }
 
 #[test]
+fn a_report_from_before_a_restore_cannot_match_a_reused_epoch() {
+    let mut world = World::serving(3, 3);
+    let (backup, set) = (world.state.clone(), world.replicas(0));
+    let recover = |world: &mut World| {
+        world.restore(&backup);
+        let surveys = Vec::from_iter(world.survivors().iter().map(|node| world.survey(node)));
+        world.adopt(&surveys);
+        world.work(None);
+    };
+    recover(&mut world);
+    elect(&mut world, 0, &set[1]);
+    let late = world.observe(0);
+    elect(&mut world, 0, &set[0]);
+    recover(&mut world);
+    assert_eq!(late.epoch, world.ring().epoch);
+    assert!(is_stale(world.deliver(&late)), "TRUE-OWNER");
+}
+
+#[test]
 fn a_repeated_report_publishes_nothing_and_cancels_no_move() {
     let mut world = World::serving(3, 6);
     world.join_new();
@@ -118,7 +137,7 @@ fn an_activation_does_not_wait_for_a_new_owner_that_is_down() {
 }
 
 /// A member is cut off while its slots get other owners. Returns every member's survey, and those slots.
-fn deposed(rf: u8, cut_off: &NodeId) -> (World, Vec<Survey>, Vec<u32>) {
+fn deposed(rf: u8, cut_off: &NodeId, is_reported: bool) -> (World, Vec<Survey>, Vec<u32>) {
     let mut world = World::serving(rf, rf.into());
     let sets = Vec::from_iter(world.slots().map(|slot| world.replicas(slot)));
     let slots = Vec::from_iter(
@@ -127,7 +146,9 @@ fn deposed(rf: u8, cut_off: &NodeId) -> (World, Vec<Survey>, Vec<u32>) {
             .filter(|slot| world.replicas(*slot)[0] == *cut_off),
     );
     assert!(world.elect_successors(cut_off));
-    world.report_owners();
+    if is_reported {
+        world.report_owners();
+    }
     let (reason, generation) = ("test".to_owned(), Generation(0));
     world
         .external(ExternalCommand::Recover { reason, generation })
@@ -142,8 +163,8 @@ fn deposed(rf: u8, cut_off: &NodeId) -> (World, Vec<Survey>, Vec<u32>) {
 
 #[test]
 fn the_slots_of_a_deposed_survivor_count_as_lost() {
-    for rf in [2, 3] {
-        let (world, surveys, _) = deposed(rf, &id("n0"));
+    for (rf, is_reported) in [(2, true), (3, true), (2, false), (3, false)] {
+        let (world, surveys, _) = deposed(rf, &id("n0"), is_reported);
         let rebuilt = rebuild(
             &world.state,
             &world.ring,
@@ -154,7 +175,7 @@ fn the_slots_of_a_deposed_survivor_count_as_lost() {
         assert_eq!(
             rebuilt.lost.count(),
             world.slots().len(),
-            "NO-LOST-WRITE: rf {rf}"
+            "NO-LOST-WRITE: rf {rf}, reported: {is_reported}"
         );
     }
 }
@@ -162,9 +183,29 @@ fn the_slots_of_a_deposed_survivor_count_as_lost() {
 /// The members' first activations have different tokens, so each is the newest in turn.
 #[test]
 fn a_recorded_election_outranks_the_deposed_owner() {
-    for cut_off in ["n0", "n1", "n2"].map(id) {
-        let (mut world, surveys, slots) = deposed(3, &cut_off);
-        let elected = Vec::from_iter(slots.iter().map(|slot| world.replicas(*slot).remove(0)));
+    check_successors_win(2, true);
+    check_successors_win(3, true);
+}
+
+#[test]
+fn a_majority_outranks_a_deposed_owner_without_a_report() {
+    check_successors_win(3, false);
+}
+
+#[test]
+fn two_replicas_that_both_claim_a_slot_are_not_believed() {
+    for cut_off in ["n0", "n1"].map(id) {
+        let (world, surveys, slots) = deposed(2, &cut_off, false);
+        let rebuilt = rebuild(&world.state, &world.ring, &surveys, &[]).unwrap();
+        let is_listed = |slot: &u32| rebuilt.lost.contains(Slot(*slot));
+        assert!(slots.iter().all(is_listed), "NO-LOST-WRITE: {cut_off}");
+    }
+}
+
+fn check_successors_win(rf: u8, is_reported: bool) {
+    for cut_off in (0..rf).map(|at| id(&format!("n{at}"))) {
+        let (mut world, surveys, slots) = deposed(rf, &cut_off, is_reported);
+        let elected = Vec::from_iter(slots.iter().map(|slot| id(&world.nodes.replicas(*slot)[0])));
         let rebuilt = rebuild(&world.state, &world.ring, &surveys, &[]).unwrap();
         assert!(!slots.iter().any(|slot| rebuilt.lost.contains(Slot(*slot))));
         let commands = rebuilt.adopt(None, &rebuilt.lost).unwrap();

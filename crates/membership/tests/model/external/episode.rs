@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, panic};
 
 use annulus_membership::{
-    Change, PinKind, Rejection, Reports, RingCommand, RingConfig, Spans, State,
+    Change, PinKind, Rejection, Reports, RingCommand, RingConfig, Spans, State, balance::Mode,
     external::ExternalCommand, plan_command,
 };
 use annulus_ring::{Availability, Generation, NodeId, Slot, Snapshot, Strategy, Weight};
@@ -75,6 +75,11 @@ impl Episode {
             4..24 => self.advance_report(),
             24..27 => {
                 drop(take(&mut self.random, &mut self.repeats).map(|it| self.world.deliver(&it)))
+            }
+            27..32 => {
+                let bytes =
+                    Vec::from_iter(self.world.slots().map(|slot| u64::from(slot % 5 + 1) << 26));
+                self.world.report_sizes(&bytes, Some(1 << 40));
             }
             _ => {}
         }
@@ -232,7 +237,7 @@ impl Episode {
             .iter()
             .filter(|(_, one)| !one.phase.ended());
         let open = Vec::from_iter(open.map(|(id, _)| *id));
-        match self.random.u8(..30) {
+        match self.random.u8(..32) {
             0..11 if open.len() < 4 => {
                 let change = self.draw_change();
                 self.world.change(change).map(drop)
@@ -273,6 +278,9 @@ impl Episode {
             27 => self.world.external(ExternalCommand::SetMoveLimit {
                 moves: self.random.u32(..8),
             }),
+            28..30 => self
+                .world
+                .set_balance(self.random.choice([Mode::On, Mode::On, Mode::Off]).unwrap()),
             _ => self.kill(&member),
         }
     }
@@ -357,11 +365,6 @@ impl Episode {
             self.advance_task();
         }
         self.world.adopt(&surveys);
-        // No report is delayed across a whole recovery.
-        self.repeats.clear();
-        for reporter in &mut self.reporters {
-            *reporter = Reporter::ReadsEpoch(reporter.slot());
-        }
     }
 
     /// Ends the passing faults.
@@ -459,9 +462,9 @@ fn invariants_hold_in_the_first_episodes() {
 #[test]
 #[ignore = "slow"]
 fn every_promise_holds_on_external_rings() {
-    let seen = play((number("ANNULUS_MODEL_STEPS", 0) / STEPS).max(100));
+    let seen = play((number("ANNULUS_MODEL_STEPS", 0) / STEPS).max(200));
     let cases = "Join, Drain, Replace, Remove, Weight, Zone, DrainZone, Pin, Unpin, ChangeBySteps, CommitPlan, \
-        Realign, Abort, Pause, Hold, DiscardRetained, Forget, Availability, Maintain, Adopt, the outgoing replica is elected, request Sealed, request Moved, \
+        Realign, Abort, Pause, Hold, DiscardRetained, Forget, Availability, Maintain, SetBalance, Balance, Adopt, the outgoing replica is elected, request Sealed, request Moved, \
         request Unreachable, a slot returns, recovery while fenced, catch_up to copy, unfence to copy, \
         unfence to catch_up, fence to catch_up, copy to cancel, catch_up to cancel, fence to cancel, \
         unfence to cancel, cancel to delete, activate to delete";
