@@ -159,6 +159,42 @@ class GuardTest(PostgresCase):
         self.mark("state = 'fenced'")
         self.fails(NOT_ENTERED, self.app, "TABLE accounts")
 
+    def test_an_admission_is_not_reused_after_its_lock_has_ended(self) -> None:
+        self.start()
+        self.admin.execute(
+            "PREPARE write AS UPDATE accounts SET n = n + 1 WHERE tenant_id = 1"
+        )
+        self.admin.execute(
+            "BEGIN; SAVEPOINT s; SELECT annulus.enter(1); EXECUTE write; ROLLBACK TO s"
+        )
+        self.shard.sql("UPDATE annulus.slots SET tracking = true WHERE slot = 1")
+        self.admin.execute("SAVEPOINT t; SELECT annulus.enter(1); EXECUTE write")
+        self.assertEqual(self.changes(), [(1, "accounts", ["1", "1"])])
+        self.admin.execute("ROLLBACK TO t")
+        self.shard.sql("UPDATE annulus.slots SET state = 'fenced' WHERE slot = 1")
+        self.fails(
+            SEALED, self.admin, "SET LOCAL annulus.entered = ',1,'; EXECUTE write"
+        )
+
+    def test_a_session_logs_keys_whose_columns_have_changed(self) -> None:
+        self.start()
+        self.mark("tracking = true")
+        self.admin.execute(
+            "ALTER TABLE events DROP CONSTRAINT events_tenant_id_account_fkey"
+        )
+        for change, key in [
+            ("ALTER n SET DEFAULT 0", ["1", "1"]),
+            ("ALTER id TYPE bigint", ["1", "1"]),
+            ("RENAME id TO number", ["1", "1"]),
+            (
+                "DROP CONSTRAINT accounts_pkey, ADD PRIMARY KEY (n, tenant_id)",
+                ["0", "1"],
+            ),
+        ]:
+            self.admin.execute(f"ALTER TABLE accounts {change}")
+            self.app.execute("SELECT annulus.enter(1); UPDATE accounts SET n = 0")
+            self.assertEqual(self.changes(), [(1, "accounts", key)], change)
+
     def test_serializable_writers_of_a_tracked_slot_do_not_conflict(self) -> None:
         self.start()
         self.mark("tracking = true")

@@ -181,9 +181,11 @@ class LaggingStandbyTest(SlotMoveCase):
     def test_a_fence_and_a_deletion_wait_for_the_targets_standby(self) -> None:
         self.start(Postgres(self.processes, NEWEST))
         standby = self.target.server.start_standby()
+        self.steps("copy")
         with self.frozen(standby):
-            self.steps("copy catch_up")
+            self.step("catch_up")
             self.assertIn("a standby of db2", self.step("fence", 1))
+            self.assertIn("a standby of db2", self.step("copy", 1))
         lag = "SELECT 1 FROM pg_stat_replication WHERE flush_lsn < pg_current_wal_flush_lsn()"
         wait_until("the standby", lambda: not self.target.sql(lag))
         self.step("fence")
@@ -191,3 +193,21 @@ class LaggingStandbyTest(SlotMoveCase):
             self.step("activate")
             self.assertIn("a standby of db2", self.step("delete", 1))
         self.assertEqual(self.source.sql(ITEMS), [(0, 0), (1, 0)])
+
+    def test_a_copy_and_a_deletion_wait_for_the_sources_standby(self) -> None:
+        self.source = self.add_shard(
+            f"{SCHEMA}; INSERT INTO items VALUES (0), (1)", Postgres(self.processes)
+        )
+        self.target = self.add_shard(SCHEMA, NEWEST)
+        self.write_tables(["items"], 'slot_function = "modulo"')
+        self.install()
+        self.bootstrap(self.source)
+        standby = self.source.server.start_standby()
+        with self.frozen(standby):
+            self.assertIn("a standby of db1", self.step("copy", 1))
+        self.move(self.source, self.target, [0])
+        with self.frozen(standby):
+            self.assertIn("a standby of db1", self.step("delete", 1))
+        self.assertEqual(self.source.sql(ITEMS), [(0, 0), (1, 0)])
+        self.step("delete")
+        self.assertEqual(self.source.sql(ITEMS), [(1, 0)])

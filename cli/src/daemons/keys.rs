@@ -34,7 +34,7 @@ pub const REDIS: Keys = Keys(
 );
 pub const GATEWAY: Keys = Keys("redis proxy", &[DAEMON, GLOBAL, GATEWAY_ONLY]);
 pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, JOIN]);
-pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args"]);
+pub const MOVER: Keys = Keys("mover", &[MOVING, GLOBAL, "exec args sizes"]);
 pub const POSTGRES: Keys = Keys(
     "postgres mover",
     &[MOVING, GLOBAL, "tables copy_bytes_per_second"],

@@ -137,6 +137,30 @@ BEGIN
     END CASE;
 END $$;
 
+-- The results of annulus.admit for the entered slots, by slot number. The triggers use them in place of a call per row.
+-- It is declared immutable so that PostgreSQL evaluates it once, as a statement writes its first row. The result ends
+-- with that statement, and so before its locks. annulus.entered only says which slots are worth admitting.
+CREATE OR REPLACE FUNCTION annulus.admitted() RETURNS boolean[]
+LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    entered integer[] := string_to_array(trim(current_setting('annulus.entered', true), ','), ',');
+    tracked boolean[];
+    slot integer;
+BEGIN
+    -- A table may have been altered since the last statement.
+    IF current_setting('annulus.key_shape', true) <> '' THEN
+        PERFORM set_config('annulus.key_shape', '', true);
+    END IF;
+    -- With many slots, a statement of one row would pay for all of them.
+    IF cardinality(entered) BETWEEN 1 AND 8 AND pg_trigger_depth() = 0
+        AND coalesce(current_setting('annulus.action_depth', true), '') = '' THEN
+        FOREACH slot IN ARRAY entered LOOP
+            tracked[slot] := annulus.admit(slot, pg_current_snapshot(), false);
+        END LOOP;
+    END IF;
+    RETURN tracked;
+END $$;
+
 -- Applications omit `seen`. As a default, it is evaluated in their statement's snapshot.
 -- annulus.entered lists slots as ",3,17,". It ends with the lock, also at ROLLBACK TO SAVEPOINT.
 CREATE OR REPLACE FUNCTION annulus.enter(slot integer, seen pg_snapshot DEFAULT pg_current_snapshot())
@@ -210,38 +234,70 @@ BEGIN
     END IF;
 END $$;
 
+-- The settings make the text mean the same in every session. format() calls only a type's output
+-- function, whereas a cast could run a user's code with the privileges of annulus.log_change.
+CREATE OR REPLACE FUNCTION annulus.key_text(value anyelement) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp
+SET DateStyle = 'ISO, YMD' SET IntervalStyle = 'postgres' SET TimeZone = 'UTC'
+SET extra_float_digits = 3 SET bytea_output = 'hex' SET lc_monetary = 'C' AS $$
+BEGIN
+    RETURN format('%s', value);
+END $$;
+
 -- Logs a row's old and new primary key. The argument names the tenant column.
 -- The triggers call annulus.admit in their WHEN clause, so this runs only for tracked slots,
 -- and once a trigger has written to a retained one.
--- The settings make the text mean the same in every session. format() calls only a type's output
--- function, whereas a cast could run a user's code with this function's privileges.
+-- The installation adds a branch for each kind of key. Only a key that has changed since needs a plan per row.
 CREATE OR REPLACE FUNCTION annulus.log_change() RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-SET DateStyle = 'ISO, YMD' SET IntervalStyle = 'postgres' SET TimeZone = 'UTC'
-SET extra_float_digits = 3 SET bytea_output = 'hex' SET lc_monetary = 'C' AS $$
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID::regclass);
+    known text := current_setting('annulus.key_shape', true);
+    shape text;
     query text;
     old_fields text[];
     new_fields text[];
     old_slot integer;
     new_slot integer;
 BEGIN
-    SELECT format('SELECT ARRAY[%s], ARRAY[%s]',
-        string_agg(format('format(''%%s'', ($1).%I)', name), ', ' ORDER BY place),
-        string_agg(format('format(''%%s'', ($2).%I)', name), ', ' ORDER BY place))
-    INTO query FROM (
-        SELECT TG_ARGV[0]::name, -1
-        UNION ALL
-        SELECT attname, array_position(conkey, attnum) FROM pg_constraint, pg_attribute
-        WHERE conrelid = root AND contype = 'p' AND attrelid = root AND attnum = ANY (conkey)
-    ) fields (name, place);
-    EXECUTE query INTO old_fields, new_fields USING coalesce(OLD, NEW), coalesce(NEW, OLD);
+    IF TG_OP = 'INSERT' THEN
+        OLD := NEW;
+    ELSIF TG_OP = 'DELETE' THEN
+        NEW := OLD;
+    END IF;
+    IF starts_with(known, concat(root::oid, ' ')) THEN
+        shape := substr(known, strpos(known, ' ') + 1);
+    ELSE
+        -- The types are part of it, because a branch's plan would not survive their change.
+        SELECT concat(TG_ARGV[0], ' ', split_part(pg_get_indexdef(indexrelid), ' USING ', -1),
+                      ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = indexrelid ORDER BY attnum))
+        INTO shape FROM pg_index WHERE indrelid = root AND indisprimary;
+        known := set_config('annulus.key_shape', concat(root::oid, ' ', coalesce(shape, '?')), true);
+    END IF;
+    CASE shape
+    WHEN NULL THEN{branches}
+    ELSE
+        SELECT format('SELECT ARRAY[%s], ARRAY[%s]',
+            string_agg(format('annulus.key_text(($1).%I)', name), ', ' ORDER BY place),
+            string_agg(format('annulus.key_text(($2).%I)', name), ', ' ORDER BY place))
+        INTO query FROM (
+            SELECT TG_ARGV[0]::name, -1
+            UNION ALL
+            SELECT attname, array_position(conkey, attnum) FROM pg_constraint, pg_attribute
+            WHERE conrelid = root AND contype = 'p' AND attrelid = root AND attnum = ANY (conkey)
+        ) fields (name, place);
+        EXECUTE query INTO old_fields, new_fields USING OLD, NEW;
+    END CASE;
     old_slot := annulus.slot(old_fields[1]);
-    new_slot := annulus.slot(new_fields[1]);
+    new_slot := CASE new_fields[1] WHEN old_fields[1] THEN old_slot ELSE annulus.slot(new_fields[1]) END;
     -- The setting exists in every session that has reached a retained row, even after a RESET.
     IF current_setting('annulus.action_depth', true) IS NOT NULL THEN
         PERFORM annulus.check_action(root, TG_OP, old_slot, new_slot);
+    ELSIF new_fields = old_fields THEN
+        -- The trigger has fired, so this slot is tracked.
+        INSERT INTO annulus.changes (slot, id, relation, key) OVERRIDING SYSTEM VALUE
+        VALUES (old_slot, uuid_hash_extended(gen_random_uuid(), 0), root, old_fields[2:]);
+        RETURN NULL;
     END IF;
 
     -- In a table from guard version 1, the default of `id` is a sequence.
@@ -307,7 +363,7 @@ CREATE OR REPLACE FUNCTION annulus.require_slot(slot integer) RETURNS boolean
 LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
 BEGIN
     -- A null tenant is left to the column's NOT NULL constraint.
-    IF slot IS NULL OR annulus.entered_position(slot) > 0 THEN
+    IF slot IS NULL OR strpos(current_setting('annulus.entered', true), ',' || slot::text || ',') > 0 THEN
         RETURN true;
     END IF;
     RAISE SQLSTATE 'AN003' USING

@@ -28,7 +28,7 @@ CREATE TABLE IF NOT EXISTS annulus.slots (
     to_node text,
     to_address text,
     epoch bigint,
-    -- The token of the fence that completed a staged copy.
+    -- The token of the fence that completed a staged copy, or the position of an unfinished one.
     completed_by text,
     -- Whether this copy served beside the slot's owner. It may have writes that the owner lacks, so no
     -- task erases it until the ring is recovered.

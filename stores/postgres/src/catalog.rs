@@ -15,6 +15,8 @@ use crate::{
 const SCOPE: &str = include_str!("../sql/catalog/scope.sql");
 const TABLES: &str = include_str!("../sql/catalog/tables.sql");
 const DEFINITIONS: &str = include_str!("../sql/catalog/definitions.sql");
+/// A row's header and its item pointer.
+const ROW_HEADER_BYTES: u32 = 28;
 
 /// One member's listed tables.
 #[derive(Clone, Debug)]
@@ -67,24 +69,40 @@ impl Catalog {
     }
 }
 
-/// Runs one of the queries in `sql/catalog`.
+/// Runs one of the queries in `sql/catalog`. An attached cache may answer it.
 pub(crate) async fn query(
+    connection: &Connection,
+    config: &TablesFile,
+    sql: &'static str,
+) -> Result<Vec<Row>, Error> {
+    connection.cached(sql, send(connection, config, sql)).await
+}
+
+/// Like [`query`], for one that also reads what is in no catalog.
+pub(crate) async fn query_afresh(
     connection: &Connection,
     config: &TablesFile,
     sql: &str,
 ) -> Result<Vec<Row>, Error> {
+    send(connection, config, sql).await.at(connection.address())
+}
+
+async fn send(
+    connection: &Connection,
+    config: &TablesFile,
+    sql: &str,
+) -> Result<Vec<Row>, tokio_postgres::Error> {
     let list = table_list(config);
     connection
         .query_typed(&format!("{SCOPE}{sql}"), &[(&list, Type::TEXT)])
         .await
-        .at(connection.address())
 }
 
 /// Runs a query whose rows are a message and a fix.
 pub(crate) async fn problems(
     connection: &Connection,
     config: &TablesFile,
-    sql: &str,
+    sql: &'static str,
 ) -> Result<Vec<Problem>, Error> {
     let rows = query(connection, config, sql).await?;
     let problem =
@@ -139,6 +157,18 @@ pub(crate) struct Table {
     /// In index order.
     pub primary_key: Vec<KeyColumn>,
     pub partitioned: bool,
+    /// The table itself or its partitions that store rows, sorted by name.
+    pub leaves: Vec<Leaf>,
+    /// What `annulus.log_change` finds for the primary key.
+    pub key_shape: Option<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct Leaf {
+    /// Quoted and qualified.
+    pub name: String,
+    /// Changes when the table is rewritten.
+    pub file: u64,
 }
 
 /// Which overload of `annulus.slot` takes a tenant column.
@@ -198,12 +228,29 @@ pub(crate) struct KeyColumn {
     pub type_sql: String,
     /// The index's equality operator. A bare `=` would miss one that an extension defines.
     pub equals: String,
+    /// Absent if the index has no order, or takes a whole class of types.
+    pub order: Option<KeyOrder>,
+}
+
+/// The index's operators for a key column, and the type that they take.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct KeyOrder {
+    pub type_sql: String,
+    pub at_least: String,
+    pub at_most: String,
 }
 
 impl Table {
     /// The quoted, schema-qualified name.
     pub fn sql(&self) -> String {
         qualified(&self.schema, &self.name)
+    }
+
+    /// An expression for the bytes that a row takes, without its indexes. It reads no out-of-line value.
+    pub fn row_bytes_sql(&self) -> String {
+        let stored = self.columns.iter().filter(|it| !it.generated);
+        let sizes = stored.map(|it| format!(" + coalesce(pg_column_size({}), 0)", ident(&it.name)));
+        format!("{ROW_HEADER_BYTES}::bigint{}", String::from_iter(sizes))
     }
 
     /// The indexed expression for a row's slot.

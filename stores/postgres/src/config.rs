@@ -233,6 +233,10 @@ mod tests {
                 "line 4: unknown field `tenant`",
             ),
             ("allow_consumers = true", "line 3: invalid type"),
+            ("capacity = '500'", "line 3: expected a size"),
+            ("capacity = '500Gb'", "line 3: expected a size"),
+            ("[capacities]\ndb1 = '0GB'", "line 4: expected a size"),
+            ("max_pause = '2h'", "line 3: expected a time"),
             ("[tls]\nca = 'ca.pem'", "verify-full"),
             ("[tls]\ncert = 'cert.pem'", "both"),
         ] {

@@ -3,6 +3,7 @@
 use std::{
     io::{self, Read as _},
     ops::{Deref, DerefMut},
+    sync::OnceLock,
     time::Duration,
 };
 
@@ -13,6 +14,7 @@ use tokio_rustls::rustls;
 
 use crate::{
     Config, Error,
+    catalog_cache::Answers,
     error::{At as _, describe},
 };
 
@@ -81,6 +83,7 @@ pub struct Connection {
     client: Client,
     address: String,
     driver: JoinHandle<()>,
+    pub(crate) answers: OnceLock<Answers>,
 }
 
 impl Connection {
@@ -144,6 +147,7 @@ async fn open(config: &Config, address: &str) -> Result<Connection, Error> {
         client,
         address: address.to_owned(),
         driver,
+        answers: OnceLock::new(),
     };
     let rows = connection.query_typed(FIRST_QUERY, &[]).await.at(address)?;
     let reason = match rows

@@ -1,6 +1,7 @@
 //! Moves the slots of an external ring between stock PostgreSQL servers.
 
 mod catalog;
+mod catalog_cache;
 mod config;
 mod connect;
 mod error;

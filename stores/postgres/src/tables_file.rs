@@ -1,11 +1,20 @@
 //! Reads a whole tables file. [`Config`] has public fields, so it cannot gain the keys that are newer.
 
-use std::{ops::Deref, path::Path};
+use std::{
+    collections::BTreeMap,
+    ops::{Deref, RangeInclusive},
+    path::Path,
+    time::Duration,
+};
 
+use bytesize::ByteSize;
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
 use crate::{Config, Error, ReferenceTable};
+
+const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(60);
 
 /// Everything in a tables file. It dereferences to the file's [`Config`].
 #[derive(Clone, Debug)]
@@ -15,6 +24,10 @@ pub struct TablesFile {
     pub(crate) locals: Vec<ReferenceTable>,
     /// The publications and replication slots that are prepared for moves.
     pub(crate) allow_consumers: Vec<String>,
+    /// How long the mover may hold up a slot's new transactions while it waits for the open ones.
+    pub(crate) max_pause: Duration,
+    capacity: Option<Capacity>,
+    capacities: BTreeMap<String, Capacity>,
 }
 
 #[derive(Default, Deserialize)]
@@ -22,6 +35,50 @@ pub struct TablesFile {
 struct NewerKeys {
     local: Vec<ReferenceTable>,
     allow_consumers: Vec<String>,
+    max_pause: Option<MaxPause>,
+    capacity: Option<Capacity>,
+    capacities: BTreeMap<String, Capacity>,
+}
+
+const NEWER_KEYS: [&str; 5] = [
+    "local",
+    "allow_consumers",
+    "max_pause",
+    "capacity",
+    "capacities",
+];
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "String")]
+struct Capacity(u64);
+
+impl TryFrom<String> for Capacity {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        // The parser ignores case, so it would read gigabits as gigabytes.
+        match text.parse() {
+            Ok(ByteSize(bytes @ 1..)) if bytes < u64::MAX && text.ends_with('B') => Ok(Self(bytes)),
+            _ => Err("expected a size such as \"500GB\" or \"1TiB\""),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(try_from = "String")]
+struct MaxPause(Duration);
+
+impl TryFrom<String> for MaxPause {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let pause = humantime::parse_duration(&text)
+            .ok()
+            .filter(|it| MAX_PAUSES.contains(it));
+        pause
+            .map(Self)
+            .ok_or("expected a time from \"100ms\" to \"60s\"")
+    }
 }
 
 impl TablesFile {
@@ -56,14 +113,37 @@ impl TablesFile {
     fn decode(text: &str) -> Result<Self, toml::de::Error> {
         let mut document = DeTable::parse(text)?;
         let newer = NewerKeys::deserialize(Deserializer::from(document.clone()))?;
-        for key in ["local", "allow_consumers"] {
+        for key in NEWER_KEYS {
             document.get_mut().remove(key);
         }
         Ok(Self {
             config: Config::deserialize(Deserializer::from(document))?,
             locals: newer.local,
             allow_consumers: newer.allow_consumers,
+            max_pause: newer.max_pause.map_or(DEFAULT_MAX_PAUSE, |it| it.0),
+            capacity: newer.capacity,
+            capacities: newer.capacities,
         })
+    }
+
+    /// The bytes that a node's server may use for its databases and its WAL, if the file declares that.
+    pub(crate) fn capacity_of(&self, node: &str) -> Option<u64> {
+        Some(self.capacities.get(node).or(self.capacity.as_ref())?.0)
+    }
+
+    /// A notice for each capacity that belongs to none of the ring's nodes.
+    pub(crate) fn unknown_capacities(&self, nodes: &[annulus_mover::Member]) -> Vec<String> {
+        let unknown = self
+            .capacities
+            .keys()
+            .filter(|name| nodes.iter().all(|it| it.node != **name));
+        unknown
+            .map(|name| {
+                format!(
+                    "the tables file has a capacity for {name:?}, but the ring has no such node"
+                )
+            })
+            .collect()
     }
 
     /// The reference and local tables.
@@ -78,6 +158,9 @@ impl From<Config> for TablesFile {
             config,
             locals: Vec::new(),
             allow_consumers: Vec::new(),
+            max_pause: DEFAULT_MAX_PAUSE,
+            capacity: None,
+            capacities: BTreeMap::new(),
         }
     }
 }

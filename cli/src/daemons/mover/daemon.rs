@@ -74,7 +74,7 @@ pub struct CommonArgs {
     survey: SurveyArgs,
 }
 
-fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+pub(super) fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     as_flag(from, parse_timeout)
 }
 

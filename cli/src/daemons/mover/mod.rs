@@ -3,10 +3,11 @@
 mod check;
 mod daemon;
 pub mod postgres;
+mod reloading;
 mod stores;
 mod survey;
 
-use std::{ffi::OsString, path::PathBuf};
+use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use annulus_mover::Exec;
 use clap::{Args, Subcommand};
@@ -16,7 +17,7 @@ use self::daemon::CommonArgs;
 use super::{closing::Closing, config::required, keys};
 use crate::{
     exit::{Failure, Result},
-    input::Global,
+    input::{Global, values::parse_timeout},
 };
 
 /// `annulus mover`.
@@ -28,6 +29,9 @@ pub struct MoverArgs {
     /// Program that performs each task; it runs as PROGRAM ARGS.. TASK, with JSON on standard input
     #[arg(long, value_name = "PROGRAM")]
     exec: Option<PathBuf>,
+    /// Also run PROGRAM ARGS.. sizes, at most this often, to report each slot's bytes
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    sizes: Option<Duration>,
     /// Arguments for the program
     #[arg(last = true)]
     args: Vec<OsString>,
@@ -46,6 +50,8 @@ enum MoverCommand {
 struct ProgramKeys {
     exec: Option<PathBuf>,
     args: Vec<String>,
+    #[serde(deserialize_with = "daemon::timeout")]
+    sizes: Option<Duration>,
 }
 
 impl MoverArgs {
@@ -68,7 +74,11 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
         args.args.extend(file.args.into_iter().map(OsString::from));
     }
     let path = required(args.exec.or(file.exec), "--exec", "exec")?;
-    daemon.run(closing, program(path, &args.args)?).await
+    let mut program = program(path, &args.args)?;
+    if let Some(interval) = args.sizes.or(file.sizes) {
+        program = program.with_sizes(interval);
+    }
+    daemon.run(closing, program).await
 }
 
 fn program(path: impl Into<PathBuf>, args: &[OsString]) -> Result<Exec> {

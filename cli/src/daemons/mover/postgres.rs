@@ -2,11 +2,10 @@
 
 use std::{num::NonZeroU64, path::PathBuf};
 
-use annulus_postgres::{PostgresMover, TablesFile};
 use clap::Args;
 use serde::Deserialize;
 
-use super::daemon::CommonArgs;
+use super::{daemon::CommonArgs, reloading::Reloading};
 use crate::{
     commands::postgres::failure,
     daemons::{closing::Closing, config::required, copying::rate, keys},
@@ -21,7 +20,7 @@ pub struct MoverArgs {
     /// File that names the database, the mover's role and the tables (TOML)
     #[arg(long, value_name = "FILE")]
     tables: Option<PathBuf>,
-    /// Limit this mover's copies, in bytes per second, such as 50MB [default: unlimited]
+    /// Limit this mover's copies and deletions, in bytes per second, such as 50MB [default: unlimited]
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     #[serde(rename = "copy_bytes_per_second", deserialize_with = "rate")]
     throttle: Option<u64>,
@@ -43,9 +42,7 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
     let daemon = args.common.load(global, keys::POSTGRES)?;
     let file: MoverArgs = daemon.file.parse()?;
     fill!(args, file; tables, throttle);
-    let config =
-        TablesFile::load(&required(args.tables, "--tables", "tables")?).map_err(failure)?;
-    let mover = PostgresMover::with_file(config, args.throttle.and_then(NonZeroU64::new))
-        .map_err(failure)?;
+    let path = required(args.tables, "--tables", "tables")?;
+    let mover = Reloading::open(path, args.throttle.and_then(NonZeroU64::new)).map_err(failure)?;
     daemon.run(closing, mover).await
 }

@@ -2,6 +2,15 @@
 SELECT json_build_object(
     'schema', t.schema, 'name', t.name, 'tenant', t.tenant, 'tenant_type', overload.name,
     'partitioned', t.relkind = 'p',
+    'leaves', ARRAY(
+        SELECT json_build_object('name', m.oid::regclass, 'file', relfilenode::bigint)
+        FROM moving m, LATERAL (SELECT * FROM pg_class WHERE oid = m.oid OFFSET 0) c
+        WHERE m.root = t.oid AND c.relkind = 'r' ORDER BY m.oid::regclass::text COLLATE "C"),
+    -- annulus.log_change has the same expression.
+    'key_shape', (
+        SELECT concat(split_part(pg_get_indexdef(indexrelid), ' USING ', -1),
+                      ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = indexrelid ORDER BY attnum))
+        FROM pg_index WHERE indrelid = t.oid AND indisprimary),
     'columns', ARRAY(
         SELECT json_build_object('name', attname, 'generated', attgenerated <> '',
             'is_key', attgenerated <> '' AND EXISTS (
@@ -20,7 +29,17 @@ SELECT json_build_object(
                 FROM pg_opclass c
                 JOIN pg_amop m ON (m.amopfamily, m.amoplefttype, m.amoprighttype) = (c.opcfamily, c.opcintype, c.opcintype)
                 JOIN pg_operator o ON o.oid = m.amopopr
-                WHERE c.oid = i.indclass[k] ORDER BY o.oprname <> '=', m.amopstrategy <> 3 LIMIT 1))
+                WHERE c.oid = i.indclass[k] ORDER BY o.oprname <> '=', m.amopstrategy <> 3 LIMIT 1),
+            'order', (
+                SELECT json_build_object('type_sql', format_type(c.opcintype, -1),
+                    'at_least', max(sql) FILTER (WHERE amopstrategy = 4), 'at_most', max(sql) FILTER (WHERE amopstrategy = 2))
+                FROM pg_opclass c
+                JOIN pg_amop m ON (m.amopfamily, m.amoplefttype, m.amoprighttype) = (c.opcfamily, c.opcintype, c.opcintype)
+                JOIN pg_operator o ON o.oid = m.amopopr,
+                format('OPERATOR(%s.%s)', o.oprnamespace::regnamespace, o.oprname) sql
+                WHERE c.oid = i.indclass[k] AND c.opcmethod = (SELECT oid FROM pg_am WHERE amname = 'btree')
+                  AND EXISTS (SELECT FROM pg_type WHERE oid = c.opcintype AND typtype = 'b' AND typarray <> 0 AND typcategory <> 'A')
+                GROUP BY c.opcintype))
         FROM pg_index i, generate_series(0, i.indnkeyatts - 1) k, pg_attribute a
         WHERE i.indrelid = t.oid AND i.indisprimary AND a.attrelid = t.oid AND a.attnum = i.indkey[k]
         ORDER BY k)

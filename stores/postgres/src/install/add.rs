@@ -1,17 +1,13 @@
 //! Plans an installation. A table that is complete already is not altered.
 
 use super::{
+    guard,
     installed::{self, Relation, problem},
     remove, slot,
     step::Step,
     texts,
 };
-use crate::{
-    Connection, Error, TablesFile,
-    catalog::Table,
-    notices,
-    quote::{ident, literal},
-};
+use crate::{Connection, Error, TablesFile, catalog::Table, notices};
 
 /// `has_ring` is whether any of the command's databases is in a ring.
 pub(super) async fn plan(
@@ -28,7 +24,7 @@ pub(super) async fn plan(
     let schema = [
         slot::sql(config).as_str(),
         include_str!("../../sql/state.sql"),
-        include_str!("../../sql/guard.sql"),
+        &guard::functions(tables),
     ]
     .join("\n");
     let standalone = is_standalone(db, tables, has_schema, has_ring).await?;
@@ -75,16 +71,16 @@ pub(super) async fn plan(
         if has_schema && !relation.was_guarded && !relation.is_partition {
             check_rows_are_served(db, table).await?;
         }
-        // Partitions get their row triggers from the root.
+        // Partitions get their row triggers from the root. Replacing those makes a running copy start over.
         let repairs_partition = !relation.is_partition
             && relations
                 .iter()
-                .any(|it| it.root == relation.root && !it.is_guarded);
-        if !relation.is_guarded || repairs_partition {
+                .any(|it| it.root == relation.root && !it.has_row_triggers);
+        if !relation.is_guarded || relation.has_old_triggers || repairs_partition {
             steps.push(Step::alter(
                 format!("adding triggers to {name}"),
                 name,
-                &triggers(relation, table),
+                &guard::triggers(relation, table),
             ));
         }
         index_steps.extend(index(relation, table));
@@ -144,51 +140,6 @@ async fn check_rows_are_served(db: &Connection, table: &Table) -> Result<(), Err
             "move those rows to the slot's owner, or delete them",
         ))
     })
-}
-
-/// An AFTER trigger sees what the user's BEFORE triggers made of the row. Its WHEN clause runs at once,
-/// so an untracked write queues no event. Bulk loaders turn ordinary triggers off, so these fire always.
-fn triggers(relation: &Relation, table: &Table) -> String {
-    let name = &relation.name;
-    let [old, new] = ["OLD", "NEW"].map(|row| {
-        format!(
-            "annulus.slot({row}.{}::{})",
-            ident(&table.tenant),
-            table.tenant_type.sql()
-        )
-    });
-    let mut sql = format!(
-        "CREATE OR REPLACE TRIGGER annulus_truncate BEFORE TRUNCATE ON {name}\n    \
-             WHEN (NOT annulus.is_mover()) EXECUTE FUNCTION annulus.refuse_truncate();\n\
-         ALTER TABLE {name} ENABLE ALWAYS TRIGGER annulus_truncate;\n"
-    );
-    if relation.is_partition {
-        return sql;
-    }
-    for (event, condition) in [
-        (
-            "insert",
-            format!("admit({new}, pg_current_snapshot(), false)"),
-        ),
-        (
-            "update",
-            format!("admit_update({old}, {new}, pg_current_snapshot())"),
-        ),
-        (
-            "delete",
-            format!("admit({old}, pg_current_snapshot(), false)"),
-        ),
-    ] {
-        sql += &format!(
-            "CREATE OR REPLACE TRIGGER annulus_{event} AFTER {} ON {name} FOR EACH ROW\n    \
-                 WHEN (CASE WHEN annulus.is_mover() THEN false ELSE annulus.{condition} END)\n    \
-                 EXECUTE FUNCTION annulus.log_change({});\n\
-             ALTER TABLE {name} ENABLE ALWAYS TRIGGER annulus_{event};\n",
-            event.to_uppercase(),
-            literal(&table.tenant)
-        );
-    }
-    sql
 }
 
 fn index(relation: &Relation, table: &Table) -> Vec<Step> {

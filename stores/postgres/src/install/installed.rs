@@ -5,6 +5,8 @@ use serde::Deserialize;
 use super::{slot, texts};
 use crate::{Config, Connection, Error, Problem, TableConfig, error::At as _};
 
+const RELATIONS: &str = include_str!("../../sql/relations.sql");
+
 /// A table or a partition that is listed, or has a part of the guard.
 #[derive(Deserialize)]
 pub(super) struct Relation {
@@ -20,6 +22,10 @@ pub(super) struct Relation {
     /// Whether any trigger, even a disabled one, reads the listed tenant column.
     pub was_guarded: bool,
     pub is_guarded: bool,
+    /// The same, apart from the trigger for TRUNCATE, which a new partition lacks.
+    pub has_row_triggers: bool,
+    /// Whether its triggers are those of guard version 1, which work but check each row anew.
+    pub has_old_triggers: bool,
     pub is_indexed: bool,
     pub is_enforced: bool,
     /// The guard's objects, except those that come from a parent.
@@ -41,9 +47,8 @@ pub(super) async fn relations(db: &Connection, config: &Config) -> Result<Vec<Re
         .map(|table| table.tenant.as_str())
         .collect();
     let rows = db
-        .query(include_str!("../../sql/relations.sql"), &[&names, &tenants])
-        .await
-        .at(db.address())?;
+        .cached(RELATIONS, db.query(RELATIONS, &[&names, &tenants]))
+        .await?;
     rows.iter()
         .map(|row| serde_json::from_str(row.get(0)))
         .collect::<Result<_, _>>()

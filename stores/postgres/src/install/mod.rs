@@ -3,6 +3,7 @@
 mod add;
 mod enforce;
 mod grants;
+mod guard;
 mod installed;
 mod preflight;
 mod remove;

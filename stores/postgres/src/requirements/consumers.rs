@@ -11,7 +11,7 @@ pub(crate) async fn unprepared(
     config: &TablesFile,
 ) -> Result<Vec<Problem>, Error> {
     let mut problems = Vec::new();
-    for row in catalog::query(db, config, CONSUMERS).await? {
+    for row in catalog::query_afresh(db, config, CONSUMERS).await? {
         let (kind, name): (&str, String) = (row.get(0), row.get(1));
         if !config.allow_consumers.contains(&name) {
             problems.push(Problem::new(

@@ -17,18 +17,50 @@ use crate::{
 const PROBLEMS: &str = include_str!("../../sql/catalog/problems.sql");
 const REFERENCES: &str = include_str!("../../sql/catalog/references.sql");
 
-/// Checks each member, and the members against each other. Returns their catalogs in the same order.
+/// Checks a move's source and target, and returns the source's catalog.
+///
+/// Constraints that only the source has are returned instead of refused. Rows can be copied regardless, and the target
+/// may be unable to add such a constraint until its copy has the migration's backfill.
 pub(crate) async fn check(
     config: &TablesFile,
-    members: &[&Connection],
-) -> Result<Vec<Catalog>, Error> {
+    members: [&Connection; 2],
+) -> Result<(Catalog, Vec<Problem>), Error> {
     let mut problems = Vec::new();
-    let catalogs = collect(config, members, &mut problems).await?;
-    Problem::refuse(problems)?;
-    Ok(catalogs)
+    let mut catalogs = collect(config, &members, &mut problems).await?;
+    let (mut differences, mut lasting) = (Vec::new(), Vec::new());
+    let target = (members[1], &catalogs[1]);
+    compare_schemas((members[0], &catalogs[0]), target, &mut differences);
+    compare_schemas(
+        (members[0], &relaxed(&catalogs[0], &catalogs[1])),
+        target,
+        &mut lasting,
+    );
+    if !lasting.is_empty() || problems != differences {
+        Problem::refuse(problems)?;
+    }
+    Ok((catalogs.swap_remove(0), differences))
 }
 
-/// Like [`check`], but adds the unmet requirements to `problems`. The catalogs omit unusable tables.
+/// `source` without the constraints that `target` lacks.
+fn relaxed(source: &Catalog, target: &Catalog) -> Catalog {
+    let mut relaxed = source.clone();
+    for (object, parts) in &mut relaxed.definitions {
+        let Some(theirs) = target.definitions.get(object) else {
+            continue;
+        };
+        parts.retain(|part, definition| {
+            let nullable = definition.replace(" NOT NULL", "");
+            if theirs.get(part) == Some(&nullable) {
+                *definition = nullable;
+            }
+            theirs.contains_key(part)
+                || !(part.starts_with("constraint ") || part.starts_with("unique index"))
+        });
+    }
+    relaxed
+}
+
+/// Checks each member, and the members against each other. Adds the unmet requirements to `problems`. The catalogs omit unusable tables.
 pub(crate) async fn collect(
     config: &TablesFile,
     members: &[&Connection],

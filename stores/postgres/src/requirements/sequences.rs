@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
+use futures::future::try_join_all;
 use tokio::sync::Mutex;
 use tokio_postgres::Row;
 
@@ -44,7 +45,11 @@ pub(super) async fn check(
     for member in members {
         // Columns that share a sequence must see one position, or their fixes would disagree.
         let mut positions = BTreeMap::new();
-        for row in catalog::query(member, config, SEQUENCES).await? {
+        let rows = catalog::query(member, config, SEQUENCES).await?;
+        let readable = rows.iter().filter(|row| row.get("is_readable"));
+        let reads = Vec::from_iter(readable.map(|row| Position::read(member, row.get("name"))));
+        let mut currents = try_join_all(reads).await?.into_iter();
+        for row in rows {
             let name: String = row.get("name");
             if !row.get::<_, bool>("is_readable") {
                 found.push(unreadable(config, member, &name));
@@ -58,7 +63,7 @@ pub(super) async fn check(
                     format!("ALTER SEQUENCE {name} NO CYCLE;"),
                 ));
             }
-            let current = Position::read(member, &name).await?;
+            let current = currents.next().expect("one for each readable sequence");
             let sequence = Sequence::new(member, &row, *positions.entry(name).or_insert(current));
             by_column
                 .entry((unquoted(&sequence.table), unquoted(&sequence.column)))
@@ -66,9 +71,13 @@ pub(super) async fn check(
                 .push(sequence);
         }
     }
-    for sequences in by_column.values_mut() {
-        check_column(sequences, &mut found).await?;
-    }
+    // Requests that are polled together share their round trips.
+    let checks = Vec::from_iter(
+        by_column
+            .values_mut()
+            .map(|sequences| check_column(sequences)),
+    );
+    found.extend(try_join_all(checks).await?.into_iter().flatten());
     for problem in found {
         if !problems.contains(&problem) {
             problems.push(problem);
@@ -77,10 +86,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-async fn check_column(
-    sequences: &mut [Sequence<'_>],
-    problems: &mut Vec<Problem>,
-) -> Result<(), Error> {
+async fn check_column(sequences: &mut [Sequence<'_>]) -> Result<Vec<Problem>, Error> {
+    let mut problems = Vec::new();
     // An established member keeps its values: its sequence is in use, or was narrowed before.
     sequences.sort_by_key(|sequence| (!sequence.is_used, sequence.future.room()));
     let (mut kept, mut overlapping) = (Vec::<&Sequence>::new(), Vec::new());
@@ -98,7 +105,7 @@ async fn check_column(
             .iter()
             .min_by_key(|sequence| Reverse(sequence.future.room()))
     {
-        donor.share_with(&overlapping, problems);
+        donor.share_with(&overlapping, &mut problems);
     }
     for issuer in kept {
         for holder in &*sequences {
@@ -111,7 +118,7 @@ async fn check_column(
         // An overlapping sequence can issue values that a scan found absent.
         ABSENT.lock().await.clear();
     }
-    Ok(())
+    Ok(problems)
 }
 
 #[derive(Clone, Copy)]
@@ -123,7 +130,10 @@ struct Position {
 impl Position {
     async fn read(member: &Connection, sequence: &str) -> Result<Self, Error> {
         let sql = format!("SELECT last_value, is_called FROM {sequence}");
-        let row = member.query_one(&sql, &[]).await.at(member.address())?;
+        let row = member
+            .query_typed_one(&sql, &[])
+            .await
+            .at(member.address())?;
         Ok(Self {
             last_value: row.get(0),
             is_called: row.get(1),
@@ -223,7 +233,12 @@ impl<'a> Sequence<'a> {
             "SELECT {furthest}({column})::bigint FROM {table}
              WHERE {column} BETWEEN {low} AND {high} AND ({column}::numeric - ({next})) % ({step}) = 0"
         );
-        let held: Option<i64> = holder.member.query_one(&sql, &[]).await.at(address)?.get(0);
+        let held: Option<i64> = holder
+            .member
+            .query_typed_one(&sql, &[])
+            .await
+            .at(address)?
+            .get(0);
         let Some(held) = held else {
             ABSENT.lock().await.insert(scan, self.future);
             return Ok(None);

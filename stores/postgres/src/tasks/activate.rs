@@ -77,7 +77,8 @@ impl PostgresMover {
             .take_if(|it| Some(it.token) == fence);
         if let Some(kept) = kept
             && task.target.as_ref() == Some(&kept.member)
-            && let Ok(session) = Session::attach(kept.connection, task, &kept.member).await
+            && let Ok(session) =
+                Session::attach(&self.config, kept.connection, task, &kept.member).await
         {
             return Ok(session);
         }

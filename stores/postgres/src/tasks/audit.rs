@@ -5,16 +5,15 @@ use std::{collections::BTreeMap, time::Duration};
 use annulus_mover::{Audit, AuditReport, Finding, Member, Task, TaskError, Token};
 use futures::future::join_all;
 use tokio::time::timeout;
-use tokio_postgres::error::SqlState;
 
 use super::{
     Result,
     activate::{best_effort, retention_sql},
+    inspection::Inspection,
     records::{ABSENT, FENCED, Record, Records, SERVING, STAGED},
-    rows::refuse_unowned_rows_sql,
-    session::{Session, USE_INDEXES, update},
+    session::{Session, update},
 };
-use crate::{Error, TablesFile, catalog::Catalog, install::check_installed, notices};
+use crate::TablesFile;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -23,14 +22,31 @@ struct Shard {
     records: Records,
     /// Its slots in the map, sorted.
     owned: Vec<u32>,
+    inspection: Inspection,
 }
 
-/// `seen` carries the members' highest token from one audit to the next.
-pub(super) async fn run(config: &TablesFile, audit: &Audit, seen: &mut Token) -> AuditReport {
+/// What one audit passes to the next.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    /// The members' highest token.
+    token: Token,
+    /// By address.
+    inspections: BTreeMap<String, Inspection>,
+}
+
+pub(super) async fn run(config: &TablesFile, audit: &Audit, memory: &mut Memory) -> AuditReport {
+    let Memory {
+        token: seen,
+        inspections,
+    } = memory;
     let map = &audit.map;
     let (mut shards, mut report) = (Vec::new(), AuditReport::default());
     let findings = &mut report.findings;
-    let reads = Vec::from_iter(map.members.iter().map(|it| Shard::read(config, map, it)));
+    let reads = Vec::from_iter(
+        map.members
+            .iter()
+            .map(|it| Shard::read(config, map, it, inspections.get(&it.address))),
+    );
     for read in join_all(reads).await {
         match read {
             Ok(shard) => shards.push(shard),
@@ -39,6 +55,10 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, seen: &mut Token) ->
             Err(finding) => findings.push(finding),
         }
     }
+    *inspections = shards
+        .iter()
+        .map(|it| (it.session.member.address.clone(), it.inspection.clone()))
+        .collect();
     let newest = shards.iter().max_by_key(|it| it.highest_token());
     let earlier = std::mem::replace(seen, newest.map(Shard::highest_token).unwrap_or_default());
     // That token was stored before this map was read, so no running task explains it.
@@ -52,17 +72,15 @@ pub(super) async fn run(config: &TablesFile, audit: &Audit, seen: &mut Token) ->
     let checks = Vec::from_iter(shards.iter().map(|it| it.check(config, audit, &shards)));
     let checked = join_all(checks).await;
     findings.extend(checked.into_iter().flatten());
-    report.notices = collect_notices(config, &shards).await;
+    report.notices = collect_notices(&shards);
     report
 }
 
 /// Names each notice once, with the members that have it.
-async fn collect_notices(config: &TablesFile, shards: &[Shard]) -> Vec<String> {
-    let reads = Vec::from_iter(shards.iter().map(|it| limited(it.notices(config))));
+fn collect_notices(shards: &[Shard]) -> Vec<String> {
     let mut nodes = BTreeMap::<_, Vec<&str>>::new();
-    for (shard, read) in shards.iter().zip(join_all(reads).await) {
-        let failure = |error| vec![format!("cannot look for notices: {error}")];
-        for notice in read.unwrap_or_else(failure) {
+    for shard in shards {
+        for notice in &shard.inspection.notices {
             nodes
                 .entry(notice)
                 .or_default()
@@ -77,18 +95,14 @@ async fn collect_notices(config: &TablesFile, shards: &[Shard]) -> Vec<String> {
 }
 
 impl Shard {
-    async fn read(config: &TablesFile, map: &Task, member: &Member) -> Result<Self, Finding> {
+    async fn read(
+        config: &TablesFile,
+        map: &Task,
+        member: &Member,
+        last: Option<&Inspection>,
+    ) -> Result<Self, Finding> {
         let read = async {
-            // A task ends the sessions that are named after older tokens, and no slot ever has this one.
-            let unclaimed = Task {
-                token: Token {
-                    generation: 0,
-                    counter: 1,
-                },
-                ..map.clone()
-            };
-            let mut session = Session::open(config, &unclaimed, member).await?;
-            session.token = map.token;
+            let session = Session::observe(config, map, member).await?;
             let rows = session.record_rows().await?;
             Ok((session, rows))
         };
@@ -99,6 +113,7 @@ impl Shard {
             .parse_records(map, &rows)
             .map_err(|it| finding(member, true, it.message))?;
         Ok(Self {
+            inspection: Inspection::renew(config, &session, &records, last).await,
             session,
             records,
             owned: owned_slots(map, &member.node),
@@ -124,14 +139,7 @@ impl Shard {
             self.retain_departed(config, &audit.map, shards),
         )
         .await;
-        let guard = async {
-            match self.check_guard(config).await {
-                Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(()),
-                result => Ok(result?),
-            }
-        };
-        let error = limited(guard).await.err()?;
-        Some(finding(member, false, error.message))
+        Some(finding(member, false, self.inspection.problem.clone()?))
     }
 
     fn highest_token(&self) -> Token {
@@ -224,13 +232,6 @@ impl Shard {
         session.clear_changes().await
     }
 
-    async fn notices(&self, config: &TablesFile) -> Result<Vec<String>> {
-        let db = &self.session.connection;
-        let mut found = notices::about_guard(db, config).await?;
-        found.extend(notices::about_tables(db, config).await?);
-        Ok(found)
-    }
-
     /// Stops serving other members' slots.
     async fn close(&self, config: &TablesFile, map: &Task, shards: &[Self]) -> Result {
         let slots = self.slots_where(|it| self.serves(it) && Self::is_superseded(it, shards));
@@ -246,20 +247,9 @@ impl Shard {
         session.slots.clone_from(&slots);
         session.change_exclusively(&slots, &statements).await
     }
-
-    async fn check_guard(&self, config: &TablesFile) -> Result<(), Error> {
-        let (session, db) = (&self.session, &self.session.connection);
-        // A longer wait could deadlock with a migration.
-        session.run("SET lock_timeout = '20ms'").await?;
-        let has_moved = self.records.slots.iter().any(|it| it.to_node.is_some());
-        check_installed(db, config, has_moved && !config.allow_unenforced).await?;
-        let catalog = Catalog::read(db, config).await?;
-        let misplaced = refuse_unowned_rows_sql(&catalog.tables, &session.slots);
-        session.run(&format!("{USE_INDEXES}; {misplaced}")).await
-    }
 }
 
-fn owned_slots(map: &Task, node: &str) -> Vec<u32> {
+pub(super) fn owned_slots(map: &Task, node: &str) -> Vec<u32> {
     let group = map.groups.iter().find(|it| it.new == [node]);
     group.map(|it| it.slots.clone()).unwrap_or_default()
 }
@@ -272,7 +262,7 @@ fn finding(member: &Member, diverged: bool, message: String) -> Finding {
     }
 }
 
-async fn limited<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn limited<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
     let result = timeout(STEP_TIMEOUT, step).await;
     result.unwrap_or_else(|_| {
         Err(TaskError::new(format!(

@@ -1,45 +1,76 @@
 //! Replays the source's log of changed keys, in bounded memory.
 
 use annulus_mover::TaskError;
+use futures::TryStreamExt as _;
+use tokio::try_join;
 
-use super::{Result, pair::Pair, rows::Selection, session::Session};
-use crate::{Error, quote::literal};
+use super::{
+    Result,
+    pair::Pair,
+    rows::{Selection, USE_PRIMARY_KEYS},
+    session::Session,
+    stream::{Loader, Reader, values_sql},
+};
+use crate::{Error, catalog::Table, quote::literal};
 
-/// The size of the keys in one batch, which is a few thousand integers.
-const BATCH_BYTES: usize = 128 << 10;
-const BATCHES_PER_FETCH: usize = 16;
+/// The size of the keys in one page, which is about ten thousand integers.
+const PAGE_BYTES: usize = 512 << 10;
 const ENTRIES_PER_DELETE: usize = 50_000;
+
+/// The part of the move that an interrupted copy has brought over.
+pub(super) struct Copied<'a> {
+    /// The tables that it has begun. It has finished all but the last.
+    pub tables: &'a [&'a Table],
+    /// A condition for the last table's copied rows, on the columns that [`Selection::with_keys`] adds.
+    pub condition: String,
+    /// Those rows include the changes of every older transaction.
+    pub horizon: u64,
+}
 
 /// Batches of changed rows, each from one table.
 #[derive(Default)]
 struct Page<'a> {
-    batches: Vec<Selection<'a>>,
+    /// The table's position, and its keys for [`Selection::with_keys`].
+    batches: Vec<(usize, &'a Table, String)>,
     keys: i64,
-    splits_a_table: bool,
+    is_first: bool,
+    has_next: bool,
 }
 
 impl Pair<'_> {
     /// After `begin`: makes the changed rows equal to the snapshot's, and returns the number of keys.
-    /// All old rows go before any new one arrives, because rows may have swapped a unique value.
     pub async fn replay(&self) -> Result<i64> {
-        self.source.run(&self.declare_batches_sql()).await?;
-        let (mut keys, mut pages) = (0, 0);
+        self.apply_log(&Vec::from_iter(&self.catalog.tables), None)
+            .await
+    }
+
+    /// The same for only the rows that a copy has passed. The rest of the snapshot then cannot collide with them.
+    pub async fn replay_copied(&self, copied: &Copied<'_>) -> Result {
+        self.apply_log(copied.tables, Some(copied)).await.map(drop)
+    }
+
+    /// All old rows go before any new one arrives, because rows may have swapped a unique value.
+    async fn apply_log(&self, tables: &[&Table], copied: Option<&Copied<'_>>) -> Result<i64> {
+        let declare = self.declare_pages_sql(tables, copied.map(|it| it.horizon));
+        let declare = format!("{declare}; {USE_PRIMARY_KEYS}");
+        try_join!(self.source.run(&declare), self.target.run(USE_PRIMARY_KEYS))?;
+        let (mut keys, mut earlier_pages) = (0, 0);
         let last = loop {
-            let page = self.fetch().await?;
-            self.delete(&page.batches).await?;
+            let page = self.fetch(tables).await?;
+            self.delete(&self.selections(&page)).await?;
             keys += page.keys;
-            if page.batches.len() < BATCHES_PER_FETCH {
+            if !page.has_next {
                 break page;
             }
-            pages += 1;
+            earlier_pages += 1;
         };
-        if pages > 0 {
-            self.source.run("MOVE ABSOLUTE 0 IN batches").await?;
+        if earlier_pages > 0 {
+            self.source.run("MOVE ABSOLUTE 0 IN pages").await?;
         }
-        for _ in 0..pages {
-            self.insert(&self.fetch().await?).await?;
+        for _ in 0..earlier_pages {
+            self.insert(&self.fetch(tables).await?, copied).await?;
         }
-        self.insert(&last).await?;
+        self.insert(&last, copied).await?;
         Ok(keys)
     }
 
@@ -53,60 +84,103 @@ impl Pair<'_> {
         Ok(self.source.change(&forget).await?)
     }
 
-    fn declare_batches_sql(&self) -> String {
-        let tables =
-            Vec::from_iter(self.catalog.tables.iter().map(|it| literal(&it.sql()))).join(", ");
+    fn declare_pages_sql(&self, tables: &[&Table], horizon: Option<u64>) -> String {
+        let tables = Vec::from_iter(tables.iter().map(|it| literal(&it.sql()))).join(", ");
+        let recent = horizon.map(|it| format!(" AND age(xmin) <= age(xid('{it}'::xid8))"));
         format!(
-            "DECLARE batches SCROLL CURSOR FOR
-             SELECT place - 1, encode(convert_to(json_agg(key)::text, getdatabaseencoding()), 'base64'),
-                    count(*), batch > 0 FROM (
-                 SELECT *, sum(32 + octet_length(key::text))
-                           OVER (PARTITION BY place ORDER BY key ROWS UNBOUNDED PRECEDING) / {BATCH_BYTES} AS batch
-                 FROM (SELECT DISTINCT array_position(ARRAY[{tables}]::regclass[], relation) AS place,
-                              key COLLATE \"C\" AS key
-                       FROM annulus.changes WHERE {}) changed
-                 WHERE place IS NOT NULL
-             ) numbered GROUP BY place, batch ORDER BY place, batch",
-            self.source.own_slots()
+            "DECLARE pages SCROLL CURSOR FOR
+             SELECT array_agg(place - 1 ORDER BY place), array_agg(keys ORDER BY place), sum(count)::bigint,
+                    lag(page) OVER (ORDER BY page) IS NULL, lead(page) OVER (ORDER BY page) IS NOT NULL
+             FROM (
+                 SELECT page, place, count(*),
+                        encode(convert_to(json_agg(key)::text, getdatabaseencoding()), 'base64') AS keys
+                 FROM (
+                     SELECT *, sum(32 + octet_length(key::text))
+                               OVER (ORDER BY place, key ROWS UNBOUNDED PRECEDING) / {PAGE_BYTES} AS page
+                     FROM (SELECT DISTINCT array_position(ARRAY[{tables}]::regclass[], relation) AS place,
+                                  key COLLATE \"C\" AS key
+                           FROM annulus.changes WHERE {}{}) changed
+                     WHERE place IS NOT NULL
+                 ) numbered GROUP BY page, place
+             ) batches GROUP BY page ORDER BY page",
+            self.source.own_slots(),
+            recent.unwrap_or_default()
         )
     }
 
-    async fn fetch(&self) -> Result<Page<'_>> {
-        let mut page = Page::default();
-        for row in self
-            .source
-            .rows(&format!("FETCH {BATCHES_PER_FETCH} FROM batches"))
-            .await?
-        {
-            let table = &self.catalog.tables[row.get::<_, i32>(0) as usize];
-            page.batches
-                .push(Selection::with_keys(table, &self.source.slots, row.get(1)));
-            page.keys += row.get::<_, i64>(2);
-            page.splits_a_table |= row.get::<_, bool>(3);
-        }
-        Ok(page)
+    async fn fetch<'t>(&self, tables: &[&'t Table]) -> Result<Page<'t>> {
+        let Some(row) = self.source.rows("FETCH pages").await?.pop() else {
+            return Ok(Page::default());
+        };
+        let (places, keys): (Vec<i32>, Vec<String>) = (row.get(0), row.get(1));
+        let batches = places.into_iter().map(|at| at as usize).zip(keys);
+        Ok(Page {
+            batches: batches.map(|(at, keys)| (at, tables[at], keys)).collect(),
+            keys: row.get(2),
+            is_first: row.get(3),
+            has_next: row.get(4),
+        })
+    }
+
+    fn selections<'t>(&self, page: &Page<'t>) -> Vec<Selection<'t>> {
+        let batches = page.batches.iter();
+        batches
+            .map(|(_, table, keys)| Selection::with_keys(table, &self.source.slots, keys))
+            .collect()
     }
 
     async fn delete(&self, batches: &[Selection<'_>]) -> Result {
+        if batches.is_empty() {
+            return Ok(());
+        }
         let statements = Vec::from_iter(batches.iter().map(Selection::delete_sql)).join("; ");
         self.target.run(&statements).await.map_err(replay_failure)
     }
 
-    async fn insert(&self, page: &Page<'_>) -> Result {
-        for batch in &page.batches {
-            if page.splits_a_table {
-                // An earlier batch may have spelled the same key differently, such as 1.0 and 1.00.
-                self.delete(std::slice::from_ref(batch)).await?;
-            }
-            self.copy(batch, None).await.map_err(replay_failure)?;
+    async fn insert(&self, page: &Page<'_>, copied: Option<&Copied<'_>>) -> Result {
+        let Some((last, ..)) = page.batches.last() else {
+            return Ok(());
+        };
+        let mut batches = self.selections(page);
+        if !page.is_first {
+            // An earlier page may have spelled the same key differently, such as 1.0 and 1.00.
+            self.delete(&batches[..1]).await?;
         }
-        self.verify(&page.batches).await
+        if let Some(copied) = copied.filter(|it| last + 1 == it.tables.len()) {
+            let unfinished = batches.pop().map(|it| it.and(&copied.condition));
+            batches.extend(unfinished);
+        }
+        self.load(&batches).await.map_err(replay_failure)?;
+        match copied {
+            // The digest after the copy covers these rows.
+            Some(_) => Ok(()),
+            None => self.verify(&batches).await,
+        }
+    }
+
+    async fn load(&self, batches: &[Selection<'_>]) -> Result<(), Error> {
+        let tables = Vec::from_iter(batches.iter().map(|it| it.table));
+        let queries = Vec::from_iter(
+            batches
+                .iter()
+                .map(|it| it.select_sql(&values_sql(it.table))),
+        );
+        let encoding = self.catalog.encoding();
+        let (reader, mut loader) = try_join!(
+            Reader::prepare(self.source, &queries, encoding),
+            Loader::prepare(self.target, &tables, encoding, None)
+        )?;
+        let mut rows = reader.rows();
+        while let Some((table, row)) = rows.try_next().await? {
+            loader.write(table, &row).await?;
+        }
+        loader.flush().await
     }
 }
 
 /// Replaying again cannot cure a logged key that no longer fits its column (SQLSTATE class 22), or a conflict
 /// (class 23) with a stale row of this copy. Erasing the copy also unblocks two moves that conflict with each other.
-fn replay_failure(error: Error) -> TaskError {
+pub(super) fn replay_failure(error: Error) -> TaskError {
     let copy_again = error
         .code()
         .is_some_and(|code| matches!(code.code().get(..2), Some("22" | "23")));

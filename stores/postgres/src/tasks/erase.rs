@@ -1,23 +1,23 @@
 //! Removes a copy that does not serve.
 
-use std::collections::BTreeSet;
+use std::mem::take;
 
 use annulus_mover::{Output, Task, TaskError};
 
 use super::{
     PostgresMover, Result,
+    order::Step,
     records::{FENCED, NOT_SERVING, RETAINED, Records, SERVING, STAGED},
-    rows::Selection,
-    session::{Session, update},
+    rows::{Selection, refuse_unowned_rows_sql},
+    session::{Session, USE_INDEXES, update},
 };
 use crate::{
-    TablesFile,
-    catalog::{self, Catalog, Table},
+    catalog::{Catalog, Leaf, Table},
     install::check_installed,
     quote::literal,
 };
 
-const PARENTS: &str = include_str!("../../sql/catalog/parents.sql");
+const BYTES_PER_DELETE: usize = 16 << 20;
 const ROWS_PER_DELETE: usize = 5_000;
 /// The assignments that mark a copy as incomplete.
 pub(super) const STAGE: &str = "state = 'staged', tracking = false, completed_by = NULL";
@@ -30,17 +30,23 @@ impl PostgresMover {
         self.require_owners(task, &records).await?;
         // A move that was canceled over a failed requirement has no rows, and must still end.
         if !copied_slots(&records).is_empty() {
+            self.catalogs.attach(&session.connection).await?;
             check_installed(&session.connection, &self.config, false).await?;
             let catalog = Catalog::read(&session.connection, &self.config).await?;
             session.disable_triggers().await?;
             self.yielding(
                 task,
                 &[&session],
-                session.erase(&self.config, &catalog.tables, &records),
+                self.erase(&session, &catalog.tables, &records),
             )
             .await?;
+            // A partition that was attached or renamed meanwhile may have been passed over.
+            let absent = update(&task.slots, "state = 'absent'");
             session
-                .change(&update(&task.slots, "state = 'absent'"))
+                .change(&format!(
+                    "{absent}; {}",
+                    refuse_unowned_rows_sql(&catalog.tables, &copied_slots(&records))
+                ))
                 .await?;
         }
         Ok(Output::default())
@@ -77,116 +83,130 @@ fn copied_slots(records: &Records) -> Vec<u32> {
     records.in_state(&[STAGED, FENCED, RETAINED])
 }
 
-/// Tables that can be erased once those of the earlier steps are empty.
-#[derive(Debug, PartialEq, Eq)]
-enum Step {
-    Table(usize),
-    /// Their rows can point to each other, so they go in one transaction.
-    Cycle(Vec<usize>),
-}
-
-/// Puts children first, because a dump that has a row without its parent cannot be restored.
-/// `keys` has the position of each foreign key's child and parent.
-fn erasure_order(tables: usize, keys: &[(usize, usize)]) -> Vec<Step> {
-    let ancestors = Vec::from_iter((0..tables).map(|table| {
-        let (mut found, mut pending) = (BTreeSet::new(), vec![table]);
-        while let Some(next) = pending.pop() {
-            let parents = keys.iter().filter(|(child, _)| *child == next);
-            pending.extend(
-                parents
-                    .map(|(_, parent)| *parent)
-                    .filter(|it| found.insert(*it)),
-            );
-        }
-        found
-    }));
-    let mut order = Vec::from_iter(0..tables);
-    order.sort_by_key(|table| tables - ancestors[*table].iter().filter(|it| *it != table).count());
-    let steps = order.into_iter().filter_map(|table| {
-        let cycle = ancestors[table].iter().copied();
-        let cycle = Vec::from_iter(cycle.filter(|it| ancestors[*it].contains(&table)));
-        match cycle.first() {
-            None => Some(Step::Table(table)),
-            Some(first) => (*first == table).then_some(Step::Cycle(cycle)),
-        }
-    });
-    steps.collect()
-}
-
-impl Session {
+impl PostgresMover {
     /// Erases the copies among `records`, in short transactions, and leaves them staged.
-    pub async fn erase(&self, config: &TablesFile, tables: &[Table], records: &Records) -> Result {
-        let slots = copied_slots(records);
+    pub(super) async fn erase(
+        &self,
+        session: &Session,
+        tables: &[Table],
+        records: &Records,
+    ) -> Result {
+        let slots = &copied_slots(records);
         if slots.is_empty() {
             return Ok(());
         }
-        self.change(&update(&slots, STAGE)).await?;
-        let keys = catalog::query(&self.connection, config, PARENTS).await?;
-        let keys = Vec::from_iter(
-            keys.iter()
-                .map(|row| (row.get::<_, i32>(0) as usize, row.get::<_, i32>(1) as usize)),
-        );
-        for step in erasure_order(tables.len(), &keys) {
+        session.change(&update(slots, STAGE)).await?;
+        let occupied = occupied_leaves(session, tables, slots).await?;
+        for step in session.erasure_order(&self.config).await? {
             match step {
-                // A rewrite of the table moves its rows, so only an empty pass proves that none is left.
-                Step::Table(at) => while self.erase_pass(&tables[at], &slots).await? {},
+                Step::Table(at) => {
+                    for leaf in &occupied[at] {
+                        // A rewrite of the table moves its rows, so only an empty pass proves that none is left.
+                        while self.erase_pass(session, &tables[at], leaf, slots).await? {}
+                    }
+                }
+                Step::Cycle(cycle) if cycle.iter().all(|at| occupied[*at].is_empty()) => {}
                 Step::Cycle(cycle) => {
-                    let deletions = cycle
-                        .iter()
-                        .map(|at| Selection::whole(&tables[*at], &slots).delete_sql());
-                    self.delete_rows(&Vec::from_iter(deletions).join("; "))
+                    let rows = Vec::from_iter(
+                        cycle.iter().map(|at| Selection::whole(&tables[*at], slots)),
+                    );
+                    let sizes = rows.iter().map(|it| {
+                        format!(
+                            "({})",
+                            it.select_sql(&format!(
+                                "coalesce(sum({}), 0)::bigint",
+                                it.table.row_bytes_sql()
+                            ))
+                        )
+                    });
+                    let bytes: i64 = session
+                        .row(&format!("SELECT {}", Vec::from_iter(sizes).join(" + ")))
+                        .await?
+                        .get(0);
+                    let deletions = Vec::from_iter(rows.iter().map(Selection::delete_sql));
+                    self.delete_rows(session, &deletions.join("; "), bytes as usize)
                         .await?;
                 }
             }
         }
-        self.clear_changes().await
+        session.clear_changes().await
     }
 
     /// Returns whether there were rows. It finds them once, because a search per batch would revisit the dead ones.
-    async fn erase_pass(&self, table: &Table, slots: &[u32]) -> Result<bool> {
-        let query = Selection::whole(table, slots).select_sql("quote_ident(ctid::text)");
-        self.change(&format!(
-            "CLOSE ALL; DECLARE positions NO SCROLL CURSOR WITH HOLD FOR {query}"
-        ))
-        .await?;
+    async fn erase_pass(
+        &self,
+        session: &Session,
+        table: &Table,
+        leaf: &Leaf,
+        slots: &[u32],
+    ) -> Result<bool> {
+        let output = format!("quote_ident(ctid::text), {}", table.row_bytes_sql());
+        let query = Selection::in_leaf(table, leaf, slots).select_sql(&output);
+        let declare =
+            format!("CLOSE ALL; DECLARE positions NO SCROLL CURSOR WITH HOLD FOR {query}");
+        let (fetch, limit) = (
+            format!("FETCH {ROWS_PER_DELETE} FROM positions"),
+            self.throttle.portion(BYTES_PER_DELETE),
+        );
+        session.change(&declare).await?;
         let mut had_rows = false;
         loop {
-            let rows = self
-                .rows(&format!("FETCH {ROWS_PER_DELETE} FROM positions"))
-                .await?;
-            if rows.is_empty() {
+            let rows = session.rows(&fetch).await?;
+            had_rows |= !rows.is_empty();
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            for (at, row) in rows.iter().enumerate() {
+                batch.push(row.get::<_, &str>(0));
+                bytes += row.get::<_, i64>(1) as usize;
+                if bytes >= limit || at + 1 == rows.len() {
+                    let positions = literal(&format!("{{{}}}", take(&mut batch).join(",")));
+                    let deletion = Selection::at(table, leaf, slots, &positions).delete_sql();
+                    self.delete_rows(session, &deletion, take(&mut bytes))
+                        .await?;
+                }
+            }
+            if rows.len() < ROWS_PER_DELETE {
                 return Ok(had_rows);
             }
-            had_rows = true;
-            let list = Vec::from_iter(rows.iter().map(|row| row.get::<_, &str>(0))).join(",");
-            let positions = literal(&format!("{{{list}}}"));
-            self.delete_rows(&Selection::at(table, slots, &positions).delete_sql())
-                .await?;
         }
     }
 
-    async fn delete_rows(&self, statements: &str) -> Result {
-        let mark = self.mark_sql("delete", self.token);
-        Ok(self.change(&format!("{mark}; {statements}")).await?)
+    async fn delete_rows(&self, session: &Session, statements: &str, bytes: usize) -> Result {
+        session.await_standbys().await?;
+        let mark = session.mark_sql("delete", session.token);
+        session.change(&format!("{mark}; {statements}")).await?;
+        self.throttle.admit(bytes).await;
+        Ok(())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::{Step::*, *};
-
-    #[test]
-    fn children_are_erased_first_and_a_cycle_at_once() {
-        let keys = [(1, 0), (2, 1), (1, 2), (3, 2), (4, 3), (4, 4), (5, 0)];
-        assert_eq!(
-            erasure_order(6, &keys),
-            [
-                Cycle(vec![4]),
-                Table(3),
-                Cycle(vec![1, 2]),
-                Table(5),
-                Table(0)
-            ]
-        );
-    }
+/// For each table, the partitions that have rows of these slots.
+async fn occupied_leaves<'a>(
+    session: &Session,
+    tables: &'a [Table],
+    slots: &[u32],
+) -> Result<Vec<Vec<&'a Leaf>>> {
+    let leaves = tables
+        .iter()
+        .flat_map(|table| table.leaves.iter().map(move |leaf| (table, leaf)));
+    let probes = leaves.map(|(table, leaf)| {
+        format!(
+            "EXISTS ({})",
+            Selection::in_leaf(table, leaf, slots).select_sql("")
+        )
+    });
+    let query = format!(
+        "SELECT ARRAY[{}]::boolean[]",
+        Vec::from_iter(probes).join(", ")
+    );
+    session.run(&format!("BEGIN; {USE_INDEXES}")).await?;
+    let mut has_rows = session
+        .row(&query)
+        .await?
+        .get::<_, Vec<bool>>(0)
+        .into_iter();
+    session.run("COMMIT").await?;
+    let occupied = tables
+        .iter()
+        .map(|it| Vec::from_iter(it.leaves.iter().filter(|_| has_rows.next() == Some(true))));
+    Ok(occupied.collect())
 }

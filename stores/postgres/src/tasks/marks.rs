@@ -32,10 +32,15 @@ impl Session {
 
     /// A statement that marks its transaction. It must precede the transaction's rows.
     pub fn mark_sql(&self, event: &str, token: Token) -> String {
+        self.mark_if_sql("true", event, token)
+    }
+
+    /// The same under a condition.
+    pub fn mark_if_sql(&self, condition: &str, event: &str, token: Token) -> String {
         let content = json!({"event": event, "slots": self.slots, "token": token});
         block(&format!(
             "BEGIN
-                 IF current_setting('wal_level') = 'logical' THEN
+                 IF current_setting('wal_level') = 'logical' AND {condition} THEN
                      PERFORM pg_logical_emit_message(true, 'annulus', {}::text);
                  END IF;
              END",

@@ -3,30 +3,39 @@
 mod activate;
 mod audit;
 mod changes;
+mod copy;
 mod erase;
+mod inspection;
 mod locks;
 mod marks;
+mod order;
 mod pair;
+mod position;
+mod progress;
 mod records;
 mod reinstalled;
 mod rows;
 mod session;
+mod sizes;
+mod space;
 mod standbys;
 mod statistics;
+mod stream;
 mod throttle;
 mod transfer;
 
-use std::num::NonZeroU64;
+use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 
 use annulus_mover::{
-    Audit, AuditReport, Finding, Member, Origin, Output, Perform, Task, TaskError, TaskKind, Token,
+    Audit, AuditReport, Finding, Member, Origin, Output, Perform, StoreSize, Task, TaskError,
+    TaskKind, Token,
 };
 use futures::FutureExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use self::{session::Session, throttle::Throttle};
-use crate::{Config, Error, SlotFunction, TablesFile};
+use self::{progress::Progress, session::Session, throttle::Throttle};
+use crate::{Config, Error, SlotFunction, TablesFile, catalog_cache::CatalogCache};
 
 type Result<T = (), E = TaskError> = std::result::Result<T, E>;
 
@@ -37,14 +46,19 @@ pub struct PostgresMover {
     throttle: Throttle,
     /// The last fence's session on its target. The activation reuses it, so the pause includes no login.
     fenced_target: Mutex<Option<Session>>,
-    /// The highest token that the last audit found on a member.
-    audited_token: Mutex<Token>,
+    audits: Mutex<audit::Memory>,
+    catalogs: CatalogCache,
+    progress: Progress,
+    /// What the last estimate found amiss in the tables file.
+    notices: Mutex<Vec<String>>,
+    /// The last estimate of each slot's size.
+    slot_bytes: Mutex<BTreeMap<u32, u64>>,
     /// What the last copy checked.
     last_check: Mutex<Option<pair::Checked>>,
 }
 
 impl PostgresMover {
-    /// `bytes_per_second` limits the COPY text of all `copy` tasks together. Other tasks never wait for it.
+    /// `bytes_per_second` limits the bytes of all copies and deletions together. Other tasks never wait for it.
     ///
     /// # Errors
     /// [`Error::File`] if a TLS file is unusable.
@@ -64,7 +78,11 @@ impl PostgresMover {
         Ok(Self {
             config,
             throttle: Throttle::new(bytes_per_second),
-            audited_token: Mutex::default(),
+            audits: Mutex::default(),
+            catalogs: CatalogCache::default(),
+            progress: Progress::default(),
+            notices: Mutex::default(),
+            slot_bytes: Mutex::default(),
             fenced_target: Mutex::default(),
             last_check: Mutex::default(),
         })
@@ -118,11 +136,28 @@ impl Perform for PostgresMover {
     }
 
     async fn audit_report(&self, audit: &Audit) -> AuditReport {
-        let mut seen = self.audited_token.lock().await;
-        audit::run(&self.config, audit, &mut seen).boxed().await
+        let mut memory = self.audits.lock().await;
+        let mut report = audit::run(&self.config, audit, &mut memory).boxed().await;
+        report
+            .notices
+            .extend(self.notices.lock().await.iter().cloned());
+        report
+    }
+
+    fn progress(&self, task: &Task) -> Option<String> {
+        self.progress.get(task)
+    }
+
+    fn size_interval(&self) -> Option<Duration> {
+        Some(sizes::INTERVAL)
+    }
+
+    async fn sizes(&self, map: &Task) -> Vec<StoreSize> {
+        self.measure(map).boxed().await
     }
 
     async fn perform(&self, task: &Task) -> Result<Output> {
+        let _running = self.progress.start(task);
         let is_first = task.source.is_none() && task.origin != Origin::Transition;
         let work = match task.kind {
             TaskKind::Copy => self.copy(task).boxed(),

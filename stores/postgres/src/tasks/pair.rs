@@ -1,17 +1,17 @@
 //! A move's source and target, once both are known to meet the requirements.
 
 use annulus_mover::TaskError;
+use futures::future::join;
 use tokio::try_join;
-use tokio_postgres::{error::SqlState, types::Type};
+use tokio_postgres::types::Type;
 
 use super::{
-    Result, copy_again,
+    PostgresMover, Result, copy_again,
     rows::Selection,
     session::{Session, USE_INDEXES},
-    throttle::Throttle,
 };
 use crate::{
-    Error, TableConfig, TablesFile,
+    Error, Problem, TableConfig, TablesFile,
     catalog::{Catalog, Column},
     error::At as _,
     install::check_installed,
@@ -33,40 +33,62 @@ pub(super) struct Pair<'a> {
     pub catalog: Catalog,
     /// The result of `stamp.sql` on the source and on the target.
     pub stamps: [String; 2],
+    /// The constraints that the target has yet to add.
+    lacking: Vec<Problem>,
 }
 
 impl<'a> Pair<'a> {
     pub async fn check(
-        config: &'a TablesFile,
+        mover: &'a PostgresMover,
         source: &'a Session,
         target: &'a Session,
     ) -> Result<Self> {
+        let config = &mover.config;
         // The stamps come first, so that `begin` notices any change since the checks.
         let stamps = try_join!(stamp(config, source), stamp(config, target));
         let members = [&source.connection, &target.connection];
-        let catalog = requirements::check(config, &members).await?.swap_remove(0);
-        let enforced = !config.allow_unenforced;
-        try_join!(
-            check_installed(&source.connection, config, enforced),
-            check_installed(&target.connection, config, enforced),
-            target.disable_triggers(),
-        )?;
+        let checks = async {
+            try_join!(
+                mover.catalogs.attach(members[0]),
+                mover.catalogs.attach(members[1])
+            )?;
+            let catalog = requirements::check(config, members).await?;
+            let enforced = !config.allow_unenforced;
+            try_join!(
+                check_installed(members[0], config, enforced),
+                check_installed(members[1], config, enforced),
+                target.disable_triggers(),
+            )?;
+            Ok::<_, Error>(catalog)
+        };
+        let checked = checks.await;
+        if checked.is_err() {
+            mover.catalogs.clear().await;
+        }
+        let (catalog, lacking) = checked?;
         Ok(Self {
             config,
             source,
             target,
             catalog,
+            lacking,
             stamps: stamps?.into(),
         })
     }
 
+    /// No move starts or switches until the target has all of the source's constraints.
+    pub fn require_equal_schemas(&self) -> Result {
+        Ok(Problem::refuse(self.lacking.clone())?)
+    }
+
     /// Skips the checks if the moving tables are as they were then. A fence needs all checks.
     pub async fn check_if_changed(
-        config: &'a TablesFile,
+        mover: &'a PostgresMover,
         source: &'a Session,
         target: &'a Session,
         earlier: Option<Checked>,
     ) -> Result<Self> {
+        let config = &mover.config;
         if let Some((stamps, catalog)) = earlier
             && try_join!(stamp(config, source), stamp(config, target))
                 .is_ok_and(|now| stamps == <[String; 2]>::from(now))
@@ -78,9 +100,10 @@ impl<'a> Pair<'a> {
                 target,
                 catalog,
                 stamps,
+                lacking: Vec::new(),
             });
         }
-        Self::check(config, source, target).await
+        Self::check(mover, source, target).await
     }
 
     /// Opens a transaction on the target that holds its token, and then a snapshot of the source.
@@ -88,19 +111,8 @@ impl<'a> Pair<'a> {
     pub async fn begin(&self) -> Result {
         // The lock precedes the snapshot, because a rewritten table looks empty to an older one.
         // A weaker mode would allow DISABLE TRIGGER.
-        let lock = format!(
-            "LOCK {} IN ROW EXCLUSIVE MODE",
-            names(self.config).join(", ")
-        );
-        let (read, write) = (
-            format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {lock}"),
-            format!(
-                "BEGIN; {lock}; {RESERVE_SPACE}; {}",
-                self.target.mark_sql("copy", self.target.token)
-            ),
-        );
-        try_join!(self.source.run(&read), self.target.run(&write))?;
-        self.target.run(&self.target.check_token_sql()).await?;
+        let read = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {}", self.lock_sql());
+        try_join!(self.source.run(&read), self.open_target())?;
         try_join!(
             self.require_unchanged(self.source, &self.stamps[0]),
             self.require_unchanged(self.target, &self.stamps[1])
@@ -108,38 +120,42 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
+    /// Opens another transaction on the target, while the source keeps its snapshot.
+    pub async fn begin_on_target(&self) -> Result {
+        self.open_target().await?;
+        self.require_unchanged(self.target, &self.stamps[1]).await
+    }
+
+    async fn open_target(&self) -> Result<(), Error> {
+        let target = self.target;
+        let (mark, token) = (
+            target.mark_sql("copy", target.token),
+            target.check_token_sql(),
+        );
+        target
+            .run(&format!(
+                "BEGIN; {}; {RESERVE_SPACE}; {mark}; {token}",
+                self.lock_sql()
+            ))
+            .await
+    }
+
+    fn lock_sql(&self) -> String {
+        format!(
+            "LOCK {} IN ROW EXCLUSIVE MODE",
+            names(self.config).join(", ")
+        )
+    }
+
     async fn require_unchanged(&self, session: &Session, checked: &str) -> Result {
-        if stamp(self.config, session).await? != checked {
+        let (found, planned) = join(stamp(self.config, session), session.run(USE_INDEXES)).await;
+        if found? != checked {
             return Err(TaskError::new(format!(
                 "the schema of {} changed during the task",
                 session.member.node
             )));
         }
-        Ok(session.run(USE_INDEXES).await?)
-    }
-
-    /// After `begin`: copies rows, and returns their number. If they fill the target's disk, it removes them again,
-    /// so that the target's own tenants can write.
-    pub async fn copy(
-        &self,
-        rows: &Selection<'_>,
-        throttle: Option<&Throttle>,
-    ) -> Result<u64, Error> {
-        let result = rows
-            .copy(self.source, self.target, self.catalog.encoding(), throttle)
-            .await;
-        if matches!(&result, Err(error) if error.code() == Some(&SqlState::DISK_FULL)) {
-            let vacuum = format!(
-                "VACUUM (SKIP_LOCKED, PARALLEL 0) {}",
-                names(self.config).join(", ")
-            );
-            for statement in ["ROLLBACK", vacuum.as_str()] {
-                if let Err(error) = self.target.run(statement).await {
-                    tracing::warn!(%error, "cannot free the space of a failed copy");
-                }
-            }
-        }
-        result
+        Ok(planned?)
     }
 
     /// Every row of the move.
@@ -208,7 +224,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-fn names(config: &TablesFile) -> Vec<String> {
+pub(super) fn names(config: &TablesFile) -> Vec<String> {
     config.tables.iter().map(TableConfig::sql).collect()
 }
 

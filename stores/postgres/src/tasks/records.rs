@@ -23,7 +23,7 @@ pub(super) struct Record {
     pub slot: u32,
     pub state: String,
     pub tracking: bool,
-    /// The token of the fence that completed a staged copy.
+    /// The token of the fence that completed a staged copy, or the position of an unfinished one.
     pub completed_by: Option<String>,
     /// Whether this copy served beside the slot's owner.
     pub contested: bool,

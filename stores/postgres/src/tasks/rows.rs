@@ -1,31 +1,23 @@
 //! Selects rows of a table, in order to copy, compare or delete them.
 
-use std::pin::pin;
-
-use bytes::{Bytes, BytesMut};
-use futures::{SinkExt as _, TryStreamExt as _};
-
-use super::{
-    Result,
-    session::{Session, array, block},
-    throttle::Throttle,
-};
+use super::session::{array, block};
 use crate::{
-    Error,
-    catalog::{Column, Table},
-    error::At as _,
+    catalog::{Column, Leaf, Table},
     quote::{ident, literal},
 };
 
-/// The server sends one message per row. The target gets messages of about this size.
-const MESSAGE_BYTES: usize = 64 << 10;
-/// The driver reports a conflict or a full disk only when a COPY ends, so each one ends after this much.
-const STATEMENT_BYTES: usize = 16 << 20;
+/// Makes the planner take an order from an index.
+pub(super) const USE_PRIMARY_KEYS: &str =
+    "SET LOCAL enable_sort = off; SET LOCAL enable_incremental_sort = off";
 
 /// Some rows of a table. Every selection is limited to given slots, so it never includes another tenant's row.
 #[derive(Debug)]
 pub(super) struct Selection<'a> {
     pub table: &'a Table,
+    /// The table or one of its partitions.
+    relation: String,
+    /// A subquery to read in its place. It adds the columns `annulus_leaf` and `annulus_position`.
+    lookups: Option<String>,
     condition: String,
 }
 
@@ -33,61 +25,86 @@ impl<'a> Selection<'a> {
     pub fn whole(table: &'a Table, slots: &[u32]) -> Self {
         Self {
             table,
+            relation: table.sql(),
+            lookups: None,
             condition: format!("{} = ANY ({})", table.slot_sql(), array(slots)),
         }
     }
 
-    /// `positions` is an expression of type `tid[]`. Each position matches in every partition.
-    pub fn at(table: &'a Table, slots: &[u32], positions: &str) -> Self {
-        // Adding 0 keeps the planner off the slot index, which would read the whole slot for each batch.
+    pub fn in_leaf(table: &'a Table, leaf: &Leaf, slots: &[u32]) -> Self {
         Self {
-            table,
-            condition: format!(
-                "ctid = ANY ({positions}) AND {} + 0 = ANY ({})",
-                table.slot_sql(),
-                array(slots)
-            ),
+            relation: leaf.name.clone(),
+            ..Self::whole(table, slots)
+        }
+    }
+
+    /// `positions` is an expression of type `tid[]`.
+    pub fn at(table: &'a Table, leaf: &Leaf, slots: &[u32], positions: &str) -> Self {
+        // Adding 0 keeps the planner off the slot index, which would read the whole slot for each batch.
+        let condition = format!(
+            "ctid = ANY ({positions}) AND {} + 0 = ANY ({})",
+            table.slot_sql(),
+            array(slots)
+        );
+        Self {
+            condition,
+            ..Self::in_leaf(table, leaf, slots)
         }
     }
 
     /// `keys` is a JSON array of primary keys, each an array of texts. It is in the database's encoding and
     /// then in Base64, because some characters do not survive a conversion to UTF-8 and back.
+    /// Its statements need [`USE_PRIMARY_KEYS`].
     pub fn with_keys(table: &'a Table, slots: &[u32], keys: &str) -> Self {
-        let equal = table.primary_key.iter().enumerate().map(|(at, column)| {
-            format!(
-                "t.{} {} (k.key ->> {at})::{}",
-                ident(&column.name),
-                column.equals,
-                column.type_sql
-            )
-        });
-        // OFFSET 0 forces one index lookup per key.
+        // OFFSET 0 forces one lookup per key, which visits only the key's partition. Two keys can be equal
+        // although their texts differ, such as 1.0 and 1.00.
         let lookups = format!(
-            "FROM jsonb_array_elements(convert_from(decode({}, 'base64'), getdatabaseencoding())::jsonb) k (key),
-                  LATERAL (SELECT t.tableoid, t.ctid FROM {} t WHERE {} OFFSET 0) hit",
+            "(SELECT DISTINCT ON (hit.annulus_leaf, hit.annulus_position) hit.*
+              FROM jsonb_array_elements(convert_from(decode({}, 'base64'), getdatabaseencoding())::jsonb) k (key),
+                   LATERAL (SELECT t.tableoid AS annulus_leaf, t.ctid AS annulus_position, t.* FROM {} t WHERE {} OFFSET 0) hit) t",
             literal(keys),
             table.sql(),
-            Vec::from_iter(equal).join(" AND ")
+            key_lookup_sql(table)
         );
-        let mut selection = Self::at(table, slots, &format!("ARRAY(SELECT hit.ctid {lookups})"));
-        if table.partitioned {
-            // IS TRUE makes this a hashed filter instead of a join.
-            selection.condition +=
-                &format!(" AND ((tableoid, ctid) IN (SELECT hit.* {lookups})) IS TRUE");
+        Self {
+            lookups: Some(lookups),
+            ..Self::whole(table, slots)
         }
-        selection
+    }
+
+    /// Keeps only the rows that meet `condition`.
+    pub fn and(mut self, condition: &str) -> Self {
+        self.condition += &format!(" AND ({condition})");
+        self
     }
 
     pub fn select_sql(&self, output: &str) -> String {
-        format!(
-            "SELECT {output} FROM {} WHERE {}",
-            self.table.sql(),
-            self.condition
-        )
+        let rows = self.lookups.as_ref().unwrap_or(&self.relation);
+        format!("SELECT {output} FROM {rows} WHERE {}", self.condition)
     }
 
     pub fn delete_sql(&self) -> String {
-        format!("DELETE FROM {} WHERE {}", self.table.sql(), self.condition)
+        let relation = &self.relation;
+        if self.lookups.is_none() {
+            return format!("DELETE FROM {relation} WHERE {}", self.condition);
+        }
+        if !self.table.partitioned {
+            return format!(
+                "DELETE FROM {relation} WHERE ctid = ANY (ARRAY({}))",
+                self.select_sql("annulus_position")
+            );
+        }
+        // One statement on the root would try each position in every partition.
+        block(&format!(
+            "#variable_conflict use_column
+             DECLARE annulus_found record;
+             BEGIN
+                 FOR annulus_found IN {} GROUP BY annulus_leaf LOOP
+                     EXECUTE format('DELETE FROM %s WHERE ctid = ANY ($1)', annulus_found.leaf) USING annulus_found.positions;
+                 END LOOP;
+             END",
+            self.select_sql("annulus_leaf::regclass AS leaf, array_agg(annulus_position) AS positions")
+        ))
     }
 
     /// A subquery that counts the rows and sums their 64-bit hashes, which needs no sort.
@@ -110,55 +127,45 @@ impl<'a> Selection<'a> {
         let digest = format!("concat(count(*), ' rows', ' with digest ' || sum({hash}))");
         format!("({})", self.select_sql(&digest))
     }
-
-    /// Inserts the source's rows on the target, and returns their number. It buffers a few rows or messages.
-    /// The format is text, because binary COPY depends on each server's types and version.
-    /// It stays in the databases' `encoding`, which the requirements make equal.
-    pub async fn copy(
-        &self,
-        source: &Session,
-        target: &Session,
-        encoding: &str,
-        throttle: Option<&Throttle>,
-    ) -> Result<u64, Error> {
-        let (from, to) = (&source.member.address, &target.member.address);
-        let columns = self.table.columns.iter().filter(|it| !it.generated);
-        let names = Vec::from_iter(columns.clone().map(|it| ident(&it.name))).join(", ");
-        let values = Vec::from_iter(columns.map(Column::exact_sql)).join(", ");
-        let options = format!("(ENCODING {})", literal(encoding));
-        let read = format!("COPY ({}) TO STDOUT {options}", self.select_sql(&values));
-        let write = format!("COPY {} ({names}) FROM STDIN {options}", self.table.sql());
-        let mut rows = pin!(source.connection.copy_out(&read).await.at(from)?);
-        let mut next = rows.try_next().await.at(from)?;
-        let (mut message, mut count) = (BytesMut::new(), 0);
-        while next.is_some() {
-            let mut sink = pin!(target.connection.copy_in::<_, Bytes>(&write).await.at(to)?);
-            let mut bytes = 0;
-            while bytes < STATEMENT_BYTES
-                && let Some(row) = next.take()
-            {
-                bytes += row.len();
-                for piece in row.chunks(MESSAGE_BYTES) {
-                    message.extend_from_slice(piece);
-                    if message.len() >= MESSAGE_BYTES {
-                        sink.send(take(&mut message, throttle).await).await.at(to)?;
-                    }
-                }
-                drop(row);
-                next = rows.try_next().await.at(from)?;
-            }
-            sink.feed(take(&mut message, throttle).await).await.at(to)?;
-            count += sink.finish().await.at(to)?;
-        }
-        Ok(count)
-    }
 }
 
-async fn take(message: &mut BytesMut, throttle: Option<&Throttle>) -> Bytes {
-    if let Some(throttle) = throttle {
-        throttle.admit(message.len()).await;
+/// Conditions and an order that find the row `t` with the key `k.key`.
+///
+/// With outdated statistics, an index on a part of the key looks as good as the primary key, and can read a whole
+/// tenant for each row. Only the primary key also gives this order. `=` would make the planner drop the order.
+fn key_lookup_sql(table: &Table) -> String {
+    let (mut conditions, mut order) = (Vec::new(), Vec::new());
+    let last = table.primary_key.len().saturating_sub(1);
+    for (at, column) in table.primary_key.iter().enumerate() {
+        let (name, equals) = (format!("t.{}", ident(&column.name)), &column.equals);
+        let value = format!("(k.key ->> {at})::{}", column.type_sql);
+        let Some(key) = column
+            .order
+            .as_ref()
+            .filter(|_| last > 0 && (at == 0 || at == last))
+        else {
+            conditions.push(format!("{name} {equals} {value}"));
+            continue;
+        };
+        conditions.push(format!(
+            "{name} {equals} ANY (ARRAY[{value}::{}])",
+            key.type_sql
+        ));
+        if at == last {
+            // Before PostgreSQL 17, an ordered scan uses ANY only on its first column.
+            conditions.push(format!(
+                "{name} {} {value} AND {name} {} {value}",
+                key.at_least, key.at_most
+            ));
+        }
+        order.push(name);
     }
-    message.split().freeze()
+    let order = if order.is_empty() {
+        String::new()
+    } else {
+        format!(" ORDER BY {}", order.join(", "))
+    };
+    conditions.join(" AND ") + &order
 }
 
 /// Statements that fail if one of `slots` is absent and yet has a row. They cost one index lookup per slot.

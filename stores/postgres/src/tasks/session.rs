@@ -1,10 +1,12 @@
 //! A task's connection to one member, and the token check that precedes every change.
 
+use std::{sync::atomic::AtomicBool, time::Duration};
+
 use annulus_mover::{Member, Task, TaskError, Token};
 use tokio_postgres::{Row, error::SqlState};
 
 use super::Result;
-use crate::{Config, Connection, Error, connect, error::At as _, quote::literal};
+use crate::{Connection, Error, TablesFile, connect, error::At as _, quote::literal};
 
 /// The SQLSTATE of a failed token check. Its detail is the stored token as JSON.
 const SUPERSEDED: &str = "AN010";
@@ -21,15 +23,41 @@ pub(super) struct Session {
     /// The slots whose tokens it checks.
     pub slots: Vec<u32>,
     pub pid: i32,
+    pub max_pause: Duration,
+    /// Set once a write has failed for lack of disk space.
+    pub has_filled_disk: AtomicBool,
 }
 
 impl Session {
-    pub async fn open(config: &Config, task: &Task, member: &Member) -> Result<Self, Error> {
-        Self::attach(connect(config, &member.address).await?, task, member).await
+    pub async fn open(config: &TablesFile, task: &Task, member: &Member) -> Result<Self, Error> {
+        Self::attach(
+            config,
+            connect(config, &member.address).await?,
+            task,
+            member,
+        )
+        .await
+    }
+
+    /// Opens a session that holds no claim. A task ends the sessions that are named after older tokens, and no slot
+    /// ever has this one's.
+    pub async fn observe(config: &TablesFile, map: &Task, member: &Member) -> Result<Self, Error> {
+        let unclaimed = Task {
+            token: Token {
+                generation: 0,
+                counter: 1,
+            },
+            ..map.clone()
+        };
+        Ok(Self {
+            token: map.token,
+            ..Self::open(config, &unclaimed, member).await?
+        })
     }
 
     /// Names the connection after the task, so that a newer task can find and end it.
     pub async fn attach(
+        config: &TablesFile,
         connection: Connection,
         task: &Task,
         member: &Member,
@@ -40,6 +68,8 @@ impl Session {
             token: task.token,
             slots: task.slots.clone(),
             pid: 0,
+            max_pause: config.max_pause,
+            has_filled_disk: AtomicBool::new(false),
         };
         // A bitmap scan that outgrows work_mem computes the slot of every row on each page.
         let setup = format!(
@@ -76,11 +106,11 @@ impl Session {
     /// Checks the token and runs the statements, atomically. Outside a transaction the server also commits
     /// without another message, so a mover that freezes cannot keep their locks.
     pub async fn change(&self, statements: &str) -> Result<(), Error> {
-        self.run(&format!(
-            "{USE_INDEXES}; {}; {statements}",
-            self.check_token_sql()
-        ))
-        .await
+        self.run(&self.change_sql(statements)).await
+    }
+
+    pub fn change_sql(&self, statements: &str) -> String {
+        format!("{USE_INDEXES}; {}; {statements}", self.check_token_sql())
     }
 
     /// A statement that fails if a slot has a higher token, and locks the records until the transaction ends.

@@ -12,8 +12,8 @@ const MIN_ROWS: u32 = 20;
 const TENANTS: u32 = 10;
 
 impl Session {
-    /// Analyzes the table if the moved rows are most of it, or the planner expects under half of a tenant's rows.
-    /// A failure only costs speed, so it does not stop the move.
+    /// Analyzes the table if the moved rows are most of it, and its tenant column if the planner expects under half of
+    /// a tenant's rows. A failure only costs speed, so it does not stop the move.
     pub async fn refresh_statistics(&self, moved: &Selection<'_>) {
         let table = moved.table;
         let tenant = ident(&table.tenant);
@@ -29,18 +29,21 @@ impl Session {
              DECLARE annulus_tenant record; annulus_plan json;
              BEGIN
                  FOR annulus_tenant IN {largest} GROUP BY 1 ORDER BY 2 DESC LIMIT {TENANTS} LOOP
+                     IF annulus_tenant.total > (SELECT reltuples FROM pg_class WHERE oid = {}::regclass) THEN
+                         ANALYZE {name};
+                         RETURN;
+                     END IF;
+                     EXIT WHEN annulus_tenant.rows <= {MIN_ROWS};
                      EXECUTE {} || quote_literal(annulus_tenant.name) INTO annulus_plan;
-                     IF annulus_tenant.total > (SELECT reltuples FROM pg_class WHERE oid = {}::regclass)
-                         OR annulus_tenant.rows > greatest({MIN_ROWS}, 2 * (annulus_plan #>> '{{0, Plan, Plan Rows}}')::numeric)
-                     THEN
-                         ANALYZE {};
+                     IF annulus_tenant.rows > 2 * (annulus_plan #>> '{{0, Plan, Plan Rows}}')::numeric THEN
+                         ANALYZE {name} ({tenant});
                          RETURN;
                      END IF;
                  END LOOP;
              END",
-            literal(&explain),
             literal(&table.sql()),
-            table.sql(),
+            literal(&explain),
+            name = table.sql(),
         ));
         if let Err(error) = self.run(&format!("{USE_INDEXES}; {code}")).await {
             tracing::warn!(%table, %error, "cannot analyze the copied table");

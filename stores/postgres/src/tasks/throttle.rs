@@ -1,4 +1,4 @@
-//! One rate limit for all of a mover's copies.
+//! One rate limit for all of a mover's copies and deletions.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -26,14 +26,26 @@ impl Throttle {
         }
     }
 
+    /// How many bytes to handle at a time, up to `most`, so that each wait is short.
+    pub fn portion(&self, most: usize) -> usize {
+        let quarter_second = |rate: NonZeroU64| usize::try_from(rate.get().div_ceil(4)).ok();
+        self.bytes_per_second
+            .and_then(quarter_second)
+            .map_or(most, |it| it.min(most))
+    }
+
     /// Holds all copies back until the guard is dropped.
     pub async fn suspend(&self) -> RwLockWriteGuard<'_, ()> {
         self.suspension.write().await
     }
 
+    pub async fn await_resumption(&self) {
+        drop(self.suspension.read().await);
+    }
+
     /// Sleeps with the lock held, so that copies take turns and a canceled one leaves no debt.
     pub async fn admit(&self, bytes: usize) {
-        drop(self.suspension.read().await);
+        self.await_resumption().await;
         let Some(rate) = self.bytes_per_second else {
             return;
         };

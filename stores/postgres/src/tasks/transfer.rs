@@ -1,6 +1,6 @@
-//! The tasks that bring rows to the target: `copy`, `catch_up` and `fence`.
+//! The tasks that complete a copy: `catch_up` and `fence`.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use annulus_mover::{Output, Task, TaskError};
 use tokio::{time::timeout, try_join};
@@ -9,29 +9,24 @@ use super::{
     Cursor, PostgresMover, Result,
     activate::{SERVE, best_effort},
     copy_again,
-    erase::STAGE,
+    locks::SlotChange,
     pair::Pair,
-    records::{FENCED, NOT_SERVING, Records, SERVING, STAGED},
-    rows::refuse_unowned_rows_sql,
+    records::{FENCED, Records, SERVING, STAGED},
     session::{Session, update},
 };
-use crate::{
-    Problem,
-    quote::literal,
-    requirements::{consumers, stored_rows},
-};
+use crate::quote::literal;
 
 /// A fence stops the source after a replay of at most this many keys, or once the backlog stops shrinking.
 const SMALL_BACKLOG: i64 = 200;
-/// A fence gives up if the slots have been unavailable for this long.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// A fence gives up if its last changes take this long.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Both members of a move, claimed by a task.
-struct Claimed {
-    source: Session,
-    target: Session,
-    outgoing: Records,
-    incoming: Records,
+pub(super) struct Claimed {
+    pub source: Session,
+    pub target: Session,
+    pub outgoing: Records,
+    pub incoming: Records,
 }
 
 impl Claimed {
@@ -48,7 +43,7 @@ impl Claimed {
 }
 
 impl PostgresMover {
-    async fn claim_both(&self, task: &Task, source_states: &[&str]) -> Result<Claimed> {
+    pub(super) async fn claim_both(&self, task: &Task, source_states: &[&str]) -> Result<Claimed> {
         self.check_ring(task)?;
         let (source, target) =
             try_join!(self.open(task, &task.source), self.open(task, &task.target))?;
@@ -63,96 +58,40 @@ impl PostgresMover {
         })
     }
 
-    pub(super) async fn copy(&self, task: &Task) -> Result<Output> {
-        let Claimed {
-            source,
-            target,
-            outgoing,
-            incoming,
-        } = &self.claim_both(task, &[SERVING]).await?;
-        incoming.require(NOT_SERVING)?;
-        incoming.require_superseded_by(outgoing)?;
-        let pair = Pair::check(&self.config, source, target).await?;
-        self.yielding(task, &[source, target], self.check_copy(&pair, outgoing))
-            .await?;
-        *self.last_check.lock().await = Some((pair.stamps.clone(), pair.catalog.clone()));
-        let (tables, slots) = (&pair.catalog.tables, &task.slots);
-        if !incoming.is_named {
-            // The first check spares a database in use from the locks. The second sees its last writes.
-            let empty = refuse_unowned_rows_sql(tables, &Vec::from_iter(0..self.config.slots()));
-            target
-                .change(&format!(
-                    "{empty}; {}; {empty}",
-                    target.record_identity_sql(task)
-                ))
-                .await?;
-        }
-        let work = async {
-            target
-                .change(&format!(
-                    "{}; {}",
-                    refuse_unowned_rows_sql(tables, slots),
-                    update(slots, STAGE)
-                ))
-                .await?;
-            target.erase(&self.config, tables, incoming).await?;
-            source.clear_changes().await?;
-            if !outgoing.is_tracking() {
-                source
-                    .change_exclusively(slots, &update(slots, "tracking = true"))
-                    .await?;
-            }
-            pair.begin().await?;
-            for selection in pair.everything() {
-                pair.copy(&selection, Some(&self.throttle)).await?;
-            }
-            try_join!(target.run("COMMIT"), source.run("COMMIT"))?;
-            Ok(())
-        };
-        self.yielding(task, &[source, target], work).await?;
-        let cursor = Cursor {
-            tracked: (!outgoing.is_tracking()).then(|| pair.stamps[0].clone()),
-            ..Cursor::default()
-        };
-        Ok(cursor.output())
-    }
-
-    /// Refuses rows that cannot move. It also refuses to start a move that would mislead a consumer.
-    async fn check_copy(&self, pair: &Pair<'_>, outgoing: &Records) -> Result {
-        let (source, has_begun) = (&pair.source.connection, outgoing.is_tracking());
-        if !has_begun {
-            let mut problems = consumers::unprepared(source, &self.config).await?;
-            problems.extend(consumers::unprepared(&pair.target.connection, &self.config).await?);
-            Problem::refuse(problems)?;
-        }
-        let scope = stored_rows::Scope::Move {
-            slots: &pair.source.slots,
-            has_failed: has_begun,
-        };
-        Ok(Problem::refuse(
-            stored_rows::check(&self.config, source, &pair.catalog, scope).await?,
-        )?)
-    }
-
     pub(super) async fn catch_up(&self, task: &Task) -> Result<Output> {
         let claimed = self.claim_both(task, &[SERVING]).await?;
+        let result = self.catch_up_claimed(task, &claimed).await;
+        self.clean_up(task, &claimed.target).await;
+        result
+    }
+
+    async fn clean_up(&self, task: &Task, target: &Session) {
+        if target.has_filled_disk.load(Ordering::Relaxed) {
+            self.give_space_back(task, false).await;
+        }
+    }
+
+    async fn catch_up_claimed(&self, task: &Task, claimed: &Claimed) -> Result<Output> {
         claimed.require_copy()?;
+        self.require_room(&claimed.target, 0).await?;
         // After a failed fence, a broken requirement must fail here, before another full verification.
         let cursor = Cursor::of(task)?;
         let is_first = cursor.verified.is_none();
         let last_check = self.last_check.lock().await.clone().filter(|_| is_first);
         let pair =
-            Pair::check_if_changed(&self.config, &claimed.source, &claimed.target, last_check)
-                .await?;
+            Pair::check_if_changed(self, &claimed.source, &claimed.target, last_check).await?;
         let work = async {
             if !is_first {
                 // A fence has failed. While a transaction or a standby would fail the next one too, only keep the log short.
                 pair.advance().await?;
+                pair.require_equal_schemas()?;
                 pair.source.await_transactions(&task.slots).await?;
                 pair.await_standbys().await?;
             }
+            self.throttle.await_resumption().await;
             pair.advance_and_verify(&cursor).await?;
             for moved in pair.everything() {
+                self.throttle.await_resumption().await;
                 pair.target.refresh_statistics(&moved).await;
             }
             Ok(())
@@ -168,9 +107,19 @@ impl PostgresMover {
 
     pub(super) async fn fence(&self, task: &Task) -> Result<Output> {
         let claimed = self.claim_both(task, &[SERVING, FENCED]).await?;
+        let result = self.fence_claimed(task, &claimed).await;
+        self.clean_up(task, &claimed.target).await;
+        if result.is_ok() {
+            *self.fenced_target.lock().await = Some(claimed.target);
+        }
+        result
+    }
+
+    async fn fence_claimed(&self, task: &Task, claimed: &Claimed) -> Result<Output> {
         claimed.require_copy()?;
         let (source, target) = (&claimed.source, &claimed.target);
-        let pair = Pair::check(&self.config, source, target).await?;
+        let pair = Pair::check(self, source, target).await?;
+        pair.require_equal_schemas()?;
         self.yielding(
             task,
             &[source, target],
@@ -181,23 +130,24 @@ impl PostgresMover {
         // Other copies would compete with the pause for processors and WAL flushes.
         let _suspension = self.throttle.suspend().await;
         let [node, address] = [&target.member.node, &target.member.address].map(|it| literal(it));
-        let fence =
-            format!("state = 'fenced', to_node = {node}, to_address = {address}, epoch = NULL");
-        source
-            .change_exclusively(
-                &task.slots,
-                &format!(
-                    "{}; {}",
-                    source.mark_sql("fence", task.token),
-                    update(&task.slots, &fence)
-                ),
-            )
-            .await?;
-        let result = timeout(MAX_PAUSE, pair.complete())
+        let is_whole = format!(
+            "NOT EXISTS (SELECT FROM annulus.slots WHERE {} AND state <> 'fenced')",
+            source.own_slots()
+        );
+        let lift = update(&claimed.outgoing.in_state(&[SERVING]), SERVE);
+        let fence = SlotChange {
+            update: &format!(
+                "UPDATE annulus.slots SET state = 'fenced', to_node = {node}, to_address = {address}, epoch = NULL"
+            ),
+            afterward: &source.mark_if_sql(&is_whole, "fence", task.token),
+            undo: Some(&lift),
+        };
+        source.change_each(&task.slots, fence).await?;
+        let result = timeout(COMPLETION_TIMEOUT, pair.complete())
             .await
             .unwrap_or_else(|_| {
                 Err(TaskError::new(format!(
-                    "the last changes did not reach {} within {MAX_PAUSE:?}",
+                    "the last changes did not reach {} within {COMPLETION_TIMEOUT:?}",
                     target.member.node
                 )))
             });
@@ -205,9 +155,7 @@ impl PostgresMover {
             // This token can no longer switch. The `unfence` that follows might find no free connection.
             let lift = async {
                 source.run("ROLLBACK").await?;
-                Ok(source
-                    .change(&update(&claimed.outgoing.in_state(&[SERVING]), SERVE))
-                    .await?)
+                Ok(source.change(&lift).await?)
             };
             best_effort("lift the failed fence", lift).await;
             return Err(error);
@@ -217,7 +165,6 @@ impl PostgresMover {
             fence: Some(task.token),
             tracked: None,
         };
-        *self.fenced_target.lock().await = Some(claimed.target);
         Ok(cursor.output())
     }
 }
@@ -236,12 +183,16 @@ impl Pair<'_> {
         if !cursor.is_settled(&self.stamps[0]) {
             // A transaction from before a migration can log a key that the new schema reads differently.
             // The digest must see its rows, or the transaction must fail.
-            let outdate = format!(
-                "UPDATE annulus.versions SET version = version + 1 WHERE {}",
-                self.source.own_slots()
-            );
+            let update = "UPDATE annulus.versions SET version = version + 1";
             self.source
-                .change_exclusively(&self.source.slots, &outdate)
+                .change_each(
+                    &self.source.slots,
+                    SlotChange {
+                        update,
+                        afterward: "",
+                        undo: None,
+                    },
+                )
                 .await?;
         }
         self.begin().await?;

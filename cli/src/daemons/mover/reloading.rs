@@ -1,0 +1,109 @@
+//! A PostgreSQL mover that follows changes to its tables file.
+
+use std::{
+    collections::VecDeque,
+    num::NonZeroU64,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use annulus_mover::{Audit, AuditReport, Finding, Output, Perform, StoreSize, Task, TaskError};
+use annulus_postgres::{Error, PostgresMover, TablesFile};
+
+/// Each task and audit uses the file as it is then. A running task keeps the one that it began with.
+pub(super) struct Reloading {
+    path: PathBuf,
+    throttle: Option<NonZeroU64>,
+    loaded: Mutex<Loaded>,
+}
+
+struct Loaded {
+    /// The contents that were last seen, if the file was readable.
+    text: Option<String>,
+    /// Why they are not in use.
+    problem: Option<String>,
+    /// The current mover, and then the earlier ones that still run a task.
+    movers: VecDeque<Arc<PostgresMover>>,
+}
+
+impl Reloading {
+    pub fn open(path: PathBuf, throttle: Option<NonZeroU64>) -> Result<Self, Error> {
+        let text = annulus_util::read_toml_text(&path).ok();
+        let movers = [load(&path, throttle)?].into();
+        Ok(Self {
+            path,
+            throttle,
+            loaded: Mutex::new(Loaded {
+                text,
+                problem: None,
+                movers,
+            }),
+        })
+    }
+
+    fn loaded(&self) -> MutexGuard<'_, Loaded> {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn current(&self) -> Arc<PostgresMover> {
+        let mut loaded = self.loaded();
+        // A pipe can be read only once.
+        let is_stream = self.path.metadata().is_ok_and(|it| !it.is_file());
+        if !is_stream
+            && let text = annulus_util::read_toml_text(&self.path).ok()
+            && text != loaded.text
+        {
+            loaded.text = text;
+            loaded.problem = match load(&self.path, self.throttle) {
+                Ok(mover) => {
+                    tracing::info!(path = %self.path.display(), "loaded the changed tables file");
+                    loaded.movers.retain(|it| Arc::strong_count(it) > 1);
+                    loaded.movers.push_front(mover);
+                    None
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "keeping the earlier tables file");
+                    Some(format!(
+                        "a mover keeps its earlier tables file, because it cannot load {error}"
+                    ))
+                }
+            };
+        }
+        Arc::clone(&loaded.movers[0])
+    }
+}
+
+fn load(path: &Path, throttle: Option<NonZeroU64>) -> Result<Arc<PostgresMover>, Error> {
+    PostgresMover::with_file(TablesFile::load(path)?, throttle).map(Arc::new)
+}
+
+impl Perform for Reloading {
+    const AUDITS: bool = true;
+
+    async fn perform(&self, task: &Task) -> Result<Output, TaskError> {
+        self.current().perform(task).await
+    }
+
+    fn progress(&self, task: &Task) -> Option<String> {
+        self.loaded().movers.iter().find_map(|it| it.progress(task))
+    }
+
+    fn size_interval(&self) -> Option<Duration> {
+        self.current().size_interval()
+    }
+
+    async fn sizes(&self, map: &Task) -> Vec<StoreSize> {
+        self.current().sizes(map).await
+    }
+
+    async fn audit(&self, audit: &Audit) -> Vec<Finding> {
+        self.audit_report(audit).await.findings
+    }
+
+    async fn audit_report(&self, audit: &Audit) -> AuditReport {
+        let mut report = self.current().audit_report(audit).await;
+        report.notices.extend(self.loaded().problem.clone());
+        report
+    }
+}
