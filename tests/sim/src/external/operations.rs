@@ -196,6 +196,11 @@ impl Driver {
         })?;
         self.ask(AdminRequest::RemoveStopped(dead))?;
         self.drew("forced removal");
+        // Tokens prescribe each replica set, so their repair must wait for that member.
+        if self.read(|ring| !ring.config.strategy.is_slots())? {
+            self.mark(absent, false)?;
+            return self.settle();
+        }
         let has_detoured = std::cell::Cell::new(false);
         self.wait("a repair without the absent member", |world, _| {
             ring_is(world, |ring| {
