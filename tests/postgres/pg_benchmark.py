@@ -238,6 +238,7 @@ class Benchmark(PostgresCase):
                 "SELECT FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')"
             )
             while db.execute(unfinished).fetchall():
+                self.assertLess(time.monotonic() - began, 3_600, "the subscription")
                 time.sleep(0.1)
         took = time.monotonic() - began
         target.sql("DROP SUBSCRIPTION moved")

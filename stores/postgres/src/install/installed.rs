@@ -24,7 +24,7 @@ pub(super) struct Relation {
     pub is_guarded: bool,
     /// The same, apart from the trigger for TRUNCATE, which a new partition lacks.
     pub has_row_triggers: bool,
-    /// Whether its triggers are those of guard version 1, which work but check each row anew.
+    /// Whether its triggers are those of guard version 1, which work but check the slot for every row.
     pub has_old_triggers: bool,
     pub is_indexed: bool,
     pub is_enforced: bool,
