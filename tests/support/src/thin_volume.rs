@@ -10,10 +10,16 @@ use std::{
 };
 
 /// Trimming takes the free blocks out of the pool. The metadata stays in it, so only file contents fail.
+///
+/// A loop device can report a short write as a success, so it gets one block per request. Descriptor 3 keeps the
+/// device until the shell exits.
 const CREATE: &str = "mount -t tmpfs -o size=65m pool \"$1\"; cd \"$1\"; mkdir mounted
 mkfs.ext4 -q -b 4096 -N 512 -E lazy_itable_init=0,lazy_journal_init=0 image 64m
 fallocate --length 64m image
-mount -o loop image mounted; fstrim mounted";
+device=$(losetup --find --show image); exec 3< $device; losetup --detach $device
+limit=/sys/block/${device#/dev/}/queue/max_sectors_kb
+trap \"echo $(cat $limit) > $limit\" EXIT; echo 4 > $limit
+mount $device mounted; fstrim mounted";
 
 /// A mounted volume of 64 MiB.
 #[derive(Debug)]
@@ -71,7 +77,7 @@ impl ThinVolume {
     pub fn remount(&mut self) {
         // A process that another test is starting holds copies of the descriptors for a moment.
         self.run("timeout 60 sh -c 'until umount mounted; do sleep 0.1; done'");
-        self.run("mount -o loop image mounted");
+        self.run("mount $device mounted");
     }
 
     fn run(&mut self, script: &str) {
@@ -87,5 +93,25 @@ impl Drop for ThinVolume {
     fn drop(&mut self) {
         // Closes the shell's input first.
         drop(self.shell.wait());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root and loop devices"]
+    fn a_sync_fails_if_only_its_first_block_has_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut volume = ThinVolume::new(dir.path());
+        let mut file = File::create(volume.path("file")).unwrap();
+        file.write_all(b"first").unwrap();
+        file.sync_data().unwrap();
+        volume.fill_pool();
+        file.write_all(&[1; 20_000]).unwrap();
+        file.sync_data().unwrap_err();
     }
 }
