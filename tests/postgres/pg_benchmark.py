@@ -5,6 +5,7 @@ import itertools
 import math
 import random
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -189,6 +190,25 @@ class Benchmark(PostgresCase):
                 sent.append(workers.submit(hit, random.randrange(len(TABLES)), due))
         return [future.result() for future in sent]
 
+    def start_probe(self, shard: Shard, row: int) -> subprocess.Popen[bytes]:
+        """Updates a row of `t1` ten times a second, from a process that shares no queue with the other clients."""
+        (self.directory / "probe.sql").write_text(f"""BEGIN;
+            SELECT annulus.enter(annulus.slot({tenant_of(row)}::bigint));
+            UPDATE t1 SET hits = hits WHERE id = {row};
+            END;""")
+        options = ["-n", "-R10", "-T86400", "-fprobe.sql", "-l", "--log-prefix=probe"]
+        command = tool("pgbench", shard, APP, *options)
+        probe = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.DEVNULL)
+        self.addCleanup(probe.kill)
+        return probe
+
+    def end_probe(self, probe: subprocess.Popen[bytes]) -> list[Span]:
+        # pgbench takes this signal as the end of its time.
+        probe.send_signal(signal.SIGALRM)
+        self.assertEqual(probe.wait(), 0)
+        lines = (self.directory / f"probe.{probe.pid}").read_text().splitlines()
+        return [Span(set(), 0, int(line.split()[2]) / 10**6) for line in lines]
+
     def plain_copy(self, source: Shard, target: Shard) -> float:
         """Times one stream on idle servers, with the target's indexes but no triggers."""
         read = tool(
@@ -249,6 +269,7 @@ class Benchmark(PostgresCase):
         source, target, spare = self.fill(version, counts)
         self.start_ring(servers=3)
         self.annulus(f"node forget {RING} {spare.name}")
+        self.annulus(f"ring pin {RING} db1 --key {tenant_of(1)}")
         for shard in (source, target):
             shard.sql(RECORD_STATES)
         shards = DirectShards(self.client(), f"dbname={self.database} user={APP}")
@@ -260,11 +281,11 @@ class Benchmark(PostgresCase):
             traffic = background.submit(self.traffic, shards, counts, stop)
             try:
                 time.sleep(10)
-                began = time.time()
+                probe, began = self.start_probe(source, 1), time.time()
                 # Its progress goes to standard error.
                 join = self.command(f"node join {RING} db2")
                 subprocess.run(join, check=True, stdout=subprocess.DEVNULL)
-                took = time.time() - began
+                took, probed = time.time() - began, self.end_probe(probe)
             finally:
                 stop.set()
         sent, paused = traffic.result(), pauses(source, target)
@@ -304,6 +325,7 @@ class Benchmark(PostgresCase):
             "tenants that do not move:",
             summary(it for it in done if not it.slots & moving),
         )
+        print("a pinned tenant, with its own client:", summary(probed))
         print("all transactions:", summary(done), flush=True)
         print(f"logical replication: {self.logical_replication(target, spare):.2f} s")
 

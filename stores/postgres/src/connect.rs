@@ -91,6 +91,23 @@ impl Connection {
     pub fn address(&self) -> &str {
         &self.address
     }
+
+    /// Refuses a server that cannot be a member, and completes the session's settings.
+    pub(crate) async fn start_session(&self) -> Result<(), Error> {
+        let rows = self.query_typed(FIRST_QUERY, &[]).await.at(&self.address)?;
+        let reason = match rows
+            .first()
+            .map(|row| -> (bool, i32, bool) { (row.get(0), row.get(1), row.get(2)) })
+        {
+            None | Some((false, ..)) => POOLER_ADVICE.to_owned(),
+            Some((_, version, _)) if version < MIN_MAJOR_VERSION => {
+                format!("it runs PostgreSQL {version}, expected {MIN_MAJOR_VERSION} or newer")
+            }
+            Some((.., true)) => "it is a standby: use the address of the primary".to_owned(),
+            Some(_) => return Ok(()),
+        };
+        Err(failure(&self.address, reason))
+    }
 }
 
 impl Deref for Connection {
@@ -149,19 +166,8 @@ async fn open(config: &Config, address: &str) -> Result<Connection, Error> {
         driver,
         answers: OnceLock::new(),
     };
-    let rows = connection.query_typed(FIRST_QUERY, &[]).await.at(address)?;
-    let reason = match rows
-        .first()
-        .map(|row| -> (bool, i32, bool) { (row.get(0), row.get(1), row.get(2)) })
-    {
-        None | Some((false, ..)) => POOLER_ADVICE.to_owned(),
-        Some((_, version, _)) if version < MIN_MAJOR_VERSION => {
-            format!("it runs PostgreSQL {version}, expected {MIN_MAJOR_VERSION} or newer")
-        }
-        Some((.., true)) => "it is a standby: use the address of the primary".to_owned(),
-        Some(_) => return Ok(connection),
-    };
-    Err(failure(address, reason))
+    connection.start_session().await?;
+    Ok(connection)
 }
 
 fn login(config: &Config, address: &str) -> Result<tokio_postgres::Config, Error> {

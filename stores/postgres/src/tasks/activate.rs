@@ -66,6 +66,7 @@ impl PostgresMover {
             .await;
         }
         best_effort("replicate the activation", target.await_standbys()).await;
+        self.idle.keep(target.connection).await;
         Ok(Output::default())
     }
 
@@ -92,7 +93,9 @@ impl PostgresMover {
         let contest = update(&records.in_state(&[SERVING]), "contested = true");
         let retain = retention_sql(task, &records.in_state(&[SERVING, FENCED, RETAINED]));
         source.change(&format!("{contest}; {retain}")).await?;
-        source.clear_changes().await
+        source.clear_changes().await?;
+        self.idle.keep(source.connection).await;
+        Ok(())
     }
 
     /// Performs a first activation. It scans no table, and waits only for transactions in slots that it closes.

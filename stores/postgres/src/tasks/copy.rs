@@ -99,7 +99,10 @@ impl PostgresMover {
                 AtomicBool::new(false),
             );
             let error = match self.copy_once(task, &claimed, &has_advanced).await {
-                Ok(output) => return Ok(output),
+                Ok(output) => {
+                    self.release(claimed).await;
+                    return Ok(output);
+                }
                 Err(error) => error,
             };
             let has_filled_disk = claimed.target.has_filled_disk.load(Ordering::Relaxed);

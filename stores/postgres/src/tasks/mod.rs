@@ -5,6 +5,7 @@ mod audit;
 mod changes;
 mod copy;
 mod erase;
+mod idle;
 mod inspection;
 mod locks;
 mod marks;
@@ -48,6 +49,7 @@ pub struct PostgresMover {
     fenced_target: Mutex<Option<Session>>,
     audits: Mutex<audit::Memory>,
     catalogs: CatalogCache,
+    idle: idle::IdleConnections,
     progress: Progress,
     /// What the last estimate found amiss in the tables file.
     notices: Mutex<Vec<String>>,
@@ -80,6 +82,7 @@ impl PostgresMover {
             throttle: Throttle::new(bytes_per_second),
             audits: Mutex::default(),
             catalogs: CatalogCache::default(),
+            idle: idle::IdleConnections::default(),
             progress: Progress::default(),
             notices: Mutex::default(),
             slot_bytes: Mutex::default(),
@@ -95,7 +98,10 @@ impl PostgresMover {
                 task.kind
             ))
         })?;
-        Ok(Session::open(&self.config, task, member).await?)
+        Ok(match self.idle.take(&member.address).await {
+            Some(connection) => Session::attach(&self.config, connection, task, member).await?,
+            None => Session::open(&self.config, task, member).await?,
+        })
     }
 
     /// Refuses a ring whose clients would compute other slots than the databases do.

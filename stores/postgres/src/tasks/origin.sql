@@ -13,6 +13,7 @@ BEGIN
             PERFORM pg_replication_origin_create('annulus_' || number)
             WHERE NOT EXISTS (SELECT FROM pg_replication_origin WHERE roname = 'annulus_' || number);
             PERFORM pg_replication_origin_session_setup('annulus_' || number);
+            PERFORM set_config('annulus.origin', 'on', false);
             RETURN;
         EXCEPTION WHEN object_in_use OR unique_violation THEN
         END;

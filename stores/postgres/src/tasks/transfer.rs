@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use annulus_mover::{Output, Task, TaskError};
-use tokio::{time::timeout, try_join};
+use tokio::{join, time::timeout, try_join};
 
 use super::{
     Cursor, PostgresMover, Result,
@@ -62,7 +62,17 @@ impl PostgresMover {
         let claimed = self.claim_both(task, &[SERVING]).await?;
         let result = self.catch_up_claimed(task, &claimed).await;
         self.clean_up(task, &claimed.target).await;
+        if result.is_ok() {
+            self.release(claimed).await;
+        }
         result
+    }
+
+    pub(super) async fn release(&self, claimed: Claimed) {
+        join!(
+            self.idle.keep(claimed.source.connection),
+            self.idle.keep(claimed.target.connection)
+        );
     }
 
     async fn clean_up(&self, task: &Task, target: &Session) {
@@ -111,6 +121,7 @@ impl PostgresMover {
         self.clean_up(task, &claimed.target).await;
         if result.is_ok() {
             *self.fenced_target.lock().await = Some(claimed.target);
+            self.idle.keep(claimed.source.connection).await;
         }
         result
     }
