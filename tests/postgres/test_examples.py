@@ -1,11 +1,10 @@
-"""The psycopg and pgx examples retry what is safe to retry, and nothing else."""
+"""The psycopg and pgx examples store each note once, and report a failed transaction."""
 
 import subprocess
 import sys
-import tempfile
 from collections import Counter
 
-from harness.paths import ROOT
+from harness.paths import ROOT, go_program
 from harness.pg_case import PostgresCase
 from harness.pg_server import APP, NEWEST, OLDEST
 from harness.processes import TIMEOUT, wait_until
@@ -29,14 +28,6 @@ DISCONNECT = "PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(60)"
 
 
 class ExampleTest(PostgresCase):
-    programs: list[list[str]]
-
-    @classmethod
-    def setUpClass(cls) -> None:
-        built = f"{cls.enterClassContext(tempfile.TemporaryDirectory())}/notes"
-        subprocess.run(["go", "build", "-o", built], cwd=EXAMPLE, check=True)
-        cls.programs = [[sys.executable, f"{EXAMPLE}/notes.py"], [built]]
-
     def setUp(self) -> None:
         super().setUp()
         self.first = self.add_shard(SCHEMA, OLDEST)
@@ -45,7 +36,7 @@ class ExampleTest(PostgresCase):
         self.install()
         self.start_ring()
         self.counts = Counter[int]()
-        self.apps = [self.start_app(program) for program in self.programs]
+        self.programs = [[sys.executable, f"{EXAMPLE}/notes.py"], [go_program(EXAMPLE)]]
 
     def start_app(self, program: list[str]) -> subprocess.Popen[str]:
         login = [f"PGDATABASE={self.database}", f"PGUSER={APP}"]
@@ -65,10 +56,12 @@ class ExampleTest(PostgresCase):
         self.assertEqual(reply, f"tenant {tenant} has {self.counts[tenant]} notes\n")
 
     def test_every_note_is_stored_once_through_a_join(self) -> None:
+        apps = [self.start_app(program) for program in self.programs]
+
         def write_until_settled() -> bool:
             settled = self.is_settled()
             for tenant in range(-10, 10):
-                for app in self.apps:
+                for app in apps:
                     self.add_note(app, tenant)
             return settled
 
@@ -81,19 +74,18 @@ class ExampleTest(PostgresCase):
         self.assertTrue(moved)
         self.assertCountEqual(self.first.sql(count) + moved, self.counts.items())
 
-    def test_a_rollback_is_retried_but_a_commit_in_doubt_is_not(self) -> None:
-        attempts = "SELECT last_value FROM fault.attempts"
-        for app in self.apps:
-            for moment, action in [
-                ("IMMEDIATE", "RAISE SQLSTATE 'AN001' USING DETAIL = '{}'"),
-                ("IMMEDIATE", "RAISE SQLSTATE 'AN002'"),
-                ("IMMEDIATE", DISCONNECT),
-                ("DEFERRED", "RAISE serialization_failure"),
+    def test_a_failure_after_the_opening_is_reported_and_not_retried(self) -> None:
+        for program in self.programs:
+            for moment, action, message in [
+                ("IMMEDIATE", "RAISE 'sealed' USING ERRCODE = 'AN002'", "sealed"),
+                ("DEFERRED", "RAISE 'conflict' USING ERRCODE = '40001'", "conflict"),
+                ("DEFERRED", DISCONNECT, "terminating connection"),
             ]:
                 self.first.sql(FAULT.format(moment=moment, action=action))
-                self.add_note(app, 1)
-                self.assertEqual(self.first.sql(attempts), [(2,)], (app.args, action))
-            self.first.sql(FAULT.format(moment="DEFERRED", action=DISCONNECT))
-            _, error = app.communicate("1 in doubt\n", TIMEOUT)
-            self.assertRegex(error, "OutcomeUnknown|outcome unknown")
-            self.assertEqual(self.first.sql(attempts), [(1,)])
+                app = self.start_app(program)
+                output, error = app.communicate("1 hello\n", TIMEOUT)
+                self.assertEqual((app.returncode, output), (1, ""), error)
+                self.assertIn(message, error)
+                attempts = self.first.sql("SELECT last_value FROM fault.attempts")
+                self.assertEqual(attempts, [(1,)], (program, action))
+        self.assertEqual(self.first.sql("TABLE notes"), [])

@@ -4,8 +4,11 @@ go 1.26.0
 
 replace annulus.invalid/client => ../../go
 
+replace annulus.invalid/client/postgres => ../../go/postgres
+
 require (
 	annulus.invalid/client v0.0.0
+	annulus.invalid/client/postgres v0.0.0
 	github.com/jackc/pgx/v5 v5.14.1
 )
 

@@ -14,10 +14,11 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	annulus "annulus.invalid/client"
+	"annulus.invalid/client/postgres"
 )
 
-func addNote(ctx context.Context, shards *Shards, tenant int64, text string) (count int, err error) {
-	err = shards.Transact(ctx, tenant, func(ctx context.Context, tx pgx.Tx) error {
+func addNote(ctx context.Context, shards *postgres.Shards, tenant int64, text string) (count int, err error) {
+	err = shards.Transact(ctx, tenant, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, "INSERT INTO notes (tenant_id, body) VALUES ($1, $2)", tenant, text); err != nil {
 			return err
 		}
@@ -33,7 +34,11 @@ func main() {
 		log.Fatal(err)
 	}
 	defer ring.Close()
-	shards := NewShards(ring)
+	shards, err := postgres.New(ring, postgres.Config{}) // The PG variables name the database and the user.
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer shards.Close()
 	lines := bufio.NewScanner(os.Stdin)
 	for lines.Scan() {
 		id, text, _ := strings.Cut(lines.Text(), " ")

@@ -1,0 +1,27 @@
+// The pgx adapter is a module of its own, to keep pgx out of the client's dependencies.
+module annulus.invalid/client/postgres
+
+go 1.26.0
+
+replace annulus.invalid/client => ../
+
+require (
+	annulus.invalid/client v0.0.0
+	github.com/jackc/pgx/v5 v5.14.1
+)
+
+require (
+	github.com/dchest/siphash v1.2.3 // indirect
+	github.com/jackc/pgpassfile v1.0.0 // indirect
+	github.com/jackc/pgservicefile v0.0.0-20240606120523-5a60cdf6a761 // indirect
+	github.com/jackc/puddle/v2 v2.2.4 // indirect
+	github.com/twmb/murmur3 v1.2.2 // indirect
+	github.com/zeebo/xxh3 v1.2.1 // indirect
+	golang.org/x/net v0.60.0 // indirect
+	golang.org/x/sync v0.23.0 // indirect
+	golang.org/x/sys v0.48.0 // indirect
+	golang.org/x/text v0.42.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20260921155816-b14227669459 // indirect
+	google.golang.org/grpc v1.86.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
+)
