@@ -7,11 +7,10 @@ import sys
 from contextlib import AbstractContextManager, closing
 
 import caller
-import tenant_shards
+from annulus.psycopg import Shards
 from checked_load import Harm, counter_load
 from deployment import NODES, Deployment
 from harness.external_ring import EXAMPLE
-from harness.pg_case import rows
 from harness.pg_server import ADMIN, APP, MOVER, OLDEST, Postgres, programs
 from harness.processes import HOST, TIMEOUT
 from tls_cluster import RING, Cluster, Unit
@@ -120,7 +119,7 @@ class Postgresql(External):
             )
         self.declare(addresses, "postgres mover --tables tables.toml")
         login = f"dbname=postgres user={APP} gssencmode=disable"
-        self._shards = tenant_shards.Shards(cluster.client(), login)
+        self._shards = Shards(cluster.client(), login)
         cluster.processes.callback(self._shards.close)
 
     def _on_all(self, statement: str) -> None:
@@ -134,13 +133,13 @@ class Postgresql(External):
 
     def read(self, key: int) -> int:
         query = "SELECT count FROM counters WHERE tenant_id = %s"
-        found = self._shards.transact(key, lambda db: rows(db, query, key))
+        found = self._shards.execute(key, query, [key]).rows
         return int(found[0][0]) if found else 0
 
     def write(self, key: int, count: int) -> None:
         upsert = """INSERT INTO counters VALUES (%s, 1)
             ON CONFLICT (tenant_id) DO UPDATE SET count = counters.count + 1"""
-        self._shards.transact(key, lambda db: rows(db, upsert, key))
+        self._shards.execute(key, upsert, [key])
 
     def load(self, writes: bool) -> AbstractContextManager[Harm]:
         return counter_load(self, writes)

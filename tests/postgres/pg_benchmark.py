@@ -16,12 +16,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from annulus.psycopg import Shards
 from harness.external_ring import RING
 from harness.pg_case import PostgresCase, Shard
 from harness.pg_server import ADMIN, APP, NEWEST, OLDEST, Postgres, programs
 from harness.processes import HOST, free_port
-from psycopg_pool import ConnectionPool
-from tenant_shards import Shards
 
 RATE, TENANTS, BODY_BYTES, DELAY = 200, 10_000, 512, 0.002
 TABLES, PARTITIONS = [f"t{n}" for n in range(100)], 100
@@ -105,15 +104,6 @@ def fill_sql(table: str, rows: int) -> str:
              LATERAL (SELECT id * 2654435761 % 1048576 AS mixed) hashes"""
 
 
-class DirectShards(Shards):
-    """Bypasses the relays whose addresses the ring has."""
-
-    addresses: dict[str, str]
-
-    def _pool(self, address: str) -> ConnectionPool:
-        return super()._pool(self.addresses[address])
-
-
 def pauses(source: Shard, target: Shard) -> list[Span]:
     """From each fence until either member marks its slots as serving."""
     changes = "SELECT array_agg(slot), min(at), max(at) FROM states WHERE state = %s GROUP BY xid"
@@ -179,7 +169,7 @@ class Benchmark(PostgresCase):
         def hit(table: int, due: float) -> Span:
             row = random.randrange(counts[table])
             update = f"UPDATE {TABLES[table]} SET hits = hits + 1 WHERE id = %s"
-            shards.transact(tenant_of(row), lambda db: db.execute(update, [row]))
+            shards.execute(tenant_of(row), update, [row])
             return Span({self.slot(tenant_of(row))}, due, time.time())
 
         sent: list[Future[Span]] = []
@@ -272,10 +262,12 @@ class Benchmark(PostgresCase):
         self.annulus(f"ring pin {RING} db1 --key {tenant_of(1)}")
         for shard in (source, target):
             shard.sql(RECORD_STATES)
-        shards = DirectShards(self.client(), f"dbname={self.database} user={APP}")
-        shards.addresses = {
-            f"{HOST}:{self.ports[name]}": it.address for name, it in self.shards.items()
-        }
+        shards = Shards(
+            self.client(),
+            f"dbname={self.database} user={APP}",
+            # Bypasses the relays whose addresses the ring has.
+            address=lambda node: self.shards[node.node_id].address,
+        )
         stop = threading.Event()
         with closing(shards), ThreadPoolExecutor(1) as background:
             traffic = background.submit(self.traffic, shards, counts, stop)

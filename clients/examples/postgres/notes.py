@@ -3,29 +3,25 @@
 
 import os
 import sys
-from contextlib import closing
 
 import annulus
-import psycopg
-from tenant_shards import Shards
+from annulus.psycopg import Shards
 
 
 def add_note(shards: Shards, tenant: int, text: str) -> int:
-    def work(db: psycopg.Connection) -> int:
+    with shards.transaction(tenant) as db:
         db.execute(
             "INSERT INTO notes (tenant_id, body) VALUES (%s, %s)", [tenant, text]
         )
         [(count,)] = db.execute(
             "SELECT count(*) FROM notes WHERE tenant_id = %s", [tenant]
         )
-        return int(count)
-
-    return shards.transact(tenant, work)
+    return int(count)
 
 
 def main() -> None:
     servers = os.getenv("ANNULUS_ENDPOINTS", "127.0.0.1:7001")
-    with annulus.Client(servers, "shards") as ring, closing(Shards(ring)) as shards:
+    with annulus.Client(servers, "shards") as ring, Shards(ring) as shards:
         for line in sys.stdin:
             tenant, _, text = line.rstrip("\n").partition(" ")
             count = add_note(shards, int(tenant), text)

@@ -1,0 +1,36 @@
+"""The form of a tenant that the database and the client both hash."""
+
+from __future__ import annotations
+
+import re
+from typing import Union
+from uuid import UUID
+
+Tenant = Union[int, UUID, str]  # noqa: UP007 (evaluated on Python 3.9)
+
+_UUID = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+_INTEGER = re.compile(r"-?[0-9]+")
+
+
+def canonical(tenant: Tenant, modulus: int | None, text_tenants: bool) -> str:
+    """The tenant as PostgreSQL prints it; raises ``TypeError`` or ``ValueError``."""
+    if isinstance(tenant, bool) or not isinstance(tenant, (int, UUID, str)):
+        raise TypeError(f"a tenant is an int, UUID or str, not {type(tenant).__name__}")
+    # str() of an enum's member is its name.
+    if isinstance(tenant, int):
+        return str(int(tenant))
+    text = str.__str__(tenant) if isinstance(tenant, str) else str(tenant)
+    if modulus is not None:
+        if not _INTEGER.fullmatch(text):
+            raise ValueError(
+                f"tenant {text!r} is not an integer, which a modulus needs"
+            )
+        return str(int(text))
+    if "\0" in text:
+        raise ValueError(f"tenant {text!r} has a NUL, which PostgreSQL cannot store")
+    if not text_tenants and _UUID.fullmatch(text) and text != text.lower():
+        raise ValueError(
+            f"tenant {text!r} has upper-case letters, so its slot differs from that of "
+            "the same UUID; pass a uuid.UUID, or declare text tenants if the column is text"
+        )
+    return text
