@@ -96,6 +96,20 @@ impl Failure {
         Self::new(Kind::Refused, message, next)
     }
 
+    /// Like [`Self::refused`], for a report that the user needs whole.
+    pub fn refused_at_length(report: impl fmt::Display, next: impl fmt::Display) -> Self {
+        Self {
+            message: redact(&report.to_string()),
+            ..Self::refused("", next)
+        }
+    }
+
+    /// Adds a sentence to the next step.
+    pub fn with_more_advice(mut self, advice: &str) -> Self {
+        self.next = format!("{}. {}", self.next, redact(advice));
+        self
+    }
+
     /// Creates a failure for a control-plane rejection named `reason`.
     pub fn rejected(reason: &str, message: &str, next: &str) -> Self {
         Self {

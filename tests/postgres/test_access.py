@@ -84,6 +84,47 @@ class Access(PostgresCase):
         ]:
             self.assertIn(expected, self.attempt(address, settings, UNREACHABLE))
 
+    def test_tls_1_2_works_and_verify_ca_ignores_only_the_host(self) -> None:
+        for name in ["ca", "other"]:
+            self.certificate(name)
+        self.certificate("server", "192.0.2.1")
+        address = self.private_shard(
+            ssl="on",
+            ssl_max_protocol_version="TLSv1.2",
+            ssl_cert_file=f"{self.directory}/server.pem",
+            ssl_key_file=f"{self.directory}/server.key",
+        ).address
+        tls = '[tls]\nmode = "verify-{}"\nca = "{}.pem"'.format
+        for settings in ["", tls("ca", "ca")]:
+            self.attempt(address, settings)
+        for settings, expected in [
+            (tls("ca", "other"), "UnknownIssuer"),
+            (tls("full", "ca"), "not valid for name"),
+        ]:
+            self.assertIn(expected, self.attempt(address, settings, UNREACHABLE))
+
+    def test_preferred_tls_falls_back_if_the_handshake_or_the_rules_fail(self) -> None:
+        self.certificate("server")
+        files = {
+            "ssl": "on",
+            "ssl_cert_file": f"{self.directory}/server.pem",
+            "ssl_key_file": f"{self.directory}/server.key",
+        }
+        weak = {
+            "ssl_max_protocol_version": "TLSv1.2",
+            "ssl_ciphers": "ECDHE-ECDSA-AES128-SHA",
+        }
+        for settings, rule in [(files, "hostnossl"), (files | weak, "host")]:
+            server = Postgres(self.processes, NEWEST, settings)
+            (server.data / "pg_hba.conf").write_text(f"{rule} all all all trust\n")
+            server.stop()
+            server.start()
+            address = self.add_shard(SCHEMA, server).address
+            self.write_tables(["t"])
+            self.grant()
+            self.attempt(address)
+            self.attempt(address, '[tls]\nmode = "require"', UNREACHABLE)
+
     def test_required_tls_does_not_fall_back_to_plain_text(self) -> None:
         address = self.add_shard(SCHEMA).address
         output = self.attempt(address, '[tls]\nmode = "require"', UNREACHABLE)

@@ -163,6 +163,8 @@ class Conflicts(PostgresCase):
             self.task("cancel", self.source, self.target, [1])
             old = {"generation": 0, "counter": 99}
             self.task("cancel", self.source, self.target, [0], 1, token=old)
+        # Otherwise the next copy would have nothing left to write.
+        self.step("cancel")
         with self.stalled("copy", 1):
             self.step("cancel")
             self.task("delete", self.target, self.source, [0])

@@ -149,7 +149,7 @@ class InstallTest(PostgresCase):
         self.write_tables(["notes"])
         self.install(enforce=False)
         report = self.postgres("enforce", shard)
-        for remains in [f"role {ADMIN}", "view public.open", "index public.by_body"]:
+        for remains in [f"role {ADMIN}", "view public.open", ": public.by_body"]:
             self.assertIn(remains, report)
         self.assertNotRegex(report, "covered|notes_pkey|notes_slot_idx")
         for name in ["notes", "covered"]:

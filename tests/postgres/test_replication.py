@@ -134,6 +134,17 @@ class Replication(PostgresCase):
             with self.refused(MOVED):
                 replica.sql("SELECT annulus.enter(0)", user=APP)
 
+    def test_one_mover_gives_each_of_its_tasks_an_origin(self) -> None:
+        self.start()
+        self.target = self.add_shard(SCHEMA, Postgres(self.processes, NEWEST, LOGICAL))
+        self.write_tables(["notes"], f'{MODULO}allow_consumers = ["reports"]')
+        self.install()
+        self.start_ring()
+        self.change("join", self.target)
+        self.settle()
+        self.assertTrue(self.target.sql("TABLE pg_replication_origin"))
+        self.assertNotIn("ERROR", self.target.server.log.read_text())
+
     def test_a_fence_waits_for_a_subscriber_that_skips_the_move(self) -> None:
         self.start_with_target(NEWEST, "reports")
         merged = self.replica("merged", SCHEMA)

@@ -141,15 +141,6 @@ class Requirements(PostgresCase):
         self.prepare([RICH, other], "t", "events")
         self.refusal(*(text for _, _, text in changes))
 
-    def test_a_reference_table_needs_the_same_keys_everywhere(self) -> None:
-        schema = f"""CREATE TABLE plans (id int PRIMARY KEY);
-            CREATE TABLE t ({COLUMNS}, plan int REFERENCES plans);"""
-        schemas = [f"{schema} INSERT INTO plans VALUES ({key})" for key in (1, 2)]
-        _, second = self.prepare(schemas, "t", more='[[reference]]\nname = "plans"')
-        self.refusal("reference table public.plans has different values")
-        second.sql("UPDATE plans SET id = 1")
-        self.install(enforce=False)
-
     def test_sequences_fixed_pair_by_pair_are_disjoint_on_three_shards(self) -> None:
         schema = SERIAL.replace("bigserial", "int GENERATED ALWAYS AS IDENTITY")
         first, *joiners = self.prepare([schema] * 3, "t")

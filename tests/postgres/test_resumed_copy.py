@@ -88,6 +88,12 @@ class ResumeTest(PostgresCase):
             shard.server.start()
         self.finish(resumes=True)
 
+    def test_a_finished_copy_whose_report_was_lost_does_not_start_over(self) -> None:
+        self.interrupt()
+        self.step("copy")
+        self.source.sql("INSERT INTO notes VALUES (0, 21, 200, 'late')")
+        self.finish(resumes=True)
+
     def test_a_copy_resumes_after_a_new_column_and_a_new_partition(self) -> None:
         self.interrupt()
         for shard in self.shards.values():

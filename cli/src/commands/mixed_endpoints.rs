@@ -39,6 +39,8 @@ fn policy(command: &Command) -> Policy {
         | Command::Compare(_)
         | Command::Generate(_) => Policy::Skip,
         Command::Postgres(PostgresCommand::Mover(args)) if !args.is_daemon() => Policy::Refuse,
+        Command::Postgres(PostgresCommand::Prepare(_)) => Policy::Refuse,
+        Command::Postgres(PostgresCommand::Migrate(args)) if args.has_ring() => Policy::Refuse,
         Command::Postgres(_) => Policy::Skip,
         Command::Mover(args) if args.is_daemon() => Policy::Skip,
         Command::Kv(KvCommand::Import(_)) | Command::Mover(_) => Policy::Refuse,

@@ -180,18 +180,43 @@ BEGIN
     END IF;
 END $$;
 
--- Enters every slot of this member and returns them, for reports and backfills.
+-- Enters every slot of this member and returns them, for reports and backfills. A shard that has yet to join has none.
 CREATE OR REPLACE FUNCTION annulus.enter_all(seen pg_snapshot DEFAULT pg_current_snapshot())
 RETURNS integer[] LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     owned integer[] := ARRAY(
         SELECT slot FROM generate_series(0, annulus.slot_count() - 1) slot LEFT JOIN annulus.slots USING (slot)
-        WHERE state IN ('serving', 'fenced') OR NOT EXISTS (SELECT FROM annulus.member) ORDER BY slot);
+        WHERE state IN ('serving', 'fenced') OR EXISTS (SELECT FROM annulus.standalone)
+           OR state IS NULL AND NOT EXISTS (SELECT FROM annulus.member) ORDER BY slot);
 BEGIN
     PERFORM set_config('annulus.entered', ',', true);
     PERFORM annulus.enter(slot, seen) FROM unnest(owned) slot;
     RETURN owned;
 END $$;
+
+-- Enters those of the slots that this member serves, and returns them.
+CREATE OR REPLACE FUNCTION annulus.enter_any(wanted integer[], seen pg_snapshot DEFAULT pg_current_snapshot())
+RETURNS integer[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    served integer[] := ARRAY(
+        SELECT slot FROM annulus.slots
+        WHERE slot = ANY (wanted) AND (state = 'serving' OR EXISTS (SELECT FROM annulus.standalone)) ORDER BY slot);
+BEGIN
+    PERFORM set_config('annulus.entered', ',', true);
+    PERFORM annulus.enter(slot, seen) FROM unnest(served) slot;
+    RETURN served;
+END $$;
+
+-- Whether the transaction has entered the slot. It stands in for the policy where that does not apply.
+CREATE OR REPLACE FUNCTION annulus.is_entered(slot integer) RETURNS boolean LANGUAGE sql STABLE PARALLEL SAFE
+RETURN (strpos(current_setting('annulus.entered', true), ',' || slot::text || ',') > 0) IS TRUE;
+
+-- Whether the current role sees only the entered slots' rows, in every sharded table.
+CREATE OR REPLACE FUNCTION annulus.is_enforced() RETURNS boolean LANGUAGE sql STABLE
+RETURN NOT EXISTS (
+    SELECT FROM pg_catalog.pg_trigger WHERE tgname = 'annulus_insert' AND tgparentid = 0 AND NOT (
+        row_security_active(tgrelid)
+        AND EXISTS (SELECT FROM pg_catalog.pg_policy WHERE polrelid = tgrelid AND polname = 'annulus_enter')));
 
 -- Whether the triggers ignore this session. Only the second setting needs a privilege.
 CREATE OR REPLACE FUNCTION annulus.is_mover() RETURNS boolean LANGUAGE sql STABLE

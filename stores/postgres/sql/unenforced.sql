@@ -1,4 +1,4 @@
--- What row security on the tables $1 does not cover, and which indexes it can keep from being used.
+-- What row security on the tables $1 does not cover.
 WITH tables AS (SELECT * FROM pg_class WHERE oid = ANY ($1::text[]::regclass[])),
 exempt AS (SELECT * FROM pg_roles WHERE rolsuper OR rolbypassrls)
 SELECT format('role %I bypasses row security, so it can read without annulus.enter', rolname)
@@ -24,12 +24,4 @@ WHERE v.relkind = 'm' OR v.relkind = 'v'
 UNION
 SELECT format('function %s runs as %s, so it can read without annulus.enter', oid::regprocedure, proowner::regrole)
 FROM pg_proc WHERE prosecdef AND proowner IN (SELECT oid FROM exempt) AND pronamespace <> 'annulus'::regnamespace
-UNION
-SELECT format('queries may stop using index %s, because row security allows only leakproof index conditions: check them with EXPLAIN',
-    indexrelid::regclass)
-FROM tables t JOIN pg_index ON indrelid = t.oid
-WHERE NOT relispartition AND (pg_get_expr(indexprs, indrelid) NOT LIKE 'annulus.slot(%' OR EXISTS (
-    SELECT FROM pg_opclass WHERE oid = ANY (indclass) AND NOT EXISTS (
-        SELECT FROM pg_amop JOIN pg_operator o ON o.oid = amopopr JOIN pg_proc p ON p.oid = oprcode
-        WHERE amopfamily = opcfamily AND proleakproof)))
 ORDER BY 1

@@ -31,7 +31,7 @@ impl Catalog {
     /// Fails unless every listed table exists and has a usable tenant column.
     pub async fn read(connection: &Connection, config: &TablesFile) -> Result<Self, Error> {
         let mut problems = Vec::new();
-        let catalog = Self::read_usable(connection, config, &mut problems).await?;
+        let catalog = Self::read_some(connection, config, true, &mut problems).await?;
         Problem::refuse(problems)?;
         Ok(catalog)
     }
@@ -41,10 +41,19 @@ impl Catalog {
         &self.definitions["the database"]["encoding"]
     }
 
-    /// Omits each unusable table, and adds the reason to `problems`.
+    /// Omits each unusable table, and adds the reason to `problems` unless `repairs.sql` reports it.
     pub async fn read_usable(
         connection: &Connection,
         config: &TablesFile,
+        problems: &mut Vec<Problem>,
+    ) -> Result<Self, Error> {
+        Self::read_some(connection, config, false, problems).await
+    }
+
+    async fn read_some(
+        connection: &Connection,
+        config: &TablesFile,
+        reports_repairable: bool,
         problems: &mut Vec<Problem>,
     ) -> Result<Self, Error> {
         let parts = query(connection, config, DEFINITIONS).await?;
@@ -58,6 +67,7 @@ impl Catalog {
         let mut tables = Vec::new();
         for row in query(connection, config, TABLES).await? {
             match row.get::<_, Option<Vec<String>>>(1).as_deref() {
+                Some(_) if !reports_repairable && row.get(2) => {}
                 Some([message, fix]) => problems.push(Problem::new(connection, message, fix)),
                 _ => tables.push(decode(connection, row.get(0))?),
             }
@@ -108,6 +118,18 @@ pub(crate) async fn problems(
     let problem =
         |row: &Row| Problem::new(connection, row.get::<_, &str>(0), row.get::<_, &str>(1));
     Ok(rows.iter().map(problem).collect())
+}
+
+/// Runs a query whose rows are JSON.
+pub(crate) async fn objects<T: DeserializeOwned>(
+    connection: &Connection,
+    config: &TablesFile,
+    sql: &'static str,
+) -> Result<Vec<T>, Error> {
+    let rows = query(connection, config, sql).await?;
+    rows.iter()
+        .map(|row| decode(connection, row.get(0)))
+        .collect()
 }
 
 fn table_list(config: &TablesFile) -> String {

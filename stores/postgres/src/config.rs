@@ -238,6 +238,11 @@ mod tests {
             ("[capacities]\ndb1 = '0GB'", "line 4: expected a size"),
             ("max_pause = '2h'", "line 3: expected a time"),
             ("[tls]\nca = 'ca.pem'", "verify-full"),
+            ("[tls]\nmode = 'verify-ca'", "needs a `ca`"),
+            (
+                "[shared]\npublication = 'p'",
+                "missing field `connection_file`",
+            ),
             ("[tls]\ncert = 'cert.pem'", "both"),
         ] {
             let text =

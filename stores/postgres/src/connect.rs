@@ -3,19 +3,21 @@
 use std::{
     io::{self, Read as _},
     ops::{Deref, DerefMut},
+    path::Path,
     sync::OnceLock,
     time::Duration,
 };
 
 use futures::{StreamExt as _, stream};
 use tokio::task::JoinHandle;
-use tokio_postgres::{Client, error::SqlState};
+use tokio_postgres::{Client, config::SslMode, error::SqlState};
 use tokio_rustls::rustls;
 
 use crate::{
-    Config, Error,
+    Config, Error, TablesFile, TlsMode,
     catalog_cache::Answers,
     error::{At as _, describe},
+    repair::EVERY_SLOT,
 };
 
 /// Covers the login too: a frozen server still accepts TCP connections.
@@ -137,18 +139,36 @@ impl Drop for Connection {
 /// [`Error::Connect`] if the login fails or takes 10 seconds, and for a pooler, a standby or a server older
 /// than PostgreSQL 15. [`Error::File`] for an unusable password or TLS file.
 pub async fn connect(config: &Config, address: &str) -> Result<Connection, Error> {
-    tokio::time::timeout(CONNECT_TIMEOUT, open(config, address))
-        .await
-        .map_err(|_| failure(address, format!("no response within {CONNECT_TIMEOUT:?}")))?
+    TablesFile::from(config.clone()).connect(address).await
 }
 
-async fn open(config: &Config, address: &str) -> Result<Connection, Error> {
-    let login = login(config, address)?;
-    let connector = config.tls.connector()?;
-    let (client, mut socket) = login
-        .connect(connector)
-        .await
-        .map_err(|error| failure(address, explain(&error, &login)))?;
+impl TablesFile {
+    /// Like [`connect`], for a whole tables file.
+    ///
+    /// # Errors
+    /// As for [`connect`].
+    pub async fn connect(&self, address: &str) -> Result<Connection, Error> {
+        tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(open(self, address)))
+            .await
+            .map_err(|_| failure(address, format!("no response within {CONNECT_TIMEOUT:?}")))?
+    }
+}
+
+async fn open(config: &TablesFile, address: &str) -> Result<Connection, Error> {
+    let mut login = login(config, address)?;
+    let connector = config.tls.connector(config.verifies_host)?;
+    let (client, mut socket) = match login.connect(connector.clone()).await {
+        Ok(connected) => connected,
+        Err(error) if config.tls.mode == TlsMode::Prefer && may_be_due_to_tls(&error) => {
+            let first = explain(&error, &login);
+            let plain = login.ssl_mode(SslMode::Disable).connect(connector).await;
+            plain.map_err(|error| match explain(&error, &login) {
+                second if second == first => failure(address, first),
+                second => failure(address, format!("{first}. Without TLS: {second}")),
+            })?
+        }
+        Err(error) => return Err(failure(address, explain(&error, &login))),
+    };
     let server = address.to_owned();
     let driver = tokio::spawn(async move {
         // Awaiting the socket itself would log each of the server's notices.
@@ -167,7 +187,36 @@ async fn open(config: &Config, address: &str) -> Result<Connection, Error> {
         answers: OnceLock::new(),
     };
     connection.start_session().await?;
+    if config.is_for_tests {
+        // The owner may lack BYPASSRLS.
+        let see_all = format!(
+            "SET row_security = on; SELECT set_config('annulus.entered', {EVERY_SLOT}, false)"
+        );
+        connection.batch_execute(&see_all).await.at(address)?;
+    }
     Ok(connection)
+}
+
+/// Whether the handshake failed, or the server's rules may accept only a plain connection.
+fn may_be_due_to_tls(error: &tokio_postgres::Error) -> bool {
+    let is_closed = io_error(error).is_some_and(|it| {
+        matches!(
+            it.kind(),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+        )
+    });
+    is_closed
+        || is_tls_error(error)
+        || error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+}
+
+fn io_error(error: &tokio_postgres::Error) -> Option<&io::Error> {
+    std::error::Error::source(error)?.downcast_ref()
+}
+
+fn is_tls_error(error: &tokio_postgres::Error) -> bool {
+    let cause = io_error(error).and_then(io::Error::get_ref);
+    cause.is_some_and(|it| it.is::<rustls::Error>())
 }
 
 fn login(config: &Config, address: &str) -> Result<tokio_postgres::Config, Error> {
@@ -190,7 +239,7 @@ fn login(config: &Config, address: &str) -> Result<tokio_postgres::Config, Error
     Ok(login)
 }
 
-fn split_address(address: &str) -> Result<(&str, u16), Error> {
+pub(crate) fn split_address(address: &str) -> Result<(&str, u16), Error> {
     if address.contains(['@', '=', '/']) {
         // It may hold a password, so the message omits it.
         return Err(failure("a connection string or path", "expected HOST:PORT"));
@@ -202,10 +251,15 @@ fn split_address(address: &str) -> Result<(&str, u16), Error> {
         .ok_or_else(|| failure(address, "expected HOST:PORT"))
 }
 
-fn password(config: &Config) -> Result<Option<String>, Error> {
-    let Some(path) = &config.password_file else {
-        return Ok(std::env::var("PGPASSWORD").ok());
-    };
+pub(crate) fn password(config: &Config) -> Result<Option<String>, Error> {
+    match &config.password_file {
+        Some(path) => secret(path, "the password").map(Some),
+        None => Ok(std::env::var("PGPASSWORD").ok()),
+    }
+}
+
+/// Reads a file of one line. `what` is what it should hold.
+pub(crate) fn secret(path: &Path, what: &str) -> Result<String, Error> {
     let mut text = String::new();
     let bytes = annulus_util::read_file_limited(path, MAX_PASSWORD_BYTES)
         .map_err(|error| Error::file(path, error))?;
@@ -214,9 +268,9 @@ fn password(config: &Config) -> Result<Option<String>, Error> {
         .map_err(|error| Error::file(path, error))?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.contains('\n') {
-        return Err(Error::file(path, "expected one line with the password"));
+        return Err(Error::file(path, format!("expected one line with {what}")));
     }
-    Ok(Some(password.to_owned()))
+    Ok(password.to_owned())
 }
 
 /// Describes a failed login, with the next step where there is a likely one.
@@ -224,19 +278,13 @@ fn explain(error: &tokio_postgres::Error, login: &tokio_postgres::Config) -> Str
     let text = describe(error);
     let cause = std::error::Error::source(error);
     let is_network = cause.is_none_or(|cause| cause.is::<io::Error>());
-    let tls = cause.and_then(|cause| {
-        cause
-            .downcast_ref::<io::Error>()?
-            .get_ref()?
-            .downcast_ref::<rustls::Error>()
-    });
     match error.code() {
         Some(code) if *code == SqlState::PROTOCOL_VIOLATION => format!("{text}; {POOLER_ADVICE}"),
         Some(code) if *code == SqlState::UNDEFINED_OBJECT => {
             format!("{text}; expected PostgreSQL {MIN_MAJOR_VERSION} or newer")
         }
-        None if tls.is_some() => format!(
-            "{text}; check [tls], and that the server has TLS 1.3 and an X.509 v3 certificate"
+        None if is_tls_error(error) => format!(
+            "{text}; check [tls], and that the server has TLS 1.2 or newer and an X.509 v3 certificate"
         ),
         None if !is_network && login.get_password().is_none() => {
             format!("{text}; if the server needs a password, set `password_file` or PGPASSWORD")

@@ -96,6 +96,10 @@ impl Problem {
         }
     }
 
+    pub(crate) fn has_sql(&self) -> bool {
+        self.fix.ends_with(';')
+    }
+
     /// The message and the fix on one line.
     pub(crate) fn sentence(&self) -> String {
         format!("{} (fix: {})", self.message, self.fix)

@@ -1,5 +1,6 @@
 //! Moves the slots of an external ring between stock PostgreSQL servers.
 
+mod adopt;
 mod catalog;
 mod catalog_cache;
 mod config;
@@ -8,15 +9,19 @@ mod error;
 mod install;
 mod notices;
 mod quote;
+mod repair;
 mod requirements;
+mod review;
 mod tables_file;
 mod tasks;
 mod tls;
 
+pub use adopt::{Login, Migration, MigrationShard, NewShard, draft};
 pub use config::{Config, ReferenceTable, SlotFunction, TableConfig};
 pub use connect::{Connection, connect};
 pub use error::{Error, Problem};
 pub use install::{Progress, Setup, grants};
+pub use review::{Review, SetupError};
 pub use tables_file::TablesFile;
 pub use tasks::PostgresMover;
 pub use tls::{Tls, TlsMode};

@@ -4,12 +4,17 @@ use tokio_postgres::Row;
 
 use crate::{
     Connection, Error, Problem, TablesFile, catalog,
+    error::At as _,
     install::{GUARD_VERSION, guard_version},
-    requirements::consumers,
+    requirements::{consumers, privileges},
 };
 
 const UNLISTED: &str = include_str!("../sql/catalog/unlisted.sql");
 const READERS: &str = include_str!("../sql/catalog/readers.sql");
+const STOPPED_SUBSCRIPTIONS: &str = "
+    SELECT subname::text, subpublications FROM pg_subscription s
+    WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+      AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE subid = s.oid AND pid IS NOT NULL)";
 /// The names in one notice take about this much, so that the servers keep all of it.
 const LIST_BYTES: usize = 600;
 
@@ -37,7 +42,7 @@ pub(crate) async fn about_tables(
     Ok(notices)
 }
 
-/// What harms the database's backups or subscribers, or is out of date.
+/// What harms the database's moves, backups or subscribers, or is out of date.
 pub(crate) async fn about_guard(
     db: &Connection,
     config: &TablesFile,
@@ -45,6 +50,17 @@ pub(crate) async fn about_guard(
     const INSTALL: &str = "run `annulus postgres install --tables FILE ADDRESS`";
     let publications = consumers::of_the_guard(db, config).await?;
     let mut notices = Vec::from_iter(publications.iter().map(Problem::sentence));
+    let privileges = privileges::missing(db, config).await?;
+    notices.extend(privileges.iter().map(Problem::sentence));
+    let stopped = db.query_typed(STOPPED_SUBSCRIPTIONS, &[]).await;
+    for row in stopped.at(db.address())? {
+        if (config.shared.iter()).any(|it| row.get::<_, Vec<&str>>(1).contains(&&*it.publication)) {
+            notices.push(format!(
+                "subscription {} is not running, so the shared tables fall behind: the server's log has the cause",
+                row.get::<_, &str>(0)
+            ));
+        }
+    }
     if let Some(version @ ..GUARD_VERSION) = guard_version(db).await? {
         notices.push(format!(
             "the guard has version {version}: {INSTALL} to upgrade it to version {GUARD_VERSION}, also during a move"

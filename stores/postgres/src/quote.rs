@@ -19,6 +19,16 @@ pub(crate) fn literal(text: &str) -> String {
     )
 }
 
+/// Quotes code, which stays readable.
+pub(crate) fn dollar_quoted(code: &str) -> String {
+    let mut tag = "$$".to_owned();
+    // The code's last character could also start the closing tag.
+    while format!("{code}$").contains(&tag) {
+        tag.insert(1, '_');
+    }
+    format!("{tag}{code}{tag}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -26,6 +36,7 @@ mod tests {
     #[test]
     fn quotes_and_backslashes_stay_text() {
         assert_eq!(qualified("a.b", r#"c"; --"#), r#""a.b"."c""; --""#);
+        assert_eq!(dollar_quoted("a $$ $_"), "$__$a $$ $_$__$");
         assert_eq!(literal("it's"), "'it''s'");
         assert_eq!(literal(r"\'"), r"E'\\'''");
     }

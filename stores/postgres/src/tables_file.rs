@@ -3,13 +3,16 @@
 use std::{
     collections::BTreeMap,
     ops::{Deref, RangeInclusive},
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use bytesize::ByteSize;
 use serde::Deserialize;
-use toml::de::{DeTable, Deserializer};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue, Deserializer},
+};
 
 use crate::{Config, Error, ReferenceTable};
 
@@ -26,8 +29,23 @@ pub struct TablesFile {
     pub(crate) allow_consumers: Vec<String>,
     /// How long the mover may hold up a slot's new transactions while it waits for the open ones.
     pub(crate) max_pause: Duration,
+    /// How a new shard follows the shared tables that change.
+    pub(crate) shared: Option<Shared>,
+    /// False for `verify-ca`, which [`Config`] has as `verify-full`.
+    pub(crate) verifies_host: bool,
+    /// Whether the login is that of a test database's owner.
+    pub(crate) is_for_tests: bool,
     capacity: Option<Capacity>,
     capacities: BTreeMap<String, Capacity>,
+}
+
+/// The `[shared]` section.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Shared {
+    pub publication: String,
+    /// Has the connection string with which a shard reaches the publication.
+    pub connection_file: PathBuf,
 }
 
 #[derive(Default, Deserialize)]
@@ -36,11 +54,13 @@ struct NewerKeys {
     local: Vec<ReferenceTable>,
     allow_consumers: Vec<String>,
     max_pause: Option<MaxPause>,
+    shared: Option<Shared>,
     capacity: Option<Capacity>,
     capacities: BTreeMap<String, Capacity>,
 }
 
-const NEWER_KEYS: [&str; 5] = [
+const NEWER_KEYS: [&str; 6] = [
+    "shared",
     "local",
     "allow_consumers",
     "max_pause",
@@ -89,8 +109,11 @@ impl TablesFile {
     pub fn load(path: &Path) -> Result<Self, Error> {
         let text = annulus_util::read_toml_text(path).map_err(|error| Error::file(path, error))?;
         let mut file = Self::parse(&text).map_err(|reason| Error::file(path, reason))?;
-        file.config
-            .resolve_paths(path.parent().unwrap_or(Path::new("")));
+        let directory = path.parent().unwrap_or(Path::new(""));
+        file.config.resolve_paths(directory);
+        if let Some(shared) = &mut file.shared {
+            shared.connection_file = directory.join(&shared.connection_file);
+        }
         Ok(file)
     }
 
@@ -107,6 +130,9 @@ impl TablesFile {
             }
         })?;
         file.config.validate(&file.locals)?;
+        if !file.verifies_host && file.tls.ca.is_none() {
+            return Err("[tls] mode \"verify-ca\" needs a `ca`, because anyone can get a certificate from a public one".to_owned());
+        }
         Ok(file)
     }
 
@@ -116,7 +142,17 @@ impl TablesFile {
         for key in NEWER_KEYS {
             document.get_mut().remove(key);
         }
+        let mut verifies_host = true;
+        if let Some(DeValue::Table(tls)) = document.get_mut().get_mut("tls").map(Spanned::get_mut)
+            && let Some(DeValue::String(mode)) = tls.get_mut("mode").map(Spanned::get_mut)
+            && mode == "verify-ca"
+        {
+            (*mode, verifies_host) = ("verify-full".into(), false);
+        }
         Ok(Self {
+            verifies_host,
+            is_for_tests: false,
+            shared: newer.shared,
             config: Config::deserialize(Deserializer::from(document))?,
             locals: newer.local,
             allow_consumers: newer.allow_consumers,
@@ -157,6 +193,9 @@ impl From<Config> for TablesFile {
         Self {
             config,
             locals: Vec::new(),
+            shared: None,
+            verifies_host: true,
+            is_for_tests: false,
             allow_consumers: Vec::new(),
             max_pause: DEFAULT_MAX_PAUSE,
             capacity: None,

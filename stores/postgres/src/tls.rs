@@ -10,9 +10,13 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor,
+    },
     crypto::{self, WebPkiSupportedAlgorithms},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
+    server::ParsedCertificate,
 };
 
 use crate::Error;
@@ -37,7 +41,7 @@ pub struct Tls {
 pub enum TlsMode {
     /// Never encrypts.
     Disable,
-    /// Encrypts if the server offers it, and accepts any certificate.
+    /// Encrypts if the server allows it, and accepts any certificate.
     #[default]
     Prefer,
     /// Always encrypts, and accepts any certificate.
@@ -51,7 +55,9 @@ impl Tls {
         if self.cert.is_some() != self.key.is_some() {
             Err("[tls] needs both `cert` and `key`, or neither")
         } else if self.ca.is_some() && self.mode != TlsMode::VerifyFull {
-            Err("[tls] has a `ca`, but its mode verifies nothing: set mode = \"verify-full\"")
+            Err(
+                "[tls] has a `ca`, but its mode verifies nothing: set mode = \"verify-full\" or \"verify-ca\"",
+            )
         } else if self.cert.is_some() && self.mode == TlsMode::Disable {
             Err("[tls] has a `cert`, but its mode is \"disable\"")
         } else {
@@ -67,19 +73,20 @@ impl Tls {
         }
     }
 
-    pub(crate) fn connector(&self) -> Result<MakeRustlsConnect, Error> {
+    /// Without `verifies_host`, [`TlsMode::VerifyFull`] checks only the issuer.
+    pub(crate) fn connector(&self, verifies_host: bool) -> Result<MakeRustlsConnect, Error> {
         #[allow(deprecated, reason = "ring is a much smaller build than aws-lc")]
         let provider = Arc::new(crypto::ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("ring supports the default TLS versions");
-        let builder = if self.mode == TlsMode::VerifyFull {
-            builder.with_root_certificates(self.roots()?)
-        } else {
-            builder
+        let roots = (self.mode == TlsMode::VerifyFull).then(|| self.roots());
+        let builder = match roots.transpose()? {
+            Some(roots) if verifies_host => builder.with_root_certificates(roots),
+            roots => builder
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms)))
+                .with_custom_certificate_verifier(Arc::new(AnyHost(algorithms, roots))),
         };
         let (Some(cert), Some(key)) = (&self.cert, &self.key) else {
             return Ok(MakeRustlsConnect::new(builder.with_no_client_auth()));
@@ -123,19 +130,30 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
         .ok_or_else(|| Error::file(path, "expected certificates in PEM format"))
 }
 
-/// Checks only that the server holds its certificate's key, which SCRAM's channel binding relies on.
+/// Checks that the server holds its certificate's key, which SCRAM's channel binding relies on. With CAs, it also
+/// checks the issuer.
 #[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
+struct AnyHost(WebPkiSupportedAlgorithms, Option<RootCertStore>);
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for AnyHost {
     fn verify_server_cert(
         &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
-        _: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        if let Some(roots) = &self.1 {
+            let parsed = ParsedCertificate::try_from(certificate)?;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                roots,
+                intermediates,
+                now,
+                self.0.all,
+            )?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 

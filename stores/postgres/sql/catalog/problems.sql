@@ -1,22 +1,4 @@
--- The requirements that one member fails on its own, each as a message and a fix.
-SELECT format('table %s has no primary key', oid::regclass),
-       format('add one with ALTER TABLE %s ADD PRIMARY KEY, preferably starting with %I', oid::regclass, tenant)
-FROM moving m WHERE depth = 0 AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = m.oid AND indisprimary)
-
-UNION
-SELECT format('tenant column %s.%I allows NULL, which belongs to no slot', root::regclass, attname),
-       format('ALTER TABLE %s ALTER COLUMN %I SET NOT NULL;', root::regclass, attname)
-FROM columns WHERE depth = 0 AND is_tenant AND (NOT attnotnull OR EXISTS (
-    SELECT FROM pg_constraint WHERE conrelid = root AND contype = 'n' AND conkey = ARRAY[attnum] AND NOT convalidated))
-
-UNION
-SELECT format('tenant column %s.%I has a nondeterministic collation, so equal tenants could have different slots',
-              root::regclass, attname),
-       format('ALTER TABLE %s ALTER COLUMN %I TYPE %s COLLATE "default";',
-              root::regclass, attname, format_type(atttypid, atttypmod))
-FROM columns JOIN pg_collation c ON c.oid = attcollation WHERE depth = 0 AND is_tenant AND NOT collisdeterministic
-
-UNION
+-- The requirements that one member fails on its own, each as a message and a fix. repairs.sql has the others.
 SELECT format('tenant column %s.%I is generated, so triggers cannot always read it', root::regclass, attname),
        'make it an ordinary column that the application sets'
 FROM columns WHERE depth = 0 AND is_tenant AND attgenerated <> ''
@@ -28,11 +10,6 @@ SELECT format('column %s.%I holds values of type %s, which identify objects on t
 FROM column_types
 WHERE type = ANY ('{oid, regclass, regcollation, regnamespace, regoper, regoperator, regproc, regprocedure,
                     regrole, regtype}'::regtype[])
-
-UNION
-SELECT format('table %s is unlogged, so a crash could erase a verified copy', oid::regclass),
-       format('ALTER TABLE %s SET LOGGED;', oid::regclass)
-FROM moving JOIN pg_class USING (oid) WHERE relkind = 'r' AND relpersistence <> 'p'
 
 UNION
 SELECT format('partition %s is a foreign table', oid::regclass), 'detach it, or store its rows on this server'
@@ -77,8 +54,7 @@ WHERE is_tenant AND contype IN ('p', 'u', 'x') AND condeferrable AND conparentid
 UNION
 -- The table of tenants usually calls its tenant column `id`, which says nothing about other tables.
 SELECT format('table %s has the tenant column %I but is not listed, so its rows would stay behind', c.oid::regclass, attname),
-       'add it to the tables file: as a [[table]] to move its rows, or as a [[reference]] or [[local]] to leave them. '
-       'Then run install and enforce, and restart any movers'
+       'add it to the tables file: as a [[table]] to move its rows, or as a [[reference]] or [[local]] to leave them'
 FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
 WHERE attname = ANY (ARRAY(SELECT tenant FROM named WHERE lower(tenant) <> 'id'))
   AND relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't'
@@ -87,7 +63,9 @@ WHERE attname = ANY (ARRAY(SELECT tenant FROM named WHERE lower(tenant) <> 'id')
 
 UNION
 SELECT format('foreign key %I points from %s, whose rows would stay behind, to %s', conname, child, parent),
-       format('give %s a tenant column and list it as a [[table]], or drop the foreign key', child)
+       format('list %s as a [[table]] with tenant = %s, or drop the foreign key', child, to_json(
+           CASE WHEN names_tenant AND child_columns NOT LIKE '%,%' THEN trim(child_columns, '"')
+                WHEN lower(parent_tenant) = 'id' THEN 'tenant_id' ELSE parent_tenant::text END))
 FROM foreign_keys WHERE child_tenant IS NULL
 
 UNION
@@ -96,28 +74,8 @@ SELECT format('foreign key %I points from %s to %s, whose rows would stay behind
 FROM foreign_keys WHERE parent_tenant IS NULL AND NOT to_reference
 
 UNION
--- The fix keeps the application's foreign key, and adds one that proves that both rows share a
--- tenant. The new key is deferred, so that the original's ON DELETE and ON UPDATE actions run first.
 SELECT format('foreign key %I on %s can point to another tenant''s row in %s', conname, child, parent),
-       CASE WHEN names_tenant THEN 'drop the foreign key, because two tenants can be on different members'
-       ELSE concat_ws(' ',
-           format('CREATE UNIQUE INDEX %sIF NOT EXISTS %I ON %s (%I, %s);',
-                  CASE p.relkind WHEN 'r' THEN 'CONCURRENTLY ' END, index_name, parent, parent_tenant, parent_columns),
-           format('ALTER TABLE %s ADD CONSTRAINT %I FOREIGN KEY (%I, %s) REFERENCES %s (%I, %s) DEFERRABLE INITIALLY DEFERRED%s;',
-                  child, key_name, child_tenant, child_columns, parent, parent_tenant, parent_columns,
-                  CASE c.relkind WHEN 'r' THEN ' NOT VALID' END),
-           format('ALTER TABLE %s VALIDATE CONSTRAINT %I;', child, key_name))
-       END
-FROM foreign_keys k JOIN pg_class c ON c.oid = child JOIN pg_class p ON p.oid = parent,
-     concat(left(p.relname, 45), '_tenant_', left(md5(p.relname || parent_columns), 6)) index_name,
-     concat(left(c.relname, 45), '_tenant_', left(md5(conname), 6)) key_name
-WHERE child_tenant IS NOT NULL AND parent_tenant IS NOT NULL AND NOT pairs_tenants AND (names_tenant OR NOT EXISTS (
-    SELECT FROM foreign_keys proof
-    WHERE proof.pairs_tenants AND (proof.child, proof.parent, proof.other_pairs) = (k.child, k.parent, k.other_pairs)))
-
-UNION
-SELECT format('foreign key %I on %s is not validated, so older rows may point to another tenant''s', conname, child),
-       format('ALTER TABLE %s VALIDATE CONSTRAINT %I;', child, conname)
-FROM proofs WHERE NOT convalidated
+       'drop the foreign key, because two tenants can be on different members'
+FROM foreign_keys WHERE child_tenant IS NOT NULL AND parent_tenant IS NOT NULL AND names_tenant AND NOT pairs_tenants
 
 ORDER BY 1

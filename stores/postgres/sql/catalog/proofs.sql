@@ -3,10 +3,7 @@
 SELECT n.place, k.child::text AS relation, quote_ident(k.conname) AS name, k.parent::text,
        concat(k.oid, '/', (SELECT xmin FROM pg_constraint WHERE oid = k.oid)) AS version,
        format('num_nulls(%s) = 0 AND NOT EXISTS (SELECT FROM %s parent WHERE %s)', child_columns, k.parent, (
-           SELECT string_agg(format('parent.%I OPERATOR(%s.%s) child.%I', b.attname, oprnamespace::regnamespace, oprname, a.attname), ' AND ')
-           FROM pg_constraint c, unnest(conkey, confkey, conpfeqop) u(child, parent, operator), pg_attribute a, pg_attribute b, pg_operator o
-           WHERE c.oid = k.oid AND (a.attrelid, a.attnum) = (conrelid, u.child) AND (b.attrelid, b.attnum) = (confrelid, u.parent)
-             AND o.oid = u.operator)) AS condition
+           SELECT replace(replace(condition, E'\x01', 'child'), E'\x02', 'parent') FROM links WHERE oid = k.oid)) AS condition
 FROM proofs k JOIN moving m ON m.oid = k.child JOIN named n ON n.oid = m.root
 WHERE k.convalidated AND EXISTS (SELECT FROM pg_class WHERE oid IN (k.child, k.parent) AND relrowsecurity AND relforcerowsecurity)
 ORDER BY 1, 2, 3

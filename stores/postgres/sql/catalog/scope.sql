@@ -53,6 +53,7 @@ foreign_keys AS (
                string_agg(quote_ident(b.attname), ', ' ORDER BY u.place) AS parent_columns,
                bool_or(a.attname = c.tenant AND b.attname = p.tenant) AS pairs_tenants,
                bool_or(a.attname = c.tenant OR b.attname = p.tenant) AS names_tenant,
+               bool_and(a.attnotnull) AS is_required,
                array_agg(ARRAY[u.child, u.parent] ORDER BY u.child) FILTER (WHERE a.attname <> c.tenant) AS other_pairs
         FROM unnest(k.conkey, k.confkey) WITH ORDINALITY u(child, parent, place)
         JOIN pg_attribute a ON (a.attrelid, a.attnum) = (k.conrelid, u.child)
@@ -65,4 +66,38 @@ proofs AS (
     SELECT * FROM foreign_keys proof WHERE pairs_tenants AND EXISTS (
         SELECT FROM foreign_keys k
         WHERE NOT k.pairs_tenants AND (k.child, k.parent, k.other_pairs) = (proof.child, proof.parent, proof.other_pairs))
+),
+-- Each listed table's tenant column, which may be missing. It is derived if a repair has added it, or would have to.
+tenant_columns AS (
+    SELECT m.oid, m.tenant, a.attnum, a.attnotnull, format_type(a.atttypid, a.atttypmod) AS type, mark,
+           a.attnum IS NULL OR col_description(m.oid, a.attnum) IS NOT DISTINCT FROM mark AS is_derived
+    FROM moving m LEFT JOIN columns a ON a.attrelid = m.oid AND a.is_tenant,
+         (VALUES ('The trigger fill_tenant copies this from the parent row, for Annulus.')) comment(mark)
+    WHERE m.depth = 0
+),
+-- Each foreign key's join condition, with \x01 for the child's alias and \x02 for the parent's.
+links AS (
+    SELECT k.*, (
+        SELECT string_agg(format(E'\x02.%I %s \x01.%I', b.attname,
+            CASE oprnamespace WHEN 'pg_catalog'::regnamespace THEN oprname::text
+                ELSE format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname) END, a.attname), ' AND ' ORDER BY place)
+        FROM pg_constraint c, unnest(conkey, confkey, conpfeqop) WITH ORDINALITY u(child, parent, operator, place),
+             pg_attribute a, pg_attribute b, pg_operator o
+        WHERE c.oid = k.oid AND (a.attrelid, a.attnum) = (conrelid, u.child) AND (b.attrelid, b.attnum) = (confrelid, u.parent)
+          AND o.oid = u.operator) AS condition
+    FROM foreign_keys k
+),
+-- The ways to find the tenant of the row \x01, through foreign keys that are never null. `key` is the first of them.
+-- A table that lacks its listed column but has another likely one is left out, because the file may have a typing error.
+derivations(oid, path, type, expression, key) AS (
+    SELECT oid, ARRAY[oid], type, format(E'\x01.%I', tenant), NULL::oid FROM tenant_columns WHERE NOT is_derived
+    UNION ALL
+    SELECT c.oid, d.path || c.oid, d.type,
+           format('(SELECT %s FROM %s %s WHERE %s)', replace(d.expression, E'\x01', alias), k.parent, alias,
+                  replace(k.condition, E'\x02', alias)), k.oid
+    FROM derivations d JOIN links k ON k.parent = d.oid JOIN tenant_columns c ON c.oid = k.child,
+         concat('p', cardinality(d.path)) alias
+    WHERE c.is_derived AND c.oid <> ALL (d.path) AND cardinality(d.path) < 8 AND k.is_required AND NOT k.names_tenant
+      AND (c.attnum IS NOT NULL OR NOT EXISTS (SELECT FROM foreign_keys WHERE child = c.oid AND names_tenant) AND NOT EXISTS (
+          SELECT FROM columns WHERE attrelid = c.oid AND attname IN (SELECT tenant FROM named WHERE lower(tenant) <> 'id')))
 )

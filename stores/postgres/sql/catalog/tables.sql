@@ -1,4 +1,4 @@
--- Each listed table as JSON, or why it cannot be used and the fix.
+-- Each listed table as JSON, or why it cannot be used and the fix, and whether repairs.sql has a better fix.
 SELECT json_build_object(
     'schema', t.schema, 'name', t.name, 'tenant', t.tenant, 'tenant_type', overload.name,
     'partitioned', t.relkind = 'p',
@@ -62,7 +62,8 @@ SELECT json_build_object(
             format('tenant column %s.%I has type %s, expected smallint, integer, bigint, uuid, text or varchar',
                    t.label, t.tenant, format_type(tenant.atttypid, tenant.atttypmod)),
             'change its type, or choose another tenant column']
-    END
+    END,
+    CASE WHEN tenant.attname IS NULL THEN t.oid IN (SELECT oid FROM derivations) END IS TRUE
 FROM named t
 LEFT JOIN columns tenant ON tenant.attrelid = t.oid AND tenant.is_tenant AND tenant.depth = 0
 LEFT JOIN (

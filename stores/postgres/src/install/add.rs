@@ -7,7 +7,7 @@ use super::{
     step::Step,
     texts,
 };
-use crate::{Connection, Error, TablesFile, catalog::Table, notices};
+use crate::{Connection, Error, TablesFile, catalog::Table, error::At as _, notices};
 
 /// `has_ring` is whether any of the command's databases is in a ring.
 pub(super) async fn plan(
@@ -21,13 +21,7 @@ pub(super) async fn plan(
         installed::check_settings(db, config).await?;
     }
     let verb = if has_schema { "updating" } else { "creating" };
-    let schema = [
-        slot::sql(config).as_str(),
-        include_str!("../../sql/state.sql"),
-        &guard::functions(tables),
-    ]
-    .join("\n");
-    let standalone = is_standalone(db, tables, has_schema, has_ring).await?;
+    let standalone = config.is_for_tests || is_standalone(db, tables, has_schema, has_ring).await?;
     let record = if standalone {
         "INSERT INTO annulus.standalone DEFAULT VALUES ON CONFLICT DO NOTHING;\n"
     } else {
@@ -40,7 +34,7 @@ pub(super) async fn plan(
     let mut steps = Vec::from_iter(restrictions.map(|it| Step::note(&it.message)));
     steps.push(Step::transaction(
         format!("{verb} the annulus schema"),
-        &(schema + record + &readers),
+        &(schema_sql(config, tables) + record + &readers),
     ));
     let mut index_steps = Vec::new();
     let relations = installed::relations(db, config).await?;
@@ -65,7 +59,7 @@ pub(super) async fn plan(
             return Err(problem(
                 db,
                 message,
-                "run the output of `annulus postgres grants --tables FILE` as a superuser",
+                "run the output of `annulus postgres grants --tables FILE` as an administrator",
             ));
         }
         if has_schema && !relation.was_guarded && !relation.is_partition {
@@ -87,6 +81,23 @@ pub(super) async fn plan(
     }
     steps.extend(index_steps);
     Ok(steps)
+}
+
+fn schema_sql(config: &TablesFile, tables: &[Table]) -> String {
+    let state = include_str!("../../sql/state.sql");
+    [&slot::sql(config), state, &guard::functions(tables)].join("\n")
+}
+
+/// Adds only the `annulus` schema, for tables that a dump will create with their triggers.
+pub(crate) async fn create_schema(
+    db: &Connection,
+    config: &TablesFile,
+    tables: &[Table],
+) -> Result<(), Error> {
+    if installed::has_schema(db).await? {
+        return installed::check_settings(db, config).await;
+    }
+    (db.batch_execute(&schema_sql(config, tables)).await).at(db.address())
 }
 
 /// Whether the database serves every slot until its first activation. Beside a ring, that would give

@@ -4,12 +4,19 @@ use super::{
     installed::{self, Relation, problem},
     step::Step,
 };
-use crate::{Connection, Error, TablesFile, catalog::Table, error::At as _, quote::literal};
+use crate::{
+    Connection, Error, TablesFile,
+    catalog::{self, Table},
+    error::At as _,
+    notices,
+    quote::literal,
+};
 
 /// Added where row security was off. The name records whether FORCE was set, even in a schema dump.
 pub(super) const ALLOW: &str = "annulus_allow";
 pub(super) const ALLOW_FORCED: &str = "annulus_allow_forced";
 
+const SLOW_INDEXES: &str = include_str!("../../sql/catalog/slow_indexes.sql");
 const SIDE_EFFECTS: [&str; 3] = [
     "COPY FROM, pg_dump and reads on a replica need a role with BYPASSRLS on these tables",
     "add or validate a foreign key, and refresh a materialized view, after annulus.enter_all(): these commands see only the entered slots",
@@ -52,6 +59,15 @@ pub(super) async fn plan(
         .await
         .at(db.address())?;
     steps.extend(notes.iter().map(|row| Step::note(row.get(0))));
+    let indexes = catalog::query(db, config, SLOW_INDEXES).await?;
+    for alike in indexes.chunk_by(|a, b| a.get::<_, &str>(1) == b.get::<_, &str>(1)) {
+        let before = format!(
+            "queries may stop using these indexes for {}: ",
+            alike[0].get::<_, &str>(1)
+        );
+        let notes = notices::listing(&before, alike, "");
+        steps.extend(notes.iter().map(|it| Step::note(it)));
+    }
     steps.extend(SIDE_EFFECTS.map(Step::note));
     Ok(steps)
 }

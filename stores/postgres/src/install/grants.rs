@@ -1,28 +1,31 @@
 //! The privileges of the mover's role.
 
-use crate::{Config, TablesFile, quote::literal};
+use crate::{
+    Config, TablesFile,
+    quote::{dollar_quoted, literal},
+};
 
-/// Returns SQL that a superuser runs in the database of each member. Repeating it is harmless.
+/// Returns SQL that an administrator runs in the database of each member. Repeating it is harmless.
 pub fn grants(config: &Config) -> String {
-    script(config, false)
+    script(&config.clone().into())
 }
 
 impl TablesFile {
     /// Returns [`grants`] for the whole file.
     pub fn grants(&self) -> String {
-        script(self, !self.allow_consumers.is_empty())
+        script(self)
     }
 }
 
-fn script(config: &Config, has_consumers: bool) -> String {
+fn script(config: &TablesFile) -> String {
+    let has_consumers = !config.allow_consumers.is_empty();
     let moving: Vec<_> = config
         .tables
         .iter()
         .map(|table| literal(&table.sql()))
         .collect();
     let staying: Vec<_> = config
-        .references
-        .iter()
+        .staying()
         .map(|table| literal(&table.sql()))
         .collect();
     let declarations = [
@@ -34,9 +37,8 @@ fn script(config: &Config, has_consumers: bool) -> String {
     ];
     let body = include_str!("../../sql/grants.sql")
         .replace("{declarations}", &declarations.join("\n    "));
-    let mut quote = "$grants$".to_owned();
-    while body.contains(&quote) {
-        quote.insert(1, '_');
-    }
-    format!("-- Run this as a superuser on each member.\nDO {quote}\n{body}{quote};\n")
+    format!(
+        "-- Run this as an administrator on each member.\nDO {};\n",
+        dollar_quoted(&format!("\n{body}"))
+    )
 }

@@ -117,7 +117,7 @@ pub(super) async fn has_records(db: &Connection) -> Result<bool, Error> {
 }
 
 /// A member's share of its ring.
-pub(super) struct Served {
+pub(crate) struct Served {
     pub ring: String,
     pub node: String,
     pub slots: Vec<i32>,
@@ -125,7 +125,7 @@ pub(super) struct Served {
 }
 
 /// Returns `None` for a database that is in no ring.
-pub(super) async fn served(db: &Connection) -> Result<Option<Served>, Error> {
+pub(crate) async fn served(db: &Connection) -> Result<Option<Served>, Error> {
     if !has_schema(db).await? {
         return Ok(None);
     }

@@ -1,6 +1,7 @@
 //! Adds and removes the guard: the `annulus` schema, and the triggers, indexes and policies that use it.
 
 mod add;
+mod converge;
 mod enforce;
 mod grants;
 mod guard;
@@ -12,10 +13,13 @@ mod step;
 
 use std::fmt;
 
+pub(crate) use add::create_schema;
+pub(crate) use converge::converge;
 pub use grants::grants;
-pub(crate) use installed::{GUARD_VERSION, check_installed, guard_version};
+pub(crate) use installed::{GUARD_VERSION, check_installed, guard_version, served};
 
-use crate::{Config, Connection, Error, TablesFile, catalog::Catalog, connect, error::At as _};
+use self::step::Step;
+use crate::{Config, Connection, Error, SetupError, TablesFile, catalog::Catalog, error::At as _};
 
 /// Held for the session, so that two runs do not build the same index. No slot is negative.
 const LOCK: &str = "SELECT pg_try_advisory_lock(1095650901, -1)";
@@ -40,6 +44,16 @@ pub struct Progress {
     pub message: String,
     /// In a dry run, the statements that would run, which may be none.
     pub sql: Option<String>,
+}
+
+impl Progress {
+    pub(crate) fn at(address: &str, message: impl Into<String>) -> Self {
+        Self {
+            address: address.to_owned(),
+            message: message.into(),
+            sql: None,
+        }
+    }
 }
 
 impl fmt::Display for Progress {
@@ -67,8 +81,8 @@ impl Setup {
         dry_run: bool,
         report: &mut impl FnMut(Progress),
     ) -> Result<(), Error> {
-        self.run_file(&config.clone().into(), addresses, dry_run, report)
-            .await
+        let config = config.clone().into();
+        Ok(self.run_file(&config, addresses, dry_run, report).await?)
     }
 
     /// Like [`Self::run`], for a whole tables file.
@@ -81,47 +95,17 @@ impl Setup {
         addresses: &[String],
         dry_run: bool,
         report: &mut impl FnMut(Progress),
-    ) -> Result<(), Error> {
-        let mut members = Vec::new();
-        for address in addresses {
-            let db = connect(config, address).await?;
-            if !dry_run && !db.query_one(LOCK, &[]).await.at(address)?.get::<_, bool>(0) {
-                return Err(Error::Refused(format!(
-                    "{address} is listed twice, or another install, enforce or uninstall is running there"
-                )));
+    ) -> Result<(), SetupError> {
+        let members = open(config, addresses, dry_run).await?;
+        let mut notes = Vec::new();
+        if self == Self::Install {
+            let preflight = preflight::check(config, &members, true).await?;
+            if !preflight.review.is_empty() {
+                return Err(SetupError::Unfit(preflight.review));
             }
-            members.push(db);
+            notes = preflight.notes;
         }
-        let notes = match self {
-            Self::Install => preflight::check(config, &members).await?,
-            _ => Vec::new(),
-        };
-        let mut served = Vec::new();
-        for db in &members {
-            served.push(installed::served(db).await?);
-        }
-        let has_ring = served.iter().any(Option::is_some);
-        let mut plans = Vec::new();
-        for db in &members {
-            plans.push(match self {
-                Self::Install => {
-                    add::plan(
-                        db,
-                        config,
-                        &Catalog::read(db, config).await?.tables,
-                        has_ring,
-                    )
-                    .await?
-                }
-                Self::Enforce => {
-                    enforce::plan(db, config, &Catalog::read(db, config).await?.tables).await?
-                }
-                Self::Uninstall => remove::plan(db, config).await?,
-            });
-        }
-        if self == Self::Uninstall {
-            remove::check_whole_ring(&members, &served)?;
-        }
+        let plans = self.plan(config, &members).await?;
         for (address, note) in notes {
             report(Progress {
                 address,
@@ -130,27 +114,45 @@ impl Setup {
             });
         }
         for (db, steps) in members.iter().zip(plans) {
-            let mut say = |message: String, sql: Option<String>| {
-                report(Progress {
-                    address: db.address().to_owned(),
-                    message,
-                    sql,
-                })
-            };
-            for step in steps {
-                say(step.message.clone(), dry_run.then(|| step.sql.clone()));
-                if !dry_run {
-                    step.run(db, &mut |message| say(message, None)).await?;
-                }
+            for step in &steps {
+                step.perform(db, dry_run, report).await?;
             }
             if !dry_run {
-                db.batch_execute("SELECT pg_advisory_unlock_all()")
-                    .await
-                    .at(db.address())?;
-                say(self.outcome().to_owned(), None);
+                unlock(db).await?;
+                report(Progress::at(db.address(), self.outcome()));
             }
         }
         Ok(())
+    }
+
+    /// The steps for each member.
+    async fn plan(
+        self,
+        config: &TablesFile,
+        members: &[Connection],
+    ) -> Result<Vec<Vec<Step>>, Error> {
+        let mut served = Vec::new();
+        for db in members {
+            served.push(installed::served(db).await?);
+        }
+        let has_ring = served.iter().any(Option::is_some);
+        let mut plans = Vec::new();
+        for db in members {
+            plans.push(match self {
+                Self::Install => {
+                    let tables = Catalog::read(db, config).await?.tables;
+                    add::plan(db, config, &tables, has_ring).await?
+                }
+                Self::Enforce => {
+                    enforce::plan(db, config, &Catalog::read(db, config).await?.tables).await?
+                }
+                Self::Uninstall => remove::plan(db, config).await?,
+            });
+        }
+        if self == Self::Uninstall {
+            remove::check_whole_ring(members, &served)?;
+        }
+        Ok(plans)
     }
 
     fn outcome(self) -> &'static str {
@@ -162,8 +164,33 @@ impl Setup {
     }
 }
 
+/// Connects to each server, and keeps other runs away unless this is a dry run.
+async fn open(
+    config: &TablesFile,
+    addresses: &[String],
+    dry_run: bool,
+) -> Result<Vec<Connection>, Error> {
+    let mut members = Vec::new();
+    for address in addresses {
+        let db = config.connect(address).await?;
+        if !dry_run && !db.query_one(LOCK, &[]).await.at(address)?.get::<_, bool>(0) {
+            return Err(Error::Refused(format!(
+                "{address} is listed twice, or another install, enforce or uninstall is running there"
+            )));
+        }
+        members.push(db);
+    }
+    Ok(members)
+}
+
+/// The server notices a closed connection only a moment later.
+pub(crate) async fn unlock(db: &Connection) -> Result<(), Error> {
+    let unlocked = db.batch_execute("SELECT pg_advisory_unlock_all()").await;
+    unlocked.at(db.address())
+}
+
 /// Returns the first column of a query's rows.
-async fn texts(db: &Connection, query: &str) -> Result<Vec<String>, Error> {
+pub(crate) async fn texts(db: &Connection, query: &str) -> Result<Vec<String>, Error> {
     let rows = db.query_typed(query, &[]).await.at(db.address())?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

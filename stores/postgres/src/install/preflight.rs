@@ -4,24 +4,50 @@ use std::collections::BTreeSet;
 
 use super::installed::{self, GUARD_VERSION};
 use crate::{
-    Connection, Error, Problem, TablesFile, catalog, notices,
-    requirements::{self, consumers, stored_rows},
+    Connection, Error, Problem, Review, TablesFile, catalog, notices,
+    requirements::{self, consumers, privileges, repairs, stored_rows},
 };
 
 const SHARED_CHANGES: &str = include_str!("../../sql/catalog/shared_changes.sql");
 
-/// Fails with every unmet requirement. Otherwise returns the notes for the operator, each with its server's address.
+/// What is wrong with the databases, and what the operator should know.
+pub(super) struct Preflight {
+    pub review: Review,
+    /// Without them, no row was read, so a repair may fail.
+    pub has_privileges: bool,
+    /// Each has its server's address.
+    pub notes: Vec<(String, String)>,
+}
+
+/// `explains` adds the notes that are true of every installation.
 pub(super) async fn check(
     config: &TablesFile,
     members: &[Connection],
-) -> Result<Vec<(String, String)>, Error> {
+    explains: bool,
+) -> Result<Preflight, Error> {
     let is_upgrade = is_upgrade(members).await?;
-    let mut problems = Vec::new();
-    let catalogs = requirements::collect(config, &Vec::from_iter(members), &mut problems).await?;
+    let (mut review, mut problems, mut ranges) = (Review::default(), Vec::new(), Vec::new());
+    for db in members.iter().filter(|_| !config.is_for_tests) {
+        problems.extend(privileges::missing(db, config).await?);
+    }
+    let reads_rows = problems.is_empty();
+    // The comparison of sequences reads rows too.
+    let groups = members.chunks(if reads_rows { members.len().max(1) } else { 1 });
+    let mut catalogs = Vec::new();
+    for group in groups.map(Vec::from_iter) {
+        catalogs.extend(requirements::collect(config, &group, &mut problems, &mut ranges).await?);
+    }
+    for db in members {
+        repairs::review(db, config, reads_rows, &mut review).await?;
+    }
+    if reads_rows && problems.is_empty() && ranges.is_empty() {
+        ranges = repairs::renumbering(config, members).await?;
+    }
+    review.repairs.extend(ranges);
     let (mut notes, mut said) = (Vec::new(), BTreeSet::new());
     for (db, catalog) in members.iter().zip(&catalogs) {
         let mut newer = Vec::new();
-        if catalog.tables.len() == config.tables.len() {
+        if reads_rows && catalog.tables.len() == config.tables.len() {
             newer = stored_rows::check(config, db, catalog, stored_rows::Scope::Database).await?;
         }
         // A guard that is being upgraded runs already, and only gains from the upgrade.
@@ -39,12 +65,18 @@ pub(super) async fn check(
         }
         let mut found = Vec::from_iter(spared.iter().map(Problem::sentence));
         found.extend(notices::about_tables(db, config).await?);
-        let general = side_effects(db, config).await?.into_iter();
-        found.extend(general.filter(|it| said.insert(it.clone())));
+        if explains {
+            let general = side_effects(db, config).await?.into_iter();
+            found.extend(general.filter(|it| said.insert(it.clone())));
+        }
         notes.extend(found.into_iter().map(|it| (db.address().to_owned(), it)));
     }
-    Problem::refuse(problems)?;
-    Ok(notes)
+    review.add(problems);
+    Ok(Preflight {
+        review,
+        has_privileges: reads_rows,
+        notes,
+    })
 }
 
 /// Whether a member has an older guard. Refuses a newer one.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::error::SqlState;
 
-use super::texts;
+use super::{Progress, texts};
 use crate::{Connection, Error, error::At as _};
 
 const RETRY_DELAY: Duration = Duration::from_millis(400);
@@ -44,6 +44,24 @@ impl Step {
              SET LOCAL lock_timeout = '100ms';\n{sql}COMMIT;"
         );
         Self { message, sql }
+    }
+
+    /// Reports the step, and runs it unless this is a dry run.
+    pub async fn perform(
+        &self,
+        db: &Connection,
+        dry_run: bool,
+        report: &mut impl FnMut(Progress),
+    ) -> Result<(), Error> {
+        report(Progress {
+            sql: dry_run.then(|| self.sql.clone()),
+            ..Progress::at(db.address(), &self.message)
+        });
+        if dry_run {
+            return Ok(());
+        }
+        let mut say = |message| report(Progress::at(db.address(), message));
+        self.run(db, &mut say).await
     }
 
     /// Retries while a lock is unavailable, and reports the first wait.

@@ -19,7 +19,7 @@ pub(crate) async fn unprepared(
                 format!("new moves wait, because {kind} {name} would show their rows as inserts on one shard and deletes on another"),
                 format!(
                     "prepare its consumer as in docs/postgres/replication.md, add {name:?} to `allow_consumers` in the tables file, \
-                     run the grants again, and restart the movers"
+                     and run the grants again"
                 ),
             ));
         }

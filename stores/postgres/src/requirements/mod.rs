@@ -1,21 +1,20 @@
 //! Checks that members can exchange rows safely, and reports every problem with its fix.
 
 pub(crate) mod consumers;
+pub(crate) mod privileges;
 mod progression;
+pub(crate) mod repairs;
 mod sequences;
 pub(crate) mod stored_rows;
-
-use std::collections::BTreeMap;
 
 use crate::{
     Connection, Error, Problem, SlotFunction, TablesFile,
     catalog::{self, Catalog, TenantType},
-    error::At as _,
     quote::ident,
+    repair::Repair,
 };
 
 const PROBLEMS: &str = include_str!("../../sql/catalog/problems.sql");
-const REFERENCES: &str = include_str!("../../sql/catalog/references.sql");
 
 /// Checks a move's source and target, and returns the source's catalog.
 ///
@@ -26,7 +25,12 @@ pub(crate) async fn check(
     members: [&Connection; 2],
 ) -> Result<(Catalog, Vec<Problem>), Error> {
     let mut problems = Vec::new();
-    let mut catalogs = collect(config, &members, &mut problems).await?;
+    let mut ranges = Vec::new();
+    let mut catalogs = collect(config, &members, &mut problems, &mut ranges).await?;
+    problems.extend(ranges.iter().map(Repair::problem));
+    for member in members {
+        problems.extend(repairs::briefly(member, config).await?);
+    }
     let (mut differences, mut lasting) = (Vec::new(), Vec::new());
     let target = (members[1], &catalogs[1]);
     compare_schemas((members[0], &catalogs[0]), target, &mut differences);
@@ -60,11 +64,13 @@ fn relaxed(source: &Catalog, target: &Catalog) -> Catalog {
     relaxed
 }
 
-/// Checks each member, and the members against each other. Adds the unmet requirements to `problems`. The catalogs omit unusable tables.
+/// Checks each member, and the members against each other. Adds the unmet requirements to `problems`, and the changes
+/// that separate sequences to `ranges`. The module `repairs` finds the rest. The catalogs omit unusable tables.
 pub(crate) async fn collect(
     config: &TablesFile,
     members: &[&Connection],
     problems: &mut Vec<Problem>,
+    ranges: &mut Vec<Repair>,
 ) -> Result<Vec<Catalog>, Error> {
     let mut catalogs = Vec::new();
     for member in members {
@@ -74,8 +80,10 @@ pub(crate) async fn collect(
         for (member, catalog) in members.iter().zip(&catalogs).skip(1) {
             compare_schemas((members[0], &catalogs[0]), (member, catalog), problems);
         }
-        compare_references(config, members, problems).await?;
-        sequences::check(config, members, problems).await?;
+        let changes = sequences::check(config, members, problems).await?;
+        let (changes, others): (Vec<_>, _) = changes.into_iter().partition(Problem::has_sql);
+        ranges.extend(changes.into_iter().map(Repair::quick));
+        problems.extend(others);
     }
     Ok(catalogs)
 }
@@ -137,47 +145,6 @@ fn compare_schemas(
             "apply the same migrations to every member",
         ));
     }
-}
-
-/// The mover's writes skip foreign key checks, so the keys that they point to must exist everywhere.
-async fn compare_references(
-    config: &TablesFile,
-    members: &[&Connection],
-    problems: &mut Vec<Problem>,
-) -> Result<(), Error> {
-    if config.references.is_empty() {
-        return Ok(());
-    }
-    let mut first_seen = BTreeMap::new();
-    for member in members {
-        for row in catalog::query(member, config, REFERENCES).await? {
-            let (table, key, is_readable): (&str, &str, bool) =
-                (row.get(0), row.get(1), row.get(2));
-            if !is_readable {
-                problems.push(unreadable(config, member, table));
-                continue;
-            }
-            let hash = format!("('x' || left(md5(ROW({key})::text), 16))::bit(64)::bigint");
-            let sql = format!("SELECT count(*), sum({hash})::text FROM {table}");
-            let totals = member.query_one(&sql, &[]).await.at(member.address())?;
-            let here: (i64, Option<String>) = (totals.get(0), totals.get(1));
-            let (other, there) = first_seen
-                .entry([table, key].map(unquoted))
-                .or_insert((member.address(), here.clone()));
-            if here != *there {
-                let message = format!(
-                    "reference table {table} has different values of ({key}) than on {other} (rows: {} here, {} there)",
-                    here.0, there.0
-                );
-                problems.push(Problem::new(
-                    member,
-                    message,
-                    format!("give {table} the same rows on every member"),
-                ));
-            }
-        }
-    }
-    Ok(())
 }
 
 fn unreadable(config: &TablesFile, member: &Connection, relation: &str) -> Problem {

@@ -35,11 +35,12 @@ struct Sequence<'a> {
     future: Progression,
 }
 
+/// Adds what is wrong with single sequences to `problems`, and returns the problems between members.
 pub(super) async fn check(
     config: &TablesFile,
     members: &[&Connection],
     problems: &mut Vec<Problem>,
-) -> Result<(), Error> {
+) -> Result<Vec<Problem>, Error> {
     let mut found = Vec::new();
     let mut by_column = BTreeMap::<_, Vec<_>>::new();
     for member in members {
@@ -77,13 +78,18 @@ pub(super) async fn check(
             .values_mut()
             .map(|sequences| check_column(sequences)),
     );
-    found.extend(try_join_all(checks).await?.into_iter().flatten());
-    for problem in found {
-        if !problems.contains(&problem) {
-            problems.push(problem);
+    problems.extend(distinct(found));
+    Ok(distinct(try_join_all(checks).await?.concat()))
+}
+
+fn distinct(problems: Vec<Problem>) -> Vec<Problem> {
+    let mut kept = Vec::new();
+    for problem in problems {
+        if !kept.contains(&problem) {
+            kept.push(problem);
         }
     }
-    Ok(())
+    kept
 }
 
 async fn check_column(sequences: &mut [Sequence<'_>]) -> Result<Vec<Problem>, Error> {

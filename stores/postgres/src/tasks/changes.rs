@@ -1,5 +1,7 @@
 //! Replays the source's log of changed keys, in bounded memory.
 
+use std::time::Duration;
+
 use annulus_mover::TaskError;
 use futures::TryStreamExt as _;
 use tokio::try_join;
@@ -7,6 +9,7 @@ use tokio::try_join;
 use super::{
     Result,
     pair::Pair,
+    references,
     rows::{Selection, USE_PRIMARY_KEYS},
     session::Session,
     stream::{Loader, Reader, values_sql},
@@ -38,19 +41,27 @@ struct Page<'a> {
 }
 
 impl Pair<'_> {
-    /// After `begin`: makes the changed rows equal to the snapshot's, and returns the number of keys.
-    pub async fn replay(&self) -> Result<i64> {
-        self.apply_log(&Vec::from_iter(&self.catalog.tables), None)
+    /// After `begin`: makes the changed rows equal to the snapshot's, and returns the number of keys. `wait` is
+    /// the time that a missing reference row has to arrive.
+    pub async fn replay(&self, wait: Duration) -> Result<i64> {
+        self.apply_log(&Vec::from_iter(&self.catalog.tables), None, wait)
             .await
     }
 
     /// The same for only the rows that a copy has passed. The rest of the snapshot then cannot collide with them.
     pub async fn replay_copied(&self, copied: &Copied<'_>) -> Result {
-        self.apply_log(copied.tables, Some(copied)).await.map(drop)
+        self.apply_log(copied.tables, Some(copied), references::WAIT)
+            .await
+            .map(drop)
     }
 
     /// All old rows go before any new one arrives, because rows may have swapped a unique value.
-    async fn apply_log(&self, tables: &[&Table], copied: Option<&Copied<'_>>) -> Result<i64> {
+    async fn apply_log(
+        &self,
+        tables: &[&Table],
+        copied: Option<&Copied<'_>>,
+        wait: Duration,
+    ) -> Result<i64> {
         let declare = self.declare_pages_sql(tables, copied.map(|it| it.horizon));
         let declare = format!("{declare}; {USE_PRIMARY_KEYS}");
         try_join!(self.source.run(&declare), self.target.run(USE_PRIMARY_KEYS))?;
@@ -68,9 +79,10 @@ impl Pair<'_> {
             self.source.run("MOVE ABSOLUTE 0 IN pages").await?;
         }
         for _ in 0..earlier_pages {
-            self.insert(&self.fetch(tables).await?, copied).await?;
+            self.insert(&self.fetch(tables).await?, copied, wait)
+                .await?;
         }
-        self.insert(&last, copied).await?;
+        self.insert(&last, copied, wait).await?;
         Ok(keys)
     }
 
@@ -137,7 +149,7 @@ impl Pair<'_> {
         self.target.run(&statements).await.map_err(replay_failure)
     }
 
-    async fn insert(&self, page: &Page<'_>, copied: Option<&Copied<'_>>) -> Result {
+    async fn insert(&self, page: &Page<'_>, copied: Option<&Copied<'_>>, wait: Duration) -> Result {
         let Some((last, ..)) = page.batches.last() else {
             return Ok(());
         };
@@ -154,7 +166,10 @@ impl Pair<'_> {
         match copied {
             // The digest after the copy covers these rows.
             Some(_) => Ok(()),
-            None => self.verify(&batches).await,
+            None => {
+                self.verify(&batches).await?;
+                self.require_references(&batches, wait).await
+            }
         }
     }
 

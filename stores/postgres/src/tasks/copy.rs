@@ -23,6 +23,7 @@ use super::{
     pair::Pair,
     position::Position,
     records::{NOT_SERVING, Records, SERVING},
+    references,
     rows::refuse_unowned_rows_sql,
     session::update,
     space::no_room,
@@ -156,7 +157,11 @@ impl PostgresMover {
         }
         let checks = self.check_copy(&pair, outgoing, resumed.is_some());
         self.yielding(task, &[source, target], checks).await?;
-        *self.last_check.lock().await = Some((pair.stamps.clone(), pair.catalog.clone()));
+        *self.last_check.lock().await = Some((
+            pair.stamps.clone(),
+            pair.catalog.clone(),
+            pair.references.clone(),
+        ));
         if !incoming.is_named {
             // The first check spares a database in use from the locks. The second sees its last writes.
             let empty = refuse_unowned_rows_sql(
@@ -199,6 +204,8 @@ impl PostgresMover {
             problems.extend(consumers::unprepared(&pair.target.connection, &self.config).await?);
             Problem::refuse(problems)?;
         }
+        pair.require_references(&pair.everything(), references::WAIT)
+            .await?;
         let scope = stored_rows::Scope::Move {
             slots: &pair.source.slots,
             has_failed: has_begun && !resumes,
@@ -225,7 +232,8 @@ impl PostgresMover {
         target
             .change(&format!("{empty}; {}", update(&task.slots, STAGE)))
             .await?;
-        self.erase(target, tables, &claimed.incoming).await?;
+        self.erase(&self.config, target, tables, &claimed.incoming)
+            .await?;
         self.require_room(target, self.estimate(&task.slots).await)
             .await?;
         source.clear_changes().await?;
@@ -328,8 +336,8 @@ impl PostgresMover {
             loader.write(at, values).await.map_err(replay_failure)?;
         }
         loader.flush().await.map_err(replay_failure)?;
-        // The catch-up trims the log, after which this copy could no longer be resumed.
-        let finish = format!("{}; COMMIT", update(&task.slots, "completed_by = NULL"));
+        // The position stays, because the task can still fail or its report be lost.
+        let finish = format!("{}; COMMIT", update(&task.slots, &position.store_sql()));
         try_join!(target.change(&finish), source.run("COMMIT"))?;
         Ok(())
     }

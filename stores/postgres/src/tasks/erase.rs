@@ -12,6 +12,7 @@ use super::{
     session::{Session, USE_INDEXES, update},
 };
 use crate::{
+    TablesFile,
     catalog::{Catalog, Leaf, Table},
     install::check_installed,
     quote::literal,
@@ -30,14 +31,14 @@ impl PostgresMover {
         self.require_owners(task, &records).await?;
         // A move that was canceled over a failed requirement has no rows, and must still end.
         if !copied_slots(&records).is_empty() {
-            self.catalogs.attach(&session.connection).await?;
-            check_installed(&session.connection, &self.config, false).await?;
-            let catalog = Catalog::read(&session.connection, &self.config).await?;
+            let config = self.listed_on(&session).await?;
+            check_installed(&session.connection, &config, false).await?;
+            let catalog = Catalog::read(&session.connection, &config).await?;
             session.disable_triggers().await?;
             self.yielding(
                 task,
                 &[&session],
-                self.erase(&session, &catalog.tables, &records),
+                self.erase(&config, &session, &catalog.tables, &records),
             )
             .await?;
             // A partition that was attached or renamed meanwhile may have been passed over.
@@ -50,6 +51,23 @@ impl PostgresMover {
                 .await?;
         }
         Ok(Output::default())
+    }
+
+    /// The tables file without the tables that a migration has yet to create, which may wait for this deletion.
+    async fn listed_on(&self, session: &Session) -> Result<TablesFile> {
+        let names = Vec::from_iter(self.config.tables.iter().map(|it| literal(&it.sql())));
+        let query = format!(
+            "SELECT to_regclass(name) IS NOT NULL FROM unnest(ARRAY[{}]) name",
+            names.join(", ")
+        );
+        let mut exists = session.rows(&query).await?.into_iter();
+        let mut file = self.config.clone();
+        (file.config.tables).retain(|_| exists.next().is_some_and(|row| row.get(0)));
+        // The cache holds the answers for the whole file.
+        if file.tables.len() == names.len() {
+            self.catalogs.attach(&session.connection).await?;
+        }
+        Ok(file)
     }
 
     async fn require_owners(&self, task: &Task, copies: &Records) -> Result {
@@ -87,6 +105,7 @@ impl PostgresMover {
     /// Erases the copies among `records`, in short transactions, and leaves them staged.
     pub(super) async fn erase(
         &self,
+        config: &TablesFile,
         session: &Session,
         tables: &[Table],
         records: &Records,
@@ -97,7 +116,7 @@ impl PostgresMover {
         }
         session.change(&update(slots, STAGE)).await?;
         let occupied = occupied_leaves(session, tables, slots).await?;
-        for step in session.erasure_order(&self.config).await? {
+        for step in session.erasure_order(config).await? {
             match step {
                 Step::Table(at) => {
                     for leaf in &occupied[at] {

@@ -14,6 +14,7 @@ mod pair;
 mod position;
 mod progress;
 mod records;
+mod references;
 mod reinstalled;
 mod rows;
 mod session;
@@ -76,7 +77,7 @@ impl PostgresMover {
         config: TablesFile,
         bytes_per_second: Option<NonZeroU64>,
     ) -> Result<Self, Error> {
-        config.tls.connector()?;
+        config.tls.connector(config.verifies_host)?;
         Ok(Self {
             config,
             throttle: Throttle::new(bytes_per_second),

@@ -7,6 +7,7 @@ use tokio_postgres::types::Type;
 
 use super::{
     PostgresMover, Result, copy_again,
+    references::Reference,
     rows::Selection,
     session::{Session, USE_INDEXES},
 };
@@ -23,14 +24,15 @@ const RESERVE_SPACE: &str = "SET LOCAL work_mem = '64kB';
     DECLARE ballast CURSOR FOR SELECT * FROM generate_series(1, 10000); MOVE ballast;
     SET LOCAL work_mem = '32MB'";
 
-/// The stamps and catalog of two members that met the requirements.
-pub(super) type Checked = ([String; 2], Catalog);
+/// The stamps, catalog and references of two members that met the requirements.
+pub(super) type Checked = ([String; 2], Catalog, Vec<Reference>);
 
 pub(super) struct Pair<'a> {
     pub config: &'a TablesFile,
     pub source: &'a Session,
     pub target: &'a Session,
     pub catalog: Catalog,
+    pub references: Vec<Reference>,
     /// The result of `stamp.sql` on the source and on the target.
     pub stamps: [String; 2],
     /// The constraints that the target has yet to add.
@@ -71,6 +73,7 @@ impl<'a> Pair<'a> {
             source,
             target,
             catalog,
+            references: Reference::read(target, config).await?,
             lacking,
             stamps: stamps?.into(),
         })
@@ -89,7 +92,7 @@ impl<'a> Pair<'a> {
         earlier: Option<Checked>,
     ) -> Result<Self> {
         let config = &mover.config;
-        if let Some((stamps, catalog)) = earlier
+        if let Some((stamps, catalog, references)) = earlier
             && try_join!(stamp(config, source), stamp(config, target))
                 .is_ok_and(|now| stamps == <[String; 2]>::from(now))
         {
@@ -99,6 +102,7 @@ impl<'a> Pair<'a> {
                 source,
                 target,
                 catalog,
+                references,
                 stamps,
                 lacking: Vec::new(),
             });

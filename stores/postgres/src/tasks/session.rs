@@ -6,7 +6,7 @@ use annulus_mover::{Member, Task, TaskError, Token};
 use tokio_postgres::{Row, error::SqlState};
 
 use super::Result;
-use crate::{Connection, Error, TablesFile, connect, error::At as _, quote::literal};
+use crate::{Connection, Error, TablesFile, error::At as _, quote::literal};
 
 /// The SQLSTATE of a failed token check. Its detail is the stored token as JSON.
 const SUPERSEDED: &str = "AN010";
@@ -30,13 +30,7 @@ pub(super) struct Session {
 
 impl Session {
     pub async fn open(config: &TablesFile, task: &Task, member: &Member) -> Result<Self, Error> {
-        Self::attach(
-            config,
-            connect(config, &member.address).await?,
-            task,
-            member,
-        )
-        .await
+        Self::attach(config, config.connect(&member.address).await?, task, member).await
     }
 
     /// Opens a session that holds no claim. A task ends the sessions that are named after older tokens, and no slot

@@ -76,8 +76,13 @@ impl PostgresMover {
             if erases_copy {
                 let catalog = Catalog::read(&target.connection, &self.config).await?;
                 target.disable_triggers().await?;
-                self.erase(&target, &catalog.tables, &target.records(task).await?)
-                    .await?;
+                self.erase(
+                    &self.config,
+                    &target,
+                    &catalog.tables,
+                    &target.records(task).await?,
+                )
+                .await?;
                 target.run(&vacuum).await?;
             }
             Ok::<_, TaskError>(())

@@ -11,7 +11,9 @@ use super::{
     copy_again,
     locks::SlotChange,
     pair::Pair,
+    position::Position,
     records::{FENCED, Records, SERVING, STAGED},
+    references,
     session::{Session, update},
 };
 use crate::quote::literal;
@@ -83,6 +85,11 @@ impl PostgresMover {
 
     async fn catch_up_claimed(&self, task: &Task, claimed: &Claimed) -> Result<Output> {
         claimed.require_copy()?;
+        if Position::stored(&claimed.incoming).is_some() {
+            // No copy can be resumed once the log is trimmed, or after a failed verification.
+            let forget = update(&task.slots, "completed_by = NULL");
+            claimed.target.change(&forget).await?;
+        }
         self.require_room(&claimed.target, 0).await?;
         // After a failed fence, a broken requirement must fail here, before another full verification.
         let cursor = Cursor::of(task)?;
@@ -184,7 +191,7 @@ impl Pair<'_> {
     /// Applies the backlog, and returns its number of keys.
     async fn advance(&self) -> Result<i64> {
         self.begin().await?;
-        let keys = self.replay().await?;
+        let keys = self.replay(references::WAIT).await?;
         self.commit().await?;
         Ok(keys)
     }
@@ -207,8 +214,10 @@ impl Pair<'_> {
                 .await?;
         }
         self.begin().await?;
-        self.replay().await?;
+        self.replay(references::WAIT).await?;
         self.verify(&self.everything()).await?;
+        self.require_references(&self.everything(), references::WAIT)
+            .await?;
         self.commit().await
     }
 
@@ -234,7 +243,7 @@ impl Pair<'_> {
     /// Applies the last changes. The log stays until the activation, which saves a commit during the pause.
     async fn complete(&self) -> Result {
         self.begin().await?;
-        self.replay().await?;
+        self.replay(references::WAIT_IN_PAUSE).await?;
         let mark = update(
             &self.target.slots,
             &format!("completed_by = '{}'", self.target.token),

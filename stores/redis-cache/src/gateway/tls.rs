@@ -13,6 +13,7 @@ use annulus_security::{
         crypto::{CryptoProvider, ring},
         pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
         server::WebPkiClientVerifier,
+        version::TLS13,
     },
     tokio_rustls::{TlsAcceptor, TlsConnector},
 };
@@ -59,7 +60,7 @@ fn roots(ca: Option<&Path>) -> io::Result<RootCertStore> {
 
 pub(super) fn connector(files: &RedisTls) -> io::Result<TlsConnector> {
     let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .with_root_certificates(roots(files.ca.as_deref())?);
     let config = match files.identity.as_ref().map(identity).transpose()? {
@@ -78,7 +79,7 @@ pub(super) fn acceptor(own: &(PathBuf, PathBuf), ca: Option<&Path>) -> io::Resul
     };
     let (chain, key) = identity(own)?;
     let config = ServerConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key);

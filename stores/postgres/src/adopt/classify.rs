@@ -1,0 +1,341 @@
+//! Guesses from foreign keys and names whether each table is sharded, shared or local.
+
+use std::{cmp::Reverse, collections::BTreeMap, fmt};
+
+use serde::Deserialize;
+
+/// The tables in which common tools record the migrations that they have applied.
+const LEDGERS: [&str; 16] = [
+    "__EFMigrationsHistory",
+    "__diesel_schema_migrations",
+    "__drizzle_migrations",
+    "_prisma_migrations",
+    "_sqlx_migrations",
+    "SequelizeMeta",
+    "alembic_version",
+    "ar_internal_metadata",
+    "atlas_schema_revisions",
+    "databasechangelog",
+    "django_migrations",
+    "flyway_schema_history",
+    "goose_db_version",
+    "knex_migrations",
+    "migrations",
+    "schema_migrations",
+];
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Table {
+    id: u32,
+    pub schema: String,
+    pub name: String,
+    pub columns: Vec<Column>,
+    keys: Vec<Key>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Column {
+    pub name: String,
+    is_required: bool,
+    /// The class of its type, if a tenant can have that type.
+    pub kind: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Key {
+    parent: u32,
+    /// Each of its columns, and the parent's.
+    columns: Vec<(String, String)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    /// With the name of its tenant column.
+    Sharded(String),
+    Shared,
+    Local,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Verdict {
+    pub class: Class,
+    pub reason: String,
+    /// Whether the schema leaves no reasonable doubt.
+    pub is_certain: bool,
+}
+
+impl Table {
+    pub fn column(&self, name: &str) -> Option<&Column> {
+        self.columns.iter().find(|it| it.name == name)
+    }
+
+    fn requires(&self, key: &Key) -> bool {
+        let mut columns = key.columns.iter();
+        columns.all(|(name, _)| self.column(name).is_some_and(|it| it.is_required))
+    }
+
+    /// Whether a column's name says that it points to this table, as `org_id` does for `shop_orgs`.
+    fn is_named_by(&self, column: &str) -> bool {
+        let plain = |text: &str| text.to_lowercase().replace('_', "");
+        let column = plain(column);
+        let Some(stem) = column.strip_suffix("id").filter(|it| !it.is_empty()) else {
+            return false;
+        };
+        let plurals = [
+            stem.to_owned(),
+            format!("{stem}s"),
+            format!("{stem}es"),
+            format!("{}ies", stem.trim_end_matches('y')),
+        ];
+        let unprefixed = self.name.split_once('_').map(|it| it.1);
+        let mut names = [Some(&*self.name), unprefixed].into_iter().flatten();
+        names.any(|name| plurals.contains(&plain(name)))
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.schema {
+            "public" => f.write_str(&self.name),
+            schema => write!(f, "{schema}.{}", self.name),
+        }
+    }
+}
+
+struct Schema<'a> {
+    tables: &'a [Table],
+    root: &'a Table,
+    tenant: &'a Column,
+    verdicts: BTreeMap<u32, Verdict>,
+}
+
+/// Returns a verdict for each table. `tenant` is a column of `root`.
+pub(super) fn classify(tables: &[Table], root: &Table, tenant: &Column) -> Vec<Verdict> {
+    let first = certain(
+        Class::Sharded(tenant.name.clone()),
+        "--tenant names it".to_owned(),
+    );
+    let mut schema = Schema {
+        tables,
+        root,
+        tenant,
+        verdicts: [(root.id, first)].into(),
+    };
+    // Each finding can give a stronger rule another table, so the search starts again from the top.
+    let rules = [
+        Schema::by_tenant_column,
+        Schema::by_required_parent,
+        Schema::by_referrer,
+        Schema::by_optional_key,
+        Schema::by_shared_parents,
+    ];
+    while rules.into_iter().any(|rule| schema.apply(rule)) {}
+    let verdict = |table: &Table| schema.verdicts.get(&table.id).cloned();
+    Vec::from_iter(
+        tables
+            .iter()
+            .map(|it| verdict(it).unwrap_or_else(|| schema.unrelated(it))),
+    )
+}
+
+fn certain(class: Class, reason: String) -> Verdict {
+    Verdict {
+        class,
+        reason,
+        is_certain: true,
+    }
+}
+
+fn doubtful(class: Class, reason: String) -> Verdict {
+    Verdict {
+        is_certain: false,
+        ..certain(class, reason)
+    }
+}
+
+impl<'a> Schema<'a> {
+    /// Returns whether the rule decided on any table.
+    fn apply(&mut self, rule: fn(&Self, &Table) -> Option<Verdict>) -> bool {
+        let open = self
+            .tables
+            .iter()
+            .filter(|it| !self.verdicts.contains_key(&it.id));
+        let found = Vec::from_iter(open.filter_map(|it| Some((it.id, rule(self, it)?))));
+        let has_found = !found.is_empty();
+        self.verdicts.extend(found);
+        has_found
+    }
+
+    fn table(&self, id: u32) -> Option<&'a Table> {
+        self.tables.iter().find(|it| it.id == id)
+    }
+
+    fn tenant_of(&self, id: u32) -> Option<&str> {
+        match &self.verdicts.get(&id)?.class {
+            Class::Sharded(tenant) => Some(tenant),
+            Class::Shared | Class::Local => None,
+        }
+    }
+
+    /// The table's columns that a foreign key pairs with a tenant column.
+    fn paired<'t>(&self, table: &'t Table) -> Vec<&'t Column> {
+        let is_paired = |column: &&Column| {
+            table.keys.iter().any(|key| {
+                let mut pairs = key.columns.iter();
+                pairs.any(|(own, theirs)| {
+                    *own == column.name && self.tenant_of(key.parent) == Some(theirs)
+                })
+            })
+        };
+        table.columns.iter().filter(is_paired).collect()
+    }
+
+    /// How many sharded tables have a tenant column of this name.
+    fn uses(&self, name: &str) -> usize {
+        let tenants = self.verdicts.keys().filter_map(|id| self.tenant_of(*id));
+        tenants
+            .filter(|it| *it == name && !it.eq_ignore_ascii_case("id"))
+            .count()
+    }
+
+    fn is_named_like_tenant(&self, column: &Column) -> bool {
+        column.kind == self.tenant.kind
+            && (self.uses(&column.name) > 0
+                || self.tenant.name.eq_ignore_ascii_case("id")
+                    && self.root.is_named_by(&column.name))
+    }
+
+    /// The name for a tenant column that the fixes will add.
+    fn usual_name(&self) -> String {
+        let tenants = self.verdicts.keys().filter_map(|id| self.tenant_of(*id));
+        let usual = tenants.min_by_key(|it| (Reverse(self.uses(it)), *it));
+        usual
+            .filter(|it| self.uses(it) > 0)
+            .unwrap_or("tenant_id")
+            .to_owned()
+    }
+
+    fn by_tenant_column(&self, table: &Table) -> Option<Verdict> {
+        let paired = self.paired(table);
+        let named = table
+            .columns
+            .iter()
+            .filter(|it| self.is_named_like_tenant(it));
+        // A null in a column of another name, such as `last_org_id`, is no sign of ownership.
+        let mut candidates =
+            Vec::from_iter(named.chain(paired.iter().copied().filter(|it| it.is_required)));
+        candidates.sort_by_key(|it| !it.is_required);
+        let column = *candidates.first()?;
+        let class = Class::Sharded(column.name.clone());
+        let name = &column.name;
+        Some(match paired.iter().find(|it| it.name != *name) {
+            Some(other) => doubtful(
+                class,
+                format!(
+                    "both {name} and {} hold a tenant, and a row moves with only one",
+                    other.name
+                ),
+            ),
+            None if !column.is_required => doubtful(
+                class,
+                format!(
+                    "{name} holds a tenant but allows NULL. If its rows belong to no tenant, it is a [[reference]]"
+                ),
+            ),
+            None if paired.is_empty() => certain(
+                class,
+                format!("{name} has the name and type of the tenant column"),
+            ),
+            None => certain(class, format!("a foreign key makes {name} a tenant")),
+        })
+    }
+
+    fn sharded_parent(&self, table: &Table, is_required: bool) -> Option<&'a Table> {
+        let mut keys = table
+            .keys
+            .iter()
+            .filter(|it| self.tenant_of(it.parent).is_some());
+        self.table(keys.find(|it| table.requires(it) == is_required)?.parent)
+    }
+
+    fn by_required_parent(&self, table: &Table) -> Option<Verdict> {
+        let (parent, name) = (self.sharded_parent(table, true)?, self.usual_name());
+        let reason = format!(
+            "each row belongs to one of {parent}. The fixes from `install` add {name}, which a trigger fills"
+        );
+        Some(certain(Class::Sharded(name), reason))
+    }
+
+    fn by_referrer(&self, table: &Table) -> Option<Verdict> {
+        let referrer = self.tables.iter().find(|it| {
+            self.verdicts.contains_key(&it.id) && it.keys.iter().any(|key| key.parent == table.id)
+        })?;
+        let reason = format!("{referrer} points to it, so every shard needs its rows");
+        Some(match self.sharded_parent(table, false) {
+            Some(parent) => doubtful(
+                Class::Shared,
+                format!(
+                    "{reason}. Its own foreign key to the sharded table {parent} must then be dropped"
+                ),
+            ),
+            None => certain(Class::Shared, reason),
+        })
+    }
+
+    fn by_optional_key(&self, table: &Table) -> Option<Verdict> {
+        let parent = self.sharded_parent(table, false)?;
+        let name = self
+            .paired(table)
+            .first()
+            .map_or_else(|| self.usual_name(), |it| it.name.clone());
+        let reason = format!(
+            "its foreign key to {parent} allows NULL, so some rows may have no tenant. Fill {name} in every row, or drop that key"
+        );
+        Some(doubtful(Class::Sharded(name), reason))
+    }
+
+    fn by_shared_parents(&self, table: &Table) -> Option<Verdict> {
+        let is_shared = |key: &&Key| {
+            self.verdicts
+                .get(&key.parent)
+                .is_some_and(|it| it.class == Class::Shared)
+        };
+        let parent = self.table(table.keys.iter().find(is_shared)?.parent)?;
+        Some(doubtful(
+            Class::Shared,
+            format!(
+                "it points to the shared table {parent}, and to no sharded one. If one shard is enough for it, it is [[local]]"
+            ),
+        ))
+    }
+
+    fn unrelated(&self, table: &Table) -> Verdict {
+        if LEDGERS.contains(&&*table.name) {
+            return certain(
+                Class::Shared,
+                "it records migrations, so a new shard needs a copy".to_owned(),
+            );
+        }
+        let sharded = self
+            .tables
+            .iter()
+            .filter(|it| self.tenant_of(it.id).is_some());
+        let mut links = sharded.flat_map(|parent| {
+            let columns = table
+                .columns
+                .iter()
+                .filter(|it| parent.is_named_by(&it.name));
+            columns.map(move |column| (&column.name, parent))
+        });
+        let reason = match links.next() {
+            Some((column, parent)) => format!(
+                "{column} may point to {parent} without a foreign key. If so, add that key and make this a [[table]], or a move leaves its rows behind"
+            ),
+            None => {
+                "nothing links it to a tenant. If every shard needs its rows, it is a [[reference]]"
+                    .to_owned()
+            }
+        };
+        doubtful(Class::Local, reason)
+    }
+}

@@ -1,0 +1,128 @@
+//! Finds the problems that SQL can correct, and those among them whose rows need a decision first.
+
+use serde::Deserialize;
+
+use crate::{
+    Connection, Error, Problem, Review, TablesFile, catalog,
+    error::At as _,
+    repair::{Kind, Repair, Statement},
+};
+
+const REPAIRS: &str = include_str!("../../sql/catalog/repairs.sql");
+const RENUMBERING: &str = include_str!("../../sql/catalog/renumbering.sql");
+/// Shards that numbered their rows alike share their lowest values.
+const LOWEST_VALUES: u32 = 1_000;
+
+#[derive(Deserialize)]
+struct Candidate {
+    #[serde(flatten)]
+    repair: Repair,
+    obstacle: Option<String>,
+    advice: Option<String>,
+    provides: Option<String>,
+    needs: Option<Vec<String>>,
+}
+
+async fn candidates(db: &Connection, config: &TablesFile) -> Result<Vec<Candidate>, Error> {
+    catalog::objects(db, config, REPAIRS).await
+}
+
+/// For a task's error, which has no room for the SQL.
+pub(super) async fn briefly(db: &Connection, config: &TablesFile) -> Result<Vec<Problem>, Error> {
+    let fix = "run `annulus postgres install --tables FILE ADDRESS`, which prints the SQL";
+    let found = candidates(db, config).await?.into_iter();
+    Ok(Vec::from_iter(
+        found.map(|it| Problem::new(db, it.repair.message, fix)),
+    ))
+}
+
+/// With `reads_rows`, it scans the tables that each repair would validate.
+pub(crate) async fn review(
+    db: &Connection,
+    config: &TablesFile,
+    reads_rows: bool,
+    review: &mut Review,
+) -> Result<(), Error> {
+    let mut lacking = Vec::new();
+    for candidate in candidates(db, config).await? {
+        let advice = candidate.advice.unwrap_or_default();
+        let mut needs = candidate.needs.iter().flatten();
+        let decision = if let Some(table) = needs.find(|it| lacking.contains(*it)) {
+            Some(format!("first settle the tenant column of {table}"))
+        } else if candidate.repair.statements.is_empty() {
+            Some(advice)
+        } else if let Some(rows) = candidate.obstacle.filter(|_| reads_rows) {
+            obstruction(db, &rows, &advice).await?
+        } else {
+            None
+        };
+        if let Some(fix) = decision {
+            lacking.extend(candidate.provides);
+            (review.decisions).push(Problem::new(db, candidate.repair.message, fix));
+        } else {
+            review.repairs.push(Repair {
+                address: db.address().to_owned(),
+                ..candidate.repair
+            });
+        }
+    }
+    Ok(())
+}
+
+async fn obstruction(db: &Connection, rows: &str, advice: &str) -> Result<Option<String>, Error> {
+    // With a limit, the planner would expect an early match, and choose a plan that is slow without one.
+    let count = format!("SELECT count(*) FROM ({rows}) found");
+    match db.query_typed_one(&count, &[]).await.at(db.address()) {
+        Err(error)
+            if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_FUNCTION) =>
+        {
+            Ok(Some("give both tenant columns the same type".to_owned()))
+        }
+        result => Ok(Some(result?.get::<_, i64>(0))
+            .filter(|count| *count > 0)
+            .map(|count| format!("{advice}. `{rows}` returns the {count} row(s)"))),
+    }
+}
+
+/// A migration that fills a new table numbers its rows from 1 on every shard. They would collide in a later move.
+pub(crate) async fn renumbering(
+    config: &TablesFile,
+    members: &[Connection],
+) -> Result<Vec<Repair>, Error> {
+    let mut repairs = Vec::new();
+    for db in members {
+        for row in catalog::query(db, config, RENUMBERING).await? {
+            let [table, column, code] =
+                ["table", "column", "code"].map(|it| row.get::<_, &str>(it));
+            let lowest = format!(
+                "SELECT ARRAY(SELECT {column}::bigint FROM {table} WHERE {column} < {} ORDER BY {column} LIMIT {LOWEST_VALUES})",
+                row.get::<_, i64>("seqmin")
+            );
+            let lowest = db.query_typed_one(&lowest, &[]).await.at(db.address())?;
+            let shared = format!(
+                "SELECT FROM {table} WHERE {column} = ANY (ARRAY{:?}::bigint[]) LIMIT 1",
+                lowest.get::<_, Vec<i64>>(0)
+            );
+            for other in members.iter().filter(|it| it.address() != db.address()) {
+                let found = other.query_typed(&shared, &[]).await.at(other.address())?;
+                if found.is_empty() {
+                    continue;
+                }
+                repairs.push(Repair {
+                    address: db.address().to_owned(),
+                    message: format!(
+                        "{table}.{column} has values that {} also has, so a move between them would fail. The fix renumbers \
+                         the rows here, and the foreign keys to them, but no other copy of the values",
+                        other.address()
+                    ),
+                    statements: vec![Statement(Kind::Scan, String::new(), code.to_owned())],
+                    blocks_writes: true,
+                    is_additive: false,
+renumbers: true,
+                });
+                break;
+            }
+        }
+    }
+    Ok(repairs)
+}

@@ -1,0 +1,168 @@
+"""`init` drafts the tables file, and one script fixes the schema."""
+
+import re
+import subprocess
+
+from harness.pg_case import NOT_ENTERED, TABLES
+from harness.pg_server import APP, MOVER, NEWEST
+from owned_case import FIXES, REFUSED, OwnedCase
+
+BASE = """
+CREATE TABLE users (id bigserial PRIMARY KEY);
+CREATE TABLE orgs (id bigserial PRIMARY KEY, owner_id bigint REFERENCES users);
+CREATE TABLE posts (id bigserial PRIMARY KEY, org_id bigint NOT NULL REFERENCES orgs);
+INSERT INTO users DEFAULT VALUES;
+INSERT INTO orgs (owner_id) SELECT 1 FROM generate_series(1, 12);
+INSERT INTO posts (org_id) SELECT id FROM orgs ORDER BY id;
+"""
+# Ten tables with every kind of problem. Row n of each belongs to tenant n.
+GROUP = """
+CREATE TABLE docs_N (id serial PRIMARY KEY, org_id bigint NOT NULL REFERENCES orgs, post_id bigint REFERENCES posts,
+    parent_id int REFERENCES docs_N ON DELETE CASCADE);
+CREATE TABLE tags_N (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, org_id bigint REFERENCES orgs);
+CREATE TABLE docs_tags_N (doc_id int NOT NULL REFERENCES docs_N ON DELETE CASCADE, tag_id int NOT NULL REFERENCES tags_N);
+CREATE UNIQUE INDEX ON docs_tags_N (doc_id, tag_id);
+CREATE TABLE "Pages N" (id int PRIMARY KEY, "doc's" int NOT NULL REFERENCES docs_N ON DELETE CASCADE);
+CREATE TABLE lines_N (id int PRIMARY KEY, page int NOT NULL REFERENCES "Pages N" ON DELETE CASCADE, author bigint REFERENCES users);
+CREATE TABLE keys_N (org_id bigint NOT NULL, name text NOT NULL, UNIQUE (org_id, name));
+CREATE TABLE history_N (org_id bigint NOT NULL, what text);
+CREATE TABLE events_N (doc_id int NOT NULL REFERENCES docs_N ON DELETE CASCADE, day int NOT NULL, UNIQUE (doc_id, day)) PARTITION BY RANGE (day);
+CREATE TABLE events_N_all PARTITION OF events_N DEFAULT;
+CREATE TABLE watchers_N (id int PRIMARY KEY, doc_id int NOT NULL REFERENCES docs_N ON DELETE CASCADE, user_id bigint NOT NULL REFERENCES users);
+CREATE TABLE jobs_N (id int PRIMARY KEY);
+INSERT INTO docs_N (org_id, post_id) SELECT id, id FROM orgs ORDER BY id;
+INSERT INTO tags_N (org_id) SELECT id FROM orgs ORDER BY id;
+INSERT INTO docs_tags_N SELECT id, id FROM orgs;
+INSERT INTO "Pages N" SELECT id, id FROM orgs;
+INSERT INTO lines_N SELECT id, id, 1 FROM orgs;
+INSERT INTO keys_N SELECT id, 'k' FROM orgs;
+INSERT INTO history_N SELECT id, 'twice' FROM orgs, generate_series(1, 2);
+INSERT INTO events_N SELECT id, 1 FROM orgs;
+INSERT INTO watchers_N SELECT id, id, 1 FROM orgs;
+"""
+COUNTS = """SELECT sum((xpath('//n/text()', query_to_xml(
+        format('SELECT count(*) AS n FROM %s', oid::regclass), false, true, '')))[1]::text::int)
+    FROM pg_class WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace AND relname <> 'users'"""
+
+
+def groups(count):
+    return "".join(re.sub(r"(?<=[_ ])N(?![A-Z])", str(n), GROUP) for n in range(count))
+
+
+class Adoption(OwnedCase):
+    def test_a_hundred_tables_need_init_one_script_and_one_more_install(self):
+        first = self.database_with(BASE + groups(10))
+        before = first.sql(COUNTS)
+        draft = self.init(first, "orgs.id")
+        sizes = [len(draft[it]) for it in ("table", "reference", "local")]
+        self.assertEqual(sizes, [92, 1, 10])
+        self.grant()
+        report = self.postgres("install", first, code=REFUSED)
+        self.assertNotIn("[...]", report)
+        self.assertIn("Fixes that run under traffic (150)", report)
+        self.assertIn("block writes to their table while they read it (30)", report)
+        self.assertNotIn("your decision", report)
+        self.run_fixes(first)
+        self.postgres("install", first)
+        self.assertEqual(first.sql(COUNTS), before)
+        self.assertEqual(first.sql("SELECT * FROM lines_9 WHERE org_id <> id"), [])
+
+    def test_each_fix_runs_as_printed_under_enforcement_and_the_rows_then_move(self):
+        first = self.database_with(BASE)
+        self.init(first, "orgs.id")
+        self.install()
+        self.start_ring()
+        first.sql(f"SELECT annulus.enter_all(); {groups(1)}", user=APP)
+        self.init(first, "orgs.id")
+        report = self.postgres("install", first, code=REFUSED)
+        for fix in re.findall(r"fix: (.*;)$", report, re.MULTILINE):
+            first.psql(fix, user=APP)
+        self.install()
+        with first.entered(self.slot(3)) as db:
+            added = db.execute('INSERT INTO "Pages 0" VALUES (99, 3) RETURNING org_id')
+            self.assertEqual(added.fetchall(), [(3,)])
+        [(before,)] = first.sql(COUNTS)
+        second = self.database_with(on=NEWEST)
+        self.prepare(second)
+        self.join(second)
+        self.finish_deletions()
+        [(kept,)], [(moved,)] = first.sql(COUNTS), second.sql(COUNTS)
+        self.assertEqual(kept + moved, before)
+        self.assertGreater(min(kept, moved), 0)
+
+    def test_rows_that_would_fail_a_fix_are_a_decision_and_stay(self):
+        shard = self.database_with(f"""{BASE} {groups(1)}
+            UPDATE docs_tags_0 SET tag_id = 2 WHERE doc_id = 1;
+            CREATE TABLE models (id int PRIMARY KEY, org_id bigint REFERENCES orgs);
+            CREATE TABLE prices (id int PRIMARY KEY, model_id int NOT NULL REFERENCES models);
+            INSERT INTO models VALUES (1, NULL); INSERT INTO prices VALUES (1, 1)""")
+        before = shard.sql(COUNTS)
+        self.init(shard, "orgs.id")
+        self.grant()
+        self.postgres("install --dry-run", shard, code=REFUSED)
+        self.assertFalse((self.directory / FIXES).exists())
+        report = self.postgres("install", shard, code=REFUSED)
+        decisions = report.partition("need your decision (4)")[2]
+        for name in ["docs_tags_0_tag_id_fkey", "models.org_id", "public.prices"]:
+            self.assertIn(name, decisions)
+        for query in re.findall(r"`(SELECT .*)` returns the 1 row", decisions):
+            self.assertEqual(len(shard.sql(query)), 1)
+        self.run_fixes(shard, user=MOVER)
+        report = self.postgres("install", shard, code=REFUSED)
+        self.assertIn("found 4 problem(s)", report)
+        self.assertEqual(shard.sql(COUNTS), before)
+
+    def test_a_renamed_key_gets_a_new_trigger_and_a_misspelled_tenant_no_column(self):
+        notes = "CREATE TABLE notes (id int PRIMARY KEY, post bigint NOT NULL REFERENCES posts)"
+        shard = self.database_with(BASE + notes)
+        self.init(shard, "orgs.id")
+        self.grant()
+        for change in ["", "ALTER TABLE notes RENAME post TO post_id"]:
+            shard.sql(change, user=APP)
+            self.postgres("install", shard, code=REFUSED)
+            self.run_fixes(shard)
+            self.postgres("install", shard)
+        added = shard.sql("INSERT INTO notes VALUES (1, 5) RETURNING org_id")
+        self.assertEqual(added, [(5,)])
+        self.write_tables(["posts"], tenant="orgid")
+        report = self.postgres("install", shard, code=REFUSED)
+        self.assertIn("or correct `tenant`", report)
+        self.assertNotIn("ADD COLUMN", report)
+
+    def test_the_draft_gives_a_reason_for_each_table_and_marks_the_doubtful(self):
+        shard = self.database_with(f"""{BASE}
+            ALTER TABLE users ADD last_org bigint REFERENCES orgs;
+            CREATE SCHEMA "a.b" CREATE TABLE "new
+line" (id int PRIMARY KEY, "orgId" int NOT NULL);
+            CREATE TABLE transfers (id int PRIMARY KEY, payer bigint NOT NULL REFERENCES orgs, payee bigint NOT NULL REFERENCES orgs);
+            CREATE TABLE post_bodies (post_id bigint PRIMARY KEY);
+            CREATE TABLE schema_migrations (version text PRIMARY KEY)""")
+        draft = self.init(shard, "public.orgs.id")
+        odd = {"schema": "a.b", "name": "new\nline", "tenant": "orgId"}
+        self.assertIn(odd, draft["table"])
+        text = (self.directory / TABLES).read_text()
+        marked = re.findall(r'# DECIDE\. (\w+): .*\n.*\nname = "(.*)"', text)
+        expected = [("Sharded", "transfers"), ("Shared", "users")]
+        self.assertEqual(marked, [*expected, ("Local", "post_bodies")])
+        self.assertIn("post_id may point to posts without a foreign key", text)
+        self.assertIn({"name": "schema_migrations"}, draft["reference"])
+        for tenant, error in [("orgs.Id", "are id, owner_id"), ("orgs", "no table")]:
+            line = [self.binary, "postgres", "init", "--tenant", tenant, shard.address]
+            result = subprocess.run(line, capture_output=True, text=True, check=False)
+            self.assertEqual((result.returncode, result.stdout), (REFUSED, ""))
+            self.assertIn(error, result.stderr)
+
+    def test_a_test_database_is_enforced_while_empty_and_needs_no_mover(self):
+        shard = self.database_with(BASE + groups(1))
+        self.init(shard, "orgs.id")
+        schema = shard.dump("--schema-only")
+        self.assertIn("own database", self.postgres("prepare-test", shard, code=3))
+        with shard.sibling(f"test_{self.database}", f"OWNER {APP}") as tests:
+            tests.psql(schema, user=APP)
+            for _ in range(2):
+                self.postgres(f"prepare-test --database {tests.name}", tests)
+            with tests.entered(self.slot(7)) as db:
+                db.execute("INSERT INTO orgs VALUES (7)")
+            with self.refused(NOT_ENTERED):
+                tests.sql("TABLE orgs", user=APP)
+            tests.sql("TRUNCATE orgs CASCADE", user=APP)

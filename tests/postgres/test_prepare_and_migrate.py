@@ -1,0 +1,183 @@
+"""`prepare` makes a shard of an empty database, and `migrate` changes all shards."""
+
+import os
+from unittest.mock import patch
+
+from harness.external_ring import RING
+from harness.pg_case import NOT_ENTERED
+from harness.pg_server import APP, MOVER, NEWEST, OLDEST, Postgres
+from harness.processes import wait_until
+from owned_case import REFUSED, OwnedCase
+
+SCHEMA = """
+CREATE TABLE plans (id serial PRIMARY KEY);
+CREATE TABLE jobs (id serial PRIMARY KEY);
+CREATE TABLE orgs (id bigserial PRIMARY KEY, plan int REFERENCES plans);
+CREATE TABLE posts (id serial PRIMARY KEY, org_id bigint NOT NULL REFERENCES orgs);
+INSERT INTO plans DEFAULT VALUES; INSERT INTO jobs DEFAULT VALUES;
+INSERT INTO orgs (plan) SELECT 1 FROM generate_series(1, 20);
+INSERT INTO posts (org_id) SELECT id FROM orgs;
+"""
+MIGRATION = """
+CREATE TABLE boards (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, org_id bigint NOT NULL REFERENCES orgs);
+INSERT INTO boards (org_id) SELECT id FROM orgs;
+ALTER TABLE posts ADD board_id bigint;
+UPDATE posts p SET board_id = (SELECT id FROM boards WHERE org_id = p.org_id);
+ALTER TABLE posts ALTER board_id SET NOT NULL, ADD FOREIGN KEY (board_id) REFERENCES boards;
+"""
+PSQL = ["--", "psql", "-Xq", "-vON_ERROR_STOP=1", "-c"]
+
+
+class ShardsCase(OwnedCase):
+    def setUp(self):
+        super().setUp()
+        self.first = self.database_with(SCHEMA)
+        self.init(self.first, "orgs.id")
+        self.install()
+        self.start_ring()
+
+    def paused(self):
+        return self.annulus(f"status {RING}")["rings"][0].get("paused")
+
+
+class Prepare(ShardsCase):
+    def test_a_prepared_shard_has_the_shared_rows_and_its_own_ids(self):
+        second = self.database_with(on=OLDEST)
+        self.assertIn("would copy", self.prepare(second, "--dry-run"))
+        self.assertEqual(second.sql("SELECT to_regnamespace('annulus')"), [(None,)])
+        for _ in range(2):
+            self.assertIn("prepared", self.prepare(second))
+        counts = [f"(SELECT count(*) FROM {it})" for it in ("plans", "jobs", "orgs")]
+        self.assertEqual(second.sql(f"SELECT {', '.join(counts)}"), [(1, 0, 0)])
+        self.assertEqual(second.sql("SELECT nextval('plans_id_seq')"), [(2,)])
+        self.assertEqual(second.sql("SELECT annulus.enter_all()"), [([],)])
+        with self.refused(NOT_ENTERED):
+            second.sql("TABLE orgs", user=APP)
+        self.join(second)
+        [(last,)] = self.first.sql(
+            "SELECT max(max_value) FROM pg_sequences WHERE sequencename = 'posts_id_seq'"
+        )
+        self.assertGreater(second.sql("SELECT nextval('posts_id_seq')"), [(last,)])
+        self.assertIn("is the shard db2", self.prepare(second, code=REFUSED))
+
+    def test_a_failed_copy_leaves_no_table_and_can_be_repeated(self):
+        second = self.database_with("CREATE TYPE posts AS ()", NEWEST)
+        self.assertIn("psql failed", self.prepare(second, code=REFUSED))
+        second.sql("DROP TYPE posts")
+        broken = self.directory / "pg_dump"
+        broken.write_text("#!/bin/sh\necho 'CREATE TABLE half ();'; exit 1\n")
+        broken.chmod(0o755)
+        with patch.dict(os.environ, PATH=f"{self.directory}:{os.environ['PATH']}"):
+            self.assertIn("pg_dump failed", self.prepare(second, code=REFUSED))
+        self.assertEqual(
+            second.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'public'"), []
+        )
+        self.prepare(second)
+
+    def test_a_database_in_use_is_refused_unchanged(self):
+        for schema, error in [("CREATE TABLE t ()", "but not"), (SCHEMA, "has rows")]:
+            other = self.database_with(schema)
+            before = other.dump()
+            self.assertIn(error, self.prepare(other, code=REFUSED))
+            self.assertEqual(other.dump(), before)
+
+    def test_the_movers_role_is_created_but_the_applications_is_asked_for(self):
+        second = self.add_shard("", Postgres(self.processes, NEWEST))
+        second.sql(f"DROP ROLE {MOVER}, {APP}")
+        self.assertIn(f'CREATE ROLE "{APP}"', self.prepare(second, code=REFUSED))
+        second.sql(f"CREATE ROLE {APP}")
+        with patch.dict(os.environ, PGPASSWORD="secret"):
+            self.prepare(second)
+        [(stored,)] = second.sql(
+            "SELECT rolpassword FROM pg_authid WHERE rolname = %s", MOVER
+        )
+        self.assertTrue(stored.startswith("SCRAM"))
+
+
+class Migrate(ShardsCase):
+    def setUp(self):
+        super().setUp()
+        self.second = self.database_with(on=NEWEST)
+        self.prepare(self.second)
+        self.join(self.second)
+
+    def test_a_new_table_with_a_backfill_and_a_foreign_key_moves_afterward(self):
+        third = self.database_with(on=OLDEST)
+        self.prepare(third, "--from", self.first.address)
+        self.list_table("table", "boards", "org_id")
+        refusal = self.on_ring("migrate", *PSQL, MIGRATION, code=REFUSED)
+        self.assertIn(f"{self.first.address} has 2", refusal)
+        self.assertFalse(self.paused())
+        self.annulus(f"ring discard-retained {RING}")
+        wait_until("the deletions", lambda: not self.moves())
+        self.on_ring("migrate", "--dry-run", *PSQL, MIGRATION)
+        for shard in self.shards.values():
+            self.assertEqual(shard.sql("SELECT to_regclass('boards')"), [(None,)])
+
+        report = self.on_ring("migrate", *PSQL, MIGRATION, code=REFUSED)
+        self.assertIn("boards.id has values that", report)
+        self.assertTrue(self.paused())
+        self.run_fixes(self.first)
+        skips = [f"--skip={it.address}" for it in self.shards.values()]
+        self.on_ring("migrate", *skips, *PSQL, MIGRATION)
+        self.assertFalse(self.paused())
+        with self.refused(NOT_ENTERED):
+            third.sql("TABLE boards", user=APP)
+        self.join(third)
+        for shard in self.first, self.second:
+            self.change("drain", shard)
+            self.settle()
+        linked = "SELECT count(*) FROM posts p JOIN boards b ON (b.id, b.org_id) = (board_id, p.org_id)"
+        self.assertEqual(third.sql(linked), [(20,)])
+
+    def test_renumbering_needs_no_second_run_if_it_is_allowed(self):
+        self.list_table("table", "boards", "org_id")
+        self.finish_deletions()
+        self.on_ring("migrate", "--renumber", *PSQL, MIGRATION)
+        ids = [it.sql("SELECT board_id FROM posts") for it in self.shards.values()]
+        self.assertEqual(len({*ids[0], *ids[1]}), 20)
+
+    def test_a_run_continues_after_fixes_that_reached_only_one_shard(self):
+        self.list_table("table", "likes", "org_id")
+        self.finish_deletions()
+        for shard in self.shards.values():
+            likes = "CREATE TABLE likes (post int PRIMARY KEY REFERENCES posts)"
+            shard.sql(f"SELECT annulus.enter_all(); {likes}", user=APP)
+        self.postgres("install", self.first, code=REFUSED)
+        self.run_fixes(self.first)
+        self.on_ring("migrate", "--", "true")
+        with self.refused(NOT_ENTERED):
+            self.second.sql("SELECT org_id FROM likes", user=APP)
+
+    def test_a_failure_names_the_finished_shards_and_keeps_the_moves_held(self):
+        add = ["--with-old-rows", *PSQL, "ALTER TABLE posts ADD title text"]
+        self.second.sql("ALTER TABLE posts ADD title int")
+        report = self.on_ring("migrate", *add, code=1)
+        self.assertIn(f"psql failed on {self.second.address}", report)
+        self.assertIn(f"add --skip {self.first.address}.", report)
+        self.assertTrue(self.paused())
+        report = self.on_ring("migrate", "--with-old-rows", "--", "true", code=REFUSED)
+        self.assertIn("the schemas differ", report)
+        self.second.sql("ALTER TABLE posts DROP title")
+        self.on_ring("migrate", "--skip", self.first.address, *add)
+        self.assertFalse(self.paused())
+
+    def test_a_url_reaches_each_shard_and_another_pause_stays(self):
+        self.annulus(f"ring pause {RING} --reason incident")
+        url = f"postgres://{{host}}:{{port}}/{self.database}?options={{options}}"
+        count = [
+            "env",
+            "-u",
+            "PGOPTIONS",
+            "psql",
+            "-XAt",
+            url,
+            "-c",
+            "SELECT 'rows', count(*) FROM orgs",
+        ]
+        lines = self.on_ring("migrate", "--with-old-rows", "--", *count).splitlines()
+        counts = [int(it[5:]) for it in lines if it.startswith("rows|")]
+        self.assertEqual((len(counts), sum(counts)), (2, 20))
+        self.assertEqual(self.paused(), "incident")
+        alone = f"migrate --shard {self.first.address} -- true"
+        self.assertIn(f"--ring {RING}", self.postgres(alone, code=REFUSED))

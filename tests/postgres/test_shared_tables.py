@@ -1,0 +1,178 @@
+"""Shared tables may change during moves, and one writer can replicate them without a superuser."""
+
+import itertools
+import os
+from contextlib import suppress
+from unittest.mock import patch
+
+import psycopg
+from harness.pg_case import TABLES, PostgresCase
+from harness.pg_server import APP, MOVER, NEWEST, OLDEST, Postgres
+from harness.processes import HOST, wait_until
+from owned_case import REFUSED, OwnedCase
+
+SCHEMA = """
+CREATE TABLE users (id bigint PRIMARY KEY);
+CREATE TABLE posts (id bigint PRIMARY KEY, tenant_id bigint NOT NULL, author bigint REFERENCES users ON DELETE CASCADE);
+"""
+USERS = '[[reference]]\nname = "users"'
+LACKS = r"db2 lacks 1 row\(s\) of the reference table public.users"
+# What the large hosted services give their administrator.
+HOSTED = f"""
+CREATE ROLE boss LOGIN CREATEDB CREATEROLE BYPASSRLS REPLICATION;
+GRANT pg_monitor, pg_read_all_stats, {APP} TO boss WITH ADMIN OPTION;
+GRANT SET ON PARAMETER session_replication_role TO boss;
+DROP ROLE {MOVER};
+"""
+# Makes a write that only the replay in the pause can see.
+WRITE_AT_FENCE = """
+CREATE FUNCTION late_write() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+    INSERT INTO public.users VALUES (9) ON CONFLICT DO NOTHING;
+    UPDATE public.posts SET author = 9 WHERE id = 1;
+    RETURN NEW;
+END $$;
+CREATE TRIGGER a_late_write BEFORE UPDATE ON annulus.slots
+    FOR EACH ROW WHEN (NEW.state = 'fenced') EXECUTE FUNCTION late_write();
+"""
+
+
+class References(PostgresCase):
+    def setUp(self):
+        super().setUp()
+        seed = "INSERT INTO users VALUES (1), (2); INSERT INTO posts VALUES (1, 1, 1), (2, 1, NULL)"
+        self.source, self.target = self.start_pair(SCHEMA, ["posts"], seed, USERS)
+        self.pair = self.source, self.target, [self.slot(1)]
+
+    def test_a_move_needs_only_the_rows_that_its_own_point_to(self):
+        self.assertRegex(self.task("copy", *self.pair, code=1), LACKS)
+        self.assertEqual(self.target.sql("TABLE posts"), [])
+        self.target.sql("INSERT INTO users VALUES (1), (3)")
+        self.task("copy", *self.pair)
+        self.target.tamper("DELETE FROM users WHERE id = 1")
+        self.assertRegex(self.task("catch_up", *self.pair, code=1), LACKS)
+        self.target.sql("INSERT INTO users VALUES (1)")
+        self.source.sql("INSERT INTO users VALUES (4)")
+        for name in ["catch_up", "fence", "activate"]:
+            self.task(name, *self.pair)
+        self.assertEqual(len(self.target.sql("TABLE posts")), 2)
+
+    def test_a_reference_that_is_missing_in_the_pause_lifts_the_fence(self):
+        self.target.sql("INSERT INTO users VALUES (1)")
+        for name in ["copy", "catch_up"]:
+            self.task(name, *self.pair)
+        self.source.sql(WRITE_AT_FENCE)
+        self.assertRegex(self.task("fence", *self.pair, code=1), LACKS)
+        self.source.sql(f"SELECT annulus.enter({self.slot(1)})")
+        self.target.sql("INSERT INTO users VALUES (9)")
+        for name in ["fence", "activate"]:
+            self.task(name, *self.pair)
+        self.assertEqual(self.target.sql("SELECT max(author) FROM posts"), [(9,)])
+
+    def test_a_row_that_is_being_deleted_on_the_target_does_not_count(self):
+        self.target.sql("INSERT INTO users VALUES (1), (2)")
+        for name in ["copy", "catch_up"]:
+            self.task(name, *self.pair)
+        self.source.sql("UPDATE posts SET author = 2")
+        with self.target.connect() as db, db.transaction():
+            db.execute("DELETE FROM users WHERE id = 2")
+            self.assertRegex(self.task("fence", *self.pair, code=1), LACKS)
+
+
+class Hosted(OwnedCase):
+    def hosted(self, version, schema=""):
+        server = Postgres(self.processes, version, {"wal_level": "logical"})
+        shard = self.database_with(schema, server)
+        shard.sql(HOSTED)
+        if version >= 16:
+            shard.sql("GRANT pg_create_subscription TO boss")
+        return shard
+
+    def write_file(self, user, settings=""):
+        self.write_tables(["posts"], f"{settings}\n{USERS}")
+        file = self.directory / TABLES
+        file.write_text(file.read_text().replace(MOVER, user))
+
+    def grant_as_boss(self, shard):
+        line = [self.binary, "postgres", "grants", "--tables", TABLES]
+        shard.sql(self.execute(line), user="boss")
+
+    def test_install_finds_a_privilege_that_the_administrator_could_not_pass_on(self):
+        for version in OLDEST, NEWEST:
+            shard = self.hosted(version, SCHEMA)
+            self.write_file(MOVER)
+            self.grant_as_boss(shard)
+            report = self.postgres("install", shard, code=REFUSED)
+            self.assertIn("lacks SET on session_replication_role", report)
+            self.write_file("boss")
+            self.grant_as_boss(shard)
+            self.postgres("install", shard)
+
+    def test_sign_ups_and_deletions_reach_a_shard_that_joins_meanwhile(self):
+        writer = self.hosted(
+            NEWEST,
+            SCHEMA + "INSERT INTO users VALUES (0); INSERT INTO posts VALUES (0, 0, 0)",
+        )
+        # Without a superuser, a subscription must log in with a password.
+        writer.sql("ALTER ROLE boss PASSWORD 'secret'")
+        hba = writer.server.data / "pg_hba.conf"
+        hba.write_text("host all boss all scram-sha-256\nhost all all all trust\n")
+        writer.sql("SELECT pg_reload_conf()")
+        self.enterContext(patch.dict(os.environ, PGPASSWORD="secret"))
+        login = f"host={HOST} port={writer.server.port} dbname={self.database} user=boss password=secret"
+        (self.directory / "shared.conninfo").write_text(login)
+        shared = '[shared]\npublication = "shared"\nconnection_file = "shared.conninfo"'
+        self.write_file("boss", shared)
+        self.grant_as_boss(writer)
+        self.postgres("install", writer)
+        self.postgres("enforce", writer)
+        self.start_ring()
+        second = self.hosted(NEWEST)
+        self.assertIn("neither publishes", self.prepare(second, admin="boss", code=3))
+        writer.sql("CREATE PUBLICATION shared FOR TABLE users", user="boss")
+        self.prepare(second, admin="boss")
+        users = itertools.count(1)
+
+        def sign_up():
+            user = next(users)
+            writer.sql("INSERT INTO users VALUES (%s)", user, user=APP)
+            post = f"SELECT annulus.enter(annulus.slot({user})); INSERT INTO posts VALUES ({user}, {user}, {user})"
+
+            def is_stored():
+                for shard in writer, second:
+                    with suppress(psycopg.DatabaseError):
+                        shard.sql(post, user=APP)
+                        return True
+                return False
+
+            wait_until("the post", is_stored)
+            return user
+
+        self.change("join", second)
+        wait_until("the join", lambda: sign_up() > 20 and self.is_settled())
+        last = next(users)
+        live = (
+            "SELECT id FROM posts WHERE annulus.slot(tenant_id) = ANY (%s) ORDER BY id"
+        )
+
+        def posts(shard):
+            return shard.sql(live, shard.sql("SELECT annulus.enter_all()")[0][0])
+
+        self.assertCountEqual(
+            posts(writer) + posts(second), [(n,) for n in range(last)]
+        )
+        [(gone,), *_] = posts(second)
+        for shard in second, writer:
+            shard.sql(
+                f"SELECT annulus.enter_all(); DELETE FROM users WHERE id = {gone}",
+                user=APP,
+            )
+            self.assertEqual(
+                shard.sql("SELECT 1 FROM posts WHERE author = %s", gone), []
+            )
+        writer.sql("INSERT INTO users VALUES (-1)")
+        wait_until(
+            "the next user", lambda: second.sql("SELECT 1 FROM users WHERE id = -1")
+        )
+        second.sql("ALTER SUBSCRIPTION shared_db2 DISABLE")
+        self.expect("subscription shared_db2 is not running")
