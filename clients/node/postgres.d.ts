@@ -14,7 +14,7 @@ export interface ShardsOptions {
   openTimeoutMs?: number;
   /** The tables file's modulus, if it has `slot_function = "modulo"`. */
   modulus?: number | null;
-  /** Declares that the tenant columns are text, and so allows a UUID with upper-case letters. Default false. */
+  /** Declares that the tenant columns are text, and so allows a UUID in another spelling than PostgreSQL prints. Default false. */
   textTenants?: boolean;
 }
 

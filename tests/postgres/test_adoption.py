@@ -45,12 +45,12 @@ COUNTS = """SELECT sum((xpath('//n/text()', query_to_xml(
     FROM pg_class WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace AND relname <> 'users'"""
 
 
-def groups(count):
+def groups(count: int) -> str:
     return "".join(re.sub(r"(?<=[_ ])N(?![A-Z])", str(n), GROUP) for n in range(count))
 
 
 class Adoption(OwnedCase):
-    def test_a_hundred_tables_need_init_one_script_and_one_more_install(self):
+    def test_a_hundred_tables_need_init_one_script_and_one_more_install(self) -> None:
         first = self.database_with(BASE + groups(10))
         before = first.sql(COUNTS)
         draft = self.init(first, "orgs.id")
@@ -67,7 +67,9 @@ class Adoption(OwnedCase):
         self.assertEqual(first.sql(COUNTS), before)
         self.assertEqual(first.sql("SELECT * FROM lines_9 WHERE org_id <> id"), [])
 
-    def test_each_fix_runs_as_printed_under_enforcement_and_the_rows_then_move(self):
+    def test_each_fix_runs_as_printed_under_enforcement_and_the_rows_then_move(
+        self,
+    ) -> None:
         first = self.database_with(BASE)
         self.init(first, "orgs.id")
         self.install()
@@ -90,7 +92,7 @@ class Adoption(OwnedCase):
         self.assertEqual(kept + moved, before)
         self.assertGreater(min(kept, moved), 0)
 
-    def test_rows_that_would_fail_a_fix_are_a_decision_and_stay(self):
+    def test_rows_that_would_fail_a_fix_are_a_decision_and_stay(self) -> None:
         shard = self.database_with(f"""{BASE} {groups(1)}
             UPDATE docs_tags_0 SET tag_id = 2 WHERE doc_id = 1;
             CREATE TABLE models (id int PRIMARY KEY, org_id bigint REFERENCES orgs);
@@ -112,24 +114,39 @@ class Adoption(OwnedCase):
         self.assertIn("found 4 problem(s)", report)
         self.assertEqual(shard.sql(COUNTS), before)
 
-    def test_a_renamed_key_gets_a_new_trigger_and_a_misspelled_tenant_no_column(self):
+    def test_a_broken_trigger_is_found_and_a_misspelled_tenant_gets_no_column(
+        self,
+    ) -> None:
         notes = "CREATE TABLE notes (id int PRIMARY KEY, post bigint NOT NULL REFERENCES posts)"
         shard = self.database_with(BASE + notes)
         self.init(shard, "orgs.id")
         self.grant()
-        for change in ["", "ALTER TABLE notes RENAME post TO post_id"]:
-            shard.sql(change, user=APP)
+        for change in [
+            "OWNER TO app",
+            "RENAME post TO post_id",
+            "DISABLE TRIGGER fill_tenant",
+        ]:
+            shard.sql(f"ALTER TABLE notes {change}")
             self.postgres("install", shard, code=REFUSED)
             self.run_fixes(shard)
             self.postgres("install", shard)
         added = shard.sql("INSERT INTO notes VALUES (1, 5) RETURNING org_id")
         self.assertEqual(added, [(5,)])
+        self.start_ring()
+        shard.sql("ALTER TABLE notes DROP CONSTRAINT notes_post_fkey")
+        self.assertIn("DROP TRIGGER", self.postgres("install", shard, code=REFUSED))
+        self.expect("fill_tenant on public.notes")
+        self.expect("the key that it repeats is gone")
+        shard.sql("DROP TRIGGER fill_tenant ON notes")
+        self.postgres("install", shard)
         self.write_tables(["posts"], tenant="orgid")
         report = self.postgres("install", shard, code=REFUSED)
         self.assertIn("or correct `tenant`", report)
         self.assertNotIn("ADD COLUMN", report)
 
-    def test_the_draft_gives_a_reason_for_each_table_and_marks_the_doubtful(self):
+    def test_the_draft_gives_a_reason_for_each_table_and_marks_the_doubtful(
+        self,
+    ) -> None:
         shard = self.database_with(f"""{BASE}
             ALTER TABLE users ADD last_org bigint REFERENCES orgs;
             CREATE SCHEMA "a.b" CREATE TABLE "new
@@ -152,7 +169,7 @@ line" (id int PRIMARY KEY, "orgId" int NOT NULL);
             self.assertEqual((result.returncode, result.stdout), (REFUSED, ""))
             self.assertIn(error, result.stderr)
 
-    def test_a_test_database_is_enforced_while_empty_and_needs_no_mover(self):
+    def test_a_test_database_is_enforced_while_empty_and_needs_no_mover(self) -> None:
         shard = self.database_with(BASE + groups(1))
         self.init(shard, "orgs.id")
         schema = shard.dump("--schema-only")

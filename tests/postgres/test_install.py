@@ -152,6 +152,8 @@ class InstallTest(PostgresCase):
         for remains in [f"role {ADMIN}", "view public.open", ": public.by_body"]:
             self.assertIn(remains, report)
         self.assertNotRegex(report, "covered|notes_pkey|notes_slot_idx")
+        shard.sql("ALTER TABLE notes NO FORCE ROW LEVEL SECURITY")
+        self.postgres("enforce", shard)
         for name in ["notes", "covered"]:
             with self.refused(NOT_ENTERED):
                 shard.sql(f"TABLE {name}", user=APP)

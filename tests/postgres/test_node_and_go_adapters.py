@@ -217,6 +217,7 @@ class TransactionTest(AdapterCase):
         entered = [[f",{slot},"] for slot in slots]
         drivers = self.drivers()
         self.assert_refused(drivers, "invalid-tenant", tenant=uuid.upper())
+        self.assert_refused(drivers, "invalid-tenant", tenant=uuid.replace("-", ""))
         for driver in drivers:
             self.assertEqual(driver.query([uuid, "Zoë's"], ENTERED), entered[:2])
         for driver in self.drivers(textTenants=True):

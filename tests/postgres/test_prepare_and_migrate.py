@@ -29,19 +29,19 @@ PSQL = ["--", "psql", "-Xq", "-vON_ERROR_STOP=1", "-c"]
 
 
 class ShardsCase(OwnedCase):
-    def setUp(self):
+    def setUp(self) -> None:
         super().setUp()
         self.first = self.database_with(SCHEMA)
         self.init(self.first, "orgs.id")
         self.install()
         self.start_ring()
 
-    def paused(self):
+    def paused(self) -> object:
         return self.annulus(f"status {RING}")["rings"][0].get("paused")
 
 
 class Prepare(ShardsCase):
-    def test_a_prepared_shard_has_the_shared_rows_and_its_own_ids(self):
+    def test_a_prepared_shard_has_the_shared_rows_and_its_own_ids(self) -> None:
         second = self.database_with(on=OLDEST)
         self.assertIn("would copy", self.prepare(second, "--dry-run"))
         self.assertEqual(second.sql("SELECT to_regnamespace('annulus')"), [(None,)])
@@ -60,7 +60,7 @@ class Prepare(ShardsCase):
         self.assertGreater(second.sql("SELECT nextval('posts_id_seq')"), [(last,)])
         self.assertIn("is the shard db2", self.prepare(second, code=REFUSED))
 
-    def test_a_failed_copy_leaves_no_table_and_can_be_repeated(self):
+    def test_a_failed_copy_leaves_no_table_and_can_be_repeated(self) -> None:
         second = self.database_with("CREATE TYPE posts AS ()", NEWEST)
         self.assertIn("psql failed", self.prepare(second, code=REFUSED))
         second.sql("DROP TYPE posts")
@@ -74,14 +74,14 @@ class Prepare(ShardsCase):
         )
         self.prepare(second)
 
-    def test_a_database_in_use_is_refused_unchanged(self):
+    def test_a_database_in_use_is_refused_unchanged(self) -> None:
         for schema, error in [("CREATE TABLE t ()", "but not"), (SCHEMA, "has rows")]:
             other = self.database_with(schema)
             before = other.dump()
             self.assertIn(error, self.prepare(other, code=REFUSED))
             self.assertEqual(other.dump(), before)
 
-    def test_the_movers_role_is_created_but_the_applications_is_asked_for(self):
+    def test_the_movers_role_is_created_but_the_applications_is_asked_for(self) -> None:
         second = self.add_shard("", Postgres(self.processes, NEWEST))
         second.sql(f"DROP ROLE {MOVER}, {APP}")
         self.assertIn(f'CREATE ROLE "{APP}"', self.prepare(second, code=REFUSED))
@@ -95,13 +95,15 @@ class Prepare(ShardsCase):
 
 
 class Migrate(ShardsCase):
-    def setUp(self):
+    def setUp(self) -> None:
         super().setUp()
         self.second = self.database_with(on=NEWEST)
         self.prepare(self.second)
         self.join(self.second)
 
-    def test_a_new_table_with_a_backfill_and_a_foreign_key_moves_afterward(self):
+    def test_a_new_table_with_a_backfill_and_a_foreign_key_moves_afterward(
+        self,
+    ) -> None:
         third = self.database_with(on=OLDEST)
         self.prepare(third, "--from", self.first.address)
         self.list_table("table", "boards", "org_id")
@@ -130,14 +132,14 @@ class Migrate(ShardsCase):
         linked = "SELECT count(*) FROM posts p JOIN boards b ON (b.id, b.org_id) = (board_id, p.org_id)"
         self.assertEqual(third.sql(linked), [(20,)])
 
-    def test_renumbering_needs_no_second_run_if_it_is_allowed(self):
+    def test_renumbering_needs_no_second_run_if_it_is_allowed(self) -> None:
         self.list_table("table", "boards", "org_id")
         self.finish_deletions()
         self.on_ring("migrate", "--renumber", *PSQL, MIGRATION)
         ids = [it.sql("SELECT board_id FROM posts") for it in self.shards.values()]
         self.assertEqual(len({*ids[0], *ids[1]}), 20)
 
-    def test_a_run_continues_after_fixes_that_reached_only_one_shard(self):
+    def test_a_run_continues_after_fixes_that_reached_only_one_shard(self) -> None:
         self.list_table("table", "likes", "org_id")
         self.finish_deletions()
         for shard in self.shards.values():
@@ -149,7 +151,7 @@ class Migrate(ShardsCase):
         with self.refused(NOT_ENTERED):
             self.second.sql("SELECT org_id FROM likes", user=APP)
 
-    def test_a_failure_names_the_finished_shards_and_keeps_the_moves_held(self):
+    def test_a_failure_names_the_finished_shards_and_keeps_the_moves_held(self) -> None:
         add = ["--with-old-rows", *PSQL, "ALTER TABLE posts ADD title text"]
         self.second.sql("ALTER TABLE posts ADD title int")
         report = self.on_ring("migrate", *add, code=1)
@@ -162,7 +164,7 @@ class Migrate(ShardsCase):
         self.on_ring("migrate", "--skip", self.first.address, *add)
         self.assertFalse(self.paused())
 
-    def test_a_url_reaches_each_shard_and_another_pause_stays(self):
+    def test_a_url_reaches_each_shard_and_another_pause_stays(self) -> None:
         self.annulus(f"ring pause {RING} --reason incident")
         url = f"postgres://{{host}}:{{port}}/{self.database}?options={{options}}"
         count = [

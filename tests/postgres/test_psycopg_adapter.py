@@ -248,6 +248,7 @@ class PsycopgAdapterTest(PostgresCase):
         for shards in self.adapters(ring):
             for bad, error in [
                 (upper, ValueError),
+                (uuid.hex, ValueError),
                 (None, TypeError),
                 (True, TypeError),
             ]:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from unittest.mock import patch
 
 import psycopg
-from harness.pg_case import TABLES, PostgresCase
+from harness.pg_case import TABLES, PostgresCase, Shard
 from harness.pg_server import APP, MOVER, NEWEST, OLDEST, Postgres
 from harness.processes import HOST, wait_until
 from owned_case import REFUSED, OwnedCase
@@ -38,13 +38,13 @@ CREATE TRIGGER a_late_write BEFORE UPDATE ON annulus.slots
 
 
 class References(PostgresCase):
-    def setUp(self):
+    def setUp(self) -> None:
         super().setUp()
         seed = "INSERT INTO users VALUES (1), (2); INSERT INTO posts VALUES (1, 1, 1), (2, 1, NULL)"
         self.source, self.target = self.start_pair(SCHEMA, ["posts"], seed, USERS)
         self.pair = self.source, self.target, [self.slot(1)]
 
-    def test_a_move_needs_only_the_rows_that_its_own_point_to(self):
+    def test_a_move_needs_only_the_rows_that_its_own_point_to(self) -> None:
         self.assertRegex(self.task("copy", *self.pair, code=1), LACKS)
         self.assertEqual(self.target.sql("TABLE posts"), [])
         self.target.sql("INSERT INTO users VALUES (1), (3)")
@@ -57,7 +57,7 @@ class References(PostgresCase):
             self.task(name, *self.pair)
         self.assertEqual(len(self.target.sql("TABLE posts")), 2)
 
-    def test_a_reference_that_is_missing_in_the_pause_lifts_the_fence(self):
+    def test_a_reference_that_is_missing_in_the_pause_lifts_the_fence(self) -> None:
         self.target.sql("INSERT INTO users VALUES (1)")
         for name in ["copy", "catch_up"]:
             self.task(name, *self.pair)
@@ -69,7 +69,7 @@ class References(PostgresCase):
             self.task(name, *self.pair)
         self.assertEqual(self.target.sql("SELECT max(author) FROM posts"), [(9,)])
 
-    def test_a_row_that_is_being_deleted_on_the_target_does_not_count(self):
+    def test_a_row_that_is_being_deleted_on_the_target_does_not_count(self) -> None:
         self.target.sql("INSERT INTO users VALUES (1), (2)")
         for name in ["copy", "catch_up"]:
             self.task(name, *self.pair)
@@ -80,7 +80,7 @@ class References(PostgresCase):
 
 
 class Hosted(OwnedCase):
-    def hosted(self, version, schema=""):
+    def hosted(self, version: int, schema: str = "") -> Shard:
         server = Postgres(self.processes, version, {"wal_level": "logical"})
         shard = self.database_with(schema, server)
         shard.sql(HOSTED)
@@ -88,27 +88,48 @@ class Hosted(OwnedCase):
             shard.sql("GRANT pg_create_subscription TO boss")
         return shard
 
-    def write_file(self, user, settings=""):
+    def write_file(self, user: str, settings: str = "") -> None:
         self.write_tables(["posts"], f"{settings}\n{USERS}")
         file = self.directory / TABLES
         file.write_text(file.read_text().replace(MOVER, user))
 
-    def grant_as_boss(self, shard):
+    def grant_as_boss(self, shard: Shard) -> None:
         line = [self.binary, "postgres", "grants", "--tables", TABLES]
         shard.sql(self.execute(line), user="boss")
 
-    def test_install_finds_a_privilege_that_the_administrator_could_not_pass_on(self):
+    def test_install_finds_a_privilege_that_the_administrator_could_not_pass_on(
+        self,
+    ) -> None:
         for version in OLDEST, NEWEST:
-            shard = self.hosted(version, SCHEMA)
+            orphan = "ALTER TABLE posts ALTER tenant_id DROP NOT NULL; INSERT INTO posts VALUES (1)"
+            shard = self.hosted(version, SCHEMA + orphan)
             self.write_file(MOVER)
             self.grant_as_boss(shard)
             report = self.postgres("install", shard, code=REFUSED)
             self.assertIn("lacks SET on session_replication_role", report)
+            self.assertIn("some rows have no tenant", report)
+            shard.sql(
+                "DELETE FROM posts; ALTER TABLE posts ALTER tenant_id SET NOT NULL"
+            )
             self.write_file("boss")
             self.grant_as_boss(shard)
             self.postgres("install", shard)
 
-    def test_sign_ups_and_deletions_reach_a_shard_that_joins_meanwhile(self):
+    def migrate_users(self, writer: Shard, second: Shard) -> None:
+        """Each run leaves a row in the old form behind it, which the subscriber is slow to apply."""
+        second.sql("""CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.5); RETURN NULL; END';
+            CREATE TRIGGER slow AFTER INSERT ON users FOR EACH ROW EXECUTE FUNCTION slow();
+            ALTER TABLE users ENABLE REPLICA TRIGGER slow""")
+        sign_up = "-cINSERT INTO users SELECT (SELECT min(id) - 1 FROM users) FROM pg_publication"
+        for flags, change in [(["--writer-last"], "ADD name text"), ([], "DROP name")]:
+            psql = ["psql", "-X", sign_up, sign_up, f"-cALTER TABLE users {change}"]
+            self.on_ring("migrate", "--with-old-rows", *flags, "--", *psql)
+            users = "TABLE users ORDER BY id"
+            self.assertEqual(second.sql(users), writer.sql(users))
+        alone = f"migrate --shard {second.address} -- true"
+        self.assertIn("name it with --shard", self.postgres(alone, code=REFUSED))
+
+    def test_sign_ups_and_deletions_reach_a_shard_that_joins_meanwhile(self) -> None:
         writer = self.hosted(
             NEWEST,
             SCHEMA + "INSERT INTO users VALUES (0); INSERT INTO posts VALUES (0, 0, 0)",
@@ -133,12 +154,12 @@ class Hosted(OwnedCase):
         self.prepare(second, admin="boss")
         users = itertools.count(1)
 
-        def sign_up():
+        def sign_up() -> int:
             user = next(users)
             writer.sql("INSERT INTO users VALUES (%s)", user, user=APP)
             post = f"SELECT annulus.enter(annulus.slot({user})); INSERT INTO posts VALUES ({user}, {user}, {user})"
 
-            def is_stored():
+            def is_stored() -> bool:
                 for shard in writer, second:
                     with suppress(psycopg.DatabaseError):
                         shard.sql(post, user=APP)
@@ -155,7 +176,7 @@ class Hosted(OwnedCase):
             "SELECT id FROM posts WHERE annulus.slot(tenant_id) = ANY (%s) ORDER BY id"
         )
 
-        def posts(shard):
+        def posts(shard: Shard) -> list[tuple[int]]:
             return shard.sql(live, shard.sql("SELECT annulus.enter_all()")[0][0])
 
         self.assertCountEqual(
@@ -174,5 +195,6 @@ class Hosted(OwnedCase):
         wait_until(
             "the next user", lambda: second.sql("SELECT 1 FROM users WHERE id = -1")
         )
+        self.migrate_users(writer, second)
         second.sql("ALTER SUBSCRIPTION shared_db2 DISABLE")
         self.expect("subscription shared_db2 is not running")

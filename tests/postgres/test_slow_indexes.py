@@ -1,5 +1,6 @@
 """`enforce` names every index whose search it slows."""
 
+from harness.pg_case import Shard
 from harness.pg_server import APP, NEWEST, OLDEST
 from owned_case import OwnedCase
 
@@ -27,18 +28,18 @@ INSERT INTO t SELECT 1, n, hash, hash, n, timestamptz '2026-01-01' + n * interva
 
 
 class SlowIndexes(OwnedCase):
-    def pages(self, shard):
+    def pages(self, shard: Shard) -> list[int]:
         found = []
         with shard.entered(self.slot(1)) as db:
             for index, condition in SEARCHES.items():
                 tenant = "" if index == "(rank)" else "tenant_id = 1 AND"
                 query = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT count(*) FROM t WHERE {tenant} {condition}"
                 db.execute(query)
-                plan = db.execute(query).fetchone()[0][0]["Plan"]
+                plan = db.execute(query).fetchall()[0][0][0]["Plan"]
                 found.append(plan["Shared Hit Blocks"] + plan["Shared Read Blocks"])
         return found
 
-    def test_exactly_the_slower_indexes_are_named(self):
+    def test_exactly_the_slower_indexes_are_named(self) -> None:
         indexes = [f"CREATE INDEX i{n}_ ON t {it};" for n, it in enumerate(SEARCHES)]
         self.write_tables(["t"])
         for version in OLDEST, NEWEST:

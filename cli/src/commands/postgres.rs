@@ -30,7 +30,7 @@ use crate::{
 pub enum PostgresCommand {
     /// Print a draft of the tables file, from a database's foreign keys and column names
     #[command(
-        after_help = "Example:\n  annulus postgres init --tenant accounts.id --database app --user app db1:5432 > tables.toml"
+        after_help = "Example:\n  annulus postgres init --tenant accounts.id --database app --user app db1:5432"
     )]
     Init {
         /// The column that identifies a tenant; write SCHEMA.TABLE.COLUMN outside the schema public
@@ -207,6 +207,12 @@ pub async fn run(global: &Global, command: PostgresCommand) -> Result {
                 .await;
             result.map_err(|error| match error {
                 SetupError::Other(error) => login_failure(error),
+                SetupError::Unfit(review) if dry_run && !review.needs_decisions() => {
+                    Failure::refused_at_length(
+                        review,
+                        "run the command without --dry-run, which applies these fixes",
+                    )
+                }
                 error => report::refusal(error, &config, None),
             })?;
             report.end(vec![server])

@@ -33,7 +33,7 @@ type Config struct {
 	OpenTimeout time.Duration
 	// Modulus is the tables file's modulus, if it has slot_function = "modulo".
 	Modulus int
-	// TextTenants declares that the tenant columns are text, and so allows a UUID with upper-case letters.
+	// TextTenants declares that the tenant columns are text, and so allows a UUID in another spelling than PostgreSQL prints.
 	TextTenants bool
 }
 

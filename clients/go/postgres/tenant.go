@@ -5,12 +5,15 @@ import (
 	"reflect"
 	"regexp"
 	"strconv"
-	"strings"
 
 	"github.com/jackc/pgx/v5/pgtype"
 )
 
-var uuidPattern = regexp.MustCompile(`^(?i)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+// PostgreSQL reads the first form, and prints the second.
+var (
+	anyUUID     = regexp.MustCompile(`^(?i)\{?([0-9a-f]{4}-?){8}\}?$`)
+	printedUUID = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+)
 
 // tenantText returns the form that the database hashes.
 func tenantText(tenant any, isText bool) (string, error) {
@@ -26,8 +29,8 @@ func tenantText(tenant any, isText bool) (string, error) {
 		return pgtype.UUID{Bytes: value.Convert(uuid).Interface().([16]byte), Valid: true}.String(), nil
 	case value.Kind() == reflect.String:
 		text := value.String()
-		if !isText && text != strings.ToLower(text) && uuidPattern.MatchString(text) {
-			return "", fmt.Errorf("%w: %s has upper-case letters, but a uuid column hashes in lower case; "+
+		if !isText && anyUUID.MatchString(text) && !printedUUID.MatchString(text) {
+			return "", fmt.Errorf("%w: %s is not in lower case with hyphens, as a uuid column hashes it; "+
 				"convert it, or set Config.TextTenants if the column is text", ErrInvalidTenant, text)
 		}
 		return text, nil

@@ -30,6 +30,17 @@ func TestOtherTenantsAreRejected(t *testing.T) {
 	}
 }
 
+func TestAnotherSpellingOfAUUIDNeedsTextTenants(t *testing.T) {
+	for _, tenant := range []string{"ab0000000000000000000000000000cd", "{ab000000-0000-0000-0000-0000000000cd}"} {
+		if _, err := tenantText(tenant, false); !errors.Is(err, ErrInvalidTenant) {
+			t.Errorf("%s gave %v", tenant, err)
+		}
+		if got, _ := tenantText(tenant, true); got != tenant {
+			t.Errorf("%s became %q", tenant, got)
+		}
+	}
+}
+
 func TestModuloSlotsAreNotNegative(t *testing.T) {
 	if slot, err := moduloSlot("-9223372036854775808", 480); slot != math.MinInt64%480+480 || err != nil {
 		t.Errorf("got %d, %v", slot, err)

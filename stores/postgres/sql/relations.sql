@@ -24,7 +24,7 @@ SELECT json_build_object(
     'has_row_triggers', triggers.on_rows = 3,
     'has_old_triggers', triggers.old > 0,
     'is_indexed', indexes.usable > 0,
-    'is_enforced', relrowsecurity AND policies.enforcing > 0,
+    'is_enforced', relrowsecurity AND policies.enforcing > 0 AND (relforcerowsecurity OR policies.others > 0 OR policies.allowing = 0),
     'triggers', coalesce(triggers.own, '{}'),
     'indexes', coalesce(indexes.own, '{}'),
     'invalid_indexes', coalesce(indexes.invalid, '{}'),
@@ -59,6 +59,7 @@ LATERAL (
 ) indexes,
 LATERAL (
     SELECT count(*) FILTER (WHERE polname = 'annulus_enter' AND oid = ANY (on_tenant)) AS enforcing,
+           count(*) FILTER (WHERE starts_with(polname, 'annulus_allow')) AS allowing,
            count(*) FILTER (WHERE polname <> ALL (policy_names)) AS others,
            array_agg(polname) FILTER (WHERE polname = ANY (policy_names)) AS own
     FROM pg_policy WHERE polrelid = c.oid

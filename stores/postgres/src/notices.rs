@@ -6,15 +6,18 @@ use crate::{
     Connection, Error, Problem, TablesFile, catalog,
     error::At as _,
     install::{GUARD_VERSION, guard_version},
-    requirements::{consumers, privileges},
+    requirements::{consumers, privileges, repairs},
 };
 
 const UNLISTED: &str = include_str!("../sql/catalog/unlisted.sql");
+const ORPHANED_KEYS: &str = include_str!("../sql/catalog/orphaned_keys.sql");
 const READERS: &str = include_str!("../sql/catalog/readers.sql");
 const STOPPED_SUBSCRIPTIONS: &str = "
     SELECT subname::text, subpublications FROM pg_subscription s
     WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
       AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE subid = s.oid AND pid IS NOT NULL)";
+/// The fix of each leads to the others.
+const MAX_REPAIRS: usize = 5;
 /// The names in one notice take about this much, so that the servers keep all of it.
 const LIST_BYTES: usize = 600;
 
@@ -33,6 +36,8 @@ pub(crate) async fn about_tables(
         let advice = format!(". {effect}: list each as a [[table]], [[reference]] or [[local]]");
         notices.extend(listing("the tables file does not list ", &tables, &advice));
     }
+    let orphans = catalog::problems(db, config, ORPHANED_KEYS).await?;
+    notices.extend(orphans.iter().map(Problem::sentence));
     notices.extend(
         consumers::unprepared(db, config)
             .await?
@@ -61,6 +66,8 @@ pub(crate) async fn about_guard(
             ));
         }
     }
+    let repairs = repairs::briefly(db, config).await?;
+    notices.extend(repairs.iter().take(MAX_REPAIRS).map(Problem::sentence));
     if let Some(version @ ..GUARD_VERSION) = guard_version(db).await? {
         notices.push(format!(
             "the guard has version {version}: {INSTALL} to upgrade it to version {GUARD_VERSION}, also during a move"

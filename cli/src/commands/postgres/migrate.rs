@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// A later run recognizes its own pause by this.
-const PAUSE_REASON: &str = "annulus postgres migrate";
+const PAUSE_REASON: &str = "annulus postgres migrate has not finished; repeat it if it has failed";
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -36,7 +36,7 @@ pub struct MigrateArgs {
     /// Migrate every node of this ring, including those that have not joined
     #[arg(long)]
     ring: Option<RingName>,
-    /// Migrate this database, which no ring lists; may be repeated
+    /// Also migrate this database, which no ring lists; may be repeated
     #[arg(long, value_name = "HOST:PORT", value_parser = trimmed::<Endpoint>)]
     shard: Vec<Endpoint>,
     /// Do not run the program on this shard, where an earlier run has finished; may be repeated
@@ -48,6 +48,9 @@ pub struct MigrateArgs {
     /// Give new serial IDs to rows of a new table that have the same ones on two shards; only foreign keys follow the change
     #[arg(long)]
     renumber: bool,
+    /// Migrate the shared tables' writer last, so that their replication never waits; only if no column of theirs is dropped or renamed
+    #[arg(long)]
+    writer_last: bool,
     /// Check the shards and print the steps, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -109,6 +112,9 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
                 report.say(format!("{}: migrated", shard.address));
             }
             done.push(&*shard.address);
+            if shard.is_writer {
+                migration.await_older_rows().await.map_err(failure)?;
+            }
         }
         let finished = migration
             .finish(&shards, args.renumber, &mut |it| report.say(it))
@@ -156,11 +162,13 @@ fn skips(args: &MigrateArgs, shard: &MigrationShard) -> bool {
     args.skip.iter().any(|it| it.to_string() == shard.address)
 }
 
+/// In the order in which to migrate them.
 async fn checked_shards(
     migration: &Migration<'_>,
     args: &MigrateArgs,
 ) -> Result<Vec<MigrationShard>> {
-    let shards = migration.shards().await.map_err(failure)?;
+    let mut shards = migration.shards().await.map_err(failure)?;
+    shards.sort_by_key(|it| it.is_writer == args.writer_last);
     for shard in &shards {
         if let Some(ring) = &shard.ring
             && args.ring.as_ref().is_none_or(|it| it.as_str() != ring)

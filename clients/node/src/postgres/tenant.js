@@ -2,7 +2,9 @@
 
 /** @import { Tenant } from '../../postgres.js' */
 
-const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
+// PostgreSQL reads the first form, and prints the second.
+const UUID = /^\{?([0-9a-f]{4}-?){8}\}?$/i;
+const PRINTED_UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
 
 /** @param {Tenant} tenant @param {boolean} textTenants */
 export function tenantText(tenant, textTenants) {
@@ -10,8 +12,8 @@ export function tenantText(tenant, textTenants) {
   if (typeof tenant !== 'string') {
     throw new TypeError(`a tenant is a safe integer, a bigint or a string, not ${typeof tenant === 'number' ? tenant : typeof tenant}`);
   }
-  if (!textTenants && UUID.test(tenant) && tenant !== tenant.toLowerCase()) {
-    throw new TypeError(`tenant ${tenant} has upper-case letters, but a uuid column hashes in lower case; convert it, or set textTenants if the column is text`);
+  if (!textTenants && UUID.test(tenant) && !PRINTED_UUID.test(tenant)) {
+    throw new TypeError(`tenant ${tenant} is not in lower case with hyphens, as a uuid column hashes it; convert it, or set textTenants if the column is text`);
   }
   return tenant;
 }

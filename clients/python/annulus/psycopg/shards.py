@@ -67,7 +67,7 @@ class Shards:
     ``timeout`` limits the opening of a transaction, in seconds. ``pool_size`` limits the
     connections to each shard. ``address`` returns the host:port to use for a node, such as
     its pooler's. ``modulus`` is that of ``slot_function = "modulo"``. ``text_tenants``
-    allows strings that look like upper-case UUIDs.
+    allows strings that look like UUIDs in upper case or without hyphens.
     """
 
     def __init__(

@@ -8,7 +8,9 @@ from uuid import UUID
 
 Tenant = Union[int, UUID, str]  # noqa: UP007 (evaluated on Python 3.9)
 
-_UUID = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+# PostgreSQL reads the first form, and prints the second.
+_UUID = re.compile(r"\{?([0-9a-fA-F]{4}-?){8}\}?")
+_PRINTED_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _INTEGER = re.compile(r"-?[0-9]+")
 
 
@@ -28,9 +30,9 @@ def canonical(tenant: Tenant, modulus: int | None, text_tenants: bool) -> str:
         return str(int(text))
     if "\0" in text:
         raise ValueError(f"tenant {text!r} has a NUL, which PostgreSQL cannot store")
-    if not text_tenants and _UUID.fullmatch(text) and text != text.lower():
+    if not text_tenants and _UUID.fullmatch(text) and not _PRINTED_UUID.fullmatch(text):
         raise ValueError(
-            f"tenant {text!r} has upper-case letters, so its slot differs from that of "
+            f"tenant {text!r} is not in lower case with hyphens, so its slot differs from that of "
             "the same UUID; pass a uuid.UUID, or declare text tenants if the column is text"
         )
     return text

@@ -77,7 +77,15 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
     WHERE attnotnull IS NOT TRUE OR NOT EXISTS (
         -- Versions differ in the names that they quote.
         SELECT FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid JOIN fillers any_key ON any_key.oid = tgrelid
-        WHERE tgrelid = t.oid AND tgname = 'fill_tenant' AND replace(prosrc, '"', '') = replace(any_key.body, '"', ''))
+        WHERE tgrelid = t.oid AND tgname = 'fill_tenant' AND tgenabled <> 'D' AND replace(prosrc, '"', '') = replace(any_key.body, '"', ''))
+
+    UNION ALL
+    SELECT 0, format('the trigger fill_tenant on %s has no NOT NULL foreign key left to fill %I from, so writes can fail', name, tenant),
+           '[]', false, false, NULL,
+           format('add such a key, or have the application set %I and run `DROP TRIGGER fill_tenant ON %s` on every shard', tenant, name),
+           NULL, NULL
+    FROM tables t WHERE is_derived AND attnotnull AND NOT EXISTS (
+        SELECT FROM foreign_keys WHERE child = t.oid AND parent <> t.oid AND parent_tenant IS NOT NULL AND is_required AND NOT names_tenant)
 
     UNION ALL
     SELECT 0, format('tenant column %s.%I allows NULL, which belongs to no slot', name, tenant), n.statements, false, true,

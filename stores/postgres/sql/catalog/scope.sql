@@ -68,9 +68,11 @@ proofs AS (
         WHERE NOT k.pairs_tenants AND (k.child, k.parent, k.other_pairs) = (proof.child, proof.parent, proof.other_pairs))
 ),
 -- Each listed table's tenant column, which may be missing. It is derived if a repair has added it, or would have to.
+-- Dropping its trigger makes it an ordinary column.
 tenant_columns AS (
     SELECT m.oid, m.tenant, a.attnum, a.attnotnull, format_type(a.atttypid, a.atttypmod) AS type, mark,
-           a.attnum IS NULL OR col_description(m.oid, a.attnum) IS NOT DISTINCT FROM mark AS is_derived
+           a.attnum IS NULL OR col_description(m.oid, a.attnum) IS NOT DISTINCT FROM mark AND (
+               NOT a.attnotnull OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = m.oid AND tgname = 'fill_tenant')) AS is_derived
     FROM moving m LEFT JOIN columns a ON a.attrelid = m.oid AND a.is_tenant,
          (VALUES ('The trigger fill_tenant copies this from the parent row, for Annulus.')) comment(mark)
     WHERE m.depth = 0

@@ -56,7 +56,8 @@ SELECT json_build_object(
             format('list %s instead', pg_partition_root(t.oid))]
         WHEN tenant.attname IS NULL THEN ARRAY[
             format('table %s has no column %I', t.label, t.tenant),
-            'add the column and fill it, or correct `tenant` in the tables file']
+            'add the column and fill it, or correct `tenant` in the tables file. With a NOT NULL foreign key to a sharded table, '
+            'it gets a fix that adds the column']
         -- Equal citext, char(n) or numeric values can differ in their text, and so in their slot.
         WHEN overload.name IS NULL THEN ARRAY[
             format('tenant column %s.%I has type %s, expected smallint, integer, bigint, uuid, text or varchar',

@@ -13,14 +13,16 @@ const STATE: &str = "
     SELECT (SELECT ring FROM annulus.member),
            ARRAY(SELECT slot FROM annulus.slots WHERE state IN ('serving', 'fenced') OR EXISTS (SELECT FROM annulus.standalone) ORDER BY 1),
            (SELECT count(*) FROM annulus.slots WHERE state IN ('staged', 'fenced', 'retained')),
-           EXISTS (SELECT FROM pg_policy WHERE polname = 'annulus_enter'),
-           EXISTS (SELECT FROM pg_subscription_rel)";
+           EXISTS (SELECT FROM pg_policy WHERE polname = 'annulus_enter')";
 
 /// The shards of a migration. No other migration can start on them while it exists.
 #[derive(Debug)]
 pub struct Migration<'a> {
     config: &'a TablesFile,
     members: Vec<Connection>,
+    /// Positions among the members, for the replicated shared tables.
+    writer: Option<usize>,
+    subscribers: Vec<usize>,
 }
 
 /// One shard's state.
@@ -35,15 +37,17 @@ pub struct MigrationShard {
     pub options: String,
     /// How many slots have rows here that have left or are arriving.
     pub old_slots: u64,
+    /// Whether other shards replicate its shared tables.
+    pub is_writer: bool,
     is_enforced: bool,
-    is_subscriber: bool,
 }
 
 impl<'a> Migration<'a> {
     /// Connects to each shard.
     ///
     /// # Errors
-    /// [`Error::Refused`] if a shard has no guard or is being migrated, and any error from a server.
+    /// [`Error::Refused`] if a shard has no guard or is being migrated, or the shared tables' writer is missing, and
+    /// any error from a server.
     pub async fn begin(config: &'a TablesFile, addresses: &[String]) -> Result<Self, Error> {
         let mut members = Vec::new();
         for address in addresses {
@@ -60,16 +64,37 @@ impl<'a> Migration<'a> {
             }
             members.push(db);
         }
-        Ok(Self { config, members })
+        let (mut writer, mut subscribers) = (None, Vec::new());
+        if let Some(shared) = &config.shared {
+            for (at, db) in members.iter().enumerate() {
+                match shared.roles(db).await? {
+                    (_, true) => subscribers.push(at),
+                    (true, false) => writer = Some(at),
+                    (false, false) => {}
+                }
+            }
+        }
+        if writer.is_none() && !subscribers.is_empty() {
+            return Err(Error::Refused(
+                "the writer of the shared tables is not among the shards, perhaps because it was drained: name it with --shard"
+                    .to_owned(),
+            ));
+        }
+        Ok(Self {
+            config,
+            members,
+            writer,
+            subscribers,
+        })
     }
 
-    /// The shards in the order in which to migrate them. A subscriber needs a new column before its publisher sends it.
+    /// The shards' states.
     ///
     /// # Errors
     /// Any error from a server.
     pub async fn shards(&self) -> Result<Vec<MigrationShard>, Error> {
         let mut shards = Vec::new();
-        for db in &self.members {
+        for (at, db) in self.members.iter().enumerate() {
             let row = db.query_typed_one(STATE, &[]).await.at(db.address())?;
             let served = row
                 .get::<_, Vec<i32>>(1)
@@ -81,11 +106,29 @@ impl<'a> Migration<'a> {
                 options: format!("-c annulus.entered=,{}", String::from_iter(served)),
                 old_slots: row.get::<_, i64>(2).unsigned_abs(),
                 is_enforced: row.get(3),
-                is_subscriber: row.get(4),
+                is_writer: self.writer == Some(at),
             });
         }
-        shards.sort_by_key(|it| !it.is_subscriber);
         Ok(shards)
+    }
+
+    /// Call this after migrating the writer. A subscriber that dropped a column too early could never apply its older rows.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if a subscriber stays behind for a minute, and any error from a server.
+    pub async fn await_older_rows(&self) -> Result<(), Error> {
+        self.await_subscribers(true).await
+    }
+
+    async fn await_subscribers(&self, may_fail: bool) -> Result<(), Error> {
+        if let Some((shared, writer)) = self.config.shared.as_ref().zip(self.writer) {
+            for subscriber in &self.subscribers {
+                shared
+                    .await_rows(&self.members[writer], &self.members[*subscriber], may_fail)
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Compares the schemas, applies the repairs that only add to them, and installs. It enforces where `shards` did.
@@ -104,6 +147,7 @@ impl<'a> Migration<'a> {
         let enforced = Vec::from_iter(enforced.map(|it| it.address.clone()));
         let is_allowed = |it: &Repair| it.is_additive || it.renumbers && may_renumber;
         install::converge(self.config, &all, &enforced, is_allowed, report).await?;
+        self.await_subscribers(false).await?;
         for db in &self.members {
             install::unlock(db).await?;
         }

@@ -1,4 +1,4 @@
-//! Makes a new shard follow the shared tables that change.
+//! The replication of the shared tables that change.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::{
 };
 
 const SYNC_TIMEOUT: Duration = Duration::from_secs(600);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Shared {
@@ -53,6 +54,54 @@ impl Shared {
                  create it as in docs/postgres/shared.md"
             ))),
             None => Ok(tables),
+        }
+    }
+
+    /// Whether `shard` has the publication, and whether it subscribes to it.
+    pub(super) async fn roles(&self, shard: &Connection) -> Result<(bool, bool), Error> {
+        let query = format!(
+            "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = {}), EXISTS ({})",
+            literal(&self.publication),
+            self.subscriptions_sql()
+        );
+        let row = shard
+            .query_typed_one(&query, &[])
+            .await
+            .at(shard.address())?;
+        Ok((row.get(0), row.get(1)))
+    }
+
+    /// Waits until `subscriber` has all that `writer` has committed, or with `may_fail`, as much as its schema can take.
+    pub(super) async fn await_rows(
+        &self,
+        writer: &Connection,
+        subscriber: &Connection,
+        may_fail: bool,
+    ) -> Result<(), Error> {
+        let (address, own) = (subscriber.address(), self.subscriptions_sql());
+        let end = texts(writer, "SELECT pg_current_wal_flush_lsn()::text")
+            .await?
+            .concat();
+        let state = format!(
+            "SELECT EXISTS (SELECT FROM pg_stat_subscription WHERE subid IN ({own}) AND relid IS NULL AND latest_end_lsn >= {}),
+                    (SELECT coalesce(sum(apply_error_count), 0)::bigint FROM pg_stat_subscription_stats WHERE subid IN ({own}))",
+            literal(&end)
+        );
+        let (began, mut earlier_errors) = (Instant::now(), None);
+        loop {
+            let row = subscriber.query_typed_one(&state, &[]).await.at(address)?;
+            let errors: i64 = row.get(1);
+            if row.get(0) || may_fail && errors > *earlier_errors.get_or_insert(errors) {
+                return Ok(());
+            }
+            if began.elapsed() > CATCH_UP_TIMEOUT {
+                return Err(Error::Refused(format!(
+                    "{address} has not caught up with the shared tables of {} within {CATCH_UP_TIMEOUT:?}: its log has the cause. \
+                     If it lacks a replicated column, add that column there until it has caught up",
+                    writer.address()
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 

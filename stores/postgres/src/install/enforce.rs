@@ -83,16 +83,13 @@ fn policies(relation: &Relation, table: &Table) -> String {
          USING (annulus.entered_position({slot}) <> annulus.require_enter())\n    \
          WITH CHECK (annulus.require_slot({slot}));\n"
     );
-    if relation.row_security {
+    let is_ours = relation.policies.iter().any(|it| it.starts_with(ALLOW));
+    if relation.row_security && (relation.has_user_policies || !is_ours) {
         return sql;
     }
     // Row security denies everything without a permissive policy. This one stops applying when the user
     // adds a policy, which it would otherwise widen.
-    if !relation
-        .policies
-        .iter()
-        .any(|policy| policy.starts_with(ALLOW))
-    {
+    if !is_ours {
         sql += &format!(
             "CREATE POLICY {} ON {name}\n    USING ((SELECT annulus.without_policies({})) IS NOT NULL);\n",
             if relation.forced { ALLOW_FORCED } else { ALLOW },

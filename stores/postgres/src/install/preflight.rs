@@ -13,7 +13,7 @@ const SHARED_CHANGES: &str = include_str!("../../sql/catalog/shared_changes.sql"
 /// What is wrong with the databases, and what the operator should know.
 pub(super) struct Preflight {
     pub review: Review,
-    /// Without them, no row was read, so a repair may fail.
+    /// Without them, the sequences were not compared, and a repair may be denied.
     pub has_privileges: bool,
     /// Each has its server's address.
     pub notes: Vec<(String, String)>,
@@ -38,7 +38,7 @@ pub(super) async fn check(
         catalogs.extend(requirements::collect(config, &group, &mut problems, &mut ranges).await?);
     }
     for db in members {
-        repairs::review(db, config, reads_rows, &mut review).await?;
+        repairs::review(db, config, &mut review).await?;
     }
     if reads_rows && problems.is_empty() && ranges.is_empty() {
         ranges = repairs::renumbering(config, members).await?;

@@ -1,6 +1,7 @@
 //! Finds the problems that SQL can correct, and those among them whose rows need a decision first.
 
 use serde::Deserialize;
+use tokio_postgres::error::SqlState;
 
 use crate::{
     Connection, Error, Problem, Review, TablesFile, catalog,
@@ -27,20 +28,19 @@ async fn candidates(db: &Connection, config: &TablesFile) -> Result<Vec<Candidat
     catalog::objects(db, config, REPAIRS).await
 }
 
-/// For a task's error, which has no room for the SQL.
-pub(super) async fn briefly(db: &Connection, config: &TablesFile) -> Result<Vec<Problem>, Error> {
-    let fix = "run `annulus postgres install --tables FILE ADDRESS`, which prints the SQL";
+/// For a task's error or a notice, which have no room for the SQL.
+pub(crate) async fn briefly(db: &Connection, config: &TablesFile) -> Result<Vec<Problem>, Error> {
+    let fix = "run `annulus postgres install --tables FILE ADDRESS`, which prints the fix";
     let found = candidates(db, config).await?.into_iter();
     Ok(Vec::from_iter(
         found.map(|it| Problem::new(db, it.repair.message, fix)),
     ))
 }
 
-/// With `reads_rows`, it scans the tables that each repair would validate.
+/// Scans the tables that each repair would validate.
 pub(crate) async fn review(
     db: &Connection,
     config: &TablesFile,
-    reads_rows: bool,
     review: &mut Review,
 ) -> Result<(), Error> {
     let mut lacking = Vec::new();
@@ -51,7 +51,7 @@ pub(crate) async fn review(
             Some(format!("first settle the tenant column of {table}"))
         } else if candidate.repair.statements.is_empty() {
             Some(advice)
-        } else if let Some(rows) = candidate.obstacle.filter(|_| reads_rows) {
+        } else if let Some(rows) = candidate.obstacle {
             obstruction(db, &rows, &advice).await?
         } else {
             None
@@ -73,11 +73,12 @@ async fn obstruction(db: &Connection, rows: &str, advice: &str) -> Result<Option
     // With a limit, the planner would expect an early match, and choose a plan that is slow without one.
     let count = format!("SELECT count(*) FROM ({rows}) found");
     match db.query_typed_one(&count, &[]).await.at(db.address()) {
-        Err(error)
-            if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_FUNCTION) =>
-        {
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
             Ok(Some("give both tenant columns the same type".to_owned()))
         }
+        Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(Some(
+            "first give the mover its privileges, so that it can check the rows".to_owned(),
+        )),
         result => Ok(Some(result?.get::<_, i64>(0))
             .filter(|count| *count > 0)
             .map(|count| format!("{advice}. `{rows}` returns the {count} row(s)"))),
