@@ -5,12 +5,16 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import AbstractContextManager, closing
+from typing import Any
 
 import caller
+import psycopg
+from annulus import OutcomeUnknown
 from annulus.psycopg import Shards
 from checked_load import Harm, counter_load
 from deployment import NODES, Deployment
 from harness.external_ring import EXAMPLE
+from harness.pg_case import rows
 from harness.pg_server import ADMIN, APP, MOVER, OLDEST, Postgres, programs
 from harness.processes import HOST, TIMEOUT
 from tls_cluster import RING, Cluster, Unit
@@ -131,15 +135,30 @@ class Postgresql(External):
         self._on_all(f"ALTER ROLE {MOVER} PASSWORD '{password}'")
         self.cluster.write("mover.password", password)
 
+    def _transact(self, key: int, statement: str) -> list[Any]:
+        """As on one database, the application repeats a transaction that a restart has rolled back."""
+        for _ in range(10):
+            found = None
+            try:
+                with self._shards.transaction(key) as db:
+                    found = rows(db, statement, key)
+                return found
+            except psycopg.OperationalError as error:
+                if error.sqlstate not in (None, "57P01", "57P02"):
+                    raise
+                if found is not None:
+                    raise OutcomeUnknown(error) from error
+        raise ConnectionError("the connection kept breaking")
+
     def read(self, key: int) -> int:
         query = "SELECT count FROM counters WHERE tenant_id = %s"
-        found = self._shards.execute(key, query, [key]).rows
+        found = self._transact(key, query)
         return int(found[0][0]) if found else 0
 
     def write(self, key: int, count: int) -> None:
         upsert = """INSERT INTO counters VALUES (%s, 1)
             ON CONFLICT (tenant_id) DO UPDATE SET count = counters.count + 1"""
-        self._shards.execute(key, upsert, [key])
+        self._transact(key, upsert)
 
     def load(self, writes: bool) -> AbstractContextManager[Harm]:
         return counter_load(self, writes)

@@ -53,7 +53,7 @@ pub enum PostgresCommand {
         #[arg(long, value_name = "FILE")]
         fixes: Option<PathBuf>,
     },
-    /// Make transactions fail unless they call annulus.enter; required before the first move
+    /// Make transactions fail unless they call annulus.enter; by default, required before the first move
     Enforce(SetupArgs),
     /// Remove what install and enforce added, and keep the tables' rows
     Uninstall(SetupArgs),
@@ -75,7 +75,7 @@ pub enum PostgresCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Hold the ring's moves, run a migration tool on each shard, and bring the guard up to date
+    /// Pause the ring, run a migration tool on each shard, and bring the guard up to date
     ///
     /// The program gets its shard in PGHOST, PGPORT, PGDATABASE, PGOPTIONS, ANNULUS_SHARD and ANNULUS_SHARD_ADDRESS.
     /// In its arguments, {host}, {port} and {options} are replaced, the last for use in a URL.

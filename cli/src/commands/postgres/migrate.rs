@@ -175,7 +175,7 @@ async fn checked_shards(
         {
             return Err(Failure::refused(
                 format!(
-                    "{} is a shard of the ring {ring}, whose moves must be held",
+                    "{} is a shard of the ring {ring}, which must be paused",
                     shard.address
                 ),
                 format!("repeat the command with --ring {ring}"),

@@ -125,7 +125,14 @@ impl NewShard {
         admin.batch_execute(&grants).await.at(address)?;
         let all = [&self.others[..], std::slice::from_ref(address)].concat();
         let enforced = Vec::from_iter((!config.allow_unenforced).then(|| address.clone()));
-        install::converge(config, &all, &enforced, |it| it.is_additive, report).await?;
+        install::converge(
+            config,
+            &all,
+            &enforced,
+            |it| it.is_additive && !it.blocks_writes,
+            report,
+        )
+        .await?;
         if let Some(shared) = &config.shared {
             shared.subscribe(&admin, &self.node, report).await?;
         }
