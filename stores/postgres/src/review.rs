@@ -8,7 +8,7 @@ use crate::{
 };
 
 const SCRIPT_START: &str = "\
--- Written by `annulus postgres`. Review it, and run it with `psql -f` as the mover's role or the tables' owner, not through a
+-- Written by Annulus. Review it, and run it with `psql -f` as the mover's role or the tables' owner, not through a
 -- pooler. It deletes no row. If it stops, repeat the command that wrote it, which writes a script for the rest.
 \\set ON_ERROR_STOP on
 ";

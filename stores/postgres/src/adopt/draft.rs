@@ -78,7 +78,7 @@ fn render(login: &Login, tables: &mut [(&Table, &Verdict)]) -> String {
     tables.sort_by_key(|(_, verdict)| (verdict.is_certain, section(verdict).0));
     let count = |rank| tables.iter().filter(|it| section(it.1).0 == rank).count();
     let mut text = format!(
-        "# Drafted by `annulus postgres init`: {} sharded, {} shared and {} local table(s).\n\
+        "# Drafted by annulus postgres init: {} sharded, {} shared and {} local table(s).\n\
          # The first {} need your decision. docs/postgres/reference.md explains the keys.\n\
          database = {}\nuser = \"annulus_mover\"\n{}",
         count(0),

@@ -54,7 +54,7 @@ impl<'a> Migration<'a> {
             let db = config.connect(address).await?;
             if guard_version(&db).await?.is_none() {
                 return Err(Error::Refused(format!(
-                    "{address} has no guard: `annulus postgres prepare` or `install` adds it"
+                    "{address} has no guard: the subcommand `prepare` or `install` adds it"
                 )));
             }
             if !db.query_one(LOCK, &[]).await.at(address)?.get::<_, bool>(0) {
