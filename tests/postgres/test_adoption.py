@@ -169,6 +169,29 @@ line" (id int PRIMARY KEY, "orgId" int NOT NULL);
             self.assertEqual((result.returncode, result.stdout), (REFUSED, ""))
             self.assertIn(error, result.stderr)
 
+    def test_a_column_is_doubtful_if_only_its_name_makes_it_a_tenant(self) -> None:
+        shard = self.database_with(f"""{BASE}
+            CREATE TABLE projects (id int PRIMARY KEY, owner_id bigint NOT NULL REFERENCES orgs);
+            CREATE TABLE tokens (id int PRIMARY KEY, owner_id bigint NOT NULL REFERENCES users);
+            CREATE TABLE uploads (id int PRIMARY KEY, owner_id bigint NOT NULL);
+            CREATE TABLE views (id int PRIMARY KEY, org_id bigint NOT NULL)""")
+        self.init(shard, "orgs.id")
+        text = (self.directory / TABLES).read_text()
+        marked = re.findall(r'# DECIDE\. Sharded: .* but (.*)\n.*\nname = "(.*)"', text)
+        self.assertEqual([it[1] for it in marked], ["tokens", "uploads"])
+        self.assertIn("it points to users", marked[0][0])
+
+    def test_the_script_never_renumbers_the_rows_of_existing_shards(self) -> None:
+        shards = [self.database_with(BASE) for _ in range(2)]
+        self.init(shards[0], "orgs.id")
+        self.grant()
+        self.postgres("install", *shards, code=REFUSED)
+        self.run_fixes(shards[0])
+        report = self.postgres("install", *shards, code=REFUSED)
+        self.assertRegex(report, r"(?s)your decision \(1\).*posts.id has values")
+        self.run_fixes(shards[0])
+        self.assertEqual(shards[1].sql("SELECT max(id) FROM posts"), [(12,)])
+
     def test_a_test_database_is_enforced_while_empty_and_needs_no_mover(self) -> None:
         shard = self.database_with(BASE + groups(1))
         self.init(shard, "orgs.id")

@@ -1,16 +1,19 @@
 """`prepare` makes a shard of an empty database, and `migrate` changes all shards."""
 
 import os
+import re
 from unittest.mock import patch
 
 from harness.external_ring import RING
-from harness.pg_case import NOT_ENTERED
+from harness.pg_case import NOT_ENTERED, TABLES
 from harness.pg_server import APP, MOVER, NEWEST, OLDEST, Postgres
 from harness.processes import wait_until
 from owned_case import REFUSED, OwnedCase
 
 SCHEMA = """
-CREATE TABLE plans (id serial PRIMARY KEY);
+CREATE TABLE plans (id serial PRIMARY KEY, added timestamptz DEFAULT now());
+CREATE SEQUENCE unowned START 5;
+SELECT nextval('unowned');
 CREATE TABLE jobs (id serial PRIMARY KEY);
 CREATE TABLE orgs (id bigserial PRIMARY KEY, plan int REFERENCES plans);
 CREATE TABLE posts (id serial PRIMARY KEY, org_id bigint NOT NULL REFERENCES orgs);
@@ -49,7 +52,8 @@ class Prepare(ShardsCase):
             self.assertIn("prepared", self.prepare(second))
         counts = [f"(SELECT count(*) FROM {it})" for it in ("plans", "jobs", "orgs")]
         self.assertEqual(second.sql(f"SELECT {', '.join(counts)}"), [(1, 0, 0)])
-        self.assertEqual(second.sql("SELECT nextval('plans_id_seq')"), [(2,)])
+        issued = second.sql("SELECT nextval('plans_id_seq'), nextval('unowned')")
+        self.assertEqual(issued, [(2, 6)])
         self.assertEqual(second.sql("SELECT annulus.enter_all()"), [([],)])
         with self.refused(NOT_ENTERED):
             second.sql("TABLE orgs", user=APP)
@@ -73,6 +77,19 @@ class Prepare(ShardsCase):
             second.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'public'"), []
         )
         self.prepare(second)
+
+    def test_a_copy_from_before_a_migration_is_refused(self) -> None:
+        second = self.database_with()
+        self.prepare(second)
+        self.annulus(f"node forget {RING} {second.name}")
+        self.on_ring("migrate", "--", "false", code=1)
+        self.assertIn("has not finished", self.prepare(second, code=REFUSED))
+        self.on_ring("migrate", *PSQL, "INSERT INTO plans DEFAULT VALUES")
+        report = self.prepare(second, code=REFUSED)
+        self.assertIn("public.plans has 1 row(s) here, but 2", report)
+        with self.first.connect() as migration:
+            migration.execute("SELECT pg_advisory_lock(1095650901, -2)")
+            self.assertIn("another migrate", self.prepare(second, code=REFUSED))
 
     def test_a_database_in_use_is_refused_unchanged(self) -> None:
         for schema, error in [("CREATE TABLE t ()", "but not"), (SCHEMA, "has rows")]:
@@ -129,15 +146,73 @@ class Migrate(ShardsCase):
         for shard in self.first, self.second:
             self.change("drain", shard)
             self.settle()
+        before = third.sql("SELECT * FROM boards ORDER BY id")
+        self.run_fixes(self.first)
+        self.assertEqual(third.sql("SELECT * FROM boards ORDER BY id"), before)
         linked = "SELECT count(*) FROM posts p JOIN boards b ON (b.id, b.org_id) = (board_id, p.org_id)"
         self.assertEqual(third.sql(linked), [(20,)])
 
     def test_renumbering_needs_no_second_run_if_it_is_allowed(self) -> None:
         self.list_table("table", "boards", "org_id")
+        for child in "settings", "items":
+            self.list_table("table", child, "org_id")
         self.finish_deletions()
-        self.on_ring("migrate", "--renumber", *PSQL, MIGRATION)
-        ids = [it.sql("SELECT board_id FROM posts") for it in self.shards.values()]
-        self.assertEqual(len({*ids[0], *ids[1]}), 20)
+        children = """CREATE TABLE settings (board bigint PRIMARY KEY REFERENCES boards);
+            CREATE TABLE items (board bigint PRIMARY KEY REFERENCES settings);
+            INSERT INTO settings SELECT id FROM boards; INSERT INTO items TABLE settings"""
+        self.on_ring("migrate", "--renumber", *PSQL, MIGRATION + children)
+        linked = (
+            "SELECT board FROM items JOIN posts USING (org_id) WHERE board = board_id"
+        )
+        self.assertEqual(len({*self.first.sql(linked), *self.second.sql(linked)}), 20)
+        idle = (
+            "SELECT FROM pg_trigger WHERE tgname = 'fill_tenant' AND tgenabled <> 'O'"
+        )
+        self.assertEqual(self.second.sql(idle), [])
+
+    def test_a_new_serial_column_is_renumbered_only_by_the_user(self) -> None:
+        self.finish_deletions()
+        add = "ALTER TABLE posts ADD number serial UNIQUE"
+        report = self.on_ring("migrate", "--renumber", *PSQL, add, code=REFUSED)
+        self.assertRegex(report, r"(?s)your decision \(1\).*posts.number has values")
+        self.second.psql(re.findall(r"you can run `(.*)`", report)[0], user=APP)
+        self.on_ring("migrate", "--", "true")
+        numbers = "SELECT number FROM posts"
+        self.assertEqual(len({*self.first.sql(numbers), *self.second.sql(numbers)}), 20)
+
+    def test_shared_rows_must_get_the_same_ids_on_every_shard(self) -> None:
+        run = ["--with-old-rows", *PSQL]
+        self.on_ring("migrate", *run, "INSERT INTO plans DEFAULT VALUES")
+        # As after an attempt that was rolled back there.
+        self.second.sql("SELECT nextval('plans_id_seq')")
+        report = self.on_ring(
+            "migrate", *run, "INSERT INTO plans DEFAULT VALUES", code=REFUSED
+        )
+        self.assertIn("public.plans has other rows here", report)
+        self.assertTrue(self.paused())
+        self.assertIn(
+            "the earlier run", self.on_ring("migrate", "--", "true", code=REFUSED)
+        )
+        self.second.sql(
+            "UPDATE plans SET id = 3 WHERE id = 4; ALTER TABLE plans ADD extra int"
+        )
+        self.assertIn("extra integer", self.on_ring("migrate", *run, "", code=REFUSED))
+        tables = self.directory / TABLES
+        tables.write_text(f'allow_differences = ["plans"]\n{tables.read_text()}')
+        self.on_ring("migrate", *run, "")
+        self.assertFalse(self.paused())
+
+    def test_a_ring_that_changes_during_the_run_stops_it(self) -> None:
+        declare = f"node add {RING} late --zone z1 --address 127.0.0.1:1"
+        for change, error in [
+            (f"ring resume {RING}", "was resumed"),
+            (declare, "became a node"),
+        ]:
+            program = [self.binary, "--endpoints", self.endpoints, *change.split()]
+            report = self.on_ring("migrate", "--with-old-rows", "--", *program, code=1)
+            self.assertIn(error, report)
+            self.assertIn(f"add --skip {self.first.address}.", report)
+            self.assertTrue(self.paused())
 
     def test_a_run_continues_after_fixes_that_reached_only_one_shard(self) -> None:
         self.list_table("table", "likes", "org_id")

@@ -145,11 +145,16 @@ class Requirements(PostgresCase):
         schema = SERIAL.replace("bigserial", "int GENERATED ALWAYS AS IDENTITY")
         first, *joiners = self.prepare([schema] * 3, "t")
         issued = first.sql(INSERT)
+        reports = []
         for joiner in joiners:
-            self.apply_fixes(self.refusal("t_id_seq overlaps", on=(joiner, first)))
-        for shard in self.shards.values():
-            issued += shard.sql(INSERT)
-        self.assertEqual(len(set(issued)), 400)
+            reports.append(self.refusal("t_id_seq overlaps", on=(joiner, first)))
+            self.apply_fixes(reports[-1])
+        # An old fix that runs again must change nothing.
+        for old in reports:
+            self.apply_fixes(old)
+            for shard in self.shards.values():
+                issued += shard.sql(INSERT)
+        self.assertEqual(len(set(issued)), 700)
         self.postgres("install --dry-run", first, *joiners)
 
     def test_one_report_fixes_a_shared_descending_sequence_that_cycles(self) -> None:

@@ -27,6 +27,8 @@ pub struct TablesFile {
     pub(crate) locals: Vec<ReferenceTable>,
     /// The publications and replication slots that are prepared for moves.
     pub(crate) allow_consumers: Vec<String>,
+    /// The reference tables that may differ between shards, as `name` or `schema.name`.
+    pub(crate) allow_differences: Vec<String>,
     /// How long the mover may hold up a slot's new transactions while it waits for the open ones.
     pub(crate) max_pause: Duration,
     /// How a new shard follows the shared tables that change.
@@ -53,16 +55,18 @@ pub(crate) struct Shared {
 struct NewerKeys {
     local: Vec<ReferenceTable>,
     allow_consumers: Vec<String>,
+    allow_differences: Vec<String>,
     max_pause: Option<MaxPause>,
     shared: Option<Shared>,
     capacity: Option<Capacity>,
     capacities: BTreeMap<String, Capacity>,
 }
 
-const NEWER_KEYS: [&str; 6] = [
+const NEWER_KEYS: [&str; 7] = [
     "shared",
     "local",
     "allow_consumers",
+    "allow_differences",
     "max_pause",
     "capacity",
     "capacities",
@@ -156,6 +160,7 @@ impl TablesFile {
             config: Config::deserialize(Deserializer::from(document))?,
             locals: newer.local,
             allow_consumers: newer.allow_consumers,
+            allow_differences: newer.allow_differences,
             max_pause: newer.max_pause.map_or(DEFAULT_MAX_PAUSE, |it| it.0),
             capacity: newer.capacity,
             capacities: newer.capacities,
@@ -197,6 +202,7 @@ impl From<Config> for TablesFile {
             verifies_host: true,
             is_for_tests: false,
             allow_consumers: Vec::new(),
+            allow_differences: Vec::new(),
             max_pause: DEFAULT_MAX_PAUSE,
             capacity: None,
             capacities: BTreeMap::new(),

@@ -23,7 +23,8 @@ use crate::{
 };
 
 /// A later run recognizes its own pause by this.
-const PAUSE_REASON: &str = "annulus postgres migrate has not finished; repeat it if it has failed";
+pub(super) const PAUSE_REASON: &str =
+    "annulus postgres migrate has not finished; repeat it if it has failed";
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -83,7 +84,7 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
     let migration = Migration::begin(&config, &addresses)
         .await
         .map_err(failure)?;
-    let mut shards = checked_shards(&migration, &args).await?;
+    let mut shards = checked_shards(&migration, &args, ring.as_ref()).await?;
     if args.dry_run {
         for shard in shards.iter().filter(|it| !skips(&args, it)) {
             let words = Vec::from_iter(command_line(&args, shard).iter().map(|it| shell_word(it)));
@@ -95,7 +96,7 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
         ring.pause(&mut report).await?;
         let settled = async {
             ring.await_switches().await?;
-            checked_shards(&migration, &args).await
+            checked_shards(&migration, &args, Some(ring)).await
         };
         shards = match settled.await {
             Ok(shards) => shards,
@@ -112,6 +113,9 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
                 report.say(format!("{}: migrated", shard.address));
             }
             done.push(&*shard.address);
+            if let Some(ring) = &ring {
+                ring.require_unchanged().await?;
+            }
             if shard.is_writer {
                 migration.await_older_rows().await.map_err(failure)?;
             }
@@ -119,13 +123,14 @@ pub(super) async fn run(global: &Global, args: MigrateArgs) -> Result {
         let finished = migration
             .finish(&shards, args.renumber, &mut |it| report.say(it))
             .await;
-        finished.map_err(|error| refusal(error, &config, Some(&args.tables.fixes())))
+        finished.map_err(|error| refusal(error, &config, Some(&args.tables.fixes())))?;
+        match &ring {
+            Some(ring) => ring.resume(&mut report).await,
+            None => Ok(()),
+        }
     };
     if let Err(error) = work.await {
         return Err(error.with_more_advice(&how_to_continue(&done, ring.as_ref())));
-    }
-    if let Some(ring) = &ring {
-        ring.resume(&mut report).await?;
     }
     report.end(addresses)
 }
@@ -166,6 +171,7 @@ fn skips(args: &MigrateArgs, shard: &MigrationShard) -> bool {
 async fn checked_shards(
     migration: &Migration<'_>,
     args: &MigrateArgs,
+    ring: Option<&Ring>,
 ) -> Result<Vec<MigrationShard>> {
     let mut shards = migration.shards().await.map_err(failure)?;
     shards.sort_by_key(|it| it.is_writer == args.writer_last);
@@ -189,14 +195,22 @@ async fn checked_shards(
     if holders.is_empty() || args.with_old_rows {
         return Ok(shards);
     }
+    let advice = match ring.and_then(|it| it.status.paused.as_deref()) {
+        Some(PAUSE_REASON) => {
+            "pass --with-old-rows to finish the earlier run, whose pause holds the deletions"
+        }
+        _ => {
+            "run `annulus ring discard-retained RING`, and repeat the command once `annulus move list RING` is empty. \
+             If the migration adds no constraint that depends on a backfill, pass --with-old-rows instead"
+        }
+    };
     Err(Failure::refused(
         format!(
             "shards hold rows of slots that have left or are arriving ({}). A backfill skips those rows, so a \
-             constraint could fail on some shards and pass on others. No shard was changed",
+             constraint could fail on some shards and pass on others. This run changed no shard",
             holders.join(", ")
         ),
-        "run `annulus ring discard-retained RING`, and repeat the command once `annulus move list RING` is empty. \
-         If the migration adds no constraint that depends on a backfill, pass --with-old-rows instead",
+        advice,
     ))
 }
 
@@ -304,6 +318,34 @@ impl Ring {
         Ok(())
     }
 
+    /// Fails if an operator has resumed the ring or declared a node. A ring that was resumed is paused again.
+    async fn require_unchanged(&self) -> Result {
+        let now = external_ring(&self.admin, &self.name).await?;
+        if now.paused.is_none() {
+            self.set_pause(Some(PAUSE_REASON)).await?;
+            return Err(Failure::failed(
+                format!(
+                    "ring {} was resumed during the migration, so a tenant that moved may have missed a backfill, or had it twice",
+                    self.name
+                ),
+                "check the rows of the slots that have moved, and run the command again",
+            ));
+        }
+        let is_new = |it: &&v1::NodeStatus| {
+            self.status
+                .nodes
+                .iter()
+                .all(|old| old.endpoint != it.endpoint)
+        };
+        match now.nodes.iter().find(is_new) {
+            Some(node) => Err(Failure::failed(
+                format!("{} became a node during the migration", node.endpoint),
+                "run the command again, so that it migrates that node too",
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// Keeps a pause that has another reason.
     async fn resume(&self, report: &mut Report) -> Result {
         match external_ring(&self.admin, &self.name)
@@ -343,7 +385,7 @@ impl Ring {
             if began.elapsed() > SWITCH_TIMEOUT {
                 return Err(Failure::refused(
                     format!(
-                        "move {} has not finished its switch within {SWITCH_TIMEOUT:?}. No shard was changed",
+                        "move {} has not finished its switch within {SWITCH_TIMEOUT:?}. This run changed no shard",
                         running.id
                     ),
                     "`annulus move list RING` shows why",

@@ -9,6 +9,7 @@ use clap::Args;
 
 use super::{
     Tables,
+    migrate::PAUSE_REASON,
     report::{Report, refusal},
 };
 use crate::{
@@ -55,6 +56,12 @@ pub(super) async fn run(global: &Global, args: PrepareArgs) -> Result {
     let (config, admin) = (args.tables.load()?, global.admin()?);
     let (ring, node, address) = (&args.ring, args.node.to_string(), args.server.to_string());
     let status = super::external_ring(&admin, ring).await?;
+    if status.paused.as_deref() == Some(PAUSE_REASON) {
+        return Err(Failure::refused(
+            format!("ring {ring} has a migration that has not finished, so its shards may differ"),
+            "finish the migration, and run the command again",
+        ));
+    }
     let mut shard = NewShard::new(address.clone(), node.clone(), others(&status, &args)?);
     (shard.admin, shard.admin_password_file) = (args.admin, args.admin_password_file);
     let prepared = shard

@@ -242,12 +242,28 @@ impl<'a> Schema<'a> {
                     "{name} holds a tenant but allows NULL. If its rows belong to no tenant, it is a [[reference]]"
                 ),
             ),
-            None if paired.is_empty() => certain(
-                class,
-                format!("{name} has the name and type of the tenant column"),
-            ),
+            None if paired.is_empty() => {
+                let reason = format!("{name} has the name and type of the tenant column");
+                match self.doubt_about_name(table, name) {
+                    Some(doubt) => doubtful(class, format!("{reason}, but {doubt}")),
+                    None => certain(class, reason),
+                }
+            }
             None => certain(class, format!("a foreign key makes {name} a tenant")),
         })
+    }
+
+    /// Why a column with the name of another table's tenant column may hold something else.
+    fn doubt_about_name(&self, table: &Table, name: &str) -> Option<String> {
+        let mut keys = table.keys.iter();
+        let other = keys.find(
+            |key| matches!(&key.columns[..], [(own, theirs)] if own == name && theirs != name),
+        );
+        if let Some(parent) = other.and_then(|key| self.table(key.parent)) {
+            return Some(format!("it points to {parent}"));
+        }
+        let is_specific = name == self.tenant.name || self.root.is_named_by(name);
+        (!is_specific).then(|| format!("nothing shows that it points to {}", self.root))
     }
 
     fn sharded_parent(&self, table: &Table, is_required: bool) -> Option<&'a Table> {

@@ -1,5 +1,6 @@
 //! The databases' side of a migration of all shards.
 
+use super::shared_tables;
 use crate::{
     Connection, Error, Progress, SetupError, TablesFile,
     error::At as _,
@@ -14,6 +15,17 @@ const STATE: &str = "
            ARRAY(SELECT slot FROM annulus.slots WHERE state IN ('serving', 'fenced') OR EXISTS (SELECT FROM annulus.standalone) ORDER BY 1),
            (SELECT count(*) FROM annulus.slots WHERE state IN ('staged', 'fenced', 'retained')),
            EXISTS (SELECT FROM pg_policy WHERE polname = 'annulus_enter')";
+
+/// Keeps other migrations and new shards away, until the session ends or unlocks.
+pub(super) async fn lock(db: &Connection) -> Result<(), Error> {
+    let address = db.address();
+    if db.query_one(LOCK, &[]).await.at(address)?.get(0) {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "{address} is listed twice, or another migrate or prepare is running there"
+    )))
+}
 
 /// The shards of a migration. No other migration can start on them while it exists.
 #[derive(Debug)]
@@ -57,11 +69,7 @@ impl<'a> Migration<'a> {
                     "{address} has no guard: the subcommand `prepare` or `install` adds it"
                 )));
             }
-            if !db.query_one(LOCK, &[]).await.at(address)?.get::<_, bool>(0) {
-                return Err(Error::Refused(format!(
-                    "{address} is listed twice, or another migration is running there"
-                )));
-            }
+            lock(&db).await?;
             members.push(db);
         }
         let (mut writer, mut subscribers) = (None, Vec::new());
@@ -131,8 +139,8 @@ impl<'a> Migration<'a> {
         Ok(())
     }
 
-    /// Compares the schemas, applies the repairs that only add to them, and installs. It enforces where `shards` did.
-    /// `may_renumber` also lets it change the IDs that a new table's rows have on several shards.
+    /// Compares the schemas, applies the repairs that only add to them, installs, and compares the shared tables. It
+    /// enforces where `shards` did. `may_renumber` also lets it change the IDs that a new table's rows have on several shards.
     ///
     /// # Errors
     /// As for [`crate::Setup::run_file`].
@@ -147,6 +155,8 @@ impl<'a> Migration<'a> {
         let enforced = Vec::from_iter(enforced.map(|it| it.address.clone()));
         let is_allowed = |it: &Repair| it.is_additive || it.renumbers && may_renumber;
         install::converge(self.config, &all, &enforced, is_allowed, report).await?;
+        let fix = "make it the same on every shard, and correct the rows that point to it";
+        shared_tables::compare(self.config, &Vec::from_iter(&self.members), &[], fix).await?;
         self.await_subscribers(false).await?;
         for db in &self.members {
             install::unlock(db).await?;

@@ -6,6 +6,7 @@ mod dump;
 mod login;
 mod migration;
 mod new_shard;
+mod shared_tables;
 mod subscription;
 
 pub use draft::draft;

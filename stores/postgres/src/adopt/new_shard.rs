@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use postgres_protocol::password::scram_sha_256;
 
-use super::dump;
+use super::{dump, migration, shared_tables};
 use crate::{
     Connection, Error, Problem, Progress, SetupError, TableConfig, TablesFile,
     catalog::Catalog,
@@ -15,13 +15,15 @@ use crate::{
 };
 
 /// The quoted names of the user's tables, sequences and materialized views, each with that of the table that it is part of.
+/// The third column is true for a readable sequence that no column owns.
 const RELATIONS: &str = r#"
     WITH named AS (
         SELECT c.oid, relkind, format('"%s"."%s"', replace(nspname, '"', '""'), replace(relname, '"', '""')) AS name
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
         WHERE relkind IN ('r', 'p', 'S', 'm') AND relpersistence <> 't' AND nspname NOT IN ('annulus', 'pg_catalog', 'information_schema')
           AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')))
-    SELECT part.name, whole.name FROM named part JOIN named whole ON whole.oid = coalesce(
+    SELECT part.name, whole.name, CASE whole.relkind WHEN 'S' THEN has_sequence_privilege(whole.oid, 'SELECT') ELSE false END
+    FROM named part JOIN named whole ON whole.oid = coalesce(
         pg_partition_root(part.oid)::oid,
         (SELECT min(refobjid) FROM pg_depend
          WHERE part.relkind = 'S' AND (classid, objid, refclassid) = ('pg_class'::regclass, part.oid, 'pg_class'::regclass)),
@@ -78,19 +80,28 @@ impl NewShard {
             Error::Refused("the ring has no shard to take the schema from".to_owned())
         })?;
         let (address, login) = (&self.address, self.admin_login(config));
-        let (source, admin) = (config.connect(from).await?, login.connect(address).await?);
-        install::check_installed(&source, config, false).await?;
+        // A migration would miss the new shard, which no ring lists yet.
+        let mut locked = Vec::new();
+        for other in &self.others {
+            let db = config.connect(other).await?;
+            if !dry_run {
+                migration::lock(&db).await?;
+            }
+            locked.push(db);
+        }
+        let (source, admin) = (&locked[0], login.connect(address).await?);
+        install::check_installed(source, config, false).await?;
         let has_schema = has_schema(&admin, config).await?;
         if !has_schema {
-            require_roles(&source, &admin, config).await?;
+            require_roles(source, &admin, config).await?;
         }
         let replicated = match &config.shared {
-            Some(shared) => shared.tables(&source, config).await?,
+            Some(shared) => shared.tables(source, config).await?,
             None => Vec::new(),
         };
         let mut say = |message: &str| report(Progress::at(address, message));
         let unset = texts(&admin, SETTINGS).await?;
-        for name in texts(&source, SETTINGS)
+        for name in texts(source, SETTINGS)
             .await?
             .iter()
             .filter(|it| !unset.contains(it))
@@ -116,13 +127,18 @@ impl NewShard {
         if !has_schema {
             say(&format!("copying {copying}"));
             admin.batch_execute(&grants).await.at(address)?;
-            let tables = Catalog::read(&source, config).await?.tables;
+            let tables = Catalog::read(source, config).await?.tables;
             install::create_schema(&config.connect(address).await?, config, &tables).await?;
-            let without_rows = without_rows(&source, config, &replicated).await?;
+            let without_rows = without_rows(source, config, &replicated).await?;
             dump::copy((config, from), (&login, address), &without_rows).await?;
         }
         say(&format!("granting {} its privileges", config.user));
         admin.batch_execute(&grants).await.at(address)?;
+        if has_schema {
+            let fix = "recreate this database without tables, because a migration may have run since its copy";
+            let own = config.connect(address).await?;
+            shared_tables::compare(config, &[source, &own], &replicated, fix).await?;
+        }
         let all = [&self.others[..], std::slice::from_ref(address)].concat();
         let enforced = Vec::from_iter((!config.allow_unenforced).then(|| address.clone()));
         install::converge(
@@ -135,6 +151,9 @@ impl NewShard {
         .await?;
         if let Some(shared) = &config.shared {
             shared.subscribe(&admin, &self.node, report).await?;
+        }
+        for db in &locked {
+            install::unlock(db).await?;
         }
         Ok(())
     }
@@ -233,7 +252,7 @@ async fn create_mover(admin: &Connection, config: &TablesFile) -> Result<(), Err
     admin.batch_execute(&create).await.at(admin.address())
 }
 
-/// Everything but the reference tables that no subscription will fill.
+/// Everything but the reference tables that no subscription will fill, and the sequences that may number their rows.
 async fn without_rows(
     source: &Connection,
     config: &TablesFile,
@@ -245,6 +264,8 @@ async fn without_rows(
         .query_typed(RELATIONS, &[])
         .await
         .at(source.address())?;
-    let others = rows.iter().filter(|row| !copied.contains(&row.get(1)));
+    let others = rows
+        .iter()
+        .filter(|row| !copied.contains(&row.get(1)) && !row.get::<_, bool>(2));
     Ok(others.map(|row| row.get(0)).collect())
 }

@@ -22,7 +22,7 @@ pub(crate) async fn converge(
     let members = open(config, addresses, false).await?;
     let mut rounds = 0..MAX_ROUNDS;
     let notes = loop {
-        let preflight = preflight::check(config, &members, false).await?;
+        let preflight = preflight::check(config, &members, true).await?;
         let review = preflight.review;
         if review.is_empty() {
             break preflight.notes;

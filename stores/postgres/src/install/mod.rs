@@ -99,7 +99,7 @@ impl Setup {
         let members = open(config, addresses, dry_run).await?;
         let mut notes = Vec::new();
         if self == Self::Install {
-            let preflight = preflight::check(config, &members, true).await?;
+            let preflight = preflight::check(config, &members, false).await?;
             if !preflight.review.is_empty() {
                 return Err(SetupError::Unfit(preflight.review));
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::installed::{self, GUARD_VERSION};
 use crate::{
     Connection, Error, Problem, Review, TablesFile, catalog, notices,
-    requirements::{self, consumers, privileges, repairs, stored_rows},
+    requirements::{self, consumers, privileges, renumbering, repairs, stored_rows},
 };
 
 const SHARED_CHANGES: &str = include_str!("../../sql/catalog/shared_changes.sql");
@@ -19,11 +19,11 @@ pub(super) struct Preflight {
     pub notes: Vec<(String, String)>,
 }
 
-/// `explains` adds the notes that are true of every installation.
+/// Unless it `follows_migration`, it adds the notes that are true of every installation.
 pub(super) async fn check(
     config: &TablesFile,
     members: &[Connection],
-    explains: bool,
+    follows_migration: bool,
 ) -> Result<Preflight, Error> {
     let is_upgrade = is_upgrade(members).await?;
     let (mut review, mut problems, mut ranges) = (Review::default(), Vec::new(), Vec::new());
@@ -41,7 +41,7 @@ pub(super) async fn check(
         repairs::review(db, config, &mut review).await?;
     }
     if reads_rows && problems.is_empty() && ranges.is_empty() {
-        ranges = repairs::renumbering(config, members).await?;
+        renumbering::review(config, members, follows_migration, &mut review).await?;
     }
     review.repairs.extend(ranges);
     let (mut notes, mut said) = (Vec::new(), BTreeSet::new());
@@ -65,7 +65,7 @@ pub(super) async fn check(
         }
         let mut found = Vec::from_iter(spared.iter().map(Problem::sentence));
         found.extend(notices::about_tables(db, config).await?);
-        if explains {
+        if !follows_migration {
             let general = side_effects(db, config).await?.into_iter();
             found.extend(general.filter(|it| said.insert(it.clone())));
         }

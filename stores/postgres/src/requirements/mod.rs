@@ -3,6 +3,7 @@
 pub(crate) mod consumers;
 pub(crate) mod privileges;
 mod progression;
+pub(crate) mod renumbering;
 pub(crate) mod repairs;
 mod sequences;
 pub(crate) mod stored_rows;

@@ -4,15 +4,10 @@ use serde::Deserialize;
 use tokio_postgres::error::SqlState;
 
 use crate::{
-    Connection, Error, Problem, Review, TablesFile, catalog,
-    error::At as _,
-    repair::{Kind, Repair, Statement},
+    Connection, Error, Problem, Review, TablesFile, catalog, error::At as _, repair::Repair,
 };
 
 const REPAIRS: &str = include_str!("../../sql/catalog/repairs.sql");
-const RENUMBERING: &str = include_str!("../../sql/catalog/renumbering.sql");
-/// Shards that numbered their rows alike share their lowest values.
-const LOWEST_VALUES: u32 = 1_000;
 
 #[derive(Deserialize)]
 struct Candidate {
@@ -83,47 +78,4 @@ async fn obstruction(db: &Connection, rows: &str, advice: &str) -> Result<Option
             .filter(|count| *count > 0)
             .map(|count| format!("{advice}. `{rows}` returns the {count} row(s)"))),
     }
-}
-
-/// A migration that fills a new table numbers its rows from 1 on every shard. They would collide in a later move.
-pub(crate) async fn renumbering(
-    config: &TablesFile,
-    members: &[Connection],
-) -> Result<Vec<Repair>, Error> {
-    let mut repairs = Vec::new();
-    for db in members {
-        for row in catalog::query(db, config, RENUMBERING).await? {
-            let [table, column, code] =
-                ["table", "column", "code"].map(|it| row.get::<_, &str>(it));
-            let lowest = format!(
-                "SELECT ARRAY(SELECT {column}::bigint FROM {table} WHERE {column} < {} ORDER BY {column} LIMIT {LOWEST_VALUES})",
-                row.get::<_, i64>("seqmin")
-            );
-            let lowest = db.query_typed_one(&lowest, &[]).await.at(db.address())?;
-            let shared = format!(
-                "SELECT FROM {table} WHERE {column} = ANY (ARRAY{:?}::bigint[]) LIMIT 1",
-                lowest.get::<_, Vec<i64>>(0)
-            );
-            for other in members.iter().filter(|it| it.address() != db.address()) {
-                let found = other.query_typed(&shared, &[]).await.at(other.address())?;
-                if found.is_empty() {
-                    continue;
-                }
-                repairs.push(Repair {
-                    address: db.address().to_owned(),
-                    message: format!(
-                        "{table}.{column} has values that {} also has, so a move between them would fail. The fix renumbers \
-                         the rows here, and the foreign keys to them, but no other copy of the values",
-                        other.address()
-                    ),
-                    statements: vec![Statement(Kind::Scan, String::new(), code.to_owned())],
-                    blocks_writes: true,
-                    is_additive: false,
-renumbers: true,
-                });
-                break;
-            }
-        }
-    }
-    Ok(repairs)
 }

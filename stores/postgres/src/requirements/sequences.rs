@@ -7,7 +7,11 @@ use tokio::sync::Mutex;
 use tokio_postgres::Row;
 
 use super::{progression::Progression, unquoted, unreadable};
-use crate::{Connection, Error, Problem, TablesFile, catalog, error::At as _, quote::literal};
+use crate::{
+    Connection, Error, Problem, TablesFile, catalog,
+    error::At as _,
+    quote::{dollar_quoted, literal},
+};
 
 const SEQUENCES: &str = include_str!("../../sql/catalog/sequences.sql");
 
@@ -127,6 +131,15 @@ async fn check_column(sequences: &mut [Sequence<'_>]) -> Result<Vec<Problem>, Er
     Ok(problems)
 }
 
+/// A fix that runs twice must neither rewind a sequence, nor take back values that another member has got since.
+fn alter_if(sequence: &str, condition: &str, change: &str) -> String {
+    let code = format!(
+        "BEGIN IF (SELECT {condition} FROM pg_sequence WHERE seqrelid = {}::regclass) THEN ALTER SEQUENCE {sequence} {change}; END IF; END",
+        literal(sequence)
+    );
+    format!("DO {};", dollar_quoted(&code))
+}
+
 #[derive(Clone, Copy)]
 struct Position {
     last_value: i64,
@@ -193,15 +206,20 @@ impl<'a> Sequence<'a> {
             ));
             return;
         };
-        let limit = if self.future.step > 0 {
-            "MAXVALUE"
+        let (limit, is_wider, start) = if self.future.step > 0 {
+            ("MAXVALUE", "seqmax >", "seqmin")
         } else {
-            "MINVALUE"
+            ("MINVALUE", "seqmin <", "seqmax")
         };
+        let end = parts[0].end;
         problems.push(Problem::new(
             self.member,
             format!("sequence {name} must give up part of its range to end an overlap"),
-            format!("ALTER SEQUENCE {name} {limit} {};", parts[0].end),
+            alter_if(
+                name,
+                &format!("{is_wider} {end}"),
+                &format!("{limit} {end}"),
+            ),
         ));
         for ((sequence, other), part) in overlapping.iter().zip(&parts[1..]) {
             let (name, (low, high)) = (&sequence.name, part.bounds());
@@ -209,7 +227,13 @@ impl<'a> Sequence<'a> {
             problems.push(Problem::new(
                 sequence.member,
                 format!("sequence {name} overlaps with the one on {other}"),
-                format!("ALTER SEQUENCE {name} INCREMENT {step} MINVALUE {low} MAXVALUE {high} START {next} RESTART;"),
+                alter_if(
+                    name,
+                    &format!("(seqstart, {start}, seqincrement) <> ({next}, {next}, {step})"),
+                    &format!(
+                        "INCREMENT {step} MINVALUE {low} MAXVALUE {high} START {next} RESTART"
+                    ),
+                ),
             ));
         }
     }
