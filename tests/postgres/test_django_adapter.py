@@ -367,6 +367,19 @@ class ShardedTest(unittest.TestCase):
             ):
                 value(session)
 
+    def test_a_login_that_has_worked_is_retried_in_any_thread(self) -> None:
+        limit = f"ALTER ROLE {APP} CONNECTION LIMIT"
+        self.second.sql(f"{limit} 0")
+        self.addCleanup(self.second.sql, f"{limit} -1")
+        waiting = self.in_thread(lambda: self.titles(self.far))
+        log = self.second.server.log
+        wait_until(
+            "the rejections",
+            lambda: log.read_text().count("too many connections") > 2 or waiting.done(),
+        )
+        self.second.sql(f"{limit} -1")
+        self.assertEqual(waiting.result(), [])
+
     def test_a_new_address_replaces_the_connection_to_the_old_one(self) -> None:
         def change_address(old: str, new: str) -> None:
             self.cluster.annulus(

@@ -1,5 +1,6 @@
 """The node-postgres and pgx adapters retry only a transaction's opening."""
 
+import re
 from contextlib import closing
 from typing import Any
 
@@ -30,6 +31,7 @@ ALL = "SELECT tenant_id::integer FROM notes"
 FILTERED = f"{ALL} WHERE annulus.is_entered(annulus.slot(tenant_id))"
 ENTERED = "SELECT current_setting('annulus.entered') WHERE $1::text IS NOT NULL"
 PORT = "SELECT inet_server_port() WHERE $1::text IS NOT NULL"
+SESSION = "SELECT pg_backend_pid() WHERE $1::text IS NOT NULL"
 SESSIONS = (
     f"FROM pg_stat_activity WHERE usename = '{APP}' AND datname = current_database()"
 )
@@ -169,6 +171,11 @@ class TransactionTest(AdapterCase):
                 self.assertEqual(
                     shard.sql("SELECT last_value FROM fault.calls"), [(3,)]
                 )
+            # A standby's connection is replaced.
+            for sqlstate in ["55000", "0A000"]:
+                before = driver.query([1], SESSION)
+                shard.sql(FAULT.format(times=1, action=f"RAISE SQLSTATE '{sqlstate}'"))
+                self.assertNotEqual(driver.query([1], SESSION), before, driver.language)
 
         for driver in hasty:
             driver.begin(1)
@@ -306,6 +313,9 @@ class MovingShardsTest(AdapterCase):
         refusals = "cannot use serializable mode in a hot standby"
         log = self.directory / f"{standby.data.name}.log"
         wait_until("the retries", lambda: log.read_text().count(refusals) > 4)
+        sessions = re.findall(rf"\[(\d+)\] ERROR: +{refusals}", log.read_text())
+        self.assertGreater(len(sessions), 4)
+        self.assertCountEqual(sessions, set(sessions))
 
         standby.promote()
         self.annulus(

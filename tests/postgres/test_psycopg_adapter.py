@@ -30,6 +30,8 @@ SCHEMA = """CREATE TABLE notes (
 INSERT = "INSERT INTO notes (tenant_id, body) VALUES (%s, %s)"
 COUNT = "SELECT count(*) FROM notes WHERE tenant_id = %s"
 PORT = "SELECT inet_server_port()"
+SESSION = "SELECT pg_backend_pid()"
+STANDBY = ["55000", "0A000"]
 SESSIONS = (
     f"FROM pg_stat_activity WHERE datname = current_database() AND usename = '{APP}'"
 )
@@ -168,9 +170,11 @@ class PsycopgAdapterTest(PostgresCase):
         ring = self.start(OLDEST)
         self.mover.kill()
         for shards in self.adapters(ring):
-            for sqlstate in ["AN001", "AN002", "40001", "55000"]:
+            for sqlstate in ["AN001", "AN002", "40001", "55P03", "57014", *STANDBY]:
+                before = shards.execute(1, SESSION)
                 self.fail_openings(self.first, sqlstate)
-                self.assertEqual(shards.execute(1, "SELECT 7").rows, [(7,)])
+                is_replaced = shards.execute(1, SESSION) != before
+                self.assertEqual(is_replaced, sqlstate in STANDBY, sqlstate)
             self.first.sql(f"SELECT pg_terminate_backend(pid, 60000) {SESSIONS}")
             self.assertEqual(shards.execute(1, "SELECT 7").rows, [(7,)])
         fenced = self.tenant_in(0)
@@ -226,6 +230,27 @@ class PsycopgAdapterTest(PostgresCase):
                 ShardingError, "has 4 slots, but the ring has 2"
             ):
                 shards.each_shard(self.fail)
+
+    def test_a_pooler_whose_server_is_down_is_awaited(self) -> None:
+        server = Postgres(self.processes)
+        ring = self.start(server)
+        self.mover.kill()
+        port = start_pooler(self.processes, server)
+        adapters = self.adapters(ring, address=lambda _: f"{HOST}:{port}")
+        for shards in adapters:
+            shards.execute(1, PORT)
+        server.stop()
+        waiting = [self.background.submit(it.execute, 1, PORT) for it in adapters]
+        log = self.directory / f"pgbouncer-{port}.log"
+        wait_until(
+            "the rejections",
+            lambda: (
+                log.read_text().count("pooler error") > 8
+                or any(it.done() for it in waiting)
+            ),
+        )
+        server.start()
+        self.assertEqual([it.result().rows for it in waiting], [[(server.port,)]] * 2)
 
     def test_uuid_and_text_tenants_work_through_a_pooler(self) -> None:
         ring = self.start(OLDEST, tenant="text")

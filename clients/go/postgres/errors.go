@@ -34,6 +34,9 @@ const (
 	stateMissingSchema   = "3F000"
 	stateMissingFunction = "42883"
 	statePoolerError     = "08P01"
+	// A standby refuses annulus.enter with the first, and SERIALIZABLE and READ WRITE with the second.
+	stateStandby     = "55000"
+	stateStandbyMode = "0A000"
 )
 
 // A transientError is a failure of an opening that another attempt may not have.
@@ -94,11 +97,15 @@ func enterFailure(err error) error {
 	return err
 }
 
+func isFromStandby(err error) bool {
+	refusal, ok := errors.AsType[*pgconn.PgError](err)
+	return ok && (refusal.Code == stateStandby || refusal.Code == stateStandbyMode)
+}
+
 func isTransientState(code string) bool {
 	switch code {
-	case "40001", // The slot changed after the snapshot.
-		"55000", // A standby refuses annulus.enter.
-		"0A000", // A standby refuses SERIALIZABLE and READ WRITE.
+	case stateStandby, stateStandbyMode,
+		"40001", // The slot changed after the snapshot.
 		"55P03", // lock_timeout ended the wait for a fence.
 		"57014", // So did statement_timeout.
 		"53300", // The server has too many connections.

@@ -88,12 +88,21 @@ func (s *Shards) tryOpen(ctx context.Context, target annulus.Target, options pgx
 	defer cancel()
 	opening := &session{conn: conn, target: target}
 	if opening.tx, err = conn.BeginTx(ctx, options); err != nil {
+		closeIfStandby(ctx, conn.Conn(), err)
 		conn.Release()
 		return nil, enterFailure(err)
 	}
 	if err := enter(ctx, opening); err != nil {
+		closeIfStandby(ctx, conn.Conn(), err)
 		opening.release(ctx)
 		return nil, fmt.Errorf("%s: %w", pool.name, enterFailure(err))
 	}
 	return opening, nil
+}
+
+// closeIfStandby makes the pool discard the connection, because the same name may lead to the primary by now.
+func closeIfStandby(ctx context.Context, conn *pgx.Conn, err error) {
+	if isFromStandby(err) {
+		_ = conn.Close(ctx)
+	}
 }

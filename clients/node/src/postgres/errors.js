@@ -6,10 +6,13 @@ import { CallError, MovedError } from '../router.js';
 
 /** @import { ShardErrorCode } from '../../postgres.js' */
 
-const TRANSIENT_STATES = new Set([
-  '40001', // The slot changed after the snapshot.
+const STANDBY_STATES = new Set([
   '55000', // A standby refuses annulus.enter.
   '0A000', // A standby refuses SERIALIZABLE.
+]);
+const TRANSIENT_STATES = new Set([
+  ...STANDBY_STATES,
+  '40001', // The slot changed after the snapshot.
   '55P03', // lock_timeout ended the wait for a fence.
   '57014', // So did statement_timeout.
   '53300', // The server has too many connections.
@@ -75,6 +78,11 @@ export function enterFailure(cause, shard) {
     default:
       return cause;
   }
+}
+
+/** @param {unknown} error */
+export function isFromStandby(error) {
+  return error instanceof pg.DatabaseError && STANDBY_STATES.has(error.code ?? '');
 }
 
 /** @param {pg.DatabaseError} error */

@@ -5,7 +5,7 @@ import { setMaxListeners } from 'node:events';
 import pg from 'pg';
 
 import { CallError } from '../router.js';
-import { connectFailure, enterFailure } from './errors.js';
+import { connectFailure, enterFailure, isFromStandby } from './errors.js';
 import { Session } from './session.js';
 
 /** A server that is silent for this long is tried again on another connection. */
@@ -44,7 +44,9 @@ export class Pool {
     const client = await this.#interruptible(connecting, timeoutMs, () => connecting.then((late) => late.release(), () => {}));
     const session = new Session(client, this.#shard);
     const beginning = session.row(begin).then(() => enter(session)).catch(async (error) => {
-      await session.rollBack();
+      // The same name may lead to the primary by now.
+      if (isFromStandby(error)) session.release(false);
+      else await session.rollBack();
       throw enterFailure(error, this.#shard);
     });
     const leftMs = Math.min(SILENCE_MS, deadline - performance.now());

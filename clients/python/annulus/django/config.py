@@ -13,7 +13,7 @@ from django.db import DEFAULT_DB_ALIAS
 from django.utils.module_loading import import_string
 
 from ..client import Client
-from ..psycopg.connecting import Address
+from ..psycopg.connecting import Address, Login
 from ..psycopg.routing import Routing
 from .tables import Tables
 
@@ -83,6 +83,7 @@ class Config:
         self.is_migrating = bool(_migrated_shard())
         self.is_testing = False
         self._routing: Routing | None = None
+        self._logins: dict[tuple[Address, str, str], Login] = {}
         self._lock = threading.Lock()
 
     @property
@@ -106,6 +107,11 @@ class Config:
                 address = _function(given["ADDRESS"])
                 self._routing = Routing(ring, address, given["TIMEOUT"])
             return self._routing
+
+    def login(self, address: Address, database: Mapping[str, Any]) -> Login:
+        """All threads share it, because under ASGI each request has a new thread."""
+        key = address, database["NAME"], database["USER"]
+        return self._logins.setdefault(key, Login(address))
 
     def close(self) -> None:
         """Stops the client."""

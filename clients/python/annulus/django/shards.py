@@ -16,7 +16,7 @@ from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
 
 from ..client import NoSnapshot, Stale
-from ..psycopg.connecting import CONNECT_SECONDS, Address, connect
+from ..psycopg.connecting import CONNECT_SECONDS, Address
 from ..psycopg.entries import characteristics
 from ..psycopg.exchange import run
 from ..psycopg.opening import OPEN_STATES, Attempt, check_can_commit
@@ -92,7 +92,8 @@ class Shards:
 
             if db is None or db.closed or not opens(db, is_reused=True):
                 dial = partial(self._connect, wrapper)
-                db = connect(address, dial) if address else dial()
+                login = address and config().login(address, wrapper.settings_dict)
+                db = login.connect(dial) if login else dial()
                 opens(db, is_reused=False)
             return db
 

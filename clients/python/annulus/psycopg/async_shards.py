@@ -14,7 +14,6 @@ from ..async_client import AsyncClient, as_async
 from ..client import Client
 from ..snapshot import Member
 from ..waiting import within
-from .connecting import connect_async
 from .entries import Entry, Sweep, TenantEntry, characteristics
 from .exchange import run_async
 from .opening import OPEN_STATES, Attempt, check_can_commit
@@ -147,9 +146,7 @@ class AsyncShards:
             if db is None or not await run_async(
                 attempt.begin(db, entry, mode, is_reused=True)
             ):
-                db = await (
-                    connect_async(pool.address, dial) if pool.address else dial()
-                )
+                db = await (pool.login.connect_async(dial) if pool.login else dial())
                 await run_async(attempt.begin(db, entry, mode, is_reused=False))
             return pool, db
         except BaseException:

@@ -1,7 +1,8 @@
 """Connects to a shard, and tells an outage from an error that will last.
 
 libpq reports no SQLSTATE for a failed connection. So an error counts as lasting if it
-repeats while the server accepts connections.
+repeats while the server accepts connections, and the same login has never succeeded.
+A pooler whose server is down accepts connections too, and then rejects the login.
 """
 
 from __future__ import annotations
@@ -51,33 +52,41 @@ class Address(NamedTuple):
         return psycopg.pq.PGconn.ping(target.encode()) == psycopg.pq.Ping.OK
 
 
-def _raise_if_outage(address: Address, error: psycopg.OperationalError) -> None:
-    timed_out = isinstance(error, psycopg.errors.ConnectionTimeout)
-    if timed_out or not address.accepts_connections():
-        raise Unavailable(error) from error
+class Login:
+    """Connects to one address with one set of credentials. Thread-safe."""
 
+    def __init__(self, address: Address) -> None:
+        self._address, self._has_connected = address, False
 
-def connect(address: Address, dial: Callable[[], T]) -> T:
-    """Raises ``Unavailable`` in an outage, and otherwise the error of ``dial``."""
-    try:
-        return dial()
-    except psycopg.OperationalError as error:
-        _raise_if_outage(address, error)
-    try:
-        return dial()
-    except psycopg.OperationalError as error:
-        _raise_if_outage(address, error)
-        raise
+    def _raise_if_outage(self, error: psycopg.OperationalError) -> None:
+        timed_out = isinstance(error, psycopg.errors.ConnectionTimeout)
+        if self._has_connected or timed_out or not self._address.accepts_connections():
+            raise Unavailable(error) from error
 
+    def _connected(self, db: T) -> T:
+        self._has_connected = True
+        return db
 
-async def connect_async(address: Address, dial: Callable[[], Awaitable[T]]) -> T:
-    """``connect`` for asyncio."""
-    try:
-        return await dial()
-    except psycopg.OperationalError as error:
-        await asyncio.to_thread(_raise_if_outage, address, error)
-    try:
-        return await dial()
-    except psycopg.OperationalError as error:
-        await asyncio.to_thread(_raise_if_outage, address, error)
-        raise
+    def connect(self, dial: Callable[[], T]) -> T:
+        """Raises ``Unavailable`` in an outage, and otherwise the error of ``dial``."""
+        try:
+            return self._connected(dial())
+        except psycopg.OperationalError as error:
+            self._raise_if_outage(error)
+        try:
+            return self._connected(dial())
+        except psycopg.OperationalError as error:
+            self._raise_if_outage(error)
+            raise
+
+    async def connect_async(self, dial: Callable[[], Awaitable[T]]) -> T:
+        """``connect`` for asyncio."""
+        try:
+            return self._connected(await dial())
+        except psycopg.OperationalError as error:
+            await asyncio.to_thread(self._raise_if_outage, error)
+        try:
+            return self._connected(await dial())
+        except psycopg.OperationalError as error:
+            await asyncio.to_thread(self._raise_if_outage, error)
+            raise

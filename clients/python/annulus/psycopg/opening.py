@@ -21,7 +21,14 @@ OPEN_STATES = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 _REUSED_SILENCE_SECONDS = 5.0
 # Lets the last attempt report the shard's own answer.
 _SHORTEST_ATTEMPT_SECONDS = 0.5
-_STANDBY = "55000"
+# A standby refuses annulus.enter with the first, and SERIALIZABLE with the second.
+_STANDBY = ("55000", "0A000")
+_TRANSIENT = (
+    *_STANDBY,
+    "40001",  # The slot changed after the snapshot.
+    "55P03",  # lock_timeout ended the wait for a fence.
+    "57014",  # So did statement_timeout.
+)
 _NO_GUARD = ("3F000", "42883")
 
 
@@ -85,7 +92,7 @@ class Attempt:
             return False
         except psycopg.Error as error:
             is_broken = db.closed
-            if error.sqlstate == _STANDBY:
+            if error.sqlstate in _STANDBY:
                 # The same name may lead to the primary by now.
                 db.pgconn.finish()
             if is_broken and is_reused:
@@ -103,7 +110,7 @@ class Attempt:
             raise EpochMismatch(moved.get("epoch", 0), moved.get("node")) from error
         if error.sqlstate == "AN002":
             raise Sealed(error.diag.message_primary) from error
-        if is_broken or error.sqlstate in ("40001", _STANDBY):
+        if is_broken or error.sqlstate in _TRANSIENT:
             raise Unavailable(error) from error
         if error.sqlstate in _NO_GUARD and self.node is not None:
             raise ShardingError(

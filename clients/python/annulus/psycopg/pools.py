@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from ..snapshot import Member
 from ..table import Table
-from .connecting import CONNECT_SECONDS, Address
+from .connecting import CONNECT_SECONDS, Address, Login
 from .entries import ShardingError
 from .routing import Routing
 
@@ -34,7 +34,8 @@ class Pool(Generic[C, S]):
     def __init__(
         self, address: Address | None, arguments: dict[str, Any], permits: S
     ) -> None:
-        self.address, self.arguments, self.permits = address, arguments, permits
+        self.login = Login(address) if address else None
+        self.arguments, self.permits = arguments, permits
         self._idle: deque[tuple[float, C]] = deque()
         self._lock = threading.Lock()
         self._is_closed = False

@@ -13,7 +13,6 @@ from psycopg import IsolationLevel
 from ..async_client import require_sync
 from ..client import Client
 from ..snapshot import Member
-from .connecting import connect
 from .entries import Entry, Sweep, TenantEntry, characteristics
 from .exchange import run
 from .opening import OPEN_STATES, Attempt, check_can_commit
@@ -179,7 +178,7 @@ class Shards:
         try:
             db = pool.take()
             if db is None or not run(attempt.begin(db, entry, mode, is_reused=True)):
-                db = connect(pool.address, dial) if pool.address else dial()
+                db = pool.login.connect(dial) if pool.login else dial()
                 run(attempt.begin(db, entry, mode, is_reused=False))
             return pool, db
         except BaseException:
