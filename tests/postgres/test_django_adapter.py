@@ -526,6 +526,25 @@ class ShardedTest(unittest.TestCase):
             )
         self.create_team("db2")  # The subscription still works.
 
+    def test_a_shared_row_is_not_deleted_while_the_writer_has_no_name(self) -> None:
+        user = User.objects.create(username=next(names))
+        # Without a policy, this hides the row from the application but not from the mover.
+        hide = "ALTER TABLE annulus.member {} ROW LEVEL SECURITY"
+        for shard in (self.first, self.second):
+            shard.sql(hide.format("ENABLE"))
+            self.addCleanup(shard.sql, hide.format("DISABLE"))
+        with self.assertRaisesRegex(ShardingError, "run the mover"):
+            delete_shared(user)
+        self.assertTrue(User.objects.filter(id=user.id).exists())
+
+    def test_raw_sql_is_refused_before_a_later_shard_without_enforcement(self) -> None:
+        last = self.first if each_shard(port)[0] != port() else self.second
+        security = "ALTER TABLE tracker_label {} ROW LEVEL SECURITY"
+        last.sql(security.format("DISABLE"))
+        self.addCleanup(last.sql, security.format("ENABLE"))
+        with self.assertRaisesRegex(ShardingError, "filtered=True"):
+            each_shard(lambda: self.fail(port()))
+
     def test_each_shard_sees_no_retained_rows_with_or_without_enforcement(self) -> None:
         old, count = (
             self.old_teams,

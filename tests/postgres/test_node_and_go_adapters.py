@@ -391,6 +391,21 @@ class EachShardTest(AdapterCase):
         for driver in self.drivers(endpoints=""):
             self.assertIn("error", driver.call("each"))
 
+    def test_existing_shards_are_visited_before_their_activation(self) -> None:
+        pair = [self.add_shard(SCHEMA, it) for it in (OLDEST, NEWEST)]
+        for tenant in TENANTS:
+            pair[self.slot(tenant) % 2].sql(ADD_NOTE.replace("1", str(tenant)))
+        self.write_tables(["notes"])
+        self.install()
+        self.start_servers()
+        self.annulus(f"ring create {RING} --external --slot-bits 2 --hash md5-64")
+        for shard in pair:
+            self.declare(shard.name, shard.address)
+        (self.directory / "map.csv").write_text("slots,nodes\n0 2,db1\n1 3,db2\n")
+        self.annulus(f"ring bootstrap {RING} --map map.csv")
+        for driver in self.drivers():
+            self.assertCountEqual(driver.each(ALL), TENANTS, driver.language)
+
     def test_a_ring_with_fewer_slots_than_the_database_is_refused(self) -> None:
         [shard] = self.start(OLDEST)
         self.mover.kill()

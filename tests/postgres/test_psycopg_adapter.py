@@ -364,6 +364,8 @@ class PsycopgAdapterTest(PostgresCase):
         self.settle()
         self.assertEqual(self.first.sql("SELECT count(*) FROM notes"), [(4,)])
         entered = "annulus.is_entered(annulus.slot(tenant_id))"
+        # The refusal precedes the first visit, even if only a later shard is the cause.
+        self.postgres("enforce", self.shards[self.table(ring).lists[0][0].node_id])
         for shards in adapters:
             with self.assertRaisesRegex(ShardingError, "filtered=True"):
                 shards.each_shard(self.fail)
@@ -372,6 +374,19 @@ class PsycopgAdapterTest(PostgresCase):
         for shards in self.adapters(None, host=HOST, port=self.first.server.port):
             with self.assertRaisesRegex(ShardingError, "serves 2 of 4 slots"):
                 shards.each_shard(self.fail, filtered=True)
+
+    def test_each_shard_visits_existing_shards_before_their_activation(self) -> None:
+        pair = [self.add_shard(SCHEMA.format("bigint"), it) for it in (OLDEST, NEWEST)]
+        ring = FakeRing({it.name: it.address for it in pair}, slot_bits=self.slot_bits)
+        everyone = [self.tenant_in(slot) for slot in range(4)]
+        for slot, tenant in enumerate(everyone):
+            ring.assign(ring.slot_key(slot), pair[slot % 2].name)
+            pair[slot % 2].sql(INSERT, tenant, None)
+        self.write_tables(["notes"])
+        self.install()
+        for shards in self.adapters(ring):
+            parts = [sorted(part) for part in shards.each_shard(tenants)]
+            self.assertEqual(parts, [sorted(everyone[::2]), sorted(everyone[1::2])])
 
     def test_one_database_works_with_or_without_the_guard(self) -> None:
         shard = self.add_shard(SCHEMA.format("bigint"))

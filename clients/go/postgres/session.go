@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -95,6 +96,15 @@ func (s *session) enterSlots(ctx context.Context, slots []int) (entered []int, e
 	if err := s.row(ctx, "SELECT annulus.enter($1::integer)", slots[0]).Scan(nil); err != nil {
 		return nil, err
 	}
-	err = s.row(ctx, "SELECT annulus.enter_any($1::integer[])", slots).Scan(&entered)
+	assigned := slots
+	if table := s.target.Route.Table; table != nil {
+		assigned = slices.DeleteFunc(slices.Clone(slots), func(slot int) bool {
+			return !slices.Contains(table.ReadSet(slot), s.target.Route.Owner)
+		})
+	}
+	// Until its first activation, a shard with data would enter other shards' slots too.
+	const enter = `SELECT annulus.enter_any(
+		CASE WHEN EXISTS (SELECT FROM annulus.standalone) THEN $2::integer[] ELSE $1::integer[] END)`
+	err = s.row(ctx, enter, slots, assigned).Scan(&entered)
 	return entered, err
 }

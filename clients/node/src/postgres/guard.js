@@ -43,11 +43,16 @@ export async function checkVisit(session, filtered, ringSlots) {
 /**
  * Enters the first slot and any others that the shard serves, and returns them.
  *
- * @param {Session} session @param {number[]} slots @returns {Promise<number[]>}
+ * @param {Session} session @param {number[]} slots
+ * @param {number[]} assigned those of the slots that the ring gives this shard @returns {Promise<number[]>}
  */
-export async function enterSlots(session, slots) {
+export async function enterSlots(session, slots, assigned = slots) {
   // If the first slot has left, this refusal tells the router where it is.
   await session.row('SELECT annulus.enter($1::integer)', [slots[0]]);
-  const { entered } = await session.row('SELECT annulus.enter_any($1::integer[]) AS entered', [slots]);
+  // Until its first activation, a shard with data would enter other shards' slots too.
+  const { entered } = await session.row(
+    'SELECT annulus.enter_any(CASE WHEN EXISTS (SELECT FROM annulus.standalone) THEN $2::integer[] ELSE $1::integer[] END) AS entered',
+    [slots, assigned],
+  );
   return entered;
 }

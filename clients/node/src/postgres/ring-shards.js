@@ -6,7 +6,7 @@ import { checkVisit, enterSlots, enterTenant } from './guard.js';
 import { Interrupted, Pool, withAddress } from './pool.js';
 
 /**
- * @import { Client, Member } from '../../index.js'
+ * @import { Client, Member, Table } from '../../index.js'
  * @import { ShardsOptions, Visit } from '../../postgres.js'
  * @import { Session } from './session.js'
  */
@@ -57,7 +57,7 @@ export class RingShards {
     while (remaining.length > 0) {
       const [session, visit] = await this.#open(this.#ring.slotKey(remaining[0]), begin, async (opening, { node }) => {
         await checkVisit(opening, filtered, table.slotCount);
-        return { node, slots: await enterSlots(opening, remaining) };
+        return { node, slots: await enterSlots(opening, remaining, withFirstOwner(this.#ring.table(), remaining)) };
       });
       const visited = new Set(visit.slots);
       remaining = remaining.filter((slot) => !visited.has(slot));
@@ -133,4 +133,10 @@ export class RingShards {
       return false;
     }
   }
+}
+
+/** Those of the slots that have the same owner as the first. @param {Table} table @param {number[]} slots */
+function withFirstOwner(table, slots) {
+  const owners = slots.map((slot) => table.nodesOf(slot)[0]?.nodeId);
+  return slots.filter((_, at) => owners[at] === owners[0]);
 }

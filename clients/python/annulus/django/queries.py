@@ -49,8 +49,12 @@ def each_shard(
     ``work`` must evaluate its querysets. Without enforcement, the ORM filters by the entered
     slots, and raw SQL raises ``ShardingError`` unless ``filtered`` declares that it does too.
     """
-    mode = characteristics(isolation_level, read_only)
-    return _sweep(work, ShardScope(Sweep(filtered=True), mode, filtered))
+    sweep, mode = Sweep(filtered=True), characteristics(isolation_level, read_only)
+    if config().has_ring and not filtered:
+        for survey in sweep.surveys():
+            with _visit(ShardScope(survey)):
+                pass
+    return _sweep(work, ShardScope(sweep, mode, filtered))
 
 
 def next_id(model: Any) -> int:
@@ -104,7 +108,11 @@ def delete_shared(row: Any) -> None:
     last = ShardScope(OwnSlots(), filtered=True, writes_shared=True, is_writer=True)
     check_switch(last)
     if config().has_ring:
-        writer_node = _node(writer())
+        if (writer_node := _node(writer())) is None:
+            raise ShardingError(
+                "cannot tell the writer from the other shards, because it has not been "
+                "activated as a node of the ring; run the mover, and try again"
+            )
 
         def delete_on_subscriber() -> None:
             if _node(DEFAULT_DB_ALIAS) != writer_node:

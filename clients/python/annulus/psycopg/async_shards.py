@@ -103,6 +103,10 @@ class AsyncShards:
         """See ``Shards.each_shard``."""
         sweep, results = Sweep(filtered), list[T]()
         mode = characteristics(isolation_level, read_only)
+        if self._routing.ring and not filtered:
+            for survey in sweep.surveys():
+                async with self._transaction(survey, ""):
+                    pass
         while not (results and sweep.is_done):
             async with self._transaction(sweep, mode) as db:
                 results.append(await work(db))

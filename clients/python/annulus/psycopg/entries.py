@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
 from typing import Any
 
 import psycopg
@@ -72,14 +73,19 @@ class TenantEntry(Entry):
             )
 
 
+def _array(slots: set[int]) -> str:
+    return f"'{{{','.join(map(str, sorted(slots)))}}}'::integer[]"
+
+
 class Sweep(Entry):
     """Enters, in each transaction, those of a shard's slots that no earlier one entered."""
 
     def __init__(self, filtered: bool) -> None:
         self._filtered = filtered
+        self._ring: Client | None = None
         self._count = 0
         self._remaining: set[int] = set()
-        # Whether the last shard hides the rows of other slots.
+        # Whether every shard so far hides the rows of other slots.
         self.is_enforced = True
 
     @property
@@ -87,19 +93,39 @@ class Sweep(Entry):
         """After the first transaction, whether every slot has been entered."""
         return not self._remaining
 
+    def surveys(self) -> Iterator[Sweep]:
+        """With a ring, the entries of empty transactions that check every shard first.
+
+        A refusal by a later shard would leave the work half done.
+        """
+        survey = _Survey(self._filtered)
+        yield survey
+        while not survey.is_done:
+            yield survey
+        self.is_enforced = survey.is_enforced
+
     def key(self, ring: Client) -> str:
-        if not self._count:
-            self._count = len(ring.table().lists)
+        if self._ring is None:
+            self._ring, self._count = ring, len(ring.table().lists)
             self._remaining = set(range(self._count))
         return ring.slot_key(min(self._remaining))
+
+    def _with_same_owner(self, slot: int) -> set[int]:
+        """The remaining slots that the ring gives to this slot's node."""
+        assert self._ring is not None
+        lists = self._ring.table().lists
+        return {it for it in self._remaining if lists[it][:1] == lists[slot][:1]}
+
+    def _enter(self, slot: int) -> str:
+        # Until its first activation, a shard with data would enter other shards' slots too.
+        return f"""annulus.enter_any(CASE WHEN EXISTS (SELECT FROM annulus.standalone)
+            THEN {_array(self._with_same_owner(slot))} ELSE {_array(self._remaining)} END)"""
 
     def columns(self, db: psycopg.BaseConnection[Any], slot: int | None) -> str:
         if slot is None:
             entered = "annulus.enter_all()"
         else:
-            wanted = ",".join(map(str, sorted(self._remaining)))
-            entered = f"""CASE annulus.slot_count() WHEN {self._count}
-                THEN annulus.enter_any('{{{wanted}}}'::integer[]) END"""
+            entered = f"CASE annulus.slot_count() WHEN {self._count} THEN {self._enter(slot)} END"
         return f"annulus.slot_count(), annulus.is_enforced(), array_to_string({entered}, ' ')"
 
     def accept(self, row: list[str], slot: int | None) -> None:
@@ -114,12 +140,19 @@ class Sweep(Entry):
                 f"the database has {count} slots, but the ring has {self._count}; "
                 "use the ring that was created for this tables file"
             )
-        self.is_enforced = row[1] == "t"
+        self.is_enforced &= row[1] == "t"
         if not (self.is_enforced or self._filtered):
             raise ShardingError(UNFILTERED)
         if not entered:
             raise EpochMismatch
         self._remaining -= entered
+
+
+class _Survey(Sweep):
+    """Makes a sweep's checks on each shard, but enters no slot."""
+
+    def _enter(self, slot: int) -> str:
+        return _array(self._with_same_owner(slot))
 
 
 class OwnSlots(Sweep):

@@ -136,11 +136,15 @@ class Shards:
         """Calls ``work`` in transactions that together enter each slot exactly once.
 
         Each commits before the next begins, and a move can cause a second one on a shard.
-        Without enforcement this raises ``ShardingError``, unless ``filtered`` declares
-        that the SQL filters with ``annulus.is_entered``.
+        Without enforcement this raises ``ShardingError`` before the first call, unless
+        ``filtered`` declares that the SQL filters with ``annulus.is_entered``.
         """
         sweep, results = Sweep(filtered), list[T]()
         mode = characteristics(isolation_level, read_only)
+        if self._routing.ring and not filtered:
+            for survey in sweep.surveys():
+                with self._transaction(survey, ""):
+                    pass
         while not (results and sweep.is_done):
             with self._transaction(sweep, mode) as db:
                 results.append(work(db))
