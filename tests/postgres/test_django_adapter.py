@@ -22,7 +22,7 @@ from annulus.django import (
     writer,
 )
 from annulus.django.config import config
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
 from django.conf import settings
@@ -137,7 +137,31 @@ async def async_streamed_view(request: Any, team: int) -> Any:
     return StreamingHttpResponse(parts())
 
 
+def switching_view(request: Any, team: int, other: int) -> Any:
+    """Streams the other team's count twice, and counts the request's team at the end."""
+    counts = request.counts = []
+
+    def parts() -> Iterator[int]:
+        try:
+            with tenant(other):
+                for _ in range(2):
+                    yield Team.objects.filter(id=other).count()
+        finally:
+            counts.append(Team.objects.filter(id=team).count())
+
+    async def async_parts() -> AsyncIterator[int]:
+        try:
+            with tenant(other):
+                for _ in range(2):
+                    yield await Team.objects.filter(id=other).acount()
+        finally:
+            counts.append(await Team.objects.filter(id=team).acount())
+
+    return StreamingHttpResponse(async_parts() if "async" in request.GET else parts())
+
+
 urlpatterns = [
+    path("switching/<int:team>/<int:other>", switching_view),
     path("async/<int:team>", async_view),
     path("streamed/<int:team>", streamed_view),
     path("async-streamed/<int:team>", async_streamed_view),
@@ -463,6 +487,24 @@ class ShardedTest(unittest.TestCase):
         streamed = Client().get(f"/streamed/{self.far}")
         self.assertEqual(port(), self.first.server.port)
         self.assertEqual(int(streamed.getvalue()), self.second.server.port)
+
+    def test_a_streamed_body_keeps_its_own_tenant_until_it_is_closed(self) -> None:
+        url = f"/switching/{self.far}/{self.near}"
+        for chunks in (1, 2):
+            response = Client().get(url)
+            self.assertEqual(list(itertools.islice(response, chunks)), [b"1"] * chunks)
+            response.close()
+            self.assertEqual(response.wsgi_request.counts, [1])
+            self.assertEqual(port(), self.first.server.port)
+
+        async def through_asgi() -> None:
+            response = await AsyncClient().get(f"{url}?async")
+            parts = aiter(response)
+            self.assertEqual([await anext(parts), await anext(parts)], [b"1"] * 2)
+            await sync_to_async(response.close)()
+            self.assertEqual(response.asgi_request.counts, [1])
+
+        async_to_sync(through_asgi)()
 
     def test_shared_and_local_tables_are_written_only_on_the_writer(self) -> None:
         name = next(names)

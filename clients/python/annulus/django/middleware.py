@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction
 
 from .config import config
-from .scope import ShardScope, TenantScope, current, scoped, tenant_scope
+from .scope import current, scoped, tenant_scope
 
 
 class TenantMiddleware:
@@ -42,30 +44,55 @@ class TenantMiddleware:
 
 
 def _keep_scope(response: Any) -> Any:
-    """The server reads a streamed body after the middleware has returned."""
-    scope = current.get()
-    if scope and response.streaming and not getattr(response, "file_to_stream", None):
-        wrap = _stream_async if response.is_async else _stream
-        response.streaming_content = wrap(response.streaming_content, scope)
+    """The server reads and closes a streamed body after the middleware has returned."""
+    if not response.streaming or getattr(response, "file_to_stream", None):
+        return response
+    body, closers = _Body(), response._resource_closers
+    if response.is_async:
+        closers.append(partial(_close_async, response._iterator))
+    closers[:] = [body.resumed()(close) for close in closers]
+    wrap = body.stream_async if response.is_async else body.stream
+    response.streaming_content = wrap(response.streaming_content)
     return response
 
 
-def _stream(parts: Iterator[bytes], scope: TenantScope | ShardScope) -> Iterator[bytes]:
-    while True:
-        with scoped(scope):
-            part = next(parts, None)
-        if part is None:
-            return
-        yield part
+def _close_async(parts: Any) -> None:
+    """Django leaves this to the garbage collector, which runs in any request's scope."""
+
+    async def close() -> None:
+        await parts.aclose()
+
+    if getattr(parts, "ag_frame", None):
+        async_to_sync(close)()
 
 
-async def _stream_async(
-    parts: AsyncIterator[bytes], scope: TenantScope | ShardScope
-) -> AsyncIterator[bytes]:
-    while True:
-        try:
-            with scoped(scope):
-                part = await parts.__anext__()
-        except StopAsyncIteration:
-            return
-        yield part
+class _Body:
+    """A streamed body's scope, which its generator can change with ``tenant``."""
+
+    def __init__(self) -> None:
+        self._scope = current.get()
+
+    @contextmanager
+    def resumed(self) -> Iterator[None]:
+        with scoped(self._scope):
+            try:
+                yield
+            finally:
+                self._scope = current.get()
+
+    def stream(self, parts: Iterator[bytes]) -> Iterator[bytes]:
+        while True:
+            with self.resumed():
+                part = next(parts, None)
+            if part is None:
+                return
+            yield part
+
+    async def stream_async(self, parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        while True:
+            try:
+                with self.resumed():
+                    part = await parts.__anext__()
+            except StopAsyncIteration:
+                return
+            yield part

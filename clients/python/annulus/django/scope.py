@@ -57,11 +57,16 @@ current: ContextVar[TenantScope | ShardScope | None] = ContextVar(
 @contextmanager
 def scoped(scope: TenantScope | ShardScope | None) -> Iterator[None]:
     """Sets the scope, with no checks."""
-    token = current.set(scope)
+    outer, token = current.get(), current.set(scope)
     try:
         yield
     finally:
-        current.reset(token)
+        try:
+            current.reset(token)
+        except ValueError:
+            # A generator has resumed in another context, which may have this scope too.
+            if scope is not None and current.get() is scope:
+                current.set(outer)
 
 
 def tenant_scope(value: Tenant | None, mode: str = "") -> TenantScope | None:
