@@ -26,6 +26,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
 from django.conf import settings
+from django.contrib.postgres.signals import get_hstore_oids
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connection, connections, transaction
 from django.db.models import Count, Q
@@ -421,11 +422,13 @@ class ShardedTest(unittest.TestCase):
         old = f"SELECT pid {SESSIONS} AND pid = {before}"
         wait_until("the old session to end", lambda: not self.second.sql(old))
 
-    def test_hstore_values_load_on_any_shard(self) -> None:
-        self.second.sql("CREATE EXTENSION hstore")
-        connections.close_all()
-        with tenant(self.far):
+    def test_extension_types_load_on_a_shard_while_the_host_is_down(self) -> None:
+        self.second.sql("CREATE EXTENSION hstore; CREATE EXTENSION citext")
+        # A new process has not looked up the host's types.
+        get_hstore_oids.cache_clear()
+        with self.database(PORT=free_port()), tenant(self.far):
             self.assertEqual(value("SELECT 'a=>1'::hstore"), {"a": "1"})
+            self.assertEqual(value("SELECT ARRAY['a'::citext]"), ["a"])
 
     def test_queries_are_logged_and_copy_works(self) -> None:
         with tenant(self.far), CaptureQueriesContext(connection) as queries:

@@ -9,11 +9,8 @@ from typing import Any
 
 import psycopg
 from django import db as django_db
-from django.apps import apps
 from django.db.backends.postgresql import base as postgresql
 from psycopg.pq import TransactionStatus
-from psycopg.types import TypeInfo
-from psycopg.types.hstore import register_hstore
 
 from ..client import NoSnapshot, Stale
 from ..psycopg.connecting import CONNECT_SECONDS, Address
@@ -22,6 +19,7 @@ from ..psycopg.exchange import run
 from ..psycopg.opening import OPEN_STATES, Attempt, check_can_commit
 from ..router import Unavailable
 from .config import config
+from .extension_types import replace_receiver
 from .scope import ShardScope, TenantScope, scoped
 from .shared_writes import SharedWrites, find_shared_tables
 
@@ -116,6 +114,8 @@ class Shards:
             settings["HOST"], settings["PORT"] = address
             options["hostaddr"] = ""
         wrapper = postgresql.DatabaseWrapper(settings, self._owner.alias)
+        wrapper.is_shard = True
+        replace_receiver()
         # The owner checks the thread.
         wrapper.inc_thread_sharing()
         return wrapper
@@ -128,11 +128,6 @@ class Shards:
                 wrapper.connect()
             db: psycopg.Connection[Any] = wrapper.connection
             find_shared_tables(db)
-            # Django registers the type's OID on the configured host, but each shard has its own.
-            if apps.is_installed("django.contrib.postgres") and (
-                hstore := TypeInfo.fetch(db, "hstore")
-            ):
-                register_hstore(hstore, db)
         except BaseException:
             self._close(wrapper)
             raise
