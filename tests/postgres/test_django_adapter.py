@@ -628,6 +628,18 @@ class ShardedTest(unittest.TestCase):
 
             self.assertEqual(sum(each_shard(delete_and_undo)), len(old))
 
+    def test_a_filtered_write_with_a_join_has_no_correlated_subquery(self) -> None:
+        tasks = Task.objects.filter(team__slug="absent")
+        with self.database(USER=HOSTED_ADMIN), CaptureQueriesContext(connection) as log:
+            each_shard(lambda: (tasks.update(title=""), tasks._raw_delete("default")))
+            writes = [it["sql"] for it in log if " IN (SELECT" in it["sql"]]
+        self.assertEqual(len(writes), 4)
+        for sql in writes:
+            rest = sql.partition(" IN ")[2]
+            depths = itertools.accumulate((it == "(") - (it == ")") for it in rest)
+            # A correlated subquery cannot run alone.
+            self.first.sql(rest[: list(depths).index(0) + 1])
+
     def test_a_migration_uses_the_shard_that_annulus_names(self) -> None:
         cluster = self.cluster
         code = """from annulus.django import tenant

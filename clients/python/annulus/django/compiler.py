@@ -34,10 +34,11 @@ class _Filtering(stock.SQLCompiler):
             return f"{sql} JOIN (SELECT) annulus_entered ON {condition}", params
         return sql, params
 
-    def _filter_target(self) -> None:
-        table = self.query.get_meta().db_table
+    def _filter_target(self, query: Any) -> None:
+        """Must run after Django has moved joins into a subquery, which this would correlate."""
+        table = query.get_meta().db_table
         if condition := self._condition(table, table):
-            self.query.where.add(ExtraWhere([condition], []), AND)
+            query.where.add(ExtraWhere([condition], []), AND)
 
     def execute_sql(self, *arguments: Any, **options: Any) -> Any:
         with self.connection.compiled():
@@ -57,12 +58,12 @@ class SQLInsertCompiler(_Filtering, stock.SQLInsertCompiler):
 
 
 class SQLUpdateCompiler(_Filtering, stock.SQLUpdateCompiler):
-    def as_sql(self) -> Any:
-        self._filter_target()
-        return super().as_sql()
+    def pre_sql_setup(self) -> None:
+        super().pre_sql_setup()
+        self._filter_target(self.query)
 
 
 class SQLDeleteCompiler(_Filtering, stock.SQLDeleteCompiler):
-    def as_sql(self) -> Any:
-        self._filter_target()
-        return super().as_sql()
+    def _as_sql(self, query: Any) -> Any:
+        self._filter_target(query)
+        return super()._as_sql(query)
