@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import pickle
 import unittest
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -65,8 +66,19 @@ SESSIONS = (
     f"FROM pg_stat_activity WHERE usename = '{APP}' AND backend_type = 'client backend'"
 )
 
-RUNNER_TESTS = """
-from annulus.django import ShardingError, delete_shared, each_shard, tenant
+# Each needs the writer and the tenant's shard in one statement or on one connection.
+MISROUTED = [
+    "team.members.update(is_active=False)",
+    "User.objects.filter(team=team).update(is_active=False)",
+    "User.objects.using(writer()).filter(team=team).count()",
+    "User.objects.using(writer()).filter(id__in=Team.objects.values('members')).exists()",
+    "user.delete()",
+    "user.task_set.create(team=team)",
+    "user.task_set.get_or_create(team=team)",
+    "team.members.create(username='lost')",
+]
+RUNNER_TESTS = f"""
+from annulus.django import ShardingError, delete_shared, each_shard, tenant, writer
 from django.contrib.auth.models import User
 from django.db import DatabaseError, connection, transaction
 from django.test import TestCase, TransactionTestCase
@@ -91,6 +103,15 @@ class Checks:
     def test_a_tenant_inside_an_atomic_block_fails_as_in_production(self):
         with self.assertRaises(ShardingError), transaction.atomic(), tenant(7):
             pass
+
+    def test_a_query_that_needs_two_connections_fails_as_in_production(self):
+        with tenant(7):
+            team, user = Team.objects.get(), User.objects.get()
+            for query in {MISROUTED}:
+                with self.assertRaises(ShardingError, msg=query), transaction.atomic():
+                    eval(query)
+            user.save()
+            user.team_set.set([team])
 
     def test_all_shards_are_one_database(self):
         self.assertEqual(each_shard(Team.objects.count), [1])
@@ -542,6 +563,19 @@ class ShardedTest(unittest.TestCase):
             self.second.sql("SELECT 1 FROM tracker_slug WHERE name = 'raw'")
         )
 
+    def test_a_query_that_needs_the_writer_and_a_shard_is_refused(self) -> None:
+        user = User.objects.create(username=next(names))
+        with tenant(self.far):
+            wait_for_shared(user)
+            team = Team.objects.get(id=self.far)
+            team.members.set([user])
+            for query in MISROUTED:
+                with self.assertRaises(ShardingError, msg=query):
+                    eval(query, globals(), {"team": team, "user": user})
+            members = list(team.members.values_list("pk", flat=True))
+            self.assertEqual(User.objects.filter(pk__in=members).update(email="x"), 1)
+            self.assertNotIn(b"annulus", pickle.dumps(team))
+
     def test_waiting_for_a_shared_row_ends_when_it_arrives(self) -> None:
         with self.second.connect() as blocker, tenant(self.far):
             with blocker.transaction():
@@ -667,7 +701,7 @@ class TestRunnerTest(DjangoCase):
         copy = self.copy_example("adopted")
         (copy / "tracker/test_more.py").write_text(RUNNER_TESTS)
         (copy / "team.json").write_text(json.dumps(FIXTURE))
-        self.assertIn("Ran 10 tests", self.manage(copy, "test", "--keepdb"))
+        self.assertIn("Ran 12 tests", self.manage(copy, "test", "--keepdb"))
         (copy / "tracker/migrations/0002_backfill.py").write_text(BACKFILL)
         output = self.manage(copy, "test", "--keepdb", "tracker.test_more")
-        self.assertRegex(output, r"(?s)Using existing test database.*Ran 6 tests")
+        self.assertRegex(output, r"(?s)Using existing test database.*Ran 8 tests")

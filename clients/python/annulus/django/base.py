@@ -54,6 +54,8 @@ class DatabaseWrapper(postgresql.DatabaseWrapper):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        # The first lookup may have used one of the router's marked aliases.
+        self.alias: str = str(self.alias)
         self._shards = Shards(self)
         self._open: ShardTransaction | None = None
         self._host_connection = None

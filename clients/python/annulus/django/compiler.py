@@ -1,18 +1,49 @@
-"""Makes the ORM filter by the entered slots, where row security does not."""
+"""Refuses a query that is on the wrong connection for one of its tables.
+
+It also makes the ORM filter by the entered slots, where row security does not.
+"""
 
 # mypy: allow-subclassing-any
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import Any
 
 from django.db.backends.postgresql import compiler as stock
 from django.db.models.sql.datastructures import BaseTable, Join
 from django.db.models.sql.where import AND, ExtraWhere
 
-from .config import config
+from ..psycopg import ShardingError
+from .config import SHARED_ALIAS, config
+from .router import ON_SHARD, ON_WRITER, is_split
+
+# Whether the ORM's current statement is for the writer. A subquery's compiler has no alias.
+_is_for_writer: ContextVar[bool] = ContextVar("annulus_is_for_writer", default=False)
+_MANY_TO_MANY = "create the row with its own model's manager, and then add it"
 
 
-class _Filtering(stock.SQLCompiler):
+def _refuse_on_writer(table: str) -> None:
+    if _is_for_writer.get() and config().tables.kind(table) == "table":
+        raise ShardingError(
+            f"a query for the shared tables' writer cannot use the sharded table {table}; "
+            "read the keys in a query of their own, delete a shared row with delete_shared, "
+            f"or, for a many-to-many relation, {_MANY_TO_MANY}"
+        )
+
+
+class _Compiler(stock.SQLCompiler):
+    is_write = False
+
+    def _check_target(self) -> None:
+        table = self.query.get_meta().db_table
+        _refuse_on_writer(table)
+        is_shared = config().tables.kind(table) == "reference"
+        if is_shared and self.using is ON_SHARD and is_split():
+            raise ShardingError(
+                f"a query for a sharded model cannot write to the shared table {table}; "
+                f"use the alias writer(), or, for a many-to-many relation, {_MANY_TO_MANY}"
+            )
+
     def _condition(self, table: str, alias: str) -> str | None:
         column = config().tables.tenant_column(table)
         if column is None or not self.connection.must_filter():
@@ -25,9 +56,10 @@ class _Filtering(stock.SQLCompiler):
 
     def compile(self, node: Any) -> tuple[str, Any]:
         sql, params = super().compile(node)
-        if isinstance(node, (BaseTable, Join)) and (
-            condition := self._condition(node.table_name, node.table_alias)
-        ):
+        if not isinstance(node, (BaseTable, Join)):
+            return sql, params
+        _refuse_on_writer(node.table_name)
+        if condition := self._condition(node.table_name, node.table_alias):
             if isinstance(node, Join):
                 return f"{sql} AND {condition}", params
             # A subquery in the table's place would break GROUP BY on its primary key.
@@ -41,29 +73,41 @@ class _Filtering(stock.SQLCompiler):
             query.where.add(ExtraWhere([condition], []), AND)
 
     def execute_sql(self, *arguments: Any, **options: Any) -> Any:
-        with self.connection.compiled():
-            return super().execute_sql(*arguments, **options)
+        token = _is_for_writer.set(
+            self.using is ON_WRITER or self.using == SHARED_ALIAS
+        )
+        try:
+            if self.is_write:
+                self._check_target()
+            with self.connection.compiled():
+                return super().execute_sql(*arguments, **options)
+        finally:
+            _is_for_writer.reset(token)
 
 
-class SQLCompiler(_Filtering):
+class SQLCompiler(_Compiler):
     pass
 
 
-class SQLAggregateCompiler(_Filtering, stock.SQLAggregateCompiler):
+class SQLAggregateCompiler(_Compiler, stock.SQLAggregateCompiler):
     pass
 
 
-class SQLInsertCompiler(_Filtering, stock.SQLInsertCompiler):
-    pass
+class SQLInsertCompiler(_Compiler, stock.SQLInsertCompiler):
+    is_write = True
 
 
-class SQLUpdateCompiler(_Filtering, stock.SQLUpdateCompiler):
+class SQLUpdateCompiler(_Compiler, stock.SQLUpdateCompiler):
+    is_write = True
+
     def pre_sql_setup(self) -> None:
         super().pre_sql_setup()
         self._filter_target(self.query)
 
 
-class SQLDeleteCompiler(_Filtering, stock.SQLDeleteCompiler):
+class SQLDeleteCompiler(_Compiler, stock.SQLDeleteCompiler):
+    is_write = True
+
     def _as_sql(self, query: Any) -> Any:
         self._filter_target(query)
         return super()._as_sql(query)

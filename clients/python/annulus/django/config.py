@@ -40,7 +40,7 @@ def databases(default: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """The ``DATABASES`` setting, given the stock settings of the shared tables' writer."""
     if not default.get("AUTOCOMMIT", True):
         raise ImproperlyConfigured("annulus.django needs AUTOCOMMIT to be True")
-    stock = {**default, "ENGINE": "django.db.backends.postgresql"}
+    stock = dict(default)
     if shard := _migrated_shard():
         stock["HOST"], stock["PORT"] = Address.parse(shard)
         stock["NAME"] = os.environ.get("PGDATABASE", stock.get("NAME"))
@@ -48,7 +48,7 @@ def databases(default: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     shared = {"ATOMIC_REQUESTS": False, "TEST": {"MIRROR": DEFAULT_DB_ALIAS}}
     return {
         DEFAULT_DB_ALIAS: {**stock, "ENGINE": "annulus.django"},
-        SHARED_ALIAS: {**stock, **shared},
+        SHARED_ALIAS: {**stock, **shared, "ENGINE": "annulus.django.shared_backend"},
     }
 
 

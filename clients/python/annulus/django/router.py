@@ -12,13 +12,34 @@ from .scope import ShardScope, current
 _ALIASES = (DEFAULT_DB_ALIAS, SHARED_ALIAS)
 
 
-def writer() -> str:
-    """The database alias that reaches the shared tables' writer from the current context."""
+class _Route(str):
+    """The default alias, as an object by which the compiler knows why it was chosen."""
+
+    __slots__ = ()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A cached model instance holds its alias."""
+        return str, (str(self),)
+
+
+# The router's choice for a sharded model.
+ON_SHARD = _Route(DEFAULT_DB_ALIAS)
+# Stands for SHARED_ALIAS without a ring, so that tests refuse the same queries.
+ON_WRITER = _Route(DEFAULT_DB_ALIAS)
+
+
+def is_split() -> bool:
+    """Whether, with a ring, the current context reaches the writer by another connection."""
     scope = current.get()
     is_pinned = isinstance(scope, ShardScope) and scope.writes_shared
-    if scope is None or is_pinned or not config().has_ring:
+    return not (scope is None or is_pinned or config().is_migrating)
+
+
+def writer() -> str:
+    """The database alias that reaches the shared tables' writer from the current context."""
+    if not is_split():
         return str(DEFAULT_DB_ALIAS)
-    return SHARED_ALIAS
+    return SHARED_ALIAS if config().has_ring else ON_WRITER
 
 
 class Router:
@@ -51,4 +72,4 @@ def _choose(model: Any, hints: dict[str, Any], on_shard: tuple[str, ...]) -> str
     kind = config().tables.kind(model._meta.db_table)
     # The tables file lists no views, which are unmanaged models.
     is_view = kind is None and not model._meta.managed
-    return DEFAULT_DB_ALIAS if kind in on_shard or is_view else writer()
+    return ON_SHARD if kind in on_shard or is_view else writer()
