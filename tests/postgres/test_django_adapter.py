@@ -576,6 +576,32 @@ class ShardedTest(unittest.TestCase):
             self.assertEqual(User.objects.filter(pk__in=members).update(email="x"), 1)
             self.assertNotIn(b"annulus", pickle.dumps(team))
 
+    def test_a_thread_does_not_wait_for_its_own_lock_for_ever(self) -> None:
+        user = User.objects.create(username=next(names))
+        users = User.objects.filter(id=user.id)
+        self.enterContext(
+            override_settings(ANNULUS={**settings.ANNULUS, "TIMEOUT": 0.3})
+        )
+        config().routing().ring.wait_for(1)  # type: ignore[union-attr]
+
+        def add_watcher(no_key: bool) -> None:
+            with tenant(self.near), transaction.atomic(using=writer()):
+                locked = users.select_for_update(no_key=no_key).get()
+                Task.objects.create(team_id=self.near).watchers.add(locked)
+
+        def save_watcher() -> None:
+            watchers = Task.watchers.through.objects.select_related("user")
+            with tenant(self.near), transaction.atomic():
+                watchers.select_for_update().get(user=user).user.save()
+
+        add_watcher(no_key=True)
+        for deadlock in (lambda: add_watcher(no_key=False), save_watcher):
+            waiting = self.in_thread(deadlock)
+            blocked = f"{SESSIONS} AND wait_event_type = 'Lock'"
+            self.addCleanup(self.first.sql, f"SELECT pg_cancel_backend(pid) {blocked}")
+            with self.assertRaisesRegex(db.OperationalError, "lock timeout"):
+                waiting.result(10)
+
     def test_waiting_for_a_shared_row_ends_when_it_arrives(self) -> None:
         with self.second.connect() as blocker, tenant(self.far):
             with blocker.transaction():

@@ -27,6 +27,7 @@ from . import single
 from .config import config
 from .creation import DatabaseCreation
 from .cursor import RoutedCursor
+from .lock_waits import limit_on_shard
 from .scope import ShardScope, TenantScope, current, every_slot, refuse_switch, scoped
 from .shards import Shards, ShardTransaction
 
@@ -94,6 +95,7 @@ class DatabaseWrapper(postgresql.DatabaseWrapper):
                 raise refuse_switch(self._open.scope, scope)
             if self._open.db.info.transaction_status == TransactionStatus.IDLE:
                 check_can_commit(self._open.db)
+            limit_on_shard(self._open.db)
             yield self._open.db
         elif scope is None or not config().has_ring:
             self.close_if_health_check_failed()
@@ -105,6 +107,7 @@ class DatabaseWrapper(postgresql.DatabaseWrapper):
         else:
             own = self._shards.begin(scope, is_atomic=False)
             try:
+                limit_on_shard(own.db)
                 yield own.db
                 own.commit()
             finally:

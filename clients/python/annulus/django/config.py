@@ -78,6 +78,7 @@ class Config:
             )
         self.path = self._given["TABLES"]
         self.tables = Tables(self.path)
+        self.timeout: float = self._given["TIMEOUT"]
         self.text_tenants: bool = self._given["TEXT_TENANTS"]
         # `annulus postgres migrate` has entered the shard's slots for the whole session.
         self.is_migrating = bool(_migrated_shard())
@@ -105,7 +106,7 @@ class Config:
                 given = self._given
                 ring = Client(given["ENDPOINTS"], given["RING"], **given["CLIENT"])
                 address = _function(given["ADDRESS"])
-                self._routing = Routing(ring, address, given["TIMEOUT"])
+                self._routing = Routing(ring, address, self.timeout)
             return self._routing
 
     def login(self, address: Address, database: Mapping[str, Any]) -> Login:

@@ -4,9 +4,12 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 from django.db.backends.postgresql import base as postgresql
 from django.db.backends.postgresql import operations
+
+from ..lock_waits import limit_on_writer
 
 
 class DatabaseOperations(operations.DatabaseOperations):
@@ -15,6 +18,10 @@ class DatabaseOperations(operations.DatabaseOperations):
 
 class DatabaseWrapper(postgresql.DatabaseWrapper):
     ops_class = DatabaseOperations
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.execute_wrappers.append(limit_on_writer)
 
     def must_filter(self) -> bool:
         """The compiler refuses every table that it would filter."""
