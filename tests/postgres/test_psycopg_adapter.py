@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 from uuid import UUID
 
@@ -22,6 +22,7 @@ from harness.external_ring import RING, slots_of
 from harness.pg_case import PostgresCase, Shard
 from harness.pg_server import APP, NEWEST, OLDEST, Postgres, start_pooler
 from harness.processes import HOST, TIMEOUT, free_port, wait_until
+from harness.tcp_link import Link
 from psycopg import IsolationLevel, errors
 
 SCHEMA = """CREATE TABLE notes (
@@ -235,11 +236,18 @@ class PsycopgAdapterTest(PostgresCase):
         server = Postgres(self.processes)
         ring = self.start(server)
         self.mover.kill()
-        port = start_pooler(self.processes, server)
-        adapters = self.adapters(ring, address=lambda _: f"{HOST}:{port}")
+        link = self.enterContext(closing(Link(start_pooler(self.processes, server))))
+        link.listen()
+        adapters = self.adapters(ring, address=lambda _: f"{HOST}:{link.port}")
         for shards in adapters:
             shards.execute(1, PORT)
         server.stop()
+        link.close()
+        # After a restart, PgBouncer accepts no login until it has reached the server.
+        port = start_pooler(self.processes, server)
+        restarted = self.enterContext(closing(Link(port)))
+        restarted.port = link.port
+        restarted.listen()
         waiting = [self.background.submit(it.execute, 1, PORT) for it in adapters]
         log = self.directory / f"pgbouncer-{port}.log"
         wait_until(
