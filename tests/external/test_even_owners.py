@@ -28,7 +28,11 @@ class EvenOwnersTest(ControlCase):
             self.assertIn("evening out", waiting.stdout.readline())
             token = self.annulus(f"ring recover {RING} --begin")["survey"]["token"]
             nodes = [{"node": it, "address": at} for it, at in addresses.items()]
-            entry = {"slots": [*range(16)], "state": "serving", "replicas": [*addresses]}
+            entry = {
+                "slots": [*range(16)],
+                "state": "serving",
+                "replicas": [*addresses],
+            }
             members = [{**it, "entries": [entry]} for it in nodes]
             surveys = {"ring": RING, "token": token, "members": members}
             (self.directory / "surveys.json").write_text(json.dumps(surveys))
