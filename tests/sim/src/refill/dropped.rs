@@ -23,6 +23,17 @@ fn owners(ring: &RingState) -> Replicas {
     })
 }
 
+/// The servers refuse to drain the last member of a zone.
+fn drainable_owners(ring: &RingState) -> Vec<String> {
+    let in_zone = |zone| (ring.members.values()).filter(move |one| &one.zone == zone);
+    let owners: BTreeSet<_> = owners(ring).into_iter().map(|(node, _)| node).collect();
+    (ring.members.values())
+        .filter(|one| in_zone(&one.zone).count() > 1)
+        .map(|one| one.node_id.to_string())
+        .filter(|node| owners.contains(node))
+        .collect()
+}
+
 fn refilling(ring: &RingState) -> Replicas {
     replicas(ring, |slot| {
         let sets = ring.sets(slot);
@@ -52,8 +63,8 @@ pub(super) fn drain(world: &mut World<'_>, random: &mut Rng) -> Outcome {
     report(world, &peers);
     run_for(world, Duration::from_secs(2))?;
 
-    let (leaver, _) = random.choice(&first_owners).ok_or("VACUOUS: no owner")?;
-    let request = AdminRequest::Drain(leaver.clone());
+    let leaver = random.choice(read(world, drainable_owners));
+    let request = AdminRequest::Drain(leaver.ok_or("VACUOUS: no owner can be drained")?);
     world.shared.with(|state| state.order = Some(request));
     let lacking = RefCell::new(peers.clone());
     let follow_until = |world: &mut World<'_>, is_reached: &dyn Fn(&RingState) -> bool| {
