@@ -2,10 +2,12 @@
 //!
 //! `cargo run -p annulus-client --example join_and_drain -- 127.0.0.1:7001 users n4 n1`
 
-use std::{env, error::Error, time::Duration};
+use std::{env, error::Error};
 
-use annulus_client::{AdminClient, admin::Read};
-use annulus_proto::v1::{ChangeState, DrainNodeRequest, JoinNodeRequest};
+use annulus_client::{
+    AdminClient,
+    v1::{ChangeState, DrainNodeRequest, JoinNodeRequest},
+};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -36,21 +38,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// A call returns when the change is accepted. The data moves afterwards.
 async fn wait_for(admin: &AdminClient, ring: &str, id: u64) -> Result<(), Box<dyn Error>> {
-    loop {
-        let status = admin.ring(&ring.parse()?, Read::Linearizable).await?;
-        let change = status
-            .changes
-            .iter()
-            .find(|change| change.id == id)
-            .ok_or("the change is no longer listed")?;
-        match change.state() {
-            ChangeState::Done => return Ok(()),
-            ChangeState::Queued | ChangeState::Running => {
-                tokio::time::sleep(Duration::from_millis(250)).await
-            }
-            state => {
-                return Err(format!("change {id} ended as {state:?}: {}", change.reason).into());
-            }
-        }
+    let change = admin.wait_change(&ring.parse()?, id).await?;
+    match change.state() {
+        ChangeState::Done => Ok(()),
+        state => Err(format!("change {id} ended as {state:?}: {}", change.reason).into()),
     }
 }

@@ -1,6 +1,6 @@
 //! The admin API client, with failover between servers.
 //!
-//! Requests and responses are the protobuf types of [`annulus_proto::v1`]. This module adds server
+//! Requests and responses are the protobuf types of [`crate::v1`]. This module adds server
 //! selection, deadlines and error classification:
 //!
 //! ```text

@@ -60,6 +60,14 @@
 //!
 //! See [`Client`] for lookups and status, [`Router`] for requests with retries, [`config`] for settings,
 //! [`dial`] for connections, [`admin`] for the admin API and [`testing`] for tests without a cluster.
+//!
+//! # Dependencies
+//!
+//! A program needs only this crate and tokio. The types in this crate's signatures are in [`ring`] (names,
+//! members and tables), [`v1`] (protobuf messages), [`security`] and the re-exported third-party crates.
+//!
+//! A later release may add fields to the messages of [`v1`], and variants to its enums. Build a message
+//! with `..Default::default()`, and give each `match` a wildcard arm.
 
 pub mod admin;
 mod channels;
@@ -93,7 +101,10 @@ mod thread_cache;
 mod watch;
 
 pub use admin::{AdminClient, AdminConfig, AdminError};
+pub use annulus_proto::{convert::ConvertError, delta::DeltaError, snapshot::DecodeError, v1};
+pub use annulus_ring as ring;
 pub use annulus_security::{self as security, Tls, TlsFiles};
+pub use bytes;
 pub use changes::{Callback, Change, Changes, Ranges, Reason};
 pub use channels::{Addressee, Channels};
 pub use client::Client;
@@ -105,9 +116,12 @@ pub use error::{BoxError, ConfigError, Error, LookupError};
 pub use heat::{Heat, HeatConfig};
 pub use metrics::Metrics;
 pub use placement::PlacedTable;
+pub use prometheus_client;
+pub use prost;
 pub use route::{Reader, Route};
 pub use router::{
     AttemptError, CallError, CallKind, Choice, Reach, RetryBudget, Router, RouterConfig,
     RouterStats, Stamp, Target,
 };
 pub use status::{Fork, Source, Status};
+pub use tonic;
