@@ -1,4 +1,4 @@
-# From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.5.0 .
+# From the repository root: docker build -f deploy/container/Dockerfile -t annulus:0.6.0 .
 
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS build
 # Use the image's toolchain as it is. rust-toolchain.toml would download the linters.
