@@ -12,6 +12,7 @@ from . import (
     commands,
     exclusive,
     fjall,
+    maintenance,
     outage,
     postgres_move,
     rebuild,
@@ -25,7 +26,7 @@ from . import (
 
 NAMES = ["commands", "cluster", "tokens", "repartition", "redis", "sidecar", "clients"]
 NAMES += ["fjall", "rebuild", "balancer", "exclusive", "outage", "redis-move"]
-NAMES += ["sqlite-move", "postgres-move"]
+NAMES += ["sqlite-move", "postgres-move", "maintenance"]
 
 
 def _absolute(text: str) -> Path:
@@ -70,6 +71,7 @@ def main() -> None:
             "postgres-move": lambda: postgres_move.record(
                 binary, args.postgres, work, output
             ),
+            "maintenance": lambda: maintenance.record(binary, source, work, output),
         }
         for name in args.only or NAMES:
             print(f"recording {name}", flush=True)

@@ -41,6 +41,11 @@ STOP_AFTER = [
     "ExternalCommand::PlanOwners",
     "ExternalCommand::Stop",
     "ExternalCommand::Recover",
+    "ExternalCommand::EvenOwners",
+    "ExternalCommand::OpenHandover",
+    "ExternalCommand::Redirect",
+    "ExternalCommand::Detour",
+    "external RingCommand::Balance",
 ]
 # Lifecycle tests of commands and rules that the models rarely or never reach. The log
 # has their clusters in full, because a rule can differ where the commands do not.
@@ -82,6 +87,7 @@ LIFECYCLE = {
         "a_queued_join_or_replacement_is_refused_unless_the_deletion_was_accepted",
     ],
     "refill": [
+        "a_planned_change_of_owner_first_brings_over_the_keys_that_a_replica_has_dropped",
         "a_dead_member_can_be_removed_during_a_refill",
         "a_refill_that_runs_out_of_time_or_skips_entries_is_reported_until_one_succeeds",
         "a_rollback_to_an_emptied_replica_refills_it",
@@ -96,22 +102,41 @@ LIFECYCLE = {
 }
 # The same for the model's scenarios of external rings.
 EXTERNAL = {
+    "external::balance": ["a_round_that_is_turned_off_stops_where_it_stands"],
     "external::changes": [
         "an_abort_after_a_switch_activates_it_and_moves_the_slots_back",
         "an_abort_before_any_switch_leaves_the_map_and_deletes_the_incoming_copy",
+    ],
+    "external::elections": [
+        "a_late_report_cannot_undo_a_confirmation",
+        "a_late_report_cannot_undo_an_activation",
+        "a_repeated_report_publishes_nothing_and_cancels_no_move",
+        "electing_the_outgoing_replica_moves_the_activation_to_a_live_member",
+        "an_activation_does_not_wait_for_a_new_owner_that_is_down",
     ],
     "external::failures": [
         "a_dead_joiner_gets_no_slot_and_its_tasks_are_waived",
         "a_standby_of_either_member_restarts_the_move_at_its_copy",
         "an_election_ends_the_claim_of_a_fence_or_an_activation",
     ],
+    "external::maintenance": [
+        "a_second_member_of_a_slot_cannot_stop",
+        "maintenance_waits_for_a_running_task_and_holds_back_the_next",
+        "maintenance_takes_slots_from_an_owner_in_the_middle_of_their_copy",
+        "the_limit_decides_how_many_copies_run",
+    ],
     "external::refusals": ["invalid_and_repeated_task_requests_are_refused"],
+    "external::repairs": [
+        "a_removal_avoids_a_member_that_is_down_and_gives_it_its_share_later",
+    ],
 }
 # The clusters of these modules' tests are candidates, like the episodes.
 LIFECYCLE_CANDIDATES = ["cache_balance", "cache_drops", "foreign_keys", "refill"]
 LIFECYCLE_CANDIDATES += ["store_maps", "warm_up"]
 # Each run of this test plays six episodes of an external ring.
 EXTERNAL_EPISODES = "external::episode::invariants_hold_in_the_first_episodes"
+# Some tests of caches name level 5, whose rules for caches level 6 keeps.
+SIMILAR_LEVELS = [{"RaiseLevel": {"level": 5}}, scripted.START[1]]
 
 
 def select(model: Model) -> list[dict[str, Any]]:
@@ -148,8 +173,8 @@ def _candidate_clusters(model: Model) -> Iterator[list[dict[str, Any]]]:
 
 
 def _at_level(logs: Iterator[list[dict[str, Any]]]) -> list[list[dict[str, Any]]]:
-    """Keeps the logs that have the merged log's feature level."""
-    return [log for log in logs if log[1]["command"] == scripted.START[1]]
+    """Keeps the logs whose feature level has nearly the rules of the merged log's."""
+    return [log for log in logs if log[1]["command"] in SIMILAR_LEVELS]
 
 
 def _covered(episode: list[Decision]) -> list[set[str]]:

@@ -118,7 +118,7 @@ class Model:
 
     def _build(self) -> None:
         command = ["cargo", "test", "-j1", "--no-run", "--locked"]
-        command += ["-p", "annulus-membership", "--test=model", "--test=lifecycle"]
+        command += ["--workspace", "--test=model", "--test=lifecycle"]
         command += ["--message-format=json-render-diagnostics"]
         output = subprocess.check_output(command, cwd=self.directory, timeout=900)
         for built in map(json.loads, output.splitlines()):

@@ -1,4 +1,4 @@
-"""Performs the tasks of an external ring's join by hand, and stops each move at another."""
+"""Performs an external ring's tasks by hand, and stops each move of a join at another."""
 
 import json
 import subprocess
@@ -13,11 +13,11 @@ NODES = ["db1", "db2"]
 
 
 class Stores(ABC):
-    """The stores of `NODES`, on the ports after `port`."""
+    """The stores of `nodes`, on the ports after `port`."""
 
-    def __init__(self, release: Release, port: int) -> None:
+    def __init__(self, release: Release, port: int, nodes: list[str] = NODES) -> None:
         self.release = release
-        self.ports = {name: port + n for n, name in enumerate(NODES, start=1)}
+        self.ports = {name: port + n for n, name in enumerate(nodes, start=1)}
 
     @abstractmethod
     def task_command(self, task: str) -> list[str]:
@@ -36,51 +36,56 @@ def start_join(stores: Stores) -> dict[str, Any]:
     for name, port in stores.ports.items():
         release.run(f"node add {RING} {name} --address {address(port)} --zone z1")
     release.run(f"ring bootstrap {RING} db1")
-    _perform(stores, release.run(f"move claim {RING}"))
+    perform(stores, release.run(f"move claim {RING}"))
     owners = dict.fromkeys(range(2**SLOT_BITS), "db1")
     stores.write(owners, 1)
 
     join = release.run(f"node join {RING} db2 --detach")
-    wait_until("four moves", lambda: len(_moves(release)) >= 4)
-    first_four = [move["id"] for move in _moves(release)[:4]]
+    wait_until("four moves", lambda: len(list_moves(release)) >= 4)
+    first_four = [move["id"] for move in list_moves(release)[:4]]
     finished, switched, caught_up, _copied = first_four
     for move in first_four:
-        _perform(stores, _claim(release, move, "copy"))
+        perform(stores, claim(release, move, "copy"))
     stores.write(owners, 2)
     for move in finished, switched, caught_up:
-        _perform(stores, _claim(release, move, "catch_up"))
+        perform(stores, claim(release, move, "catch_up"))
     stores.write(owners, 3)
-    activation = _perform(stores, _claim(release, finished, "fence"))["next"]
-    _perform(stores, activation)
+    activation = perform(stores, claim(release, finished, "fence"))["next"]
+    perform(stores, activation)
     owners |= dict.fromkeys(activation["slots"], "db2")
     # The activation inherits the lease, which a test must wait out.
-    fence = _claim(release, switched, "fence", lease="10s")
-    _perform(stores, fence)
+    fence = claim(release, switched, "fence", lease="10s")
+    perform(stores, fence)
     stores.write({at: owners[at] for at in owners if at not in fence["slots"]}, 4)
 
+    return kill_server(stores) | {"join": join["change_id"]}
+
+
+def kill_server(stores: Stores) -> dict[str, Any]:
+    """Returns what the server reported last."""
+    release = stores.release
     expected = {
         "ring": RING,
         "addresses": {name: address(port) for name, port in stores.ports.items()},
-        "join": join["change_id"],
         "epochs": {RING: release.checksums(RING)},
-        "moves": _moves(release),
+        "moves": list_moves(release),
     }
     release.kill("s1")
     return expected
 
 
-def _moves(release: Release) -> list[Any]:
+def list_moves(release: Release) -> list[Any]:
     return list(release.run(f"move list {RING}")["moves"])
 
 
-def _claim(release: Release, move: str, task: str, lease: str = "1h") -> Any:
+def claim(release: Release, move: str, task: str, lease: str = "1h") -> Any:
     claimed = release.run(f"move claim {RING} {move} --name recorder --lease {lease}")
     if claimed["task"] != task:
         raise RuntimeError(f"expected the task {task}, claimed {claimed}")
     return claimed
 
 
-def _perform(stores: Stores, task: Any) -> Any:
+def perform(stores: Stores, task: Any) -> Any:
     """Performs and reports a task, and returns the output of `move done`."""
     output = subprocess.check_output(
         stores.task_command(task["task"]),

@@ -23,6 +23,7 @@ OUTAGE_NODE_PORT = 11440
 # The same goes for the stores of external rings.
 SQLITE_PORT = 11450
 POSTGRES_PORT = 11460
+REPLICATED_PORT = 11470
 
 
 def address(port: int) -> str:

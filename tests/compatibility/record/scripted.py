@@ -12,7 +12,7 @@ Json = dict[str, Any]
 START_MS = 1_700_000_000_000
 HASHES = ["siphash-2-4", "murmur3-x64-128", "md5-64", "fnv1a-mix-64", "crc32-mix"]
 NODE = {"node": "n1", "incarnation": 1}
-START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 5}}]
+START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 6}}]
 
 
 def surround(model: Model, episodes: list[Json]) -> list[Json]:
@@ -27,6 +27,8 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
         _command("too-early", "SetSelfService", allowed=True),
         {"RaiseLevel": {"level": 4}},
         _create("too-early", external=True),
+        {"RaiseLevel": {"level": 5}},
+        _command("too-early", "External", SetMoveLimit={"moves": 8}),
         START[1],
     ]
     before += _cache_ring("cache-timed", {"time": {"time_ms": 60_000}})
@@ -35,6 +37,7 @@ def surround(model: Model, episodes: list[Json]) -> list[Json]:
     before.append(
         _command("maintenance", "Maintain", node="n1", for_ms=86_400_000, accept=True)
     )
+    before += _external_maintenance("external-maintenance")
     hit_ratio = {"hit_ratio": {"hit_ratio_permille": 900, "limit_ms": 60_000}}
     after = _cache_ring("cache-hit-ratio", hit_ratio) + _too_many_pins("pins")
     before += _administration() + _ring_settings("settings")
@@ -100,6 +103,23 @@ def _recreated(ring: str) -> list[Json]:
     return [_command(ring, "External", Recreate={"config": config})]
 
 
+def _external_maintenance(ring: str) -> list[Json]:
+    """Outlasts the log's ticks, so that both log snapshots hold the maintenance."""
+    nodes = ["n1", "n2", "n3"]
+    rows = b"".join(struct.pack("<IB3H", slot, 3, 0, 1, 2) for slot in range(2))
+    founders = [NODE | {"node": node} for node in nodes]
+    declarations = (
+        {"node": node, "address": f"{node}:1", "zone": node, "weight": 100}
+        for node in nodes
+    )
+    return [
+        _create(ring, external=True, replication={"rf": 3, "w": 2, "r": 2}),
+        *(_command(ring, "External", Declare=fields) for fields in declarations),
+        _command(ring, "Found", founders=founders, accept=True, target=_base64(rows)),
+        _command(ring, "Maintain", node="n1", for_ms=86_400_000, accept=False),
+    ]
+
+
 def _rare_rejections() -> list[Json]:
     """Uses the rings that earlier entries have left."""
     part = {"offset": 1, "text": "{}", "digest": None}
@@ -148,13 +168,16 @@ def _create(ring: str, **settings: Any) -> Json:
 def _bootstrap(ring: str, bits: int, weight: int = 100, **settings: Any) -> list[Json]:
     """Creates a ring and assigns every slot to one node, which publishes epoch 2."""
     rows = b"".join(struct.pack("<IBH", slot, 1, 0) for slot in range(2**bits))
-    target = base64.b64encode(rows).decode().rstrip("=")
     node = {"node": "n1", "birth": "1", "endpoint": "n1:1", "zone": "z1"}
     return [
         _create(ring, slot_bits=bits, **settings),
         _command(ring, "Register", weight=weight, **node),
-        _command(ring, "Found", founders=[NODE], accept=True, target=target),
+        _command(ring, "Found", founders=[NODE], accept=True, target=_base64(rows)),
     ]
+
+
+def _base64(rows: bytes) -> str:
+    return base64.b64encode(rows).decode().rstrip("=")
 
 
 def _cache_ring(ring: str, warm_up: Json) -> list[Json]:
