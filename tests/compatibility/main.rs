@@ -2,8 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
+mod commands;
+mod external;
 mod fixture;
-mod level_five;
 mod level_four;
 mod level_three;
 mod level_two;

@@ -37,6 +37,13 @@ def ports(expected: Any) -> dict[str, int]:
     return {name: int(at.split(":")[1]) for name, at in expected["addresses"].items()}
 
 
+def move_databases(case: ControlCase, expected: Any) -> None:
+    """Renames each store's SQLite files to `NAME.db`, where the harness expects them."""
+    for name in expected["addresses"]:
+        for file in (case.directory / name).iterdir():
+            file.rename(case.directory / f"{name}{file.suffix}")
+
+
 def start_server(case: ControlCase) -> None:
     server = case.servers["1"] = Daemon(case.processes, "annulus-1", False)
     case.serve(server, "1")

@@ -24,6 +24,7 @@ async fn replaying_a_recorded_log_reproduces_every_epoch() {
         "format-3/commands-log",
         "format-4/commands-log",
         "format-5/commands-log",
+        "format-6/commands-log",
     ] {
         Fixture::start(name).await.assert_checksums().await;
     }
@@ -38,6 +39,7 @@ async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
         "format-3/commands-snapshot",
         "format-4/commands-snapshot",
         "format-5/commands-snapshot",
+        "format-6/commands-snapshot",
     ] {
         Fixture::start(name).await.assert_checksums().await;
     }

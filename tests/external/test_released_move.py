@@ -1,7 +1,8 @@
-"""The current server and mover finish a join that 0.4.0 began on the SQLite example."""
+"""The current server and mover finish a join that a release began on the SQLite example."""
 
 import sys
 
+import pytest
 from caller import Shards
 from compatibility import released_ring
 from harness.external_ring import EXAMPLE, RingCase
@@ -19,10 +20,16 @@ class ReleasedMoveTest(RingCase):
     def test_the_join_continues_from_the_recorded_copies_and_keeps_every_key(
         self,
     ) -> None:
-        expected = released_ring.unpack(self, "format-5/sqlite-move")
+        self.finish_join("format-5/sqlite-move")
+
+    @pytest.mark.long
+    def test_a_join_of_level_6_continues_in_the_same_way(self) -> None:
+        self.finish_join("format-6/sqlite-move")
+
+    def finish_join(self, fixture: str) -> None:
+        expected = released_ring.unpack(self, fixture)
+        released_ring.move_databases(self, expected)
         for name, port in released_ring.ports(expected).items():
-            for file in (self.directory / name).iterdir():
-                file.rename(self.directory / f"{name}{file.suffix}")
             store = [sys.executable, f"{EXAMPLE}/store.py", f"{name}.db", str(port)]
             self.processes.spawn(name, port, store)
             # Waits for the store to open its file.

@@ -1,5 +1,6 @@
-"""The current server and mover finish a join on shards that have the guard of 0.4.0."""
+"""The current server and mover finish a join on shards that have a release's guard."""
 
+import pytest
 from compatibility import released_ring
 from harness.pg_case import MOVED, SEALED, TABLES, PostgresCase, Shard, rows
 from harness.pg_server import NEWEST, OLDEST, Postgres
@@ -11,12 +12,17 @@ UNCHANGED = "SELECT tenant_id, xmin::text FROM events WHERE note = 'version 1'"
 
 class ReleasedGuardTest(PostgresCase):
     def test_the_join_finishes_under_the_released_guard(self) -> None:
-        self.load(OLDEST, NEWEST)
+        self.load("format-5", OLDEST, NEWEST)
         self.finish_join()
         self.expect("NOTICE store_notice.*db1, db2: the guard has version 1")
 
+    @pytest.mark.long
+    def test_the_join_finishes_under_the_guard_of_version_2(self) -> None:
+        self.load("format-6", OLDEST, NEWEST)
+        self.finish_join()
+
     def test_the_join_finishes_after_the_current_guard_is_installed(self) -> None:
-        self.load(NEWEST, OLDEST)
+        self.load("format-5", NEWEST, OLDEST)
         source, _ = self.shards.values()
         # These would stop a first installation.
         source.sql("CREATE PUBLICATION reports FOR ALL TABLES")
@@ -43,8 +49,8 @@ class ReleasedGuardTest(PostgresCase):
         self.finish_join()
         self.assertNotIn("guard has version", self.health())
 
-    def load(self, *versions: int) -> None:
-        self.expected = released_ring.unpack(self, "format-5/postgres-move")
+    def load(self, release: str, *versions: int) -> None:
+        self.expected = released_ring.unpack(self, f"{release}/postgres-move")
         files, database = self.directory / "sql", self.expected["database"]
         (files / TABLES).rename(self.directory / TABLES)
         ports = released_ring.ports(self.expected).items()

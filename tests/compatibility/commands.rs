@@ -1,6 +1,4 @@
-//! The current code keeps the commands of feature level 5, and the moves that 0.4.0 left unfinished.
-//!
-//! `tests/external/test_released_move.py` and `tests/postgres/test_released_guard.py` finish those moves.
+//! The current code keeps every released command, and allows a new one only at a later feature level.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +9,12 @@ use annulus_membership::{
 };
 use annulus_ring::FeatureLevel;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::fixture::{self, Fixture, object};
+use crate::fixture::{self, object};
+
+/// The levels whose `commands.json` lists the variants of every nested enum.
+const RELEASED: [FeatureLevel; 2] = [FeatureLevel(5), FeatureLevel(6)];
 
 /// Each variant that 0.4.0 lacks, as `Enum::Variant`, with the JSON of a [`Command`] that uses it.
 const LATER_COMMANDS: &[(&str, &str)] = &[
@@ -55,9 +56,9 @@ fn variants<T: DeserializeOwned>(name: &str) -> Vec<String> {
     quoted.map(|variant| format!("{name}::{variant}")).collect()
 }
 
-/// The compiler demands a level for a new `RingCommand`, but a variant of a nested enum inherits level 5.
+/// The compiler demands a level for a new `RingCommand`, but a variant of a nested enum can inherit a released one.
 #[test]
-fn a_command_that_the_release_cannot_read_needs_a_later_feature_level() {
+fn a_command_that_a_release_cannot_read_needs_a_later_feature_level() {
     let current = BTreeSet::from_iter(
         [
             variants::<Command>("Command"),
@@ -70,39 +71,20 @@ fn a_command_that_the_release_cannot_read_needs_a_later_feature_level() {
         ]
         .concat(),
     );
-    let recorded = fixture::expected("format-5/commands");
-    let mut known = BTreeSet::from_iter(object(&recorded["variants"]).keys().cloned());
-    known.retain(|name| !name.starts_with("Rejection::"));
-    for (name, example) in LATER_COMMANDS {
-        let command: Command = serde_json::from_str(example).unwrap();
-        assert!(command.level() > FeatureLevel(5), "{name}");
-        known.insert((*name).to_owned());
-    }
-    let differing = Vec::from_iter(current.symmetric_difference(&known));
-    assert!(
-        differing.is_empty(),
-        "{differing:?}: keep every released command, and list each new one in LATER_COMMANDS"
-    );
-}
-
-/// The fields of `move list` that do not depend on the time.
-fn lasting_fields(moves: &Value) -> Vec<[&Value; 6]> {
-    let fields = ["id", "origin", "task", "source", "target", "slots"];
-    let moves = moves.as_array().expect("a list of moves").iter();
-    moves.map(|one| fields.map(|field| &one[field])).collect()
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_server_killed_during_an_external_join_keeps_every_move_at_its_task() {
-    for name in ["format-5/sqlite-move", "format-5/postgres-move"] {
-        let fixture = Fixture::start(name).await;
-        let found = fixture.query(&["move", "list", fixture.ring()]).await;
-        assert_eq!(
-            lasting_fields(&found["moves"]),
-            lasting_fields(&fixture.expected["moves"]),
-            "{name}"
+    for level in RELEASED {
+        let recorded = fixture::expected(&format!("format-{level}/commands"));
+        let mut known: BTreeSet<_> = object(&recorded["variants"]).keys().cloned().collect();
+        known.retain(|name| !name.starts_with("Rejection::"));
+        for (name, example) in LATER_COMMANDS {
+            let command: Command = serde_json::from_str(example).unwrap();
+            if known.insert((*name).to_owned()) {
+                assert!(command.level() > level, "level {level} lacks {name}");
+            }
+        }
+        let differing: Vec<_> = current.symmetric_difference(&known).collect();
+        assert!(
+            differing.is_empty(),
+            "{differing:?}: keep every command of level {level}, and list each new one in LATER_COMMANDS"
         );
-        fixture.assert_checksums().await;
     }
 }

@@ -1,0 +1,55 @@
+//! The current code keeps the moves and the maintenance that the releases left unfinished on external rings.
+//!
+//! The Python tests named `test_released_*.py` finish them.
+
+use annulus_tests::cluster::json_u64;
+use serde_json::Value;
+
+use crate::fixture::Fixture;
+
+/// The fields of `move list` that do not depend on the time.
+fn lasting_fields(moves: &Value) -> Vec<[&Value; 6]> {
+    let fields = ["id", "origin", "task", "source", "target", "slots"];
+    let moves = moves.as_array().expect("a list of moves").iter();
+    moves.map(|one| fields.map(|field| &one[field])).collect()
+}
+
+async fn assert_unchanged(fixture: &Fixture, name: &str) {
+    let found = fixture.query(&["move", "list", fixture.ring()]).await;
+    assert_eq!(
+        lasting_fields(&found["moves"]),
+        lasting_fields(&fixture.expected["moves"]),
+        "{name}"
+    );
+    fixture.assert_checksums().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_server_killed_during_an_external_join_keeps_every_move_at_its_task() {
+    for name in [
+        "format-5/sqlite-move",
+        "format-5/postgres-move",
+        "format-6/sqlite-move",
+        "format-6/postgres-move",
+    ] {
+        assert_unchanged(&Fixture::start(name).await, name).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_server_killed_during_a_maintenance_keeps_it_and_its_handover() {
+    const HOUR_MS: u64 = 3_600_000;
+    let name = "format-6/maintenance";
+    let fixture = Fixture::start(name).await;
+    assert_unchanged(&fixture, name).await;
+    let show = fixture.show().await;
+    let nodes = show["nodes"].as_array().expect("a list of nodes").iter();
+    let hours_left: Vec<_> = nodes
+        .map(|node| (&node["node"], &node["maintenance_left_ms"]))
+        .filter(|(_, left_ms)| !left_ms.is_null())
+        .map(|(node, left_ms)| (node, json_u64(left_ms).div_ceil(HOUR_MS)))
+        .collect();
+    assert_eq!(hours_left, [(&fixture.expected["maintained"], 24)]);
+}
