@@ -2,6 +2,8 @@
 //!
 //! Every server decides each log entry again on replay, so a released rule can never be edited.
 //!
+//! - The first change after a release starts a new level: raise [`FeatureLevel::NEWEST`], and add a
+//!   row to `RULES`. Later changes share that level until it is released.
 //! - To change a rule, add a field to [`Rules`] and keep the old value (or function) in the rows
 //!   of released levels. `decide` and `evolve` read [`State::rules`]; they never compare levels.
 //! - To add a command or a command field, give its level in [`Command::level`].
@@ -240,7 +242,7 @@ const LEVEL_5: Rules = Rules {
     recovery_reason: recovered_at_level_5,
     ..LEVEL_4
 };
-/// Not released yet.
+/// Released in 0.5.0. Do not edit.
 const LEVEL_6: Rules = Rules {
     orders_elections: true,
     extends_external_rings: true,
