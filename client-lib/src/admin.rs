@@ -174,7 +174,25 @@ impl AdminClient {
         config.validate()?;
         let random = Arc::new(Random::new(config.seed));
         let endpoints = Endpoints::new(config.endpoints.clone(), Arc::clone(&random));
-        Ok(Self {
+        Ok(Self::from_parts(config, endpoints, random))
+    }
+
+    /// A client that shares a watch's endpoints, and so the servers that it learns. `None` if there are none.
+    pub(crate) fn sharing(endpoints: &Endpoints, dial: Dial, random: &Arc<Random>) -> Option<Self> {
+        let config = AdminConfig {
+            dial,
+            ..AdminConfig::new(endpoints.configured().to_vec())
+        };
+        config.validate().ok()?;
+        Some(Self::from_parts(
+            config,
+            endpoints.clone(),
+            Arc::clone(random),
+        ))
+    }
+
+    fn from_parts(config: AdminConfig, endpoints: Endpoints, random: Arc<Random>) -> Self {
+        Self {
             config,
             endpoints,
             connections: Arc::default(),
@@ -185,7 +203,7 @@ impl AdminClient {
             mutations: Arc::default(),
             errors: ErrorLog::default(),
             random,
-        })
+        }
     }
 
     /// Sets the timeout of each call, including all attempts.
@@ -331,10 +349,11 @@ impl AdminClient {
         epoch: Option<Epoch>,
         read: Read,
     ) -> Result<(Snapshot, v1::SnapshotBytes), AdminError> {
+        let requested = epoch.map_or(0, |epoch| epoch.0);
         let request = v1::GetSnapshotRequest {
             ring: ring.to_string(),
             mode: read.into(),
-            epoch: epoch.map_or(0, |epoch| epoch.0),
+            epoch: requested,
         };
         let (endpoint, answer) = self
             .ask(CallMode::Read, request, wire::get_snapshot)
@@ -353,6 +372,12 @@ impl AdminClient {
         };
         let snapshot = verify_and_decode(&bytes, expect)
             .map_err(|error: DecodeError| broken(error.to_string()))?;
+        if requested != 0 && snapshot.epoch.0 != requested {
+            let found = snapshot.epoch;
+            return Err(broken(format!(
+                "it has epoch {found}, expected {requested}"
+            )));
+        }
         Ok((snapshot, bytes))
     }
 

@@ -7,10 +7,12 @@ use std::{
 
 use annulus_proto::{snapshot::DecodeError, v1};
 use annulus_ring::{Epoch, Lookup, RingName, Slot};
+use annulus_security::Expect;
 use tokio::{runtime::Handle, sync::watch, time::timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
+    admin::AdminClient,
     cache::{self, Cache},
     config::{Builder, Config},
     current::{Current, EpochRef},
@@ -25,6 +27,7 @@ use crate::{
     revocations::Saver,
     route::{Reader, Route},
     slot_keys::SlotKeys,
+    snapshot::RingSnapshot,
     stale,
     status::{Status, StatusCell},
     thread_cache::{Claim, ThreadCache},
@@ -276,6 +279,14 @@ impl Client {
         Reader::new(self.clone(), Arc::clone(self.shared.current.swap()))
     }
 
+    /// Returns the current snapshot as one value, so that its checksum, members and tokens are of the same
+    /// epoch. `None` before the first snapshot. Unlike a lookup, it ignores `max_age`, and takes a lock that
+    /// is held while a new snapshot is compiled.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<RingSnapshot> {
+        self.shared.current.snapshot()
+    }
+
     /// Returns the compiled snapshot, which the caller may keep indefinitely. `None` before the first
     /// snapshot, or if it is older than `max_age`.
     #[must_use]
@@ -316,7 +327,7 @@ impl Client {
         self.shared.status_cell.age()
     }
 
-    /// Subscribes to applied epochs. A slow receiver sees only the latest.
+    /// Subscribes to applied epochs. A slow receiver sees only the latest; see [`Self::history`].
     #[must_use]
     pub fn epochs(&self) -> watch::Receiver<Option<EpochRef>> {
         self.shared.current.epochs()
@@ -382,6 +393,17 @@ impl Client {
                 after: newer_than,
             }),
         }
+    }
+
+    /// An admin client for this client's cluster, which shares its endpoints and credentials. `None` if
+    /// the client has no endpoints, or does not know the cluster yet.
+    pub(crate) fn admin(&self) -> Option<AdminClient> {
+        let shared = &self.shared;
+        let cluster_id = shared.current.cluster_id()?;
+        // Accept the peers that the watch accepts, so that a relay can answer that it has no admin API.
+        let dial = shared.dial.clone().or_expecting(Expect::ServerOrRelay);
+        let admin = AdminClient::sharing(&shared.endpoints, dial, &shared.random)?;
+        Some(admin.with_cluster_id(cluster_id))
     }
 
     pub(crate) fn status_cell(&self) -> &StatusCell {

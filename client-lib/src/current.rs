@@ -10,7 +10,7 @@ use std::{
 
 use annulus_proto::{
     delta::{self, DeltaError, Held},
-    snapshot::{DecodeError, Expect, placement, services, verify_and_decode},
+    snapshot::{DecodeError, Expect, verify_and_decode},
     v1,
 };
 use annulus_ring::{
@@ -18,7 +18,7 @@ use annulus_ring::{
 };
 use tokio::sync::watch;
 
-use crate::{LookupError, PlacedTable, published::Published};
+use crate::{LookupError, PlacedTable, RingSnapshot, published::Published};
 
 /// Identifies one snapshot of a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,20 +128,13 @@ pub(crate) struct Current {
 struct WriterState {
     /// The configured cluster ID, or else that of the first accepted snapshot.
     cluster_id: Option<ClusterId>,
-    held: Option<Accepted>,
-}
-
-/// An accepted snapshot. Its bytes share the message's buffer and are the base for the next delta.
-#[derive(Debug)]
-struct Accepted {
-    reference: EpochRef,
-    bytes: v1::SnapshotBytes,
-    lookup: Arc<Lookup>,
+    /// Its bytes share the message's buffer and are the base for the next delta.
+    held: Option<RingSnapshot>,
 }
 
 impl WriterState {
     fn expect<'a>(&self, ring: &'a RingName) -> Expect<'a> {
-        let held = self.held.as_ref().map(|held| held.reference);
+        let held = self.held.as_ref().map(RingSnapshot::id);
         Expect {
             cluster_id: self.cluster_id,
             ring,
@@ -185,7 +178,7 @@ impl Current {
         let writer = self.writer();
         self.withheld.store(withhold, Ordering::Relaxed);
         let held = writer.held.as_ref().filter(|_| !withhold);
-        self.swap.store(held.map(|held| Arc::clone(&held.lookup)));
+        self.swap.store(held.map(|held| Arc::clone(held.table())));
     }
 
     pub(crate) fn ring(&self) -> &RingName {
@@ -208,29 +201,35 @@ impl Current {
     }
 
     pub(crate) fn held(&self) -> Option<EpochRef> {
-        self.writer().held.as_ref().map(|held| held.reference)
+        self.writer().held.as_ref().map(RingSnapshot::id)
     }
 
     pub(crate) fn held_lookup(&self) -> Option<Arc<Lookup>> {
         let writer = self.writer();
-        writer.held.as_ref().map(|held| Arc::clone(&held.lookup))
+        writer.held.as_ref().map(|held| Arc::clone(held.table()))
+    }
+
+    pub(crate) fn snapshot(&self) -> Option<RingSnapshot> {
+        self.writer().held.clone()
     }
 
     /// Returns the current snapshot's reference and encoded bytes.
     pub(crate) fn held_bytes(&self) -> Option<(EpochRef, v1::SnapshotBytes)> {
         let writer = self.writer();
         let held = writer.held.as_ref()?;
-        Some((held.reference, held.bytes.clone()))
+        Some((held.id(), held.bytes().clone()))
     }
 
     /// Decodes outside the lock, so that updates do not wait.
     pub(crate) fn placement(&self) -> Result<Option<PlacedTable>, DecodeError> {
-        let (table, bytes) = match &self.writer().held {
-            Some(held) if !self.is_withheld() => (Arc::clone(&held.lookup), held.bytes.clone()),
+        let snapshot = match &self.writer().held {
+            Some(held) if !self.is_withheld() => held.clone(),
             _ => return Ok(None),
         };
-        let placement = placement(&bytes)?;
-        Ok(Some(PlacedTable { table, placement }))
+        Ok(Some(PlacedTable {
+            table: Arc::clone(snapshot.table()),
+            placement: snapshot.placement()?,
+        }))
     }
 
     pub(crate) fn epochs(&self) -> watch::Receiver<Option<EpochRef>> {
@@ -262,8 +261,8 @@ impl Current {
         };
         let held = writer.held.as_ref().ok_or(nothing)?;
         let base = Held {
-            bytes: &held.bytes,
-            snapshot: held.lookup.snapshot(),
+            bytes: held.bytes(),
+            snapshot: held.table().snapshot(),
         };
         let (bytes, snapshot) = delta::apply(base, delta, writer.expect(&self.ring))?;
         let reference = self.swap_in(&mut writer, bytes.clone(), snapshot)?;
@@ -276,44 +275,22 @@ impl Current {
         bytes: v1::SnapshotBytes,
         snapshot: Snapshot,
     ) -> Result<EpochRef, SnapshotRefused> {
-        let reference = reference(&snapshot, &bytes);
-        let (cluster_id, epoch) = (snapshot.cluster_id, snapshot.epoch);
+        let cluster_id = snapshot.cluster_id;
         let before = writer.held.as_ref();
-        // Build from the old table, so that unchanged replica sets keep their positions. Readers use the
-        // old table meanwhile.
-        let lookup = match before {
-            Some(held) => held.lookup.updated(Arc::new(snapshot)),
-            None => Lookup::compile(Arc::new(snapshot)),
-        };
-        let lookup = lookup.map_err(|source| SnapshotRefused::Compile { epoch, source })?;
+        // Readers use the old table meanwhile.
+        let snapshot = RingSnapshot::compile(bytes, snapshot, before)?;
+        let reference = snapshot.id();
         assert!(
-            before.is_none_or(|held| held.reference.order() < reference.order()),
+            before.is_none_or(|held| held.id().order() < reference.order()),
             "WATCH-MONOTONE: {reference} was let through while {before:?} is held",
         );
-        let lookup = Arc::new(lookup.with_services(services(&bytes)?));
         self.withheld.store(false, Ordering::Relaxed);
-        self.swap.store(Some(Arc::clone(&lookup)));
+        self.swap.store(Some(Arc::clone(snapshot.table())));
         writer.cluster_id = Some(cluster_id);
-        writer.held = Some(Accepted {
-            reference,
-            bytes,
-            lookup,
-        });
+        writer.held = Some(snapshot);
         // Notify under the lock, so that a notified receiver finds this epoch or a newer one in `swap`.
         self.epochs.send_replace(Some(reference));
         Ok(reference)
-    }
-}
-
-/// `bytes` must be verified, which guarantees a 32-byte checksum.
-fn reference(snapshot: &Snapshot, bytes: &v1::SnapshotBytes) -> EpochRef {
-    let checksum = bytes.checksum[..]
-        .try_into()
-        .expect("a verified checksum has 32 bytes");
-    EpochRef {
-        generation: snapshot.generation,
-        epoch: snapshot.epoch,
-        checksum: Checksum(checksum),
     }
 }
 

@@ -107,6 +107,12 @@ impl Dial {
         self
     }
 
+    /// Like [`Self::expecting`], unless an identity is already set.
+    pub(crate) fn or_expecting(mut self, expect: Expect) -> Self {
+        self.expect.get_or_insert(expect);
+        self
+    }
+
     /// A copy that expects the data nodes of `ring`.
     #[must_use]
     pub fn for_nodes(&self, ring: &RingName) -> Self {

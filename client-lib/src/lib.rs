@@ -59,7 +59,8 @@
 //! ```
 //!
 //! See [`Client`] for lookups and status, [`Router`] for requests with retries, [`config`] for settings,
-//! [`dial`] for connections, [`admin`] for the admin API and [`testing`] for tests without a cluster.
+//! [`dial`] for connections, [`history`] for a watch that skips no epoch, [`admin`] for the admin API and
+//! [`testing`] for tests without a cluster.
 //!
 //! # Dependencies
 //!
@@ -75,6 +76,7 @@ pub mod config;
 pub mod dial;
 pub mod grpc;
 pub mod heat;
+pub mod history;
 #[doc(hidden)]
 pub mod revocations;
 pub mod router;
@@ -95,6 +97,7 @@ mod published;
 mod random;
 mod route;
 mod slot_keys;
+mod snapshot;
 mod stale;
 mod status;
 mod thread_cache;
@@ -123,5 +126,6 @@ pub use router::{
     AttemptError, CallError, CallKind, Choice, Reach, RetryBudget, Router, RouterConfig,
     RouterStats, Stamp, Target,
 };
+pub use snapshot::RingSnapshot;
 pub use status::{Fork, Source, Status};
 pub use tonic;

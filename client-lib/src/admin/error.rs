@@ -56,6 +56,18 @@ impl AdminError {
             Self::Refused { .. } | Self::Invalid { .. } | Self::Broken { .. } => false,
         }
     }
+
+    /// Whether a caller without a deadline should wait and repeat a read. It also outlasts a quota or a
+    /// disaster recovery.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Self::Refused { name, .. } => {
+                let name = name.as_str();
+                QUOTAS.contains(&name) || [NOT_INITIALISED, RECOVERING].contains(&name)
+            }
+            _ => self.is_retryable(),
+        }
+    }
 }
 
 pub(super) fn list(tried: &[(Endpoint, String)]) -> String {
@@ -87,6 +99,8 @@ impl AdminError {
 
 /// The rejection from a server that knows of no cluster. It ends the call only if every server returns it.
 pub(super) const NOT_INITIALISED: &str = "NotInitialised";
+
+const RECOVERING: &str = "Recovering";
 
 const QUOTAS: [&str; 3] = ["RateLimited", "TooManyConnections", "TooManyStreams"];
 
@@ -139,7 +153,7 @@ pub(super) fn classify(status: &Status) -> Outcome {
         }
         (_, Some(cause)) if cause.name == grpc::WRONG_CLUSTER => Outcome::Foreign(cause.message),
         // The ring stays in disaster recovery until an operator ends it, so retrying would not help.
-        (Code::Unavailable, Some(v1::Refused { name, message })) if name == "Recovering" => {
+        (Code::Unavailable, Some(v1::Refused { name, message })) if name == RECOVERING => {
             Outcome::Final(AdminError::Refused { name, message })
         }
         // The servers use this code for no leader, no quorum and shutdown. Nothing was appended to the

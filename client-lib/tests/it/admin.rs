@@ -18,7 +18,7 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_stream::wrappers::TcpListenerStream;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, service::Routes};
 
 use crate::{
     rings::{RING, bytes, damaged},
@@ -31,6 +31,15 @@ mod clusters;
 const OURS: ClusterId = ClusterId(7);
 
 type Join = dyn Fn(usize) -> Result<v1::MutationResponse, Status> + Send + Sync;
+type Snapshots = dyn Fn(v1::GetSnapshotRequest) -> Result<v1::SnapshotBytes, Status> + Send + Sync;
+
+/// An admin service that answers `GetSnapshot` through `snapshots`.
+pub fn snapshot_service(snapshots: Arc<Snapshots>) -> Routes {
+    Routes::new(v1::admin_server::AdminServer::new(Admin::new(
+        Arc::new(done),
+        snapshots,
+    )))
+}
 
 /// A stub admin server that responds through a closure, which receives the call's number.
 #[derive(Clone)]
@@ -38,7 +47,7 @@ struct Admin {
     calls: Arc<AtomicUsize>,
     ids: Arc<Mutex<Vec<bytes::Bytes>>>,
     join: Arc<Join>,
-    snapshot: v1::SnapshotBytes,
+    snapshots: Arc<Snapshots>,
     /// `None` makes a status read fail as it does on an uninitialized server.
     cluster: Arc<Mutex<Option<ClusterId>>>,
     /// The endpoints in a linearizable status. Without any, that read fails.
@@ -46,6 +55,17 @@ struct Admin {
 }
 
 impl Admin {
+    fn new(join: Arc<Join>, snapshots: Arc<Snapshots>) -> Self {
+        Self {
+            calls: Arc::default(),
+            ids: Arc::default(),
+            join,
+            snapshots,
+            cluster: Arc::new(Mutex::new(Some(OURS))),
+            servers: Arc::default(),
+        }
+    }
+
     async fn start(
         join: impl Fn(usize) -> Result<v1::MutationResponse, Status> + Send + Sync + 'static,
     ) -> (Self, String, JoinHandle<()>) {
@@ -55,15 +75,7 @@ impl Admin {
     async fn serve(join: Arc<Join>, snapshot: v1::SnapshotBytes) -> (Self, String, JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (calls, ids) = (Arc::default(), Arc::default());
-        let admin = Self {
-            calls,
-            ids,
-            join,
-            snapshot,
-            cluster: Arc::new(Mutex::new(Some(OURS))),
-            servers: Arc::default(),
-        };
+        let admin = Self::new(join, Arc::new(move |_| Ok(snapshot.clone())));
         let serving = tonic::transport::Server::builder()
             .add_service(v1::admin_server::AdminServer::new(admin.clone()))
             .serve_with_incoming(TcpListenerStream::new(listener));
@@ -501,9 +513,9 @@ impl v1::admin_server::Admin for Admin {
     }
     async fn get_snapshot(
         &self,
-        _: Request<v1::GetSnapshotRequest>,
+        request: Request<v1::GetSnapshotRequest>,
     ) -> Answer<v1::GetSnapshotResponse> {
-        let snapshot = Some(self.snapshot.clone());
+        let snapshot = Some((self.snapshots)(request.into_inner())?);
         Ok(Response::new(v1::GetSnapshotResponse {
             freshness: None,
             snapshot,

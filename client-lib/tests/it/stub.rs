@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_stream::wrappers::{TcpListenerStream, UnboundedReceiverStream};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, service::Routes};
 
 pub type Event = v1::watch_event::Event;
 type Sent = Result<v1::WatchEvent, Status>;
@@ -73,6 +73,16 @@ impl Stub {
 
     /// Starts the server. Not generic, so that it is compiled once instead of once per closure.
     pub fn serve(listener: TcpListener, gate: &Gate, greeting: Box<Greeting>) -> Self {
+        Self::serve_with(listener, gate, greeting, Routes::default())
+    }
+
+    /// Like [`Self::serve`], with other services on the same port.
+    pub fn serve_with(
+        listener: TcpListener,
+        gate: &Gate,
+        greeting: Box<Greeting>,
+        others: Routes,
+    ) -> Self {
         let address = listener.local_addr().unwrap();
         let state = Arc::new(State {
             greeting,
@@ -84,7 +94,7 @@ impl Stub {
         });
         let service = v1::watch_server::WatchServer::new(Handler(Arc::clone(&state)));
         let serving = tonic::transport::Server::builder()
-            .add_routes(gate.routes(tonic::service::Routes::new(service)))
+            .add_routes(gate.routes(others.add_service(service)))
             .serve_with_incoming(gate.incoming(TcpListenerStream::new(listener)));
         let server = tokio::spawn(async move { serving.await.unwrap() });
         Self {
