@@ -7,10 +7,7 @@ pub mod survey;
 use std::{sync::Arc, time::Duration};
 
 use annulus_client::{AdminClient, AdminConfig, AdminError, Client, Dial, admin::Read};
-use annulus_proto::{
-    snapshot::{DecodeError, Expect, verify_and_decode},
-    v1,
-};
+use annulus_proto::{snapshot::DecodeError, v1};
 use annulus_ring::{Placement, RingName, Snapshot};
 use annulus_security::policy;
 
@@ -248,20 +245,13 @@ async fn relayed_snapshot(
             return Err(failure);
         }
     }
-    let Some((_, bytes)) = client.held_bytes() else {
+    let Some(snapshot) = client.snapshot() else {
         return Ok(None);
     };
-    // The client's decoded snapshot may already be newer than these bytes.
-    let expect = Expect {
-        cluster_id: global.cluster_id,
-        ring,
-        held: None,
-    };
-    let snapshot = verify_and_decode(&bytes, expect)
-        .map_err(|error| Failure::failed(error, failure::REPORT_BUG))?;
     eprintln!(
         "note: epoch {} is from a relay, which may be behind the servers",
-        snapshot.epoch
+        snapshot.epoch()
     );
-    Ok(Some((Arc::new(snapshot), bytes)))
+    let decoded = Arc::clone(snapshot.table().snapshot());
+    Ok(Some((decoded, snapshot.bytes().clone())))
 }

@@ -453,9 +453,10 @@ impl Inner {
     }
 
     fn publish(&self, ring: &RingName, client: &Client) {
-        let Some((held, bytes)) = client.held_bytes() else {
+        let Some(snapshot) = client.snapshot() else {
             return;
         };
+        let (held, bytes) = (snapshot.id(), snapshot.bytes().clone());
         if let Some(known) = self.rings().get_mut(ring)
             && known
                 .kept
@@ -471,13 +472,10 @@ impl Inner {
                 total -= known.kept.pop_front().as_ref().map_or(0, size);
             }
         }
-        let decoded = client.current().map(|lookup| Arc::clone(lookup.snapshot()));
-        if let Some(snapshot) = &decoded {
-            self.publisher
-                .hub
-                .announce(snapshot.cluster_id, Vec::new(), 0);
-        }
-        self.publisher.hub.offer(ring, held.order(), bytes, decoded);
+        let decoded = Arc::clone(snapshot.table().snapshot());
+        let hub = &self.publisher.hub;
+        hub.announce(decoded.cluster_id, Vec::new(), 0);
+        hub.offer(ring, held.order(), bytes, Some(decoded));
     }
 }
 

@@ -28,12 +28,7 @@ pub(super) async fn print_dump(
 ) -> Result {
     let read = read_mode(local);
     let (snapshot, bytes) = admin.snapshot_bytes(&ring, epoch.map(Epoch), read).await?;
-    let id = (snapshot.generation.0, snapshot.epoch.0);
-    let epochs = admin.epochs(&ring, read).await?.epochs;
-    let listed = epochs
-        .iter()
-        .find(|kept| (kept.generation, kept.epoch) == id);
-    let checksum = listed.map_or_else(String::new, |kept| hex::encode(&kept.checksum));
+    let checksum = hex::encode(&bytes.checksum);
     let (strategy, placement) = placement(&bytes)?;
     let dump = Dump::new(&snapshot, strategy, &placement, checksum);
     render::print(global.output, &dump)
