@@ -11,3 +11,4 @@ mod messages;
 mod mover;
 mod oversized;
 mod scripting;
+mod watch;

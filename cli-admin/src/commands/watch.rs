@@ -1,19 +1,22 @@
 //! `annulus watch`: print each epoch of a ring as it is published, and what changed in it.
 
 use std::{
+    convert::Infallible,
     io::{self, Write},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
-use annulus_client::{Client, EpochRef};
-use annulus_ring::{RingName, Snapshot};
+use annulus_client::{
+    Client, RingSnapshot,
+    history::{Event, Gap, GapCause, HistoryError},
+};
+use annulus_ring::{Epoch, RingName, Snapshot};
 use clap::Args;
 use serde::Serialize;
 
 use crate::{
     admin::first_snapshot,
-    exit::Result,
+    exit::{Failure, Result},
     input::{Global, values::from_one},
     output::{
         changes::{self, Change},
@@ -29,6 +32,9 @@ pub struct WatchArgs {
     /// Exit after this many epochs
     #[arg(long, value_name = "N", value_parser = from_one::<u64>)]
     pub count: Option<u64>,
+    /// Start with the ring's state at this epoch, then show every later epoch or report a gap
+    #[arg(long, value_name = "EPOCH", value_parser = from_one::<u64>)]
+    pub from: Option<u64>,
 }
 
 /// How often to check for lost contact with the servers.
@@ -44,7 +50,7 @@ struct Seen {
     epoch: Wide,
     checksum: String,
     created_at_ms: Wide,
-    /// Epochs skipped since the last one shown. A slow watcher gets only the latest.
+    /// Epochs skipped since the last one shown. Without `--from`, a slow watcher gets only the latest.
     skipped: Wide,
     step: Option<&'static str>,
     changes: Vec<Change>,
@@ -75,7 +81,8 @@ struct AtMember {
 }
 
 impl At {
-    fn new(held: EpochRef, now: &Snapshot) -> Self {
+    fn new(snapshot: &RingSnapshot) -> Self {
+        let now = snapshot.table().snapshot();
         let table = &now.layout.slots;
         let owned = table.slots().filter(|slot| !table.list(*slot).is_empty());
         let member = |member: &annulus_ring::Member| AtMember {
@@ -89,7 +96,7 @@ impl At {
             ring: now.ring.to_string(),
             generation: Wide(now.generation.0),
             epoch: Wide(now.epoch.0),
-            checksum: held.checksum.to_string(),
+            checksum: snapshot.checksum().to_string(),
             created_at_ms: Wide(now.created_at_ms),
             step: step_of(now),
             members: now.members.iter().map(member).collect(),
@@ -122,7 +129,8 @@ fn step_of(snapshot: &Snapshot) -> Option<&'static str> {
 }
 
 impl Seen {
-    fn new(held: EpochRef, old: &Snapshot, new: &Snapshot) -> Self {
+    fn new(previous: &RingSnapshot, snapshot: &RingSnapshot) -> Self {
+        let (old, new) = (previous.table().snapshot(), snapshot.table().snapshot());
         let skipped = if old.generation == new.generation {
             new.epoch.0.saturating_sub(old.epoch.0 + 1)
         } else {
@@ -133,7 +141,7 @@ impl Seen {
             ring: new.ring.to_string(),
             generation: Wide(new.generation.0),
             epoch: Wide(new.epoch.0),
-            checksum: held.checksum.to_string(),
+            checksum: snapshot.checksum().to_string(),
             created_at_ms: Wide(new.created_at_ms),
             skipped: Wide(skipped),
             step: step_of(new),
@@ -156,79 +164,144 @@ impl Render for Seen {
     }
 }
 
+/// Epochs that `--from` cannot show.
+#[derive(Serialize)]
+struct GapView {
+    record: &'static str,
+    ring: String,
+    /// The epoch that was due.
+    from: Wide,
+    /// The generation and epoch of the next record.
+    next_generation: Wide,
+    next_epoch: Wide,
+    cause: &'static str,
+    message: String,
+}
+
+impl GapView {
+    fn new(ring: &RingName, gap: Gap) -> Self {
+        Self {
+            record: "gap",
+            ring: ring.to_string(),
+            from: Wide(gap.from.0),
+            next_generation: Wide(gap.resumes_at.generation.0),
+            next_epoch: Wide(gap.resumes_at.epoch.0),
+            cause: match gap.cause {
+                GapCause::Trimmed => "trimmed",
+                GapCause::NewGeneration => "new_generation",
+                GapCause::NoServer => "no_server",
+                _ => "unknown",
+            },
+            message: gap.to_string(),
+        }
+    }
+}
+
+impl Render for GapView {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(out, "{}", self.message)
+    }
+}
+
 /// Runs `annulus watch` until Ctrl-C, until `--count` is reached or until standard output closes.
 pub async fn run(global: &Global, args: &WatchArgs) -> Result {
     let client = global.watcher(&args.ring, "annulus watch")?;
     first_snapshot(global, &client).await?;
+    let printer = Printer {
+        output: global.output,
+        shown: None,
+        left: args.count,
+    };
+    let follow = async {
+        match args.from {
+            Some(from) => follow_history(&client, Epoch(from), printer).await,
+            None => follow_newest(&client, printer).await,
+        }
+    };
     tokio::select! {
-        ended = follow(&client, global.output, args.count) => ended,
+        ended = follow => ended,
+        never = report_contact(&client) => match never {},
         () = render::stdout_closed() => Ok(()),
         interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
     }
 }
 
-async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
+async fn follow_newest(client: &Client, mut printer: Printer) -> Result {
     let mut epochs = client.epochs();
     epochs.mark_changed();
-    let mut shown: Option<Arc<Snapshot>> = None;
-    let mut left = count;
-    let (mut contact, started) = (ContactMonitor::default(), Instant::now());
-    let mut check = tokio::time::interval(CONTACT_CHECK_INTERVAL);
-    while left != Some(0) {
-        tokio::select! {
-            changed = epochs.changed() => {
-                // This cannot fail while `client` keeps the sender alive.
-                if changed.is_err() {
-                    return Ok(());
-                }
-            }
-            _ = check.tick() => {
-                contact.check(client, started.elapsed());
-                continue;
-            }
+    while !printer.is_done() && epochs.changed().await.is_ok() {
+        if let Some(snapshot) = client.snapshot() {
+            printer.print(snapshot)?;
         }
-        epochs.mark_unchanged();
-        // The snapshot can change between these two reads. If they disagree, try again.
-        let (Some(lookup), Some(held)) = (client.current(), client.held()) else {
-            continue;
-        };
-        let new = lookup.snapshot();
-        if held.epoch != new.epoch || held.generation != new.generation {
-            epochs.mark_changed();
-            continue;
-        }
-        let is_shown =
-            |old: &Arc<Snapshot>| old.epoch == new.epoch && old.generation == new.generation;
-        if shown.as_ref().is_some_and(is_shown) {
-            continue;
-        }
-        match &shown {
-            None => render::print_item(output, &At::new(held, new))?,
-            Some(old) => render::print_item(output, &Seen::new(held, old, new))?,
-        }
-        shown = Some(Arc::clone(new));
-        left = left.map(|left| left - 1);
     }
     Ok(())
 }
 
-/// Prints one message when contact with the servers is lost, and one when it is restored.
-#[derive(Default)]
-struct ContactMonitor {
-    reported: bool,
+async fn follow_history(client: &Client, from: Epoch, mut printer: Printer) -> Result {
+    let ring = client.ring();
+    if let Some(held) = client.held().filter(|held| held.epoch < from) {
+        eprintln!(
+            "ring {ring} is at epoch {}; waiting for epoch {from}",
+            held.epoch
+        );
+    }
+    let mut history = client.history(from);
+    while !printer.is_done() {
+        match history.next().await {
+            Ok(Event::Snapshot(snapshot)) => printer.print(snapshot)?,
+            Ok(Event::Gap(gap)) => render::print_item(printer.output, &GapView::new(ring, gap))?,
+            Err(HistoryError::Fetch(error)) => return Err(error.into()),
+            Err(error) => {
+                let next = "compare the servers' states: `annulus cluster verify`";
+                return Err(Failure::failed(error, next));
+            }
+        }
+    }
+    Ok(())
 }
 
-impl ContactMonitor {
-    fn check(&mut self, client: &Client, watched_for: Duration) {
+/// Prints the first snapshot's state, and what changed in each later one.
+struct Printer {
+    output: Output,
+    shown: Option<RingSnapshot>,
+    /// What remains of `--count`.
+    left: Option<u64>,
+}
+
+impl Printer {
+    fn is_done(&self) -> bool {
+        self.left == Some(0)
+    }
+
+    fn print(&mut self, snapshot: RingSnapshot) -> Result {
+        match &self.shown {
+            None => render::print_item(self.output, &At::new(&snapshot))?,
+            // The last read can be newer than the notification that caused it.
+            Some(shown) if shown.id() == snapshot.id() => return Ok(()),
+            Some(shown) => render::print_item(self.output, &Seen::new(shown, &snapshot))?,
+        }
+        self.shown = Some(snapshot);
+        self.left = self.left.map(|left| left - 1);
+        Ok(())
+    }
+}
+
+/// Prints one message when contact with the servers is lost, and one when it is restored.
+async fn report_contact(client: &Client) -> Infallible {
+    let started = Instant::now();
+    let mut checks = tokio::time::interval(CONTACT_CHECK_INTERVAL);
+    let mut reported = false;
+    loop {
+        checks.tick().await;
         let status = client.status();
         // The age is unknown for a moment after the first snapshot.
-        let lost = status.age.unwrap_or(watched_for) > CONTACT_LOST_AFTER;
-        if lost && !self.reported {
+        let lost = status.age.unwrap_or_else(|| started.elapsed()) > CONTACT_LOST_AFTER;
+        if lost && !reported {
             let why = status.last_error.as_deref().unwrap_or("no response");
             eprintln!("lost contact with the control plane ({why}); retrying");
-        } else if !lost && self.reported {
+        } else if !lost && reported {
             eprintln!("reconnected to the control plane");
         }
-        self.reported = lost;
+        reported = lost;
     }
 }

@@ -25,6 +25,19 @@ async fn a_relay_answers_lookups_and_admin_commands_ask_for_a_server() {
             .annulus_at(&relay, &["ring", "list"])
             .await
             .ended_with(4, &["control-plane server"]);
+
+        let watch = ["watch", RING, "--from", "1", "--count", "1", "-o", "json"];
+        let watched = cluster.annulus_at(&relay, &watch).await.done().stdout;
+        let records: Vec<serde_json::Value> = watched
+            .lines()
+            .map(|line| serde_json::from_str(line).expect("JSON"))
+            .collect();
+        let [gap, at] = &records[..] else {
+            panic!("expected a gap and an epoch: {watched}");
+        };
+        assert_eq!(gap["record"], "gap");
+        assert_eq!(gap["cause"], "no_server");
+        assert_eq!(gap["next_epoch"], at["epoch"]);
     }
 }
 
