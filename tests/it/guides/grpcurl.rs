@@ -30,7 +30,7 @@ async fn the_grpc_guide_runs_with_only_grpcurl() {
     let blocks = GUIDE
         .split("```")
         .filter_map(|block| block.strip_prefix("sh\n"));
-    let [create, bootstrap, change, watch, lookup] = blocks.collect::<Vec<_>>()[..] else {
+    let [create, bootstrap, change, watch, fetch, lookup] = blocks.collect::<Vec<_>>()[..] else {
         panic!("this test must run every block of the guide");
     };
     let mut cluster = Cluster::start(crate::BINARY).await;
@@ -59,6 +59,7 @@ async fn the_grpc_guide_runs_with_only_grpcurl() {
     // On a busy machine, the guide's short deadline can expire before the first event.
     let watch = format!("until ({watch}) | grep -E 'full|checksum'; do sleep 1; done");
     check(follower, &watch, 0, &["\"full\"", "checksum"]).await;
+    check(follower, fetch, 0, &["="]).await;
     check(follower, lookup, 0, &["user:2", "127.0.0.1:"]).await;
 
     // Check the error details of a proposal, a forwarded call, a local read and a stream.
