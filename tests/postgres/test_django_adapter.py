@@ -30,7 +30,7 @@ from django.conf import settings
 from django.contrib.postgres.signals import get_hstore_oids
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connection, connections, transaction
-from django.db.models import Count, Q
+from django.db.models import Count, Exists, Q
 from django.http import JsonResponse, StreamingHttpResponse
 from django.test import AsyncClient, Client, override_settings
 from django.test.utils import CaptureQueriesContext
@@ -76,11 +76,20 @@ MISROUTED = [
     "user.task_set.create(team=team)",
     "user.task_set.get_or_create(team=team)",
     "team.members.create(username='lost')",
+    "Task.objects.exclude(title__in=Session.objects.values('pk')).delete()",
+    "Task.objects.filter(~Exists(Session.objects.all())).update(title='')",
+    "Task.objects.using('default').exclude(title__in=Session.objects.values('pk')).count()",
+    "list(Task.objects.values('title').union(Session.objects.values('pk')))",
+    "User.objects.filter(username__in=Session.objects.values('pk')).exists()",
+    # As in a cascade from a sharded row.
+    "Session.objects.using(router.db_for_write(Task)).delete()",
 ]
 RUNNER_TESTS = f"""
 from annulus.django import ShardingError, delete_shared, each_shard, tenant, writer
 from django.contrib.auth.models import User
-from django.db import DatabaseError, connection, transaction
+from django.contrib.sessions.models import Session
+from django.db import DatabaseError, connection, router, transaction
+from django.db.models import Exists
 from django.test import TestCase, TransactionTestCase
 from .models import Task, Team
 
@@ -565,16 +574,37 @@ class ShardedTest(unittest.TestCase):
 
     def test_a_query_that_needs_the_writer_and_a_shard_is_refused(self) -> None:
         user = User.objects.create(username=next(names))
+        tools = {"Exists": Exists, "router": db.router}
         with tenant(self.far):
             wait_for_shared(user)
             team = Team.objects.get(id=self.far)
             team.members.set([user])
             for query in MISROUTED:
                 with self.assertRaises(ShardingError, msg=query):
-                    eval(query, globals(), {"team": team, "user": user})
+                    eval(query, globals() | tools, {"team": team, "user": user})
             members = list(team.members.values_list("pk", flat=True))
             self.assertEqual(User.objects.filter(pk__in=members).update(email="x"), 1)
             self.assertNotIn(b"annulus", pickle.dumps(team))
+
+    def test_only_a_tenants_query_on_its_shard_is_refused_a_local_table(self) -> None:
+        keys = Session.objects.values("pk")
+        tasks = Task.objects.filter(title__in=keys)
+        self.assertEqual(each_shard(tasks.count), [0, 0])
+        with tenant(self.far):
+            users = User.objects.using(writer())
+            self.assertFalse(users.filter(email__in=keys).exists())
+            self.assertEqual(Session.objects.using("default").count(), 0)
+        unlisted = self.cluster.directory / "unlisted.toml"
+        unlisted.write_text(self.cluster.tables.read_text().partition("[[local]]")[0])
+        with (
+            override_settings(ANNULUS={**settings.ANNULUS, "TABLES": unlisted}),
+            tenant(self.far),
+        ):
+            with self.assertRaisesRegex(ShardingError, "unlisted table django_session"):
+                tasks.count()
+            # It now stands for a view.
+            with patch.object(Session._meta, "managed", False):
+                self.assertEqual(tasks.count(), 0)
 
     def test_a_thread_does_not_wait_for_its_own_lock_for_ever(self) -> None:
         user = User.objects.create(username=next(names))
