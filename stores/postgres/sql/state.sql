@@ -29,6 +29,7 @@ CREATE TABLE IF NOT EXISTS annulus.slots (
     to_address text,
     epoch bigint,
     -- The token of the fence that completed a staged copy, or the position of an unfinished one.
+    -- On a move's source, the partitions that it has copied.
     completed_by text,
     -- Whether this copy served beside the slot's owner. It may have writes that the owner lacks, so no
     -- task erases it until the ring is recovered.

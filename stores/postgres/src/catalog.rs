@@ -191,6 +191,8 @@ pub(crate) struct Leaf {
     pub name: String,
     /// Changes when the table is rewritten.
     pub file: u64,
+    /// The IDs of the transactions that attached it and each of its ancestors, sorted. Empty if it is no partition.
+    pub attachments: Vec<String>,
 }
 
 /// Which overload of `annulus.slot` takes a tenant column.

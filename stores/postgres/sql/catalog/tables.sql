@@ -3,7 +3,9 @@ SELECT json_build_object(
     'schema', t.schema, 'name', t.name, 'tenant', t.tenant, 'tenant_type', overload.name,
     'partitioned', t.relkind = 'p',
     'leaves', ARRAY(
-        SELECT json_build_object('name', m.oid::regclass, 'file', relfilenode::bigint)
+        SELECT json_build_object('name', m.oid::regclass, 'file', relfilenode::bigint, 'attachments', ARRAY(
+            SELECT xmin::text FROM pg_inherits
+            WHERE inhrelid = ANY (ARRAY(SELECT pg_partition_ancestors(m.oid)::oid)) ORDER BY 1))
         FROM moving m, LATERAL (SELECT * FROM pg_class WHERE oid = m.oid OFFSET 0) c
         WHERE m.root = t.oid AND c.relkind = 'r' ORDER BY m.oid::regclass::text COLLATE "C"),
     -- annulus.log_change has the same expression.

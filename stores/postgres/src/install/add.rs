@@ -9,6 +9,10 @@ use super::{
 };
 use crate::{Connection, Error, TablesFile, catalog::Table, error::At as _, notices};
 
+/// What to do about a partition's rows that have missed their slot's move.
+pub(crate) const UNCOPIED_ROWS_FIX: &str = "detach the partition, copy the rows that the slot's owner lacks, \
+    delete the slot's rows from the partition, and attach it again";
+
 /// `has_ring` is whether any of the command's databases is in a ring.
 pub(super) async fn plan(
     db: &Connection,
@@ -70,6 +74,10 @@ pub(super) async fn plan(
             && relations
                 .iter()
                 .any(|it| it.root == relation.root && !it.has_row_triggers);
+        // A partition has no trigger of its own until its first installation.
+        if has_schema && relation.is_partition && relation.is_leaf && relation.triggers.is_empty() {
+            check_new_partition(db, table, name).await?;
+        }
         if !relation.is_guarded || relation.has_old_triggers || repairs_partition {
             steps.push(Step::alter(
                 format!("adding triggers to {name}"),
@@ -150,6 +158,21 @@ async fn check_rows_are_served(db: &Connection, table: &Table) -> Result<(), Err
             message,
             "move those rows to the slot's owner, or delete them",
         ))
+    })
+}
+
+/// No move has copied from or to this partition, but the deletion of a slot's copy would erase its rows there.
+async fn check_new_partition(db: &Connection, table: &Table, name: &str) -> Result<(), Error> {
+    let query = format!(
+        "SELECT {0}::text FROM {name} WHERE {0} = ANY (ARRAY(
+             SELECT slot FROM annulus.slots WHERE state IN ('staged', 'fenced', 'retained'))) LIMIT 1",
+        table.slot_sql()
+    );
+    texts(db, &query).await?.first().map_or(Ok(()), |slot| {
+        let message = format!(
+            "partition {name} has rows of slot {slot} that no move has copied, and this member does not serve that slot"
+        );
+        Err(problem(db, message, UNCOPIED_ROWS_FIX))
     })
 }
 

@@ -23,13 +23,14 @@ impl PostgresMover {
     pub(super) async fn resume_source(&self, task: &Task) -> Result<Output> {
         let source = self.open(task, &task.source).await?;
         source.claim(task).await?.require(&[SERVING, FENCED])?;
+        let resume = format!("{SERVE}, completed_by = NULL");
         if task.kind == TaskKind::Cancel {
             source
-                .change(&update(&task.slots, &format!("{SERVE}, tracking = false")))
+                .change(&update(&task.slots, &format!("{resume}, tracking = false")))
                 .await?;
             source.clear_changes().await?;
         } else {
-            source.change(&update(&task.slots, SERVE)).await?;
+            source.change(&update(&task.slots, &resume)).await?;
         }
         Ok(Output::default())
     }

@@ -139,7 +139,8 @@ impl Shard {
             self.retain_departed(config, &audit.map, shards),
         )
         .await;
-        Some(finding(member, false, self.inspection.problem.clone()?))
+        let problem = self.inspection.problem.clone()?;
+        Some(finding(member, self.inspection.has_diverged, problem))
     }
 
     fn highest_token(&self) -> Token {

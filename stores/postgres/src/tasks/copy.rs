@@ -17,10 +17,10 @@ use super::{
     Cursor, PostgresMover, Result,
     activate::best_effort,
     changes::{Copied, replay_failure},
-    erase::STAGE,
     locks::SlotChange,
     order::Step,
     pair::Pair,
+    partitions::stage_sql,
     position::Position,
     records::{NOT_SERVING, Records, SERVING},
     references,
@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     Problem,
-    catalog::Table,
+    catalog::{Catalog, Table},
     quote::literal,
     requirements::{consumers, stored_rows},
 };
@@ -223,14 +223,21 @@ impl PostgresMover {
         claimed: &Claimed,
         order: &Order<'_>,
     ) -> Result<Position> {
-        let (source, target, tables) = (pair.source, pair.target, &pair.catalog.tables);
+        let (source, target) = (pair.source, pair.target);
+        // The pair's catalog is the source's, whose partitions were attached by other transactions.
+        let tables = &Catalog::read(&target.connection, &self.config)
+            .await?
+            .tables;
         (self.progress).set(
             task,
             "starting from the first row, after erasing any earlier copy".to_owned(),
         );
+        target
+            .refuse_uncopied_rows(tables, &claimed.incoming)
+            .await?;
         let empty = refuse_unowned_rows_sql(tables, &task.slots);
         target
-            .change(&format!("{empty}; {}", update(&task.slots, STAGE)))
+            .change(&format!("{empty}; {}", update(&task.slots, &stage_sql())))
             .await?;
         self.erase(&self.config, target, tables, &claimed.incoming)
             .await?;

@@ -7,6 +7,7 @@ use annulus_mover::{Output, Task, TaskError};
 use super::{
     PostgresMover, Result,
     order::Step,
+    partitions::{if_still_attached, stage_sql},
     records::{FENCED, NOT_SERVING, RETAINED, Records, SERVING, STAGED},
     rows::{Selection, refuse_unowned_rows_sql},
     session::{Session, USE_INDEXES, update},
@@ -20,8 +21,6 @@ use crate::{
 
 const BYTES_PER_DELETE: usize = 16 << 20;
 const ROWS_PER_DELETE: usize = 5_000;
-/// The assignments that mark a copy as incomplete.
-pub(super) const STAGE: &str = "state = 'staged', tracking = false, completed_by = NULL";
 
 impl PostgresMover {
     pub(super) async fn delete(&self, task: &Task) -> Result<Output> {
@@ -32,8 +31,12 @@ impl PostgresMover {
         // A move that was canceled over a failed requirement has no rows, and must still end.
         if !copied_slots(&records).is_empty() {
             let config = self.listed_on(&session).await?;
-            check_installed(&session.connection, &config, false).await?;
+            // In this order, the catalog has no partition that `install` has not seen.
             let catalog = Catalog::read(&session.connection, &config).await?;
+            check_installed(&session.connection, &config, false).await?;
+            session
+                .refuse_uncopied_rows(&catalog.tables, &records)
+                .await?;
             session.disable_triggers().await?;
             self.yielding(
                 task,
@@ -42,7 +45,7 @@ impl PostgresMover {
             )
             .await?;
             // A partition that was attached or renamed meanwhile may have been passed over.
-            let absent = update(&task.slots, "state = 'absent'");
+            let absent = update(&task.slots, "state = 'absent', completed_by = NULL");
             session
                 .change(&format!(
                     "{absent}; {}",
@@ -102,7 +105,8 @@ fn copied_slots(records: &Records) -> Vec<u32> {
 }
 
 impl PostgresMover {
-    /// Erases the copies among `records`, in short transactions, and leaves them staged.
+    /// Erases the copies among `records`, in short transactions, and leaves them staged. The caller has run
+    /// [`Session::refuse_uncopied_rows`] on the same `tables`.
     pub(super) async fn erase(
         &self,
         config: &TablesFile,
@@ -114,7 +118,7 @@ impl PostgresMover {
         if slots.is_empty() {
             return Ok(());
         }
-        session.change(&update(slots, STAGE)).await?;
+        session.change(&update(slots, &stage_sql())).await?;
         let occupied = occupied_leaves(session, tables, slots).await?;
         for step in session.erasure_order(config).await? {
             match step {
@@ -142,7 +146,14 @@ impl PostgresMover {
                         .row(&format!("SELECT {}", Vec::from_iter(sizes).join(" + ")))
                         .await?
                         .get(0);
-                    let deletions = Vec::from_iter(rows.iter().map(Selection::delete_sql));
+                    // A deletion from the root would also reach a partition that is attached meanwhile.
+                    let mut deletions = Vec::new();
+                    for &at in &cycle {
+                        deletions.extend(occupied[at].iter().map(|leaf| {
+                            let rows = Selection::in_leaf(&tables[at], leaf, slots);
+                            if_still_attached(leaf, rows.delete_sql())
+                        }));
+                    }
                     self.delete_rows(session, &deletions.join("; "), bytes as usize)
                         .await?;
                 }
@@ -179,6 +190,7 @@ impl PostgresMover {
                 if bytes >= limit || at + 1 == rows.len() {
                     let positions = literal(&format!("{{{}}}", take(&mut batch).join(",")));
                     let deletion = Selection::at(table, leaf, slots, &positions).delete_sql();
+                    let deletion = if_still_attached(leaf, deletion);
                     self.delete_rows(session, &deletion, take(&mut bytes))
                         .await?;
                 }

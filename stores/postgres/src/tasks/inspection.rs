@@ -8,6 +8,7 @@ use tokio_postgres::error::SqlState;
 use super::{
     Result,
     audit::limited,
+    partitions::UNCOPIED_ROWS,
     records::Records,
     rows::refuse_unowned_rows_sql,
     session::{Session, USE_INDEXES},
@@ -28,6 +29,8 @@ const MAX_REST: Duration = Duration::from_secs(300);
 pub(super) struct Inspection {
     /// What is wrong with its guard or its rows.
     pub problem: Option<String>,
+    /// Whether the problem is rows that their slot's owner lacks.
+    pub has_diverged: bool,
     pub notices: Vec<String>,
     /// The catalog's fingerprint, and whether a slot has left the member.
     subject: Option<(String, bool)>,
@@ -61,19 +64,25 @@ impl Inspection {
             }
         }
         let began = Instant::now();
-        let guard = async {
-            match check_guard(config, session, has_moved).await {
-                Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(()),
-                result => Ok(result?),
-            }
-        };
-        let problem = match records.is_named {
-            true => limited(guard).await.err().map(|it| it.message),
-            false => None,
-        };
+        let mut has_diverged = false;
+        let mut problem = None;
+        if records.is_named {
+            let guard = async {
+                match check_guard(config, session, records, has_moved).await {
+                    Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(()),
+                    Err(error) => {
+                        has_diverged = error.code().map(SqlState::code) == Some(UNCOPIED_ROWS);
+                        Err(error.into())
+                    }
+                    Ok(()) => Ok(()),
+                }
+            };
+            problem = limited(guard).await.err().map(|error| error.message);
+        }
         let notices = limited(find_notices(config, session)).await;
         Self {
             problem,
+            has_diverged,
             notices: notices
                 .unwrap_or_else(|error| vec![format!("cannot look for notices: {error}")]),
             subject,
@@ -83,13 +92,24 @@ impl Inspection {
     }
 }
 
-async fn check_guard(config: &TablesFile, session: &Session, has_moved: bool) -> Result<(), Error> {
+async fn check_guard(
+    config: &TablesFile,
+    session: &Session,
+    records: &Records,
+    has_moved: bool,
+) -> Result<(), Error> {
     let db = &session.connection;
     // A longer wait could deadlock with a migration.
     session.run("SET lock_timeout = '20ms'").await?;
+    let catalog = Catalog::read(db, config).await;
+    // A new partition also lacks a trigger, which would hide this.
+    if let Ok(catalog) = &catalog {
+        session
+            .refuse_uncopied_rows(&catalog.tables, records)
+            .await?;
+    }
     check_installed(db, config, has_moved && !config.allow_unenforced).await?;
-    let catalog = Catalog::read(db, config).await?;
-    let misplaced = refuse_unowned_rows_sql(&catalog.tables, &session.slots);
+    let misplaced = refuse_unowned_rows_sql(&catalog?.tables, &session.slots);
     session.run(&format!("{USE_INDEXES}; {misplaced}")).await
 }
 

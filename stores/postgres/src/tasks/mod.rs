@@ -11,6 +11,7 @@ mod locks;
 mod marks;
 mod order;
 mod pair;
+mod partitions;
 mod position;
 mod progress;
 mod records;

@@ -144,6 +144,7 @@ impl PostgresMover {
             pair.prepare_fence(Cursor::of(task)?),
         )
         .await?;
+        source.record_partitions(&pair.catalog.tables).await?;
 
         // Other copies would compete with the pause for processors and WAL flushes.
         let _suspension = self.throttle.suspend().await;
