@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 import django
+import pytest
 from annulus.django import (
     ShardingError,
     databases,
@@ -23,6 +24,7 @@ from annulus.django import (
     writer,
 )
 from annulus.django.config import config
+from annulus.psycopg.entries import Sweep
 from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
@@ -30,7 +32,8 @@ from django.conf import settings
 from django.contrib.postgres.signals import get_hstore_oids
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connection, connections, transaction
-from django.db.models import Count, Exists, Q
+from django.db.models import Count, Exists, ProtectedError, Q
+from django.db.models.signals import post_delete
 from django.http import JsonResponse, StreamingHttpResponse
 from django.test import AsyncClient, Client, override_settings
 from django.test.utils import CaptureQueriesContext
@@ -265,6 +268,27 @@ class ShardedTest(unittest.TestCase):
         finally:
             other.close()
             connections["default"] = held
+
+    def watching_user(self) -> Any:
+        """A new user who watches one task on each shard."""
+        user = User.objects.create(username=next(names))
+        for team in (self.near, self.far):
+            with tenant(team), transaction.atomic():
+                wait_for_shared(user)
+                Task.objects.create(team_id=team).watchers.add(user)
+        return user
+
+    def watches(self, user: Any) -> list[int]:
+        """How many rows of each shard point to the user."""
+        count = "SELECT count(*) FROM tracker_task_watchers WHERE user_id = %s"
+        return [shard.sql(count, user.id)[0][0] for shard in (self.first, self.second)]
+
+    def on_user_deletion(self, action: Callable[[], object]) -> None:
+        def receiver(**_: object) -> None:
+            action()
+
+        post_delete.connect(receiver, User, weak=False)
+        self.addCleanup(post_delete.disconnect, receiver, User)
 
     def in_thread(self, work: Callable[[], Any]) -> Any:
         def run() -> Any:
@@ -643,11 +667,7 @@ class ShardedTest(unittest.TestCase):
             self.assertTrue(User.objects.filter(id=user.id).exists())
 
     def test_a_shared_row_is_deleted_with_its_references_on_every_shard(self) -> None:
-        user = User.objects.create(username=next(names))
-        for team in (self.near, self.far):
-            with tenant(team), transaction.atomic():
-                wait_for_shared(user)
-                Task.objects.create(team_id=team).watchers.add(user)
+        user = self.watching_user()
         for _ in range(2):
             delete_shared(user)
         for shard in (self.first, self.second):
@@ -660,6 +680,73 @@ class ShardedTest(unittest.TestCase):
                 )
             )
         self.create_team("db2")  # The subscription still works.
+
+    def test_a_deletion_that_one_shard_refuses_changes_none(self) -> None:
+        user = self.watching_user()
+        refusing: list[int] = []
+        sent: list[int] = []
+        committed: list[list[int]] = []
+
+        def receive() -> None:
+            sent.append(port())
+            transaction.on_commit(lambda: committed.append(self.watches(user)))
+            if sent[-1] in refusing:
+                raise ProtectedError("protected", set())
+
+        self.on_user_deletion(receive)
+        for shard in (self.first, self.second):
+            refusing[:] = [shard.server.port]
+            with self.assertRaises(ProtectedError):
+                delete_shared(user)
+            self.assertEqual(self.watches(user), [1, 1])
+        refusing.clear()
+
+        # A retained row. Its foreign key is deferred, so the deletion itself succeeds.
+        owners = {self.ring.owner(str(team)).node_id: team for team in self.old_teams}
+        self.first.tamper(f"""INSERT INTO tracker_team_members (team_id, user_id)
+            VALUES ({owners["db2"]}, {user.id})""")
+        with self.assertRaises(db.IntegrityError) as refusal:
+            delete_shared(user)
+        self.assertEqual((self.watches(user), committed), ([1, 1], []))
+        self.assertIn(f"annulus ring discard-retained {RING}", str(refusal.exception))
+
+        self.first.tamper(f"DELETE FROM tracker_team_members WHERE user_id = {user.id}")
+        sent.clear()
+        delete_shared(user)
+        self.assertEqual(sent, [self.second.server.port, self.first.server.port])
+        self.assertEqual(committed, [[0, 0], [0, 0]])
+
+    @pytest.mark.long
+    def test_a_deletion_waits_for_a_lock_only_until_the_timeout(self) -> None:
+        user = self.watching_user()
+        with (
+            override_settings(ANNULUS={**settings.ANNULUS, "TIMEOUT": 1}),
+            self.first.connect() as blocker,
+            blocker.transaction(),
+        ):
+            config().routing().ring.wait_for(1)  # type: ignore[union-attr]
+            blocker.execute(f"SELECT FROM auth_user WHERE id = {user.id} FOR UPDATE")
+            waiting = self.in_thread(lambda: delete_shared(user))
+            with self.assertRaisesRegex(db.OperationalError, "lock timeout"):
+                waiting.result(10)
+        self.assertEqual(self.watches(user), [1, 1])
+
+    @pytest.mark.long
+    def test_a_deletion_that_reaches_a_shard_twice_begins_again(self) -> None:
+        user = self.watching_user()
+        sent: list[int] = []
+        self.on_user_deletion(lambda: sent.append(port()))
+        accept, visits = Sweep.accept, itertools.count()
+
+        def miss_a_slot(sweep: Sweep, row: list[str], slot: int | None) -> None:
+            """As if the slot had arrived after the first visit."""
+            if next(visits) == 0:
+                row = [*row[:2], row[2].rpartition(" ")[0]]
+            accept(sweep, row, slot)
+
+        with patch.object(Sweep, "accept", miss_a_slot):
+            delete_shared(user)
+        self.assertEqual((self.watches(user), len(sent)), ([0, 0], 2))
 
     def test_a_shared_row_is_not_deleted_while_the_writer_has_no_name(self) -> None:
         user = User.objects.create(username=next(names))

@@ -78,6 +78,7 @@ class Config:
             )
         self.path = self._given["TABLES"]
         self.tables = Tables(self.path)
+        self.ring_name: str = self._given["RING"]
         self.timeout: float = self._given["TIMEOUT"]
         self.text_tenants: bool = self._given["TEXT_TENANTS"]
         # `annulus postgres migrate` has entered the shard's slots for the whole session.

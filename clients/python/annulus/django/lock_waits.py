@@ -18,7 +18,7 @@ from psycopg.pq import TransactionStatus
 from .config import SHARED_ALIAS, config
 
 
-def _limit(db: psycopg.Connection[Any]) -> None:
+def limit_lock_waits(db: psycopg.Connection[Any]) -> None:
     """Lasts until the transaction ends, and keeps the application's own limit."""
     if db.info.transaction_status != TransactionStatus.INERROR:
         milliseconds = max(1, math.ceil(min(config().timeout * 1000, 2**31 - 1)))
@@ -32,7 +32,7 @@ def _limit(db: psycopg.Connection[Any]) -> None:
 def limit_on_shard(db: psycopg.Connection[Any]) -> None:
     """Precedes each statement of a shard's transaction."""
     if connections[SHARED_ALIAS].in_atomic_block:
-        _limit(db)
+        limit_lock_waits(db)
 
 
 def limit_on_writer(
@@ -47,5 +47,5 @@ def limit_on_writer(
     db = wrapper.connection
     is_own = db.autocommit and db.info.transaction_status == TransactionStatus.IDLE
     with wrapper.wrap_database_errors, db.transaction() if is_own else nullcontext():
-        _limit(db)
+        limit_lock_waits(db)
         return execute(sql, params, many, context)

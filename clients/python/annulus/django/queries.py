@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any, TypeVar
 
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
-from psycopg import IsolationLevel
+from django.db import (
+    DEFAULT_DB_ALIAS,
+    IntegrityError,
+    OperationalError,
+    connections,
+    transaction,
+)
+from psycopg import IsolationLevel, errors
 
 from ..deadline import Deadline
 from ..psycopg import ShardingError
 from ..psycopg.entries import OwnSlots, Sweep, characteristics
 from .config import config
+from .held import Callback, HeldTransaction
+from .lock_waits import limit_lock_waits
 from .router import writer
 from .scope import ShardScope, TenantScope, check_switch, current, scoped
 
@@ -96,7 +104,8 @@ def wait_for_shared(*rows: Any, timeout: float = 10.0) -> None:
 def delete_shared(row: Any) -> None:
     """Deletes a shared table's row on every shard, with what Django cascades it to.
 
-    The writer is last, so the call can be repeated after a failure.
+    No shard commits until the deletion has passed its checks on all of them. The writer
+    commits last, so the call can be repeated if a commit fails.
     """
     meta, pk = row._meta, row.pk
     if config().tables.kind(meta.db_table) != "reference":
@@ -105,27 +114,100 @@ def delete_shared(row: Any) -> None:
     def delete() -> None:
         meta.base_manager.using(DEFAULT_DB_ALIAS).filter(pk=pk).delete()
 
-    last = ShardScope(OwnSlots(), filtered=True, writes_shared=True, is_writer=True)
-    check_switch(last)
-    if config().has_ring:
-        if (writer_node := _node(writer())) is None:
-            raise ShardingError(
-                "cannot tell the writer from the other shards, because it has not been "
-                "activated as a node of the ring; run the mover, and try again"
+    check_switch(_writer_scope())
+    if not config().has_ring:
+        with _visit(_writer_scope()):
+            delete()
+        return
+    callbacks: list[Callback] = []
+    try:
+        with _on_all_shards() as transactions:
+            for held in transactions:
+                with held.resumed():
+                    _run_and_check(delete)
+            for held in transactions:
+                callbacks += held.commit()
+    finally:
+        for _, callback, is_robust in callbacks:
+            transaction.on_commit(callback, robust=is_robust)
+
+
+def _writer_scope() -> ShardScope:
+    return ShardScope(OwnSlots(), filtered=True, writes_shared=True, is_writer=True)
+
+
+@contextmanager
+def _on_all_shards() -> Iterator[list[HeldTransaction]]:
+    """One transaction per shard, the writer's last. Together they have entered every slot."""
+    if (writer_node := _node(writer())) is None:
+        raise ShardingError(
+            "cannot tell the writer from the other shards, because it has not been "
+            "activated as a node of the ring; run the mover, and try again"
+        )
+    deadline = Deadline(config().timeout, 0.005, 0.2)
+    while True:
+        with ExitStack() as stack:
+            if transactions := _begin_on_all_shards(stack, writer_node):
+                yield transactions
+                return
+        if not deadline.left():
+            raise OperationalError(
+                f"slots kept moving between the shards for {config().timeout} s, so nothing "
+                "was deleted; try again when the moves have ended"
             )
-
-        def delete_on_subscriber() -> None:
-            if _node(DEFAULT_DB_ALIAS) != writer_node:
-                delete()
-
-        others = ShardScope(Sweep(filtered=True), filtered=True, writes_shared=True)
-        _sweep(delete_on_subscriber, others)
-    with _visit(last):
-        delete()
+        time.sleep(deadline.next_pause())
 
 
-def _node(alias: str) -> object:
+def _begin_on_all_shards(stack: ExitStack, writer_node: str) -> list[HeldTransaction]:
+    """Returns none if a slot has moved to a visited shard, where a second transaction would wait for the first."""
+    by_node: dict[str, HeldTransaction] = {}
+
+    def begin(scope: ShardScope) -> bool:
+        held = stack.enter_context(closing(HeldTransaction(scope)))
+        held.begin()
+        with held.resumed():
+            # No slot moves to a shard that has no name yet.
+            node = _node(DEFAULT_DB_ALIAS) or f" {len(by_node)}"
+        return by_node.setdefault(node, held) is held
+
+    scope = ShardScope(Sweep(filtered=True), filtered=True, writes_shared=True)
+    while not (by_node and scope.entry.is_done):
+        if not begin(scope):
+            return []
+    if writer_node not in by_node and not begin(_writer_scope()):
+        return []
+    # Concurrent calls lock their rows in the same order.
+    order = sorted(by_node, key=lambda node: (node == writer_node, node))
+    return [by_node[node] for node in order]
+
+
+def _run_and_check(delete: Callable[[], None]) -> None:
+    """Also runs the checks that would otherwise wait for the commit."""
+    connection = connections[DEFAULT_DB_ALIAS]
+    with connection.wrap_database_errors:
+        # PostgreSQL cannot detect a deadlock that spans shards.
+        limit_lock_waits(connection.connection)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1 FROM annulus.slots WHERE state = 'retained' LIMIT 1")
+        retains_rows = cursor.fetchone() is not None
+        try:
+            delete()
+            cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        except IntegrityError as error:
+            causes = (errors.ForeignKeyViolation, errors.RestrictViolation)
+            if retains_rows and isinstance(error.__cause__, causes):
+                remedy = (
+                    "Nothing was deleted. This shard retains rows of tenants that have moved away. "
+                    "If those point to the row, wait for their grace period to end, or run "
+                    f"`annulus ring discard-retained {config().ring_name}`, and try again."
+                )
+                error.args = (f"{error}\n{remedy}",)
+            raise
+
+
+def _node(alias: str) -> str | None:
     """Compares names, because the settings and the ring can spell one address differently."""
     with connections[alias].cursor() as cursor:
         cursor.execute("SELECT node FROM annulus.member")
-        return cursor.fetchone()
+        row = cursor.fetchone()
+    return None if row is None else str(row[0])
