@@ -71,7 +71,7 @@ export class Shards {
  * - `no-guard`: the shard's guard is missing or too old.
  * - `not-enforced`: `eachShard` would see rows of other slots, and `filtered` is not set.
  * - `rolled-back`: the callback returned although a statement had failed, so nothing was committed.
- * - `ended`: a transaction was used after its end, or the callback ran COMMIT or ROLLBACK itself.
+ * - `ended`: a transaction was used after its end, or the callback tried to run BEGIN, COMMIT or ROLLBACK, so nothing was committed.
  * - `closed`: `close` has been called.
  */
 export type ShardErrorCode = 'slot-mismatch' | 'no-guard' | 'not-enforced' | 'rolled-back' | 'ended' | 'closed';

@@ -115,7 +115,7 @@ class TransactionTest(AdapterCase):
             self.assert_fails(driver.call("sql", sql="SELECT 1/0"), "database", "22012")
             self.assert_fails(driver.call("return"), "rolled-back")
             driver.begin(1)
-            driver.sql("ROLLBACK")
+            driver.call("sql", sql="ROLLBACK")
             self.assert_fails(driver.call("return"), "ended")
 
             for action, sqlstate in [
@@ -143,6 +143,24 @@ class TransactionTest(AdapterCase):
             self.assertEqual(driver.call("close"), DONE)
             self.assert_refused([driver], "closed")
             self.assertEqual(driver.finish(), 0)
+
+    def test_node_refuses_a_transaction_inside_its_own(self) -> None:
+        shard = self.add_shard(SCHEMA)
+        url = f"postgres://{APP}@{shard.address}/{self.database}"
+        driver = self.enterContext(closing(Driver("node", {"url": url})))
+        for statement in ["begin", "COMMIT AND CHAIN", "SELECT 1; commit", "rollback"]:
+            driver.begin(1)
+            driver.sql(ADD_NOTE)
+            self.assert_fails(driver.call("sql", sql=statement), "ended")
+            # The application may catch the error.
+            self.assert_fails(driver.call("sql", sql=ADD_NOTE), "ended")
+            self.assert_fails(driver.call("return"), "ended")
+            self.assertEqual(shard.sql("TABLE notes"), [], statement)
+        driver.begin(1)
+        for statement in ["SAVEPOINT s", ADD_NOTE, "ROLLBACK TO s", ADD_NOTE]:
+            driver.sql(statement)
+        driver.commit()
+        self.assertEqual(shard.sql("SELECT count(*) FROM notes"), [(1,)])
 
     def test_a_lost_connection_fails_only_the_transaction_that_uses_it(self) -> None:
         [shard] = self.start(OLDEST)

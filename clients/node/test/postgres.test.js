@@ -8,6 +8,7 @@ import { Shards } from 'annulus/postgres';
 import pg from 'pg';
 
 import { withAddress } from '../src/postgres/pool.js';
+import { transactionCommand } from '../src/postgres/statements.js';
 import { moduloSlot, tenantText } from '../src/postgres/tenant.js';
 
 test('the base client does not load the driver', () => {
@@ -33,6 +34,32 @@ test('an unknown isolation level does not reach the SQL', async () => {
   const shards = new Shards(null);
   await shards.close();
   await assert.rejects(shards.transaction(1, assert.fail, { isolation: 'snapshot' }), /isolation: one of/);
+});
+
+test('a command that starts or ends a transaction is found in any statement of a query', () => {
+  for (const [sql, command] of [
+    ['begin isolation level serializable', 'BEGIN'],
+    ['start transaction read only', 'START'],
+    ['/* a /* nested */ comment */ -- and a line\n Commit;', 'COMMIT'],
+    ["SELECT 'a\\'; END", 'END'],
+    ['SELECT a$b$, $1; abort; SELECT $b$', 'ABORT'],
+    ['ROLLBACK TO s; ROLLBACK WORK AND CHAIN', 'ROLLBACK'],
+    ["PREPARE TRANSACTION 'x'", 'PREPARE'],
+    ['CREATE PROCEDURE p() BEGIN ATOMIC END; END', 'END'],
+    ['SELECT begin atomic FROM t; END', 'END'],
+  ]) assert.equal(transactionCommand(sql), command, sql);
+});
+
+test('savepoints, and such words in other places, are not taken for one', () => {
+  for (const sql of [
+    'SAVEPOINT s; rollback to savepoint s; ROLLBACK TRANSACTION /**/ TO s; RELEASE s',
+    `SELECT 'it''s; commit', E'\\'; commit', E'a''\\'; commit', "; commit" -- ; commit`,
+    'SELECT CASE WHEN true THEN 1 END /* /* */ ; commit */',
+    'DO $$ BEGIN NULL; END $$; DO $a$ BEGIN PERFORM $$; $$; END $a$',
+    'CREATE OR REPLACE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1; SELECT 2; END',
+    'PREPARE transaction AS SELECT 1',
+    "SELECT '; commit",
+  ]) assert.equal(transactionCommand(sql), null, sql);
 });
 
 test("the shard's address replaces that of the configuration", () => {

@@ -3,6 +3,7 @@
 import pg from 'pg';
 
 import { ShardError } from './errors.js';
+import { transactionCommand } from './statements.js';
 
 /** @import { Transaction } from '../../postgres.js' */
 
@@ -35,9 +36,12 @@ export class Session {
    */
   async run(work) {
     let hasEnded = false;
+    /** Fails the whole transaction, since the callback may catch it after a ROLLBACK. @type {ShardError | undefined} */
+    let refusal;
     const query = (/** @type {any[]} */ ...args) => {
+      refusal ??= refuseNesting(args[0]);
       // The connection may by now be in another tenant's transaction.
-      const error = hasEnded ? new ShardError('ended', 'the transaction has ended; await every query before its callback returns') : this.#broken;
+      const error = hasEnded ? new ShardError('ended', 'the transaction has ended; await every query before its callback returns') : refusal ?? this.#broken;
       if (!error) return Reflect.apply(this.#client.query, this.#client, args);
       if (typeof args.at(-1) === 'function' || args[0]?.submit) throw error;
       return Promise.reject(error);
@@ -45,6 +49,7 @@ export class Session {
     let result;
     try {
       result = await work({ query });
+      if (refusal) throw refusal;
     } catch (error) {
       hasEnded = true;
       await this.rollBack();
@@ -87,4 +92,17 @@ export class Session {
     if (command === 'ROLLBACK') throw new ShardError('rolled-back', 'the transaction was rolled back, because one of its statements had failed');
     if (!wasOpen) throw new ShardError('ended', 'the callback ended its transaction with COMMIT or ROLLBACK; return or throw instead');
   }
+}
+
+/**
+ * PostgreSQL has no nested transactions, so a query builder's COMMIT would commit the adapter's.
+ *
+ * @param {string | { text?: unknown } | undefined} query
+ */
+function refuseNesting(query) {
+  const text = typeof query === 'string' ? query : query?.text;
+  const command = typeof text === 'string' && transactionCommand(text);
+  if (!command) return undefined;
+  return new ShardError('ended', `the callback tried to run ${command} inside the adapter's transaction, which is therefore rolled back; `
+    + 'return to commit, throw to roll back, and use SAVEPOINT to nest');
 }
