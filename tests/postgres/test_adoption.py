@@ -3,7 +3,7 @@
 import re
 import subprocess
 
-from harness.pg_case import NOT_ENTERED, TABLES
+from harness.pg_case import NOT_ENTERED, TABLES, rows
 from harness.pg_server import APP, MOVER, NEWEST
 from owned_case import FIXES, REFUSED, OwnedCase
 
@@ -113,6 +113,80 @@ class Adoption(OwnedCase):
         report = self.postgres("install", shard, code=REFUSED)
         self.assertIn("found 4 problem(s)", report)
         self.assertEqual(shard.sql(COUNTS), before)
+
+    def test_a_fix_that_would_change_what_a_statement_does_is_a_decision(self) -> None:
+        # Each table's schema, and a statement that the script must not affect.
+        cases = {
+            "spelled": (
+                """CREATE COLLATION caseless (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+                CREATE TABLE spelled (id int PRIMARY KEY, org text COLLATE caseless NOT NULL);
+                INSERT INTO spelled VALUES (1, 'acme'), (2, 'Acme')""",
+                "SELECT count(*) FROM spelled WHERE org = 'acme'",
+            ),
+            "orphans": (
+                """CREATE TABLE firms (org int PRIMARY KEY); INSERT INTO firms VALUES (1);
+                CREATE TABLE orphans (id int PRIMARY KEY, org int REFERENCES firms ON DELETE SET NULL);
+                INSERT INTO orphans VALUES (1, 1)""",
+                "DELETE FROM firms RETURNING org",
+            ),
+            "filed": (
+                """CREATE TABLE folders (id int PRIMARY KEY, org int NOT NULL); INSERT INTO folders VALUES (0, 0), (1, 1);
+                CREATE TABLE filed (id int PRIMARY KEY, org int NOT NULL,
+                    folder int DEFAULT 0 REFERENCES folders ON DELETE SET DEFAULT);
+                INSERT INTO filed VALUES (1, 1, 1)""",
+                "DELETE FROM folders WHERE id = 1 RETURNING id",
+            ),
+            # Its fix has no such effect.
+            "loose": (
+                """CREATE TABLE loose (id int PRIMARY KEY, org int NOT NULL, folder int REFERENCES folders ON DELETE SET NULL);
+                INSERT INTO folders VALUES (2, 2); INSERT INTO loose VALUES (1, 2, 2)""",
+                "DELETE FROM folders WHERE id = 2 RETURNING id",
+            ),
+        }
+        schema = ";".join(tables for tables, _ in cases.values())
+        shard = self.database_with(schema, NEWEST)
+
+        def results() -> list[object]:
+            with shard.connect(APP) as db, db.transaction(force_rollback=True):
+                found: list[object] = [rows(db, query) for _, query in cases.values()]
+                db.execute("SET CONSTRAINTS ALL IMMEDIATE")
+                return found
+
+        before = results()
+        self.write_tables([*cases, "firms", "folders"], tenant="org")
+        self.grant()
+        report = self.postgres("install", shard, code=REFUSED)
+        self.run_fixes(shard)
+        self.assertEqual(results(), before)
+        self.assertIn("need your decision (3)", report)
+
+        with shard.sibling(f"test_{self.database}", f"OWNER {APP}") as tests:
+            tests.psql(schema, user=APP)
+            self.postgres(f"prepare-test --database {tests.name}", tests)
+        for fix in re.findall(r"accept the effect, run `(.*)`$", report, re.MULTILINE):
+            shard.psql(fix, user=APP)
+        self.postgres("install", shard)
+
+    def test_one_script_settles_tables_whose_names_are_long_in_bytes(self) -> None:
+        # The names differ only after their 40th character.
+        stem = "\N{CYRILLIC SMALL LETTER ZHE}" * 15 + "z" * 27
+        parents, children = [f"{stem}1", f"{stem}2"], [f"{stem}3", f"{stem}4"]
+        statements = [
+            f"CREATE TABLE {name} (id int NOT NULL UNIQUE, tenant_id int NOT NULL); INSERT INTO {name} VALUES (1, {tenant})"
+            for tenant, name in enumerate(parents)
+        ]
+        for name, parent in zip(children, parents):
+            statements.append(f"""CREATE TABLE {name} (id int PRIMARY KEY,
+                payer int NOT NULL REFERENCES {parent} (id), payee int REFERENCES {parent} (id))""")
+        shard = self.database_with(";".join(statements))
+        self.write_tables(parents + children)
+        self.grant()
+        self.postgres("install", shard, code=REFUSED)
+        self.run_fixes(shard)
+        self.postgres("install", shard)
+        for tenant, name in enumerate(children):
+            added = shard.sql(f"INSERT INTO {name} VALUES (1, 1) RETURNING tenant_id")
+            self.assertEqual(added, [(tenant,)])
 
     def test_a_broken_trigger_is_found_and_a_misspelled_tenant_gets_no_column(
         self,

@@ -99,6 +99,7 @@ class Requirements(PostgresCase):
         [shard] = self.prepare([FIXABLE], "My Posts", "replies", "cache")
         expected = ["allows NULL", "nondeterministic", "unlogged", "trigger quiet"]
         self.apply_fixes(self.refusal(*expected, "rule keep", "replies_post_fkey"))
+        shard.sql('ALTER TABLE cache ALTER tenant_id TYPE text COLLATE "default"')
         self.install(enforce=False)
         with self.refused("23503"):
             shard.sql("INSERT INTO replies VALUES (2, 2, 1)")

@@ -1,13 +1,15 @@
 -- The unmet requirements that SQL can correct, in the order in which it must run. Each has the fields of `Repair`.
 -- `obstacle` selects the rows that would make its statements fail, and `advice` says what to do about them.
 -- A repair cannot run until the tables in `needs` have the tenant column that another repair `provides`.
+-- One with a `side_effect` changes what the application's statements do, so it is left to the operator.
+-- PostgreSQL cuts a name at 63 bytes, which would remove its hash. Casting a padded stem to `name` makes room for that.
 , tables AS (
     SELECT DISTINCT ON (c.oid) c.oid, c.oid::regclass AS name, c.tenant, c.attnum, c.attnotnull, c.is_derived, c.mark,
            r.relname, r.relkind, r.relnamespace::regnamespace AS schema, r.relowner, d.type, d.key, cardinality(d.path) AS depth,
            CASE WHEN c.attnotnull OR d.oid IS NULL AND c.attnum IS NOT NULL THEN format(E'\x01.%I', c.tenant)
                 ELSE d.expression END AS expression,
            format('%s.%I', r.relnamespace::regnamespace,
-                  concat(left(r.relname, 40), '_fill_tenant_', left(md5(r.relname), 6))) AS function
+                  concat(substr(concat(repeat(' ', 19), left(r.relname, 40))::name, 20), '_fill_tenant_', left(md5(r.relname), 6))) AS function
     FROM tenant_columns c JOIN pg_class r USING (oid) LEFT JOIN derivations d USING (oid)
     ORDER BY c.oid, cardinality(d.path), (SELECT conname FROM pg_constraint WHERE oid = d.key)
 ),
@@ -55,7 +57,15 @@ crossings AS (
     JOIN moving pm ON pm.oid = k.parent JOIN tables p ON p.oid = pm.root
     WHERE c.expression IS NOT NULL AND p.expression IS NOT NULL
 ),
-repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice, provides, needs) AS (
+-- The columns that a foreign key's SET NULL or SET DEFAULT overwrites, and whether they then have a value.
+resets AS (
+    SELECT m.root, k.oid, k.conname, attname, action = 'd' AND atthasdef AS has_value
+    FROM moving m JOIN pg_constraint k ON k.conrelid = m.oid AND contype = 'f' AND conparentid = 0,
+         LATERAL (VALUES (confdeltype, coalesce(confdelsetcols, conkey)), (confupdtype, conkey)) event(action, numbers),
+         pg_attribute
+    WHERE action IN ('n', 'd') AND attrelid = k.conrelid AND attnum = ANY (numbers)
+),
+repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice, provides, needs, side_effect) AS (
     SELECT depth,
            format(CASE WHEN attnum IS NULL THEN 'table %s has no column %I, which a trigger can fill from %s'
                        ELSE 'table %s lacks the current trigger or NOT NULL for its column %I, which comes from %s' END, name, tenant, parent),
@@ -72,7 +82,7 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
            false, true,
            CASE WHEN attnotnull IS NOT TRUE THEN format('SELECT * FROM %s c WHERE %s IS NULL', name, replace(expression, E'\x01', 'c')) END,
            'some rows lead to no tenant. Give them a parent that has one',
-           name::text, CASE WHEN (SELECT attnum IS NULL FROM tables WHERE oid = parent) THEN ARRAY[parent::text] END
+           name::text, CASE WHEN (SELECT attnum IS NULL FROM tables WHERE oid = parent) THEN ARRAY[parent::text] END, NULL
     FROM tables t JOIN fillers f USING (oid, key) JOIN not_null n USING (oid)
     WHERE attnotnull IS NOT TRUE OR NOT EXISTS (
         -- Versions differ in the names that they quote.
@@ -83,14 +93,17 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
     SELECT 0, format('the trigger fill_tenant on %s has no NOT NULL foreign key left to fill %I from, so writes can fail', name, tenant),
            '[]', false, false, NULL,
            format('add such a key, or have the application set %I and run `DROP TRIGGER fill_tenant ON %s` on every shard', tenant, name),
-           NULL, NULL
+           NULL, NULL, NULL
     FROM tables t WHERE is_derived AND attnotnull AND NOT EXISTS (
         SELECT FROM foreign_keys WHERE child = t.oid AND parent <> t.oid AND parent_tenant IS NOT NULL AND is_required AND NOT names_tenant)
 
     UNION ALL
     SELECT 0, format('tenant column %s.%I allows NULL, which belongs to no slot', name, tenant), n.statements, false, true,
            format('SELECT * FROM %s WHERE %I IS NULL', name, tenant),
-           'some rows have no tenant. Give them one, or move them to a [[reference]] table', name::text, NULL
+           'some rows have no tenant. Give them one, or move them to a [[reference]] table', name::text, NULL,
+           (SELECT format('foreign key %I sets it to NULL, so deleting a parent row or changing its key would fail. '
+                          'Give that key another action', min(conname::text))
+            FROM resets WHERE root = t.oid AND attname = t.tenant AND NOT has_value HAVING count(*) > 0)
     FROM tables t JOIN not_null n USING (oid)
     WHERE attnum IS NOT NULL AND key IS NULL AND (NOT attnotnull OR EXISTS (
         SELECT FROM pg_constraint WHERE conrelid = t.oid AND contype = 'n' AND conkey = ARRAY[attnum] AND NOT convalidated))
@@ -110,11 +123,11 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
                ELSE '[]' END,
            k.oid IS NULL OR relkind <> 'r', k.oid IS NOT NULL, NULL,
            format('add one with ALTER TABLE %s ADD PRIMARY KEY. It must include the partition key', name),
-           NULL, CASE WHEN NOT k.is_required THEN ARRAY[name::text] END
+           NULL, CASE WHEN NOT k.is_required THEN ARRAY[name::text] END, NULL
     FROM tables t LEFT JOIN LATERAL (
         SELECT * FROM unique_keys WHERE oid = t.oid AND will_be_required
         ORDER BY is_required DESC, is_free DESC, cardinality(numbers), columns LIMIT 1) k ON true,
-        concat(left(relname, 45), '_primary_', left(md5(relname), 6)) index
+        concat(substr(concat(repeat(' ', 15), left(relname, 45))::name, 16), '_primary_', left(md5(relname), 6)) index
     WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary)
 
     UNION ALL
@@ -131,11 +144,14 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
                    ARRAY['scan', '', format('ALTER TABLE %s VALIDATE CONSTRAINT %I;', child, key_name)])
                ELSE jsonb_build_array(ARRAY['scan', '', addition || ';']) END,
            c.relkind <> 'r' OR p.relkind <> 'r' AND NOT has_index, true, x.rows,
-           'some rows do. Two tenants can be on different members, so drop the foreign key, or correct the rows', NULL, x.needs
+           'some rows do. Two tenants can be on different members, so drop the foreign key, or correct the rows', NULL, x.needs,
+           (SELECT 'its SET DEFAULT would fail for the rows of every tenant but that of the default parent. Give it another action'
+            FROM resets WHERE oid = k.oid HAVING bool_and(has_value))
     FROM foreign_keys k JOIN crossings x USING (oid) JOIN pg_class c ON c.oid = child JOIN pg_class p ON p.oid = parent,
-         concat(left(p.relname, 45), '_tenant_', left(md5(p.relname || parent_columns), 6)) index_name,
+         concat(substr(concat(repeat(' ', 14), left(p.relname, 45))::name, 15), '_tenant_',
+                left(md5(p.relname || parent_columns), 6)) index_name,
          format('%s.%I', p.relnamespace::regnamespace, index_name) index_path,
-         concat(left(c.relname, 45), '_tenant_', left(md5(conname), 6)) key_name,
+         concat(substr(concat(repeat(' ', 14), left(c.relname, 45))::name, 15), '_tenant_', left(md5(conname), 6)) key_name,
          format('ALTER TABLE %1$s DROP CONSTRAINT IF EXISTS %2$I, ADD CONSTRAINT %2$I FOREIGN KEY (%3$I, %4$s) '
                 'REFERENCES %5$s (%6$I, %7$s) DEFERRABLE INITIALLY DEFERRED',
                 child, key_name, child_tenant, child_columns, parent, parent_tenant, parent_columns) addition,
@@ -152,20 +168,22 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
            jsonb_build_array(ARRAY['scan', '', format('ALTER TABLE %s VALIDATE CONSTRAINT %I;', child, conname)]), false, true,
            format('SELECT * FROM %s c WHERE num_nulls(%s) = 0 AND NOT EXISTS (SELECT FROM %s p WHERE %s)', child, child_columns, parent,
                   (SELECT replace(replace(condition, E'\x01', 'c'), E'\x02', 'p') FROM links WHERE oid = k.oid)),
-           'some rows do. Correct them, or drop this foreign key and the one that it repeats', NULL, NULL
+           'some rows do. Correct them, or drop this foreign key and the one that it repeats', NULL, NULL, NULL
     FROM proofs k WHERE NOT convalidated
 
     UNION ALL
     SELECT 13, format('tenant column %s.%I has a nondeterministic collation, so equal tenants could have different slots',
                       root::regclass, attname),
            jsonb_build_array(ARRAY['brief', root::regclass::text, format('ALTER TABLE %s ALTER COLUMN %I TYPE %s COLLATE "default";',
-               root::regclass, attname, format_type(atttypid, atttypmod))]), true, false, NULL, NULL, NULL, NULL
+               root::regclass, attname, format_type(atttypid, atttypmod))]), true, false, NULL, NULL, NULL, NULL,
+           'with another collation, each spelling of a tenant would be a separate tenant, and a query for one would miss the others. '
+           'Store one spelling for each tenant, and have the application use only that one. Then change the collation'
     FROM columns JOIN pg_collation c ON c.oid = attcollation WHERE depth = 0 AND is_tenant AND NOT collisdeterministic
 
     UNION ALL
     SELECT 14, format('table %s is unlogged, so a crash could erase a verified copy', oid::regclass),
            jsonb_build_array(ARRAY['brief', oid::regclass::text, format('ALTER TABLE %s SET LOGGED;', oid::regclass)]),
-           true, false, NULL, NULL, NULL, NULL
+           true, false, NULL, NULL, NULL, NULL, NULL
     FROM moving JOIN pg_class USING (oid) WHERE relkind = 'r' AND relpersistence <> 'p'
 )
 SELECT to_json(repairs)::text FROM repairs ORDER BY phase, message

@@ -17,6 +17,7 @@ struct Candidate {
     advice: Option<String>,
     provides: Option<String>,
     needs: Option<Vec<String>>,
+    side_effect: Option<String>,
 }
 
 async fn candidates(db: &Connection, config: &TablesFile) -> Result<Vec<Candidate>, Error> {
@@ -51,6 +52,12 @@ pub(crate) async fn review(
         } else {
             None
         };
+        // A test database is disposable, and must accept a schema whose shards have had the repair by hand.
+        let side_effect = candidate.side_effect.filter(|_| !config.is_for_tests);
+        let decision = decision.or_else(|| {
+            let (effect, sql) = (side_effect?, candidate.repair.problem().fix);
+            Some(format!("{effect}. If you accept the effect, run `{sql}`"))
+        });
         if let Some(fix) = decision {
             lacking.extend(candidate.provides);
             (review.decisions).push(Problem::new(db, candidate.repair.message, fix));
