@@ -39,6 +39,15 @@ impl<'a> Addressee<'a> {
         }
     }
 
+    /// Addresses `node` in the ring of `client`.
+    pub(crate) fn member(client: &'a Client, node: &'a NodeId) -> Self {
+        Self {
+            cluster: client.current().map(|ring| ring.snapshot().cluster_id),
+            ring: client.ring(),
+            node: Some(node),
+        }
+    }
+
     /// Addresses `node` in the ring of `view`, or any node of that ring if `node` is `None`.
     #[must_use]
     pub fn peer(view: &'a NodeView, node: Option<&'a NodeId>) -> Self {

@@ -1,6 +1,6 @@
 //! Key-based routing for gRPC. [`RingChannel`] replaces the plain channel of any generated client, and
-//! sends each request to the node that serves its key. The server-side counterpart is
-//! `annulus_agent::grpc`.
+//! sends each request to the node that serves its key. On the node, a [`ForwardLayer`] forwards the
+//! requests that an outdated snapshot has sent there. A node with an agent uses `annulus_agent::grpc` instead.
 //!
 //! ```no_run
 //! # use annulus_client::{grpc::{RingChannel, RouteBy}, Client, Router, RouterConfig};
@@ -23,7 +23,6 @@ use std::{
     time::Duration,
 };
 
-use annulus_proto::convert::grpc_timeout;
 use annulus_ring::{Epoch, NodeId};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -39,10 +38,18 @@ use crate::{
     router::{CallError, CallKind, Reach, Router, Target},
 };
 
+mod caller;
 mod held;
+mod layer;
+#[doc(hidden)]
+pub mod node;
+mod ownership;
 
 pub use annulus_ring::forward::MAX_HOPS;
+pub use caller::original_caller;
 pub use held::{Held, MAX_REQUEST_BYTES};
+pub use layer::{Forward, ForwardLayer, ForwardStats};
+pub use ownership::{Ownership, SlotRecord};
 
 /// Names of the routing headers.
 pub mod headers {
@@ -57,7 +64,8 @@ pub mod headers {
     /// In a request: the epoch used for routing. In a rejection, or the response to a forwarded request:
     /// the node's epoch.
     pub const EPOCH: &str = "annulus-epoch";
-    /// Request header: 1 if routed by the snapshot, 2 if redirected or forwarded by a node.
+    /// Request header: 1 if routed by the snapshot, 2 if redirected or forwarded by a node. It rises by one
+    /// each time a service passes the request on through a [`RingChannel`](super::RingChannel).
     pub const HOPS: &str = "annulus-hops";
     /// Request header: the key, in base64 like all binary metadata.
     pub const KEY: &str = "annulus-key-bin";
@@ -66,6 +74,9 @@ pub mod headers {
     pub const REFUSED: &str = "annulus-refused";
     /// Header of a `not-owner` rejection: the owner according to the rejecting node.
     pub const OWNER: &str = "annulus-owner";
+    /// Header of a forwarded request: its first caller's identity as a URI, or `anonymous`. Read it with
+    /// [`original_caller`](super::original_caller).
+    pub const ORIGINAL_CALLER: &str = "annulus-original-caller";
 }
 
 /// A request's routing key and call kind. Insert it into the request's extensions.
@@ -108,6 +119,9 @@ impl RouteBy {
 /// Requests are stamped with the client's epoch and retried if a node reports that the slot has moved.
 /// Each request is therefore buffered, and must be a single message of at most [`MAX_REQUEST_BYTES`].
 /// Responses may stream.
+///
+/// A request that already has the stamp of the same ring and key is being passed on, and gains one hop. Above
+/// four hops it fails with `FAILED_PRECONDITION`, which ends a loop between nodes with different snapshots.
 #[derive(Clone, Debug)]
 pub struct RingChannel {
     router: Router,
@@ -116,6 +130,8 @@ pub struct RingChannel {
 
 /// The timeout of a request without a `grpc-timeout` header.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most hops of a request that services pass on themselves.
+const MAX_PASSED_HOPS: u8 = 4;
 
 impl RingChannel {
     /// Creates a channel that connects to nodes with the default [`Dial`] settings.
@@ -139,14 +155,36 @@ impl RingChannel {
                 "the request has no routing key; add a RouteBy to its extensions",
             )
         })?;
-        let timeout = request.headers().get("grpc-timeout");
-        let timeout = timeout.and_then(|value| grpc_timeout(value.to_str().ok()?));
-        let deadline = Deadline::from(timeout.unwrap_or(DEFAULT_TIMEOUT));
+        let deadline = node::deadline(request.headers()).unwrap_or(DEFAULT_TIMEOUT.into());
+        let hops = self.next_hop(request.headers(), &key)?;
+        // A node that passes its caller's metadata on must not vouch for a name that the caller chose.
+        request.headers_mut().remove(headers::ORIGINAL_CALLER);
         let request = Held::take(request).await?;
-        let answer = self.router.call_as(kind, &key, deadline, |target| {
+        let answer = self.router.call_as(kind, &key, deadline, |mut target| {
+            target.stamp.hops = target.stamp.hops.max(hops);
             self.attempt(target, &key, request.clone())
         });
         answer.await.map_err(|error| status(&error))
+    }
+
+    /// The hop count with which to send a request. Metadata that was copied from a request for another ring or
+    /// key belongs to another call, and does not count.
+    fn next_hop(&self, request: &HeaderMap, key: &[u8]) -> Result<u8, Status> {
+        let ring = self.router.client().ring();
+        let named = request.get(headers::RING);
+        if named.is_none_or(|named| named != ring.as_str())
+            || !matches!(node::key(request), Ok(Some(stamped)) if stamped == key)
+        {
+            return Ok(1);
+        }
+        let hops = node::number(request, headers::HOPS)?.unwrap_or(0);
+        let next = u8::try_from(hops.saturating_add(1)).ok();
+        next.filter(|next| *next <= MAX_PASSED_HOPS).ok_or_else(|| {
+            Status::failed_precondition(format!(
+                "the request has made {hops} hops in ring {ring}, and the limit is {MAX_PASSED_HOPS}: its \
+                 nodes disagree on the key's owner; find the one that lags with `annulus watchers {ring}`"
+            ))
+        })
     }
 
     fn attempt(
@@ -210,6 +248,17 @@ fn stamp(request: &mut Held, target: &Target, key: &Bytes) {
     headers.extend(metadata.into_headers());
 }
 
+fn set_timeout(request: &mut HeaderMap, left: Duration) {
+    // gRPC allows at most eight digits.
+    const MAX_VALUE: u64 = 99_999_999;
+    let timeout = match u64::try_from(left.as_millis()) {
+        Ok(millis @ ..=MAX_VALUE) => format!("{}m", millis.max(1)),
+        _ => format!("{}S", left.as_secs().min(MAX_VALUE)),
+    };
+    let timeout = HeaderValue::from_str(&timeout).expect("digits are plain text");
+    request.insert("grpc-timeout", timeout);
+}
+
 /// Returns the node's epoch from the response headers, if present.
 fn epoch(headers: &HeaderMap) -> Option<Epoch> {
     let text = headers.get(headers::EPOCH)?.to_str().ok()?;
@@ -247,6 +296,7 @@ fn status(error: &Error) -> Status {
 
 #[cfg(test)]
 mod tests {
+    use annulus_proto::convert::grpc_timeout;
     use annulus_ring::{Endpoint, Generation, LookupError as NoOwner, Slot};
 
     use super::*;

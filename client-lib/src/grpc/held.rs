@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use annulus_security::KeptChannel;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, request::Parts};
+use http::{HeaderMap, request::Parts};
 use http_body_util::{BodyExt as _, Full, Limited};
 use tonic::{
     Status,
@@ -48,11 +48,7 @@ impl Held {
 
     /// Sets the `grpc-timeout` header to `left`.
     pub fn allow(&mut self, left: Duration) {
-        // gRPC allows at most eight digits, so cap the timeout at one day.
-        let left = left.as_millis().clamp(1, 86_400_000);
-        let left = HeaderValue::from_str(&format!("{left}m"));
-        let headers = self.headers_mut();
-        headers.insert("grpc-timeout", left.expect("digits are plain text"));
+        super::set_timeout(self.headers_mut(), left);
     }
 
     /// Sends the request over `channel`.

@@ -12,6 +12,7 @@ mod disk;
 mod external;
 mod forwarding;
 mod history;
+mod layer;
 mod metrics;
 mod offline;
 mod panics;

@@ -1,16 +1,31 @@
-//! The README's client must compile, so the library's front page repeats it as a doc test.
+//! The README's Rust must compile, so each line comes from a doc test or an example.
+
+const README: &str = include_str!("../../../README.md");
+
+fn rust_block(number: usize) -> Vec<&'static str> {
+    let block = README
+        .split("```rust\n")
+        .nth(number + 1)
+        .expect("a Rust block");
+    block.lines().take_while(|line| *line != "```").collect()
+}
+
+#[test]
+fn the_readme_service_is_the_counter_example() {
+    let sources = [
+        include_str!("../../../examples/counter/src/node.rs"),
+        include_str!("../../../examples/counter/src/subscriber.rs"),
+        include_str!("../../../examples/counter/examples/demo.rs"),
+    ]
+    .concat();
+    for line in rust_block(0) {
+        assert!(line.starts_with("//") || sources.contains(line), "{line}");
+    }
+}
 
 #[test]
 fn the_readme_example_is_a_doc_test_on_the_front_page() {
-    let readme = include_str!("../../../README.md");
-    let example: Vec<_> = readme
-        .lines()
-        .skip_while(|line| *line != "```rust")
-        .skip(1)
-        .take_while(|line| *line != "```")
-        .collect();
-    assert!(!example.is_empty(), "README.md has no Rust example");
-
+    let example = rust_block(1);
     let front_page: Vec<_> = include_str!("../../src/lib.rs")
         .lines()
         .filter_map(|line| line.strip_prefix("//! "))
