@@ -79,6 +79,9 @@ impl Agent {
         let metrics = Arc::new(Metrics::default());
         let unknown = NodeView::unknown(config.ring.clone(), config.node_id.clone());
         let guard = EpochGuard::new(unknown, metrics.clone());
+        let mut watch = annulus_client::Config::new(config.ring.clone(), config.control.clone());
+        (watch.dial, watch.name) = (config.dial.clone(), format!("node {}", config.node_id));
+        guard.observer().configure(watch);
         let (catch_ups, new_catch_ups) = mpsc::channel(1);
         let shared = Arc::new(Shared::new(
             config, identity, marks, store, guard, metrics, catch_ups,

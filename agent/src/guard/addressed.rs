@@ -1,23 +1,20 @@
 //! Compares the cluster, ring and node that a request names with this node's own.
 
 use std::{
-    collections::HashMap,
     convert::Infallible,
     task::{Context, Poll},
 };
 
-use annulus_client::{grpc::headers, security::MISDIRECTED_HEADER};
-use annulus_proto::grpc;
-use annulus_ring::admission::Reason;
+use annulus_client::grpc::node;
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Request, Response};
-use tonic::{Code, Status, body::Body, server::NamedService};
+use http::{Request, Response};
+use tonic::{body::Body, server::NamedService};
 use tower::Service;
 
 use crate::guard::{EpochGuard, NodeView};
 
 /// The error reason of a request that reached the wrong party and did not run.
-pub const MISDIRECTED: &str = "Misdirected";
+pub const MISDIRECTED: &str = node::MISDIRECTED;
 
 /// What a service does with a request for another node of its own ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,11 +35,12 @@ pub(crate) fn check<F>(
 where
     F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
 {
-    let named = request.headers();
-    let (foreign, node) = (other_ring(view, named), another_node(view, named));
-    let misdirected = foreign.is_some() || node.is_some();
-    let served = match foreign.or(node.filter(|_| other_node == OtherNode::Refuse)) {
-        Some(message) => Err(refusal(&message)),
+    let cluster = view.lookup.as_ref().map(|map| map.snapshot().cluster_id);
+    let foreign = node::other_ring(request.headers(), cluster, &view.ring);
+    let peer = node::other_node(request.headers(), &view.node);
+    let misdirected = foreign.is_some() || peer.is_some();
+    let served = match foreign.or(peer.filter(|_| other_node == OtherNode::Refuse)) {
+        Some(refusal) => Err(refusal),
         None => Ok(serve(request)),
     };
     Box::pin(async move {
@@ -50,39 +48,9 @@ where
             Ok(response) => response.await?,
             Err(status) => status.into_http(),
         };
-        let value = HeaderValue::from_static(if misdirected { "true" } else { "false" });
-        response.headers_mut().insert(MISDIRECTED_HEADER, value);
+        node::mark_misdirected(&mut response, misdirected);
         Ok(response)
     })
-}
-
-/// The message for a request that names another cluster or ring.
-fn other_ring(view: &NodeView, named: &HeaderMap) -> Option<String> {
-    if let (Some(asked), Some(lookup)) = (named.get(headers::CLUSTER), &view.lookup) {
-        let own = lookup.snapshot().cluster_id;
-        let id = asked.to_str().ok();
-        if id.and_then(|id| u128::from_str_radix(id, 16).ok()) != Some(own.0) {
-            return Some(format!(
-                "this node belongs to cluster {own}, but the request is for {asked:?}"
-            ));
-        }
-    }
-    let (asked, own) = (named.get(headers::RING)?, &view.ring);
-    (asked != own.as_str())
-        .then(|| format!("this node serves ring {own}, but the request is for {asked:?}"))
-}
-
-fn another_node(view: &NodeView, named: &HeaderMap) -> Option<String> {
-    let (asked, own) = (named.get(headers::NODE)?, &view.node);
-    (asked != own.as_str()).then(|| format!("this node is {own}, but the request is for {asked:?}"))
-}
-
-fn refusal(message: &str) -> Status {
-    let message = format!("{message}; check DNS and the advertised addresses");
-    let mut status = grpc::error(Code::Unavailable, MISDIRECTED, &message, HashMap::new());
-    let reason = tonic::metadata::MetadataValue::from_static(Reason::Unavailable.as_str());
-    status.metadata_mut().insert(headers::REFUSED, reason);
-    status
 }
 
 /// Tells callers that they reached the wrong node, so that they connect again.

@@ -22,34 +22,30 @@
 //! the owner. A client with an outdated snapshot then pays an extra hop instead of being rejected.
 
 use std::{
-    collections::HashMap,
     convert::Infallible,
     fmt,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
 
 use annulus_client::{
-    Addressee, CallError, Channels, Dial,
-    grpc::{Held, MAX_HOPS, headers},
+    Addressee, CallError, Channels, Deadline, Dial,
+    grpc::{
+        headers,
+        node::{self, Hop},
+    },
 };
-use annulus_proto::{convert::grpc_timeout, grpc};
-use annulus_ring::{Epoch, Generation, admission::Reason};
+use annulus_ring::{Epoch, Generation, Lookup, admission::Reason};
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Request, Response};
-use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Status, body::Body, metadata::MetadataMap, server::NamedService};
+use http::{HeaderMap, Request, Response};
+use tonic::{Status, body::Body, server::NamedService};
 use tower::Service;
 
 pub use crate::guard::addressed::{Addressed, MISDIRECTED};
 use crate::guard::{
-    Admission, EpochGuard, Intent, Peer, Refusal, Stamp,
+    Admission, EpochGuard, Intent, Refusal, Stamp,
     addressed::{self, OtherNode},
 };
-
-/// The forwarding timeout for a request without a `grpc-timeout` header.
-const DEFAULT_FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maps a method's path, `/package.Service/Method`, to the kind of access that it needs.
 pub type IntentOf = fn(&str) -> Intent;
@@ -78,9 +74,8 @@ impl<S> Guarded<S> {
     /// Forwards a request to the slot's owner instead of rejecting it, with this node's stamp and within
     /// the caller's deadline. A request that was already forwarded is rejected.
     ///
-    /// The whole request is buffered, so use this for calls with one message of up to
-    /// [`annulus_client::grpc::MAX_REQUEST_BYTES`]. With TLS, pass the agent's own `dial`; the owner then
-    /// sees this node as the caller.
+    /// A node that has left the ring forwards for as long as it runs. With TLS, pass the agent's own `dial`;
+    /// the owner's handler then finds the client with [`annulus_client::grpc::original_caller`].
     #[must_use]
     pub fn forwarding(mut self, dial: Dial) -> Self {
         self.others = Some(Channels::new(dial.for_nodes(&self.guard.view().ring)));
@@ -112,13 +107,14 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         // Use the instance that `poll_ready` prepared, and keep a clone for the next call.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let (guard, intent) = (self.guard.clone(), (self.intent)(request.uri().path()));
-        let (others, come) = (self.others.clone(), Instant::now());
+        let (others, deadline) = (self.others.clone(), node::deadline(request.headers()));
         let view = self.guard.view();
+        node::authenticate(&mut request, &view.ring);
         addressed::check(
             &view,
             OtherNode::Serve,
@@ -126,10 +122,10 @@ where
             move |mut request| async move {
                 let admission = match admit(&guard, request.headers(), intent).await {
                     Ok(admission) => Arc::new(admission),
-                    Err(Refused { status, owner }) => {
-                        let passed_on = match (others, owner) {
-                            (Some(others), Some(owner)) => {
-                                pass_on(&guard, &others, owner, request, intent, come).await
+                    Err(Refused { status, forward }) => {
+                        let passed_on = match (others, forward) {
+                            (Some(others), Some(key)) => {
+                                pass_on(&guard, &others, &key, request, intent, deadline).await
                             }
                             _ => None,
                         };
@@ -154,63 +150,56 @@ where
 async fn pass_on(
     guard: &EpochGuard,
     others: &Channels,
-    owner: Peer,
+    key: &[u8],
     request: Request<Body>,
     intent: Intent,
-    come: Instant,
+    deadline: Option<Deadline>,
 ) -> Option<Response<Body>> {
     let view = guard.view();
-    let hops = number(request.headers(), headers::HOPS).ok()?;
-    // Without a hop limit, two nodes that each consider the other the owner would loop forever.
-    if hops >= u64::from(MAX_HOPS) || owner.node_id == view.node {
+    if !node::may_forward(request.headers()) {
         return None;
     }
-    let asked = request.headers().get("grpc-timeout");
-    let asked = asked.and_then(|asked| grpc_timeout(asked.to_str().ok()?));
-    let until = come.checked_add(asked.unwrap_or(DEFAULT_FORWARD_TIMEOUT))?;
-    let addressee = Addressee::peer(&view, Some(&owner.node_id));
-    let channel = others.addressed(&owner.endpoint, addressee).ok()?;
-    let mut request = match Held::take(request).await {
-        Ok(request) => request,
-        Err(status) => return Some(status.into_http()),
-    };
-    request.allow(until.saturating_duration_since(Instant::now()));
-    let stamped = request.headers_mut();
-    for (header, value) in [
-        (headers::GENERATION, view.generation().0),
-        (headers::EPOCH, view.epoch().0),
-        (headers::HOPS, hops.max(1) + 1),
-    ] {
-        stamped.insert(header, HeaderValue::from(value));
+    let version = |map: &Arc<Lookup>| (map.snapshot().generation, map.epoch());
+    let mut map = view.lookup.clone();
+    if view.own.is_none() {
+        let cluster = map.as_ref().map(|map| map.snapshot().cluster_id);
+        let watched = guard.observer().newest(cluster).await;
+        map = map.into_iter().chain(watched).max_by_key(version);
     }
-    guard.count_forwarded();
-    let error = match timeout_at(until, request.send_over(channel)).await {
-        Ok(Ok(mut answer)) => {
-            // Show the caller that its epoch is outdated. A rejection keeps the owner's epoch.
-            let epoch = HeaderValue::from(view.epoch().0);
-            answer.headers_mut().entry(headers::EPOCH).or_insert(epoch);
-            return Some(answer);
-        }
-        Ok(Err(CallError::Unavailable(_))) => return None,
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "no response before the deadline".to_owned(),
+    let map = map?;
+    let owner = map.route(key).ok()?.owner();
+    if owner.node_id == view.node {
+        return None;
+    }
+    let hop = Hop {
+        addressee: Addressee::peer(&view, Some(&owner.node_id)),
+        endpoint: &owner.endpoint,
+        as_of: version(&map),
+        deadline,
     };
-    // A read can safely be retried. A write may have been applied, so its outcome is unknown.
-    let text = format!("forwarded to {}: {error}", owner.node_id);
-    (intent == Intent::Write).then(|| Status::unknown(text).into_http())
+    guard.count_forwarded();
+    match hop.send(others, request).await {
+        Ok(response) => Some(response),
+        Err(CallError::Unavailable(_)) => None,
+        // A read can safely be retried. A write may have been applied, so its outcome is unknown.
+        Err(error) => (intent == Intent::Write).then(|| {
+            Status::unknown(format!("forwarded to {}: {error}", owner.node_id)).into_http()
+        }),
+    }
 }
 
-/// The response to a rejected request, and the owner that could serve it.
+/// The response to a rejected request.
 struct Refused {
     status: Status,
-    owner: Option<Peer>,
+    /// The request's key, if another node could serve it.
+    forward: Option<Vec<u8>>,
 }
 
 impl From<Status> for Refused {
     fn from(status: Status) -> Self {
         Self {
             status,
-            owner: None,
+            forward: None,
         }
     }
 }
@@ -220,71 +209,37 @@ async fn admit(
     headers: &HeaderMap,
     intent: Intent,
 ) -> Result<Admission, Refused> {
+    let number = |name| node::number(headers, name)?.ok_or_else(|| node::malformed(name));
     let stamp = Stamp {
-        generation: Generation(number(headers, headers::GENERATION)?),
-        epoch: Epoch(number(headers, headers::EPOCH)?),
+        generation: Generation(number(headers::GENERATION)?),
+        epoch: Epoch(number(headers::EPOCH)?),
     };
     // `addressed::check` has already checked the header's value.
     if !headers.contains_key(headers::RING) {
-        return Err(missing(headers::RING).into());
+        return Err(node::malformed(headers::RING).into());
     }
-    let metadata = MetadataMap::from_headers(headers.clone());
-    let key = metadata.get_bin(headers::KEY);
-    let key = key.and_then(|key| key.to_bytes().ok());
-    let key = key.ok_or_else(|| missing(headers::KEY))?;
+    let key = node::key(headers)?.ok_or_else(|| node::malformed(headers::KEY))?;
     loop {
         let Some(place) = guard.view().locate(&key) else {
-            return Err(refused(
-                Reason::Behind,
-                Epoch(0),
-                "this node has not received its ring from the control plane yet; retry shortly",
-            )
-            .into());
+            let message =
+                "this node has not received its ring from the control plane yet; retry shortly";
+            return Err(node::refusal(Reason::Behind, Epoch(0), None, message).into());
         };
         match guard.admit(place, stamp, intent).await {
             // A conversion renumbered the slots meanwhile, so locate the key again.
             Err(Refusal::Converted { .. }) => {}
             Err(refusal) => {
-                let status = status(&refusal);
-                let owner = refusal.owner().cloned();
-                return Err(Refused { status, owner });
+                let (reason, message) = (refusal.reason(), refusal.to_string());
+                let named = refusal.owner().map(|owner| &owner.node_id);
+                // A node outside the ring names no owner, but can look one up.
+                let has_left =
+                    matches!(refusal, Refusal::NotMember { .. } | Refusal::Removed { .. });
+                return Err(Refused {
+                    status: node::refusal(reason, refusal.epoch(), named, &message),
+                    forward: (named.is_some() || has_left).then_some(key),
+                });
             }
             Ok(admission) => return Ok(admission),
         }
     }
-}
-
-fn number(headers: &HeaderMap, name: &'static str) -> Result<u64, Status> {
-    let text = headers.get(name).and_then(|value| value.to_str().ok());
-    let number = text.and_then(|text| text.parse().ok());
-    number.ok_or_else(|| missing(name))
-}
-
-fn missing(name: &str) -> Status {
-    Status::invalid_argument(format!(
-        "the header {name} is missing or malformed: call this service through \
-         annulus_client::grpc::RingChannel"
-    ))
-}
-
-fn refused(reason: Reason, epoch: Epoch, text: impl Into<String>) -> Status {
-    let mut headers = HeaderMap::new();
-    headers.insert(headers::REFUSED, HeaderValue::from_static(reason.as_str()));
-    headers.insert(headers::EPOCH, HeaderValue::from(epoch.0));
-    let info = HashMap::from([("epoch".to_owned(), epoch.0.to_string())]);
-    let mut status = grpc::error(Code::Unavailable, reason.as_str(), &text.into(), info);
-    *status.metadata_mut() = MetadataMap::from_headers(headers);
-    status
-}
-
-fn status(refusal: &Refusal) -> Status {
-    let reason = refusal.reason();
-    let mut status = refused(reason, refusal.epoch(), refusal.to_string());
-    if reason == Reason::NotOwner
-        && let Some(owner) = refusal.owner()
-        && let Ok(owner) = owner.node_id.as_str().parse()
-    {
-        status.metadata_mut().insert(headers::OWNER, owner);
-    }
-    status
 }

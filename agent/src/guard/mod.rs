@@ -41,6 +41,7 @@ mod flight;
 pub mod grpc;
 pub(crate) mod latency;
 pub(crate) mod meter;
+mod observer;
 mod reset;
 #[cfg(test)]
 mod tests;
@@ -193,6 +194,7 @@ struct Inner {
     kept_generation: Mutex<Option<Generation>>,
     store_reset: Mutex<Option<StoreReset>>,
     lost_slots: watch::Sender<Option<LostSlots>>,
+    observer: observer::Observer,
 }
 
 impl EpochGuard {
@@ -222,10 +224,15 @@ impl EpochGuard {
             kept_generation: Mutex::default(),
             store_reset: Mutex::default(),
             lost_slots: watch::Sender::new(None),
+            observer: observer::Observer::default(),
         };
         Self {
             inner: Arc::new(inner),
         }
+    }
+
+    pub(crate) fn observer(&self) -> &observer::Observer {
+        &self.inner.observer
     }
 
     /// The ring's policy, from the adopted view.
