@@ -104,6 +104,10 @@ pub fn lookup(path: &str) -> Option<Policy> {
         | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar") => {
             unbuffered(&[Node], Scope::NodeRing)
         }
+        ("annulus.shard.v1.Shard", "Step" | "Inspect" | "Measure" | "Probe") => {
+            unbuffered(OPERATORS, Scope::NodeRing)
+        }
+        ("annulus.shard.v1.Shard", "Read") => unbuffered(&[Node], Scope::NodeRing),
         ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch")
         | ("annulus.kv.v1.Export", "ReadPages") => DATA,
         ("grpc.health.v1.Health", "Check" | "List" | "Watch") => read(EVERYONE, Scope::Any),

@@ -1,0 +1,231 @@
+//! A node's state, which its handlers, its steps and its peers' reads share.
+//!
+//! One mutex, `live`, covers the published records, the running accesses and the tracked changes. An access is
+//! therefore either refused, or counted before a fence looks for it. No I/O happens under that mutex.
+
+mod access;
+mod order;
+mod probe;
+mod service;
+mod steps;
+mod tracking;
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, Weak},
+};
+
+use annulus_client::{
+    Channels, Client, Dial,
+    grpc::{Ownership, SlotRecord},
+};
+use annulus_mover::TaskError;
+use annulus_ring::Slot;
+use bytes::Bytes;
+use tokio::sync::{Notify, watch};
+use tracing::{error, warn};
+
+pub(crate) use self::{
+    access::{Access, CALL, Call},
+    order::Order,
+    service::{MAX_MESSAGE_BYTES, Service},
+    tracking::Tracker,
+};
+use crate::{
+    Config, Storage,
+    error::{StepResult, storage_failed},
+    locks::{Locks, lock},
+    metrics::Metrics,
+    records::Records,
+    transfer::{Progress, Throttle},
+};
+
+pub(crate) struct Node {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) client: Client,
+    pub(crate) config: Config,
+    pub(crate) metrics: Metrics,
+    pub(crate) peers: Channels,
+    pub(crate) throttle: Throttle,
+    /// Held while a step writes a slot's rows, until its blocking write has ended.
+    pub(crate) row_locks: Locks<Slot>,
+    key_locks: Locks<Bytes>,
+    live: Mutex<Live>,
+    /// Held from reading the records until their successor is published.
+    saving: Arc<tokio::sync::Mutex<()>>,
+    changed: watch::Sender<()>,
+    /// Notified when the last access to a slot that no longer serves ends.
+    idle: Notify,
+}
+
+pub(crate) struct Live {
+    pub(crate) records: Arc<Records>,
+    pub(crate) tracker: Tracker,
+    /// The incoming copies that are complete. A restart forgets them, so they are copied again.
+    pub(crate) copies: HashMap<Slot, Progress>,
+    activity: HashMap<Slot, access::Activity>,
+    /// See [`Call`].
+    detached_writes: u64,
+}
+
+impl Node {
+    pub(crate) fn new(
+        storage: Arc<dyn Storage>,
+        records: Records,
+        client: Client,
+        config: Config,
+    ) -> Self {
+        let metrics = Metrics::default();
+        metrics.count_slots(&records);
+        let live = Live {
+            records: Arc::new(records),
+            tracker: Tracker::new(config.max_tracked_bytes, &metrics),
+            copies: HashMap::new(),
+            activity: HashMap::new(),
+            detached_writes: 0,
+        };
+        Self {
+            storage,
+            peers: Channels::new(client.node_dial(Dial::default())),
+            throttle: Throttle::new(config.move_bytes_per_second),
+            client,
+            config,
+            metrics,
+            row_locks: Locks::default(),
+            key_locks: Locks::default(),
+            live: Mutex::new(live),
+            saving: Arc::default(),
+            changed: watch::Sender::new(()),
+            idle: Notify::new(),
+        }
+    }
+
+    pub(crate) fn live(&self) -> MutexGuard<'_, Live> {
+        lock(&self.live)
+    }
+
+    pub(crate) fn records(&self) -> Arc<Records> {
+        Arc::clone(&self.live().records)
+    }
+
+    /// Runs `work` on a blocking thread. It runs to its end even if this future is dropped.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> StepResult<T> + Send + 'static,
+    ) -> StepResult<T> {
+        let node = Arc::clone(self);
+        let result = tokio::task::spawn_blocking(move || work(&node)).await;
+        result.map_err(|error| storage_failed(error.into()))?
+    }
+
+    /// Checks the order's identity and token, stores the token with what `change` does, and then publishes the
+    /// records together with what `then` does.
+    pub(crate) async fn commit(
+        self: &Arc<Self>,
+        order: &Arc<Order>,
+        change: impl FnOnce(&Self, &Order, &mut Records) -> StepResult + Send + 'static,
+        then: impl FnOnce(&Order, &mut Live) + Send + 'static,
+    ) -> StepResult {
+        let (saving, order) = (self.saving.clone().lock_owned().await, Arc::clone(order));
+        self.blocking(move |node| {
+            let _saving = saving;
+            let mut records = Records::clone(&node.records());
+            order.admit(&mut records)?;
+            change(node, &order, &mut records)?;
+            node.revoke(&mut records);
+            let saved = node.storage.save_records(&records.encode());
+            saved.map_err(storage_failed)?;
+            node.publish(records, |live| then(&order, live));
+            Ok(())
+        })
+        .await
+    }
+
+    fn publish(&self, records: Records, then: impl FnOnce(&mut Live)) {
+        self.metrics.count_slots(&records);
+        let mut live = self.live();
+        let old = std::mem::replace(&mut live.records, Arc::new(records));
+        then(&mut live);
+        drop((live, old));
+        self.changed.send_replace(());
+    }
+
+    /// Resolves once a later task has taken over a slot of `order`.
+    pub(crate) async fn superseded(&self, order: &Order) -> TaskError {
+        let mut changes = self.changed.subscribe();
+        loop {
+            if let Err(error) = order.check_token(&self.records()) {
+                return error;
+            }
+            // This node keeps the sender alive.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Marks the slots that the newest map has revoked, and returns whether there were any.
+    fn revoke(&self, records: &mut Records) -> bool {
+        let Some(map) = self.client.snapshot() else {
+            return false;
+        };
+        let slots = records.revoked_by(map.table());
+        let Some(first) = slots.first() else {
+            return false;
+        };
+        error!(ring = %self.client.ring(), epoch = %map.epoch(), slots = slots.len(), %first,
+            "the map gives slots of this node to others, so its storage is outdated; no longer serving them");
+        records.update(&slots, |record| record.is_revoked = true);
+        true
+    }
+
+    /// Stops serving the slots that the newest map has revoked.
+    pub(crate) async fn follow_map(self: &Arc<Self>) {
+        let saving = self.saving.clone().lock_owned().await;
+        let saved = self.blocking(move |node| {
+            let _saving = saving;
+            let mut records = Records::clone(&node.records());
+            if !node.revoke(&mut records) {
+                return Ok(());
+            }
+            // The slots close first, because a full disk must not keep them open.
+            let bytes = records.encode();
+            node.publish(records, |_| {});
+            node.storage.save_records(&bytes).map_err(storage_failed)
+        });
+        if let Err(error) = saved.await {
+            warn!(%error, "cannot record the revoked slots");
+        }
+    }
+
+    /// Calls [`Self::follow_map`] at each epoch, until the node and its client are dropped.
+    pub(crate) fn keep_following_map(self: &Arc<Self>) {
+        let (node, mut epochs) = (Arc::downgrade(self), self.client.epochs());
+        let mut dropped = self.changed.subscribe();
+        let follow = async move {
+            while let (Ok(()), Some(node)) = (epochs.changed().await, Weak::upgrade(&node)) {
+                node.follow_map().await;
+            }
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                () = follow => {}
+                () = async { while dropped.changed().await.is_ok() {} } => {}
+            }
+        });
+    }
+}
+
+impl Ownership for Node {
+    fn record(&self, key: &[u8], _method: &str) -> SlotRecord {
+        let records = self.records();
+        match records.slot_of(key) {
+            Some(slot) => records.get(slot).routing(),
+            None => SlotRecord::Closed {
+                as_of: Default::default(),
+            },
+        }
+    }
+
+    fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+}

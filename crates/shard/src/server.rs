@@ -1,0 +1,223 @@
+//! A node's listener: the user's services behind the layer, the `Shard` service, TLS, probes and metrics.
+
+use std::{
+    convert::Infallible,
+    fmt, io,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use annulus_client::{
+    Dial,
+    grpc::{ForwardLayer, headers, node::key},
+};
+use annulus_daemon::Health;
+use annulus_security::{Gate, Limits};
+use futures::future::BoxFuture;
+use http::{HeaderMap, Request, Response};
+use http_body_util::BodyExt as _;
+use prometheus_client::{encoding::text, registry::Registry};
+use tokio::{net::TcpListener, time::sleep};
+use tokio_util::sync::CancellationToken;
+use tonic::{
+    Status,
+    body::Body,
+    server::NamedService,
+    service::RoutesBuilder,
+    transport::{self, server::TcpIncoming},
+};
+use tower::Service;
+
+use crate::{
+    StartError,
+    node::{self, CALL, Call, Node},
+    wire::shard_server::ShardServer,
+};
+
+/// Concurrent calls on one connection. Further calls wait.
+const MAX_STREAMS: u32 = 1_024;
+/// The interval and timeout of HTTP/2 pings.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// How long open calls may delay a shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A node's gRPC server, from [`Shard::server`](crate::Shard::server).
+///
+/// With TLS, the ring's clients and nodes may call your services. Only operators may order a move's steps, and
+/// only the ring's nodes may read rows for one. Without TLS, anyone who reaches the port may do all of that.
+#[must_use = "call `serve`"]
+pub struct Server {
+    node: Arc<Node>,
+    layer: ForwardLayer,
+    routes: RoutesBuilder,
+    services: Vec<&'static str>,
+    metrics: Option<TcpListener>,
+}
+
+impl Server {
+    pub(crate) fn new(node: Arc<Node>, layer: ForwardLayer) -> Self {
+        Self {
+            node,
+            layer,
+            routes: RoutesBuilder::default(),
+            services: Vec::new(),
+            metrics: None,
+        }
+    }
+
+    /// Adds a generated service, behind the node's [`ForwardLayer`].
+    pub fn add_service<S>(mut self, service: S) -> Self
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+        S: NamedService + Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+    {
+        let node = Arc::clone(&self.node);
+        self.routes
+            .add_service(self.layer.wrap(AtMostOnce { service, node }));
+        self.services.push(S::NAME);
+        self
+    }
+
+    /// Also serves `/metrics`, `/livez` and `/readyz` on `listener`, without TLS.
+    pub fn metrics(mut self, listener: TcpListener) -> Self {
+        self.metrics = Some(listener);
+        self
+    }
+
+    /// Serves until `stop` resolves, and then gives open calls 3 s.
+    ///
+    /// # Errors
+    /// [`StartError::Listen`] if a listener fails.
+    pub async fn serve(
+        mut self,
+        listener: TcpListener,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), StartError> {
+        let client = &self.node.client;
+        let tls = client.node_dial(Dial::default()).credentials().cloned();
+        let gate = Gate::for_ring(tls, Limits::default(), client.ring().as_str());
+        let stopping = CancellationToken::new();
+        let _stop_on_drop = stopping.clone().drop_guard();
+        let health = Health::new(stopping.clone());
+        health.set_ready(Ok(()));
+        if let Some(listener) = self.metrics.take() {
+            let registry = self.registry(&gate);
+            annulus_daemon::http::serve(listener, &health, move || encode(&registry));
+        }
+        self.routes.add_service(health.service());
+        self.routes
+            .add_service(ShardServer::new(node::Service(Arc::clone(&self.node))));
+
+        // A response is several small packets, and Nagle's algorithm would delay each one.
+        let sockets = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let serving = transport::Server::builder()
+            .max_concurrent_streams(MAX_STREAMS)
+            .http2_keepalive_interval(Some(KEEPALIVE))
+            .http2_keepalive_timeout(Some(KEEPALIVE))
+            .initial_stream_window_size(1 << 20)
+            // The unread bodies of held requests must leave room for other slots' requests.
+            .initial_connection_window_size(32 << 20)
+            .add_routes(gate.routes_with(self.routes.routes(), &self.services))
+            .serve_with_incoming_shutdown(
+                gate.incoming(annulus_daemon::limited(sockets)),
+                stopping.cancelled(),
+            );
+        let stopped = async {
+            stop.await;
+            health.begin_stop();
+            stopping.cancel();
+            sleep(STOP_TIMEOUT).await;
+        };
+        tokio::select! {
+            served = serving => served.map_err(|error| StartError::Listen(io::Error::other(error))),
+            reason = health.failed() => Err(StartError::Listen(io::Error::other(reason))),
+            () = stopped => Ok(()),
+        }
+    }
+
+    fn registry(&self, gate: &Gate) -> Registry {
+        let mut registry = Registry::default();
+        self.node.metrics.register(&mut registry);
+        self.layer.register(&mut registry);
+        gate.register(registry.sub_registry_with_prefix("annulus"));
+        let client = self.node.client.clone();
+        annulus_client::Metrics::new(move || vec![client.clone()]).register(&mut registry);
+        registry
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Server").field(&self.services).finish()
+    }
+}
+
+fn encode(registry: &Registry) -> String {
+    let mut page = String::new();
+    text::encode(&mut page, registry).expect("writing to a string cannot fail");
+    page
+}
+
+/// Turns the refusal of a call that has already written into an unknown outcome, because a router repeats the
+/// whole call after a refusal.
+#[derive(Clone)]
+struct AtMostOnce<S> {
+    service: S,
+    node: Arc<Node>,
+}
+
+impl<S: NamedService> NamedService for AtMostOnce<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<Request<Body>> for AtMostOnce<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // The layer has refused a malformed key.
+        let key = key(request.headers()).unwrap_or_default();
+        let (node, call) = (
+            Arc::clone(&self.node),
+            Call::new(&self.node, key.as_deref()),
+        );
+        let call = Arc::new(call);
+        let response = CALL.scope(Arc::clone(&call), self.service.call(request));
+        Box::pin(async move {
+            let correct = move |status: &mut HeaderMap| {
+                if status.contains_key(headers::REFUSED) && call.may_have_written(&node) {
+                    for name in [headers::REFUSED, headers::EPOCH, "grpc-status-details-bin"] {
+                        status.remove(name);
+                    }
+                    let message =
+                        "the slot closed during the call, which may have been applied in part";
+                    // Plain text is always a valid header value.
+                    let _ = Status::unknown(message).add_header(status);
+                }
+            };
+            let mut response = response.await?;
+            if response.headers().contains_key(Status::GRPC_STATUS) {
+                correct(response.headers_mut());
+                return Ok(response);
+            }
+            // A stream that fails later has its status in the trailers.
+            Ok(response.map(|body| {
+                Body::new(body.map_frame(move |mut frame| {
+                    frame.trailers_mut().map(&correct);
+                    frame
+                }))
+            }))
+        })
+    }
+}

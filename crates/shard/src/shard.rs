@@ -1,0 +1,184 @@
+//! The handle through which a service reaches its storage.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use annulus_client::{Client, Dial, grpc::ForwardLayer};
+use annulus_ring::Slot;
+use annulus_security::Role;
+use bytes::Bytes;
+use prometheus_client::registry::Registry;
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    BoxError, Config, Error, Server, StartError, Storage,
+    node::{Access, Node},
+    records::Records,
+};
+
+/// A snapshot that a server has confirmed this recently counts as current.
+const CURRENT_AGE: Duration = Duration::from_secs(3);
+
+/// One node of a ring, which owns its storage. Cheap to clone.
+pub struct Shard<S> {
+    storage: Arc<S>,
+    node: Arc<Node>,
+    layer: ForwardLayer,
+}
+
+impl<S: Storage> Shard<S> {
+    /// Loads the node's records. `client` names the ring, and its TLS settings are the node's.
+    /// Without the servers, the node starts after [`Config::map_wait`].
+    ///
+    /// # Errors
+    /// [`StartError`] if the records are unreadable, or they or the certificate belong to another node.
+    pub async fn open(storage: S, client: Client, config: Config) -> Result<Self, StartError> {
+        check_certificate(&client, &config)?;
+        let storage = Arc::new(storage);
+        let loading = Arc::clone(&storage);
+        let saved = spawn_blocking(move || loading.load_records()).await;
+        let saved = saved.unwrap_or_else(|panic| Err(panic.into()));
+        let records = match saved.map_err(StartError::Storage)? {
+            Some(bytes) => Records::decode(&bytes).map_err(StartError::Records)?,
+            None => Records::default(),
+        };
+        let (name, ring) = (config.node.clone(), client.ring());
+        if let Some(own) = &records.identity
+            && (own.node != name.as_str() || own.ring != ring.as_str())
+        {
+            return Err(StartError::Identity(format!(
+                "the storage belongs to {own}, expected {name} of ring {ring}; start the node under that name, \
+                 or with empty storage"
+            )));
+        }
+        if records
+            .all_slots()
+            .any(|slot| records.get(slot).is_serving())
+        {
+            let _elapsed = timeout(config.map_wait, current_map(&client)).await;
+        }
+        let node = Arc::new(Node::new(storage.clone(), records, client.clone(), config));
+        node.keep_following_map();
+        node.follow_map().await;
+        Ok(Self {
+            layer: ForwardLayer::new(client, name, node.clone()),
+            storage,
+            node,
+        })
+    }
+
+    /// Runs `read` on a blocking thread, if this node serves the slot of `keys`. The slot stays on this node until
+    /// `read` returns. It may read any row of that slot, and must change none.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn read<T: Send + 'static>(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+        read: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, Error> {
+        let access = self
+            .node
+            .admit_read(&keys.into_iter().collect::<Vec<_>>())?;
+        self.run(access, read).await
+    }
+
+    /// As [`Self::read`], and `write` may change the rows of `keys`. It must make that durable before it returns.
+    ///
+    /// **Name every key that it stores or deletes,** because a move sends only those to its target. Writes of one
+    /// key run one after another, so `write` can read a row and then replace it. Once it has begun, it runs to its
+    /// end even if the request is canceled.
+    ///
+    /// # Errors
+    /// [`Error`]. Only after [`Error::Failed`] may anything have been written.
+    pub async fn write<T: Send + 'static>(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+        write: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, Error> {
+        // A tracked key that shared its request's buffer would keep all of it in memory.
+        let keys = keys
+            .into_iter()
+            .map(|key| Bytes::copy_from_slice(key.as_ref()))
+            .collect();
+        self.run(self.node.admit_write(keys).await?, write).await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        access: Access,
+        work: impl FnOnce(&S, Slot) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, Error> {
+        let storage = Arc::clone(&self.storage);
+        let result = spawn_blocking(move || {
+            let access = access;
+            work(&storage, access.slot)
+        });
+        result
+            .await
+            .unwrap_or_else(|panic| Err(panic.into()))
+            .map_err(Error::Failed)
+    }
+
+    /// A server for this node, to which you add your services.
+    pub fn server(&self) -> Server {
+        Server::new(Arc::clone(&self.node), self.layer.clone())
+    }
+
+    /// Adds the metrics of this node and its layer to your own registry. [`Server::metrics`] serves them without
+    /// one.
+    pub fn register(&self, registry: &mut Registry) {
+        self.node.metrics.register(registry);
+        self.layer.register(registry);
+    }
+}
+
+impl<S> Clone for Shard<S> {
+    fn clone(&self) -> Self {
+        Self {
+            storage: Arc::clone(&self.storage),
+            node: Arc::clone(&self.node),
+            layer: self.layer.clone(),
+        }
+    }
+}
+
+impl<S> fmt::Debug for Shard<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Shard")
+            .field(&self.node.config.node)
+            .finish()
+    }
+}
+
+/// A snapshot from the client's cache directory may have been restored with the storage, so it does not count.
+async fn current_map(client: &Client) {
+    loop {
+        let status = client.status();
+        if status.endpoint.is_some() && status.age.is_some_and(|age| age < CURRENT_AGE) {
+            return;
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+fn check_certificate(client: &Client, config: &Config) -> Result<(), StartError> {
+    let dial = client.node_dial(Dial::default());
+    let Some(tls) = dial.credentials() else {
+        return Ok(());
+    };
+    let (identity, node, ring) = (tls.identity(), &config.node, client.ring());
+    if identity.role() != Role::Node
+        || identity.name() != node.as_str()
+        || !identity.covers(ring.as_str())
+    {
+        return Err(StartError::Identity(format!(
+            "the certificate is for {}, expected node/{node} with access to ring {ring}",
+            identity.uri()
+        )));
+    }
+    let usable = tls.check_listener(&[Role::Node], None);
+    usable.map_err(|error| StartError::Identity(error.to_string()))
+}

@@ -1,0 +1,10 @@
+//! Moves rows between two nodes. The target pulls them, so it alone writes its copy.
+
+mod digest;
+mod source;
+mod target;
+mod throttle;
+
+pub(crate) use source::serve;
+pub(crate) use target::{Progress, Pull};
+pub(crate) use throttle::Throttle;

@@ -1,0 +1,293 @@
+//! The target's side of a move: erases, copies, verifies and completes its staged slots.
+
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
+
+use annulus_ring::Slot;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::Instant;
+
+use super::digest::{Digest, row_hash};
+use crate::{
+    Change, Storage,
+    driver::Remote,
+    error::{StepResult, at_node, copy_again, fail, storage_failed},
+    locks::Locked,
+    node::{Node, Order},
+    storage::{self, printable},
+    wire::{self, ReadResponse, State, read_request::Page},
+};
+
+/// How often a long step fetches the changes of its complete slots, so that they fit the source's memory.
+const CHANGES_INTERVAL: Duration = Duration::from_millis(500);
+/// Writes may outrun a slot that still serves. The rest of its changes then wait for the fence.
+const MAX_BATCHES_WHILE_SERVING: usize = 64;
+/// How many slots fetch their changes at once.
+const CONCURRENT_SLOTS: usize = 8;
+
+/// Which of the source's changes a copy has.
+#[derive(Clone, Copy)]
+pub(crate) struct Progress {
+    tracking: u64,
+    acknowledged: u64,
+}
+
+/// The right to write the rows of one step's slots.
+pub(crate) struct Pull {
+    node: Arc<Node>,
+    order: Arc<Order>,
+    /// Each batch shares the lock, so an interrupted step's last batch ends before another step's first.
+    rows: Arc<Locked<Slot>>,
+}
+
+impl Pull {
+    pub(crate) async fn lock(node: &Arc<Node>, order: &Arc<Order>) -> Self {
+        Self {
+            rows: Arc::new(node.row_locks.lock(&order.slots).await),
+            node: Arc::clone(node),
+            order: Arc::clone(order),
+        }
+    }
+
+    /// Erases the staged slots.
+    pub(crate) async fn erase(&self) -> StepResult {
+        self.node.wait_idle(&self.order.slots).await;
+        let records = self.node.records();
+        self.order.check_token(&records)?;
+        for &slot in &self.order.slots {
+            self.node.live().copies.remove(&slot);
+            let mut next = (records.get(slot).state() == State::Staged).then(Bytes::new);
+            while let Some(from) = next {
+                let erase = move |storage: &dyn Storage| {
+                    storage::erase_page(storage, slot, &from).map_err(storage_failed)
+                };
+                next = self.on_staged(slot, erase).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the slots' rows by the source's.
+    pub(crate) async fn copy(&self) -> StepResult {
+        self.erase().await?;
+        let mut synced_at = Instant::now();
+        for (complete, &slot) in self.order.slots.iter().enumerate() {
+            let mut progress = Progress {
+                tracking: self.order.tracking,
+                acknowledged: 0,
+            };
+            let mut next = Some(Bytes::new());
+            while let Some(from) = next {
+                let began = Instant::now();
+                let page = self
+                    .read(slot, progress, Some(Page::RowsFrom(from)))
+                    .await?;
+                (next, progress.acknowledged) = (page.next, page.sequence);
+                let bytes = self.store(slot, page.rows, false).await?;
+                self.node.throttle.pay(bytes, began).await;
+                self.sync_if_due(&self.order.slots[..complete], &mut synced_at)
+                    .await?;
+            }
+            self.node.live().copies.insert(slot, progress);
+        }
+        Ok(())
+    }
+
+    /// Compares every row with the source's, page by page.
+    pub(crate) async fn verify(&self) -> StepResult {
+        self.sync().await?;
+        let mut synced_at = Instant::now();
+        for &slot in &self.order.slots {
+            let mut next = Some(Bytes::new());
+            while let Some(from) = next.take() {
+                let began = Instant::now();
+                let asked = Some(Page::DigestFrom(from.clone()));
+                let page = self.read(slot, self.progress(slot)?, asked).await?;
+                next.clone_from(&page.next);
+                let compare = move |storage: &dyn Storage| compare(storage, slot, &from, &page);
+                let bytes = self.count_mismatch(self.on_staged(slot, compare).await)?;
+                self.node.throttle.pay(bytes, began).await;
+                self.sync_if_due(&self.order.slots, &mut synced_at).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the changes so far.
+    pub(crate) async fn sync(&self) -> StepResult {
+        self.fetch_changes(&self.order.slots, false).await
+    }
+
+    /// Applies the last changes of the fenced source.
+    pub(crate) async fn finish(&self) -> StepResult {
+        self.fetch_changes(&self.order.slots, true).await
+    }
+
+    async fn sync_if_due(&self, slots: &[Slot], synced_at: &mut Instant) -> StepResult {
+        if synced_at.elapsed() >= CHANGES_INTERVAL {
+            self.fetch_changes(slots, false).await?;
+            *synced_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    async fn fetch_changes(&self, slots: &[Slot], is_last: bool) -> StepResult {
+        let slots = stream::iter(slots.to_vec()).map(Ok);
+        let fetch = |slot| self.fetch_slot_changes(slot, is_last);
+        slots.try_for_each_concurrent(CONCURRENT_SLOTS, fetch).await
+    }
+
+    async fn fetch_slot_changes(&self, slot: Slot, is_last: bool) -> StepResult {
+        let mut progress = self.progress(slot)?;
+        for batch in 1.. {
+            let changes = self.read(slot, progress, None).await?;
+            if is_last && !changes.is_quiet {
+                return fail(format!("the source has not fenced slot {slot}"));
+            }
+            self.count_mismatch(self.store(slot, changes.rows, true).await)?;
+            progress.acknowledged = changes.sequence;
+            self.node
+                .live()
+                .copies
+                .entry(slot)
+                .and_modify(|copy| *copy = progress);
+            if !changes.has_more_changes || (!is_last && batch >= MAX_BATCHES_WHILE_SERVING) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn progress(&self, slot: Slot) -> StepResult<Progress> {
+        match self.node.live().copies.get(&slot) {
+            Some(progress) => Ok(*progress),
+            None => copy_again(format!(
+                "its copy of slot {slot} is not known to be complete, as after a restart"
+            )),
+        }
+    }
+
+    /// A copy that differs must not pass a later step.
+    fn count_mismatch<T>(&self, result: StepResult<T>) -> StepResult<T> {
+        if result.as_ref().is_err_and(|error| error.copy_again) {
+            self.node.metrics.mismatches.inc();
+            let mut live = self.node.live();
+            live.copies
+                .retain(|slot, _| self.order.slots.binary_search(slot).is_err());
+        }
+        result
+    }
+
+    async fn read(
+        &self,
+        slot: Slot,
+        progress: Progress,
+        page: Option<Page>,
+    ) -> StepResult<ReadResponse> {
+        let Some(source) = &self.order.peer else {
+            return fail("the step names no source");
+        };
+        let request = wire::ReadRequest {
+            address: Some(wire::Address {
+                node: source.node.clone(),
+                ..self.order.address.clone()
+            }),
+            token: Some(self.order.token.into()),
+            slot: slot.0,
+            tracking: progress.tracking,
+            acknowledged: progress.acknowledged,
+            page,
+            page_bytes: self.node.throttle.page_bytes() as u64,
+        };
+        let remote = Remote::new(&self.node.peers, source)?;
+        let mut response = remote.answer(remote.client()?.read(request).await)?;
+        match response.failure.take() {
+            None => Ok(response),
+            Some(failure) => Err(remote.refused(at_node(&source.node, failure.into()))),
+        }
+    }
+
+    /// Stores rows, and returns their bytes. No page follows the last changes, so `read_back` verifies those.
+    async fn store(&self, slot: Slot, rows: Vec<wire::Row>, read_back: bool) -> StepResult<usize> {
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        let bytes = self.on_staged(slot, move |storage| {
+            let mut newest = BTreeMap::new();
+            newest.extend(rows.into_iter().map(|row| (row.key, row.value)));
+            let changes: Vec<Change> = newest.into_iter().collect();
+            storage.apply(slot, &changes).map_err(storage_failed)?;
+            let mut bytes = 0;
+            for (key, value) in &changes {
+                bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+                if read_back && storage::get(storage, slot, key).map_err(storage_failed)? != *value
+                {
+                    return copy_again(format!(
+                        "the row {} of slot {slot} reads back differently from how it was stored",
+                        printable(key)
+                    ));
+                }
+            }
+            Ok(bytes)
+        });
+        let bytes = bytes.await?;
+        self.node.metrics.received_bytes.inc_by(bytes as u64);
+        Ok(bytes)
+    }
+
+    /// Runs `work` on a blocking thread, if no later task has taken over the slot and it is still staged.
+    async fn on_staged<T: Send + 'static>(
+        &self,
+        slot: Slot,
+        work: impl FnOnce(&dyn Storage) -> StepResult<T> + Send + 'static,
+    ) -> StepResult<T> {
+        let (order, rows) = (Arc::clone(&self.order), Arc::clone(&self.rows));
+        self.node
+            .blocking(move |node| {
+                let (_rows, records) = (rows, node.records());
+                order.check_token(&records)?;
+                let record = records.get(slot);
+                if record.state() != State::Staged {
+                    return fail(format!(
+                        "slot {slot} is {}, expected staged",
+                        record.describe()
+                    ));
+                }
+                work(&*node.storage)
+            })
+            .await
+    }
+}
+
+/// Compares the rows from `from` with the source's digest of them, and returns their bytes.
+fn compare(
+    storage: &dyn Storage,
+    slot: Slot,
+    from: &[u8],
+    page: &ReadResponse,
+) -> StepResult<usize> {
+    let (mut digest, mut bytes) = (Digest::default(), 0);
+    let scanned = storage::scan(storage, slot, from, &mut |key, value| {
+        if page.next.as_deref().is_some_and(|next| key >= next) {
+            return ControlFlow::Break(());
+        }
+        bytes += key.len() + value.len();
+        if page
+            .unsettled
+            .binary_search_by(|other| other[..].cmp(key))
+            .is_err()
+        {
+            digest.add(row_hash(key, value));
+        }
+        ControlFlow::Continue(())
+    });
+    scanned.map_err(storage_failed)?;
+    if digest.bytes() != page.digest {
+        return copy_again(format!(
+            "its copy of slot {slot} differs from the source in the rows from {}; check that every `write` \
+             names all keys that it changes",
+            printable(from)
+        ));
+    }
+    Ok(bytes)
+}
