@@ -1,0 +1,117 @@
+//! The conformance suite passes a correct storage, and names the rule that a flawed one breaks.
+
+use std::ops::ControlFlow;
+
+use annulus_shard::{BoxError, Bytes, Change, Slot, Storage, Visitor, conformance::check};
+
+use crate::memory::Memory;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flaw {
+    None,
+    NarrowSlots,
+    ExclusiveStart,
+    IgnoresBreak,
+    LimitedScan,
+    KeepsDeletedRows,
+    TruncatesRecords,
+    ForgetsAtRestart,
+}
+
+struct Flawed(Memory, Flaw);
+
+impl Flawed {
+    fn slot(&self, slot: Slot) -> Slot {
+        if self.1 == Flaw::NarrowSlots {
+            Slot(slot.0 % 65_536)
+        } else {
+            slot
+        }
+    }
+}
+
+impl Storage for Flawed {
+    fn scan(&self, slot: Slot, from: &[u8], visit: &mut Visitor<'_>) -> Result<(), BoxError> {
+        let mut rows = 0;
+        self.0.scan(self.slot(slot), from, &mut |key, value| {
+            rows += 1;
+            match self.1 {
+                Flaw::ExclusiveStart if key == from && !from.is_empty() => {
+                    ControlFlow::Continue(())
+                }
+                Flaw::LimitedScan if rows > 1_000 => ControlFlow::Break(()),
+                Flaw::IgnoresBreak => {
+                    let _ = visit(key, value);
+                    ControlFlow::Continue(())
+                }
+                _ => visit(key, value),
+            }
+        })
+    }
+
+    fn apply(&self, slot: Slot, changes: &[Change]) -> Result<(), BoxError> {
+        let mut changes = changes.to_vec();
+        changes.retain(|(_, value)| value.is_some() || self.1 != Flaw::KeepsDeletedRows);
+        self.0.apply(self.slot(slot), &changes)
+    }
+
+    fn load_records(&self) -> Result<Option<Bytes>, BoxError> {
+        self.0.load_records()
+    }
+
+    fn save_records(&self, records: &[u8]) -> Result<(), BoxError> {
+        let limit = if self.1 == Flaw::TruncatesRecords {
+            65_535
+        } else {
+            usize::MAX
+        };
+        self.0.save_records(&records[..records.len().min(limit)])
+    }
+}
+
+#[test]
+fn each_flaw_breaks_its_rule() {
+    for (flaw, expected) in [
+        (Flaw::None, None),
+        (
+            Flaw::NarrowSlots,
+            Some("a scan returns its slot's rows in byte order"),
+        ),
+        (
+            Flaw::LimitedScan,
+            Some("a scan returns its slot's rows in byte order"),
+        ),
+        (
+            Flaw::ExclusiveStart,
+            Some("a scan begins at its key, and stops when asked"),
+        ),
+        (
+            Flaw::IgnoresBreak,
+            Some("a scan begins at its key, and stops when asked"),
+        ),
+        (
+            Flaw::KeepsDeletedRows,
+            Some("a batch replaces and deletes rows"),
+        ),
+        (
+            Flaw::TruncatesRecords,
+            Some("records are replaced whole, and are not rows"),
+        ),
+        (
+            Flaw::ForgetsAtRestart,
+            Some("rows and records survive a restart"),
+        ),
+    ] {
+        let disk = Memory::default();
+        let open = || match flaw {
+            Flaw::ForgetsAtRestart => Ok(Flawed(Memory::default(), flaw)),
+            _ => Ok(Flawed(disk.reopen(), flaw)),
+        };
+        let violation = check(open, |number| number.to_string().into()).err();
+        assert_eq!(
+            violation.map(|violation| violation.rule),
+            expected,
+            "{flaw:?}"
+        );
+    }
+}

@@ -1,0 +1,12 @@
+//! Nodes on loopback with in-memory storage, driven by tasks that the tests issue in place of the servers.
+
+#![allow(clippy::unwrap_used)]
+
+mod calls;
+mod conformance;
+mod history;
+mod memory;
+mod moves;
+mod restores;
+mod rig;
+mod tls;
