@@ -77,8 +77,10 @@ pub enum Command {
         after_help = "Example:\n  annulus agent --ring sessions --node n1 --zone z1 --service 127.0.0.1:9001"
     )]
     Agent(Box<agent::AgentArgs>),
-    /// Perform the moves of an external ring by running your program
-    #[command(after_help = "Example:\n  annulus mover --ring shards --exec python3 -- mover.py")]
+    /// Perform the moves of an external ring, on annulus-shard nodes or with your program
+    #[command(
+        after_help = "Examples:\n  annulus mover --ring counters\n  annulus mover --ring shards --exec python3 -- mover.py"
+    )]
     Mover(Box<mover::MoverArgs>),
     /// Prepare PostgreSQL servers for an external ring, and move their tenants
     #[command(subcommand)]

@@ -188,7 +188,7 @@ async fn a_mover_that_can_never_work_exits_with_the_reason() {
     let _ = rig.run("ring create users").await.done();
     let _ = rig.run("ring create shards --external").await.done();
     for (flags, code, reason) in [
-        ("--ring shards", 2, "--exec is missing"),
+        ("--ring shards -- mover.py", 2, "--exec is missing"),
         ("--ring shards --exec ./missing", 2, "does not exist"),
         ("--ring users --exec true", 3, "not external"),
         ("--ring shards --exec true --lease 1s", 3, "lease"),

@@ -1,4 +1,4 @@
-//! `annulus mover check`: tests a mover program on scratch members.
+//! `annulus mover check`: tests a mover program, or a service that uses `annulus-shard`, on scratch members.
 
 use std::{
     ffi::OsString,
@@ -8,10 +8,11 @@ use std::{
 };
 
 use annulus_mover::{
-    Exec,
-    check::{Case, Check, CheckError, Config},
+    Exec, Perform,
+    check::{Case, Check, CheckError, Config, Probe},
 };
 use annulus_ring::{Endpoint, HashName};
+use annulus_shard::ShardMover;
 use clap::{Args, builder::PossibleValuesParser, value_parser};
 use serde::Serialize;
 
@@ -25,12 +26,14 @@ use crate::{
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// Mover program to test
+    ///
+    /// Without it, the stores must be the annulus-shard nodes scratch1 and scratch2 of the ring mover-check.
     #[arg(long, value_name = "PROGRAM")]
-    exec: PathBuf,
+    exec: Option<PathBuf>,
     /// Two empty stores, or those of an earlier check; they cannot join a ring afterwards
     #[arg(long, value_name = "HOST:PORT,HOST:PORT", value_parser = two_addresses)]
     scratch: [String; 2],
-    /// Program that reads and writes rows; without it, only the slots' states are checked
+    /// Program that reads and writes rows; with --exec and without it, only the slots' states are checked
     #[arg(long, value_name = "PROGRAM")]
     probe: Option<PathBuf>,
     /// Run only these cases
@@ -98,25 +101,43 @@ fn one_line(error: &CheckError) -> String {
 
 /// Runs the chosen cases, and fails if any does.
 pub async fn run(global: &Global, args: &CheckArgs) -> Result {
-    const FIX: &str = "compare the program with docs/external/mover.md, and run the check again";
-    let mover = super::program(&args.exec, &args.args)?;
+    let program = super::program(args.exec.clone(), &args.args)?;
     let probe = args.probe.as_ref().map(|path| Exec::new(path, Vec::new()));
     let probe = probe
         .transpose()
         .map_err(|error| Failure::usage(error, "pass one executable file to --probe"))?;
+    if let Some(program) = program {
+        let fix = "compare the program with docs/external/mover.md, and run the check again";
+        return check(global, args, &program, probe.as_ref(), fix).await;
+    }
+    let nodes = ShardMover::new(global.dial()?);
+    let fix = "test the storage with annulus_shard::conformance, and run the check again";
+    match probe {
+        Some(probe) => check(global, args, &nodes, Some(&probe), fix).await,
+        None => check(global, args, &nodes, Some(&nodes), fix).await,
+    }
+}
+
+async fn check(
+    global: &Global,
+    args: &CheckArgs,
+    mover: &impl Perform,
+    probe: Option<&impl Probe>,
+    fix: &str,
+) -> Result {
     let config = Config {
         addresses: args.scratch.clone(),
         slot_bits: args.slot_bits,
         hash: args.hash,
         timeout: args.task_timeout,
     };
-    let started = Check::start(&mover, probe.as_ref(), config).await;
+    let started = Check::start(mover, probe, config).await;
     let mut check = started.map_err(|error| match error {
         CheckError::Unsuitable(_) => Failure::refused(
             one_line(&error),
             "start two empty stores, and name them with --scratch",
         ),
-        CheckError::Violation(_) => Failure::failed(one_line(&error), FIX),
+        CheckError::Violation(_) => Failure::failed(one_line(&error), fix),
     })?;
     let mut report = Report {
         cases: Vec::new(),
@@ -142,7 +163,7 @@ pub async fn run(global: &Global, args: &CheckArgs) -> Result {
         0 => Ok(()),
         failed => Err(Failure::failed(
             format!("{failed} of {} cases failed", report.cases.len()),
-            FIX,
+            fix,
         )),
     }
 }

@@ -101,8 +101,10 @@ impl CommonArgs {
         config.copy_timeout = self.copy_timeout;
         config.stop_timeout = self.stop_timeout.unwrap_or(config.stop_timeout);
         config.lease = self.lease.unwrap_or(config.lease);
+        let global = file.global(global)?;
         Ok(Daemon {
-            global: file.global(global)?,
+            dial: global.dial()?,
+            global,
             file,
             config,
             args: self,
@@ -123,11 +125,17 @@ fn default_name() -> String {
 pub struct Daemon {
     pub file: File,
     global: Global,
+    dial: Dial,
     config: Config,
     args: CommonArgs,
 }
 
 impl Daemon {
+    /// Reaches the ring's nodes, and refuses those that the daemon knows to be revoked.
+    pub fn node_dial(&self) -> Dial {
+        self.dial.for_nodes(&self.config.ring)
+    }
+
     /// Performs tasks until a signal arrives, or runs the survey that the flags ask for.
     pub async fn run(self, mut closing: Closing, performer: impl Perform) -> Result {
         let (global, ring) = (&self.global, &self.config.ring);
@@ -135,7 +143,7 @@ impl Daemon {
             let survey = survey::run(global, ring, &self.args.survey, &performer);
             return super::until_signal(closing, survey).await;
         }
-        let dial = global.dial()?;
+        let dial = self.dial.clone();
         let mover = Mover::new(
             global.admin_over(dial.clone())?,
             self.config.clone(),

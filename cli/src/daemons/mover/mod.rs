@@ -1,4 +1,4 @@
-//! `annulus mover`: performs the moves of an external ring by running a program.
+//! `annulus mover`: performs the moves of an external ring on nodes of `annulus-shard`, or by running a program.
 
 mod check;
 mod daemon;
@@ -10,11 +10,12 @@ mod survey;
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use annulus_mover::Exec;
+use annulus_shard::ShardMover;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 
 use self::daemon::CommonArgs;
-use super::{closing::Closing, config::required, keys};
+use super::{closing::Closing, keys};
 use crate::{
     exit::{Failure, Result},
     input::{Global, values::parse_timeout},
@@ -27,9 +28,11 @@ pub struct MoverArgs {
     #[command(subcommand)]
     command: Option<MoverCommand>,
     /// Program that performs each task; it runs as PROGRAM ARGS.. TASK, with JSON on standard input
+    ///
+    /// Without it, the ring's nodes must use the Rust library annulus-shard.
     #[arg(long, value_name = "PROGRAM")]
     exec: Option<PathBuf>,
-    /// Also run PROGRAM ARGS.. sizes, at most this often, to report each slot's bytes
+    /// Report each slot's bytes at most this often; with --exec, by running PROGRAM ARGS.. sizes
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     sizes: Option<Duration>,
     /// Arguments for the program
@@ -41,7 +44,7 @@ pub struct MoverArgs {
 
 #[derive(Debug, Subcommand)]
 enum MoverCommand {
-    /// Test a program on scratch members, with repeated, late and interrupted tasks
+    /// Test a program or a Rust service on scratch members, with repeated, late and interrupted tasks
     Check(check::CheckArgs),
 }
 
@@ -73,21 +76,34 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
     if args.args.is_empty() && (args.exec.is_none() || file.exec.is_none()) {
         args.args.extend(file.args.into_iter().map(OsString::from));
     }
-    let path = required(args.exec.or(file.exec), "--exec", "exec")?;
-    let mut program = program(path, &args.args)?;
-    if let Some(interval) = args.sizes.or(file.sizes) {
+    let sizes = args.sizes.or(file.sizes);
+    let Some(mut program) = program(args.exec.or(file.exec), &args.args)? else {
+        let mut nodes = ShardMover::new(daemon.node_dial());
+        if let Some(interval) = sizes {
+            nodes = nodes.with_sizes(interval);
+        }
+        return daemon.run(closing, nodes).await;
+    };
+    if let Some(interval) = sizes {
         program = program.with_sizes(interval);
     }
     daemon.run(closing, program).await
 }
 
-fn program(path: impl Into<PathBuf>, args: &[OsString]) -> Result<Exec> {
-    Exec::new(path, args.to_vec()).map_err(|error| {
-        Failure::usage(
-            error,
-            "pass one executable file, and its arguments last: --exec python3 -- mover.py",
-        )
-    })
+fn program(path: Option<PathBuf>, args: &[OsString]) -> Result<Option<Exec>> {
+    const USAGE: &str =
+        "pass one executable file, and its arguments last: --exec python3 -- mover.py";
+    match path {
+        Some(path) => match Exec::new(path, args.to_vec()) {
+            Ok(program) => Ok(Some(program)),
+            Err(error) => Err(Failure::usage(error, USAGE)),
+        },
+        None if args.is_empty() => Ok(None),
+        None => Err(Failure::usage(
+            "--exec is missing, but there are arguments for its program",
+            USAGE,
+        )),
+    }
 }
 
 /// Programs have their own process groups, so Ctrl-C ends them only by dropping `work`.
