@@ -19,7 +19,7 @@ struct Package {
     is_reflected: bool,
 }
 
-const PACKAGES: [Package; 3] = [
+const PACKAGES: [Package; 5] = [
     Package {
         include: "proto",
         source: "proto/annulus/v1",
@@ -31,6 +31,18 @@ const PACKAGES: [Package; 3] = [
         source: "stores/kv/proto",
         output: "stores/kv/src/generated",
         is_reflected: true,
+    },
+    Package {
+        include: "crates/shard/proto",
+        source: "crates/shard/proto",
+        output: "crates/shard/src/generated",
+        is_reflected: false,
+    },
+    Package {
+        include: "examples/counter",
+        source: "examples/counter",
+        output: "examples/counter/src/generated",
+        is_reflected: false,
     },
     Package {
         include: "stores/kv/examples/sharded_service",
