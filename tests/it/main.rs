@@ -7,6 +7,7 @@ mod guides;
 mod lifecycle;
 mod monitoring;
 mod nodes;
+mod own_service;
 mod rings;
 mod runbooks;
 mod security;

@@ -1,0 +1,182 @@
+//! The counter example, whose nodes use `annulus-shard`, under `annulus mover`.
+
+mod kills;
+mod load;
+mod rig;
+
+use std::fs;
+
+use annulus_counter::{node::Disk, subscriber::Counters};
+use annulus_tests::{
+    cluster::{CHANGE_TIMEOUT, Cluster, STARTUP_TIMEOUT, Setup},
+    ports,
+    wait::until,
+};
+
+use self::{
+    load::Load,
+    rig::{RING, Rig, node_process},
+};
+use crate::BINARY;
+
+#[test]
+fn the_service_is_short_and_says_nothing_about_moves() {
+    let source = include_str!("../../examples/counter/src/node.rs");
+    assert!(source.lines().count() <= 120);
+    for word in ["epoch", "token", "fence", "forward"] {
+        assert!(!source.to_lowercase().contains(word), "{word}");
+    }
+}
+
+#[test]
+fn the_examples_storage_passes_the_conformance_suite() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Disk::open(&dir.path().join("rows"));
+    annulus_shard::conformance::check(open, |number| number.to_string().into()).unwrap();
+}
+
+#[tokio::test]
+#[ignore = "runs several hundred durable tasks"]
+async fn the_service_passes_mover_check_without_a_program() {
+    let cluster = Cluster::set_up(BINARY, 1, Setup::default());
+    let addresses = [ports::free_endpoint(), ports::free_endpoint()];
+    let mut nodes = Vec::new();
+    for (name, address) in ["scratch1", "scratch2"].into_iter().zip(&addresses) {
+        nodes.push(
+            node_process(
+                cluster.dir(),
+                &cluster.endpoints,
+                "mover-check",
+                name,
+                address,
+            )
+            .await,
+        );
+    }
+    let ran = cluster
+        .annulus(&["mover", "check", "--scratch", &addresses.join(",")])
+        .await;
+    assert_eq!(
+        (ran.code, ran.stdout.matches("ok  ").count()),
+        (0, 9),
+        "{ran:?}"
+    );
+    assert!(
+        !ran.stdout.contains("no probe") && !ran.stdout.contains("without an identity"),
+        "{ran:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs a cluster under load"]
+async fn joins_drains_and_aborts_at_default_settings_fail_no_request() {
+    let mut rig = Rig::start("").await;
+    // A client and a node that are both cut off can follow only one move.
+    let load = Load::start(&rig, |first_owner| first_owner != rig::CUT_OFF).await;
+    rig.add_node("n4").await;
+    rig.cluster.run_change("join", RING, "n4").await;
+    rig.cluster.run_change("drain", RING, "n1").await;
+    rig.add_node("n5").await;
+    let (epoch, change) = (
+        rig.cluster.epoch(RING).await,
+        rig.cluster.change("join", RING, "n5").await,
+    );
+    until(CHANGE_TIMEOUT, "a switch", || async {
+        (rig.cluster.epoch(RING).await >= epoch + 3)
+            .then_some(())
+            .ok_or_else(String::new)
+    })
+    .await;
+    let _ = rig.run(&format!("ring pause {RING} --reason test")).await;
+    let _ = rig
+        .run(&format!("change abort {RING} {change} --detach"))
+        .await;
+    let _ = rig.run(&format!("ring resume {RING}")).await;
+    rig.settle().await;
+    assert_ne!(
+        rig.cluster.state_of(RING, "n5").await.as_deref(),
+        Some("active")
+    );
+    assert_eq!(load.finish(&rig).await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs a cluster"]
+async fn check_reports_a_restored_and_a_wiped_node_and_a_survey_recovers_the_ring() {
+    let mut rig = Rig::start("--slot-bits 4").await;
+    let client = rig.cluster.client(RING).await;
+    let mut counters = Counters::new(client.clone());
+    let keys: Vec<String> = (0..60).map(|number| number.to_string()).collect();
+    for key in &keys {
+        counters.add(key).await.unwrap();
+    }
+    let (file, backup) = (
+        rig.cluster.dir().join("n1"),
+        rig.cluster.dir().join("backup"),
+    );
+    rig.restart("n1", || assert!(fs::copy(&file, &backup).unwrap() > 0))
+        .await;
+    rig.add_node("n4").await;
+    rig.cluster.run_change("join", RING, "n4").await;
+    for key in &keys {
+        counters.add(key).await.unwrap();
+    }
+
+    let current = rig.cluster.dir().join("current");
+    rig.restart("n1", || fs::rename(&file, &current).unwrap())
+        .await;
+    reports(&rig, "it has lost its records").await;
+    rig.restart("n1", || fs::rename(&backup, &file).unwrap())
+        .await;
+    reports(&rig, "although another member owns them").await;
+    rig.restart("n1", || fs::rename(&current, &file).unwrap())
+        .await;
+
+    let _ = rig.run(&format!("ring recover {RING} --begin")).await;
+    let (members, surveys) = (
+        rig.cluster.dir().join("members"),
+        rig.cluster.dir().join("surveys"),
+    );
+    let lines = rig
+        .nodes
+        .iter()
+        .map(|(name, node)| format!("{name},{}\n", node.address));
+    fs::write(&members, lines.collect::<String>()).unwrap();
+    let surveyed = rig
+        .run(&format!(
+            "mover --ring {RING} --survey {}",
+            members.display()
+        ))
+        .await;
+    fs::write(&surveys, surveyed).unwrap();
+    let _ = rig
+        .run(&format!(
+            "ring recover {RING} --surveys {} --adopt",
+            surveys.display()
+        ))
+        .await;
+    for key in &keys {
+        let read = || async {
+            counters
+                .clone()
+                .get(key)
+                .await
+                .map_err(|status| status.to_string())
+        };
+        assert_eq!(
+            until(STARTUP_TIMEOUT, "the counter", read).await,
+            2,
+            "{key}"
+        );
+    }
+}
+
+async fn reports(rig: &Rig, finding: &str) {
+    until(STARTUP_TIMEOUT, finding, || async {
+        let ran = rig.cluster.annulus(&["check"]).await;
+        (ran.code != 0 && ran.stdout.contains(finding))
+            .then_some(())
+            .ok_or(ran.stdout)
+    })
+    .await;
+}

@@ -1,0 +1,29 @@
+//! The example's node, which ends with its test: `counter_under_test ENDPOINTS RING NAME ADDRESS FILE`.
+
+use annulus_client::Client;
+use annulus_shard::{BoxError, Config};
+use tokio::{io, net::TcpListener};
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [endpoints, ring, name, address, file, ..] = &args[..] else {
+        return Err("expected ENDPOINTS RING NAME ADDRESS FILE".into());
+    };
+    let client = Client::builder(ring)
+        .endpoints(endpoints.split(','))
+        .connect_lazy()?;
+    let (config, listener) = (
+        Config::new(name.parse()?),
+        TcpListener::bind(address).await?,
+    );
+    tokio::spawn(async {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink()).await;
+        std::process::exit(0);
+    });
+    if let Err(error) = annulus_counter::node::run(client, config, listener, file.as_ref()).await {
+        eprintln!("{error}");
+    }
+    // The runtime would wait for standard input.
+    std::process::exit(1)
+}
