@@ -25,6 +25,7 @@ mod place;
 mod reader;
 mod report;
 mod setup;
+mod shard;
 mod stand_ins;
 mod state_hash;
 mod storage;
@@ -35,11 +36,11 @@ mod watch;
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover|external [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover|external|shard [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
-  of commit: latency throughput killed frozen; of cutover: hash single wide;
+  of commit: latency throughput killed frozen; of cutover: hash single wide; of shard: layer move;
   of storage: start double writes memory join growth resume scans lifecycle, sizes in MB, and the
   duration of a slow scan, such as 60s (scans needs strace)
   ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet and storage to compare with";
@@ -62,6 +63,8 @@ fn main() {
         Some("storage") => Some(storage::measure),
         Some("cutover") => Some(cutover::measure),
         Some("external") => Some(external::measure),
+        Some("shard") => Some(shard::measure),
+        Some(shard::NODE) => return shard::serve(arguments),
         Some("watch") => Some(watch::measure),
         Some("watch-tls") => Some(watch::measure_tls),
         Some(crowd::NAME) => crowd::read(arguments),
