@@ -19,7 +19,7 @@ const INTRODUCTION: &str = "# Metrics reference
 
 Generated from running daemons by `cargo x golden`. [Monitoring](../operations/monitoring.md) explains how to scrape and
 read these metrics. In metric names, `range` means slot. A metric with labels appears only once it has a value.
-The metrics of the [Redis gateway](../redis/reference.md#metrics) and the [mover](../external/mover.md#metrics) are listed on their own pages.
+The metrics of the [Redis gateway](../redis/reference.md#metrics), the [mover](../external/mover.md#metrics) and [`annulus-shard`](../external/rust.md#metrics) are listed on their own pages.
 ";
 
 /// Metrics that appear only after a periodic report, with the role that exports them.
