@@ -6,8 +6,8 @@ use smallvec::SmallVec;
 
 use super::Peer;
 use crate::{
-    Endpoint, Epoch, Generation, Handle, Incarnation, Lookup, NodeId, RangeSets, RingName,
-    SessionId, Slot, Step, Zone,
+    Availability, Endpoint, Epoch, Generation, Handle, Incarnation, Lookup, NodeId, RangeSets,
+    RingName, SessionId, Slot, Step, Zone,
 };
 
 /// A node's current view of the ring. It is immutable; the agent replaces it atomically.
@@ -193,6 +193,8 @@ impl NodeView {
 
     /// The nodes that must receive a write, including this one. An incoming replica has `session` set
     /// until the switch, when its replica becomes live.
+    ///
+    /// It includes nodes that are marked down. A cache can use [`Self::available_write_set`] instead.
     #[must_use]
     pub fn write_set(&self, slot: Slot) -> Vec<Peer> {
         let sets = self.sets(slot);
@@ -211,5 +213,24 @@ impl NodeView {
                 self.peer(*handle, session)
             })
             .collect()
+    }
+
+    /// [`Self::write_set`] without the nodes that are marked down. The owner stays even if it is down.
+    ///
+    /// Use it only if the omitted nodes discard or repair their replicas before they serve again. The agent
+    /// does that for a `CacheStore`. A write on a durable ring needs its quorums, whichever nodes are down.
+    #[must_use]
+    pub fn available_write_set(&self, slot: Slot) -> Vec<Peer> {
+        let owner = self.sets(slot).owner();
+        let is_up = |handle| {
+            let member = self
+                .lookup
+                .as_ref()
+                .and_then(|lookup| lookup.member(handle));
+            member.is_some_and(|member| member.availability == Availability::Up)
+        };
+        let mut peers = self.write_set(slot);
+        peers.retain(|peer| Some(peer.handle) == owner || is_up(peer.handle));
+        peers
     }
 }
