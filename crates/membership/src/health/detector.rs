@@ -161,8 +161,13 @@ impl Reports {
         let is_rebuilt =
             std::mem::replace(&mut watched.incarnation, member.incarnation) != member.incarnation;
         watched.planned = planned || (watched.down && (watched.planned || is_rebuilt));
+        // A proposal to mark a cache node down can commit after the node has recovered. Writers then skip it, so
+        // it must see that epoch before it is marked up.
+        let adopted = self.nodes.get(&member.node_id).map(|report| report.adopted);
+        let down_epoch = ring.down_epochs.get(&member.node_id);
+        let is_unaware = down_epoch.is_some_and(|down_epoch| adopted < Some(*down_epoch));
         if !watched.down {
-            if unresponsive_ms >= down_ms {
+            if unresponsive_ms >= down_ms || is_unaware {
                 if !planned {
                     watched.hold_down_ms = (watched.hold_down_ms * 2).min(HOLD_DOWN_MAX_MS);
                 }

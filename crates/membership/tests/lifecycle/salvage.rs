@@ -6,7 +6,7 @@ use annulus_membership::{
     Change, ChangeId, ChangePhase, Evidence, ForcedRemoval, PinKind, Rejection, RingCommand,
     RingConfig, Spans, WarmUp, reports::WarmUpLoss,
 };
-use annulus_ring::{FeatureLevel, NodeId, Slot, Step, Strategy};
+use annulus_ring::{Availability, FeatureLevel, NodeId, Slot, Step, Strategy};
 
 use super::{
     availability::{id, is_up, run},
@@ -284,4 +284,32 @@ fn status_neither_counts_a_dead_source_nor_asks_twice_for_a_removal() {
         world.change(Change::Remove { node, removal }).unwrap();
     }
     assert!(!is_suspended(&world));
+}
+
+#[test]
+fn a_node_whose_marking_commits_late_is_marked_up_only_after_it_has_seen_itself_down() {
+    let mut world = soaking(NEWEST, Strategy::Slots, "join x");
+    world.falls_silent(&id("d"));
+    run(&mut world, 13_000, |_, _| ());
+    revive(&mut world);
+    run(&mut world, 40_000, |_, _| ());
+    assert!(is_up(&world, "d"));
+
+    // A proposal that has timed out can still commit, after the leader has changed its mind.
+    let before = world.ring_state().epoch;
+    let late = RingCommand::Availability {
+        node: id("d"),
+        incarnation: world.nodes[&id("d")].incarnation,
+        availability: Availability::Down,
+        others: Vec::new(),
+    };
+    world.ring_command(late).unwrap();
+    run(&mut world, 2_000, |node, report| {
+        if node == "d" {
+            report.adopted = before;
+        }
+    });
+    assert!(!is_up(&world, "d"));
+    run(&mut world, 70_000, |_, _| ());
+    assert!(is_up(&world, "d"));
 }
