@@ -16,6 +16,7 @@ thread_local! {
     /// The number of records that fill a page or chunk, if the simulation has lowered it.
     static PAGE_RECORDS: Cell<Option<usize>> = const { Cell::new(None) };
     static PAGED_COPIES: Cell<PagedCopies> = Cell::default();
+    static ACK_DELAY: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
 /// How long a small page takes to read. Without it, a copy would end before a fault could interrupt it.
@@ -79,6 +80,19 @@ pub(crate) async fn before_page(has_cursor: bool) {
         counts.later_pages += 1;
         PAGED_COPIES.set(counts);
         tokio::time::sleep(SMALL_PAGE_DELAY).await;
+    }
+}
+
+/// Makes the agents on this thread take `delay` to acknowledge an epoch, as they do on a large ring.
+#[doc(hidden)]
+pub fn delay_acks(delay: Duration) {
+    ACK_DELAY.set(Some(delay));
+}
+
+/// Waits after [`delay_acks`].
+pub(crate) async fn before_ack() {
+    if let Some(delay) = ACK_DELAY.get() {
+        tokio::time::sleep(delay).await;
     }
 }
 
