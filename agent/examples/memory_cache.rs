@@ -44,6 +44,7 @@ impl CacheStore for MemoryCache {
         Ok(())
     }
 
+    /// Also called for slots that this node keeps, if writers have left it out while it was down.
     fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
         let is_purged = |key: &[u8]| view.slot(key).is_some_and(|slot| slots.contains(&slot));
         self.entries().retain(|key, _| !is_purged(key));
@@ -56,8 +57,8 @@ impl MemoryCache {
         self.entries.lock().expect("no holder panics")
     }
 
-    /// Serves the keys that this node owns. A real cache would send a write of a moving slot to
-    /// both nodes; this one rejects it.
+    /// Serves the keys that this node owns. A real cache would send a write to every node of the
+    /// slot's available write set; this one rejects a write that another node must receive.
     fn answer(&self, line: &str) -> String {
         let (key, value) = match Vec::from_iter(line.splitn(3, ' '))[..] {
             ["get", key] => (key.as_bytes(), None),
@@ -75,7 +76,7 @@ impl MemoryCache {
                 Some(value) => value.escape_ascii().to_string(),
                 None => "miss".to_owned(),
             },
-            Some(_) if view.sets(slot).step.is_some() => "moving; retry".to_owned(),
+            Some(_) if view.available_write_set(slot).len() > 1 => "moving; retry".to_owned(),
             Some(value) => {
                 entries.insert(Bytes::copy_from_slice(key), value.into());
                 "ok".to_owned()

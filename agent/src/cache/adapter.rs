@@ -31,6 +31,14 @@ impl Catalog {
         held.then_some(()).ok_or(StoreError::Missing { slot, copy })
     }
 
+    /// The guard's view. Fails until the store has called [`Self::follow`].
+    fn require_view(&self, doing: &'static str) -> Result<Arc<NodeView>> {
+        self.view().ok_or_else(|| StoreError::Backend {
+            doing,
+            source: "the catalog has no view; call Catalog::follow".into(),
+        })
+    }
+
     /// Calls `delete` for those of `slots` whose first replica, if any, satisfies `is_stale`.
     fn delete_entries(
         &self,
@@ -133,10 +141,7 @@ impl<C: CacheStore> RangeStore for C {
 
     fn read_cut(&self, slot: Slot) -> Result<Cut> {
         let position = self.last_position(slot)?;
-        let view = self.catalog().view().ok_or_else(|| StoreError::Backend {
-            doing: "scan entries",
-            source: "the catalog has no view; call Catalog::follow".into(),
-        })?;
+        let view = self.catalog().require_view("scan entries")?;
         let record = move |(key, value)| Record {
             key,
             version: position,
@@ -256,6 +261,15 @@ impl<C: CacheStore> RangeStore for C {
 
     fn give_up(&self, _: Slot, _: Copy, _: Vec<Stray>) -> Result {
         Ok(())
+    }
+
+    fn needs_purges(&self) -> bool {
+        !C::PURGES_ITSELF
+    }
+
+    fn purge_outdated(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result {
+        self.catalog().require_view("purge entries")?;
+        self.purge(view, slots)
     }
 
     fn warm_up(&self, session: SessionId, slot: Slot) -> Option<WarmUp> {

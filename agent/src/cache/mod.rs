@@ -28,11 +28,18 @@ pub type Entries = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> +
 
 /// A cache whose entries the agent moves between nodes. [`NodeView::slot`] gives a key's slot.
 ///
+/// Send each write to [`NodeView::available_write_set`]. That leaves out the nodes that are marked down, so
+/// the agent of such a node [purges](Self::purge) the slots that may have missed writes.
+///
 /// Calls may block, run concurrently and be repeated. After an error, the agent retries.
 pub trait CacheStore: Send + Sync + 'static {
     /// Whether the store fills incoming slots through [`Self::warm_up`]. It then tracks their
     /// progress and clears their old entries itself, so [`Self::reset`] is not called for them.
     const WARMS_ITSELF: bool = false;
+
+    /// Whether the store deletes the entries that may have missed writes by itself, before it serves them.
+    /// The agent then calls [`Self::purge`] only for slots that this node no longer holds.
+    const PURGES_ITSELF: bool = false;
 
     /// The catalog that this store was created with.
     fn catalog(&self) -> &Catalog;
@@ -50,7 +57,10 @@ pub trait CacheStore: Send + Sync + 'static {
         entries: Vec<(Bytes, Bytes)>,
     ) -> Result<(), StoreError>;
 
-    /// Deletes the entries of `slots`, which this node no longer holds.
+    /// Deletes the entries of `slots`, which this node no longer holds, or which may have missed writes.
+    ///
+    /// In the second case the node keeps the slots, and the guard adopts `view` only after this call has
+    /// succeeded. The entries must be gone by then, and must stay gone if the store survives a restart.
     fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError>;
 
     /// Deletes entries left from an earlier assignment of `slots`, before this node receives them.

@@ -1,6 +1,6 @@
 //! The methods that a store implements.
 
-use std::pin::Pin;
+use std::{collections::BTreeSet, pin::Pin};
 
 use annulus_ring::{Endpoint, Epoch, Position, SessionId, Slot, admission::NodeView};
 
@@ -307,6 +307,21 @@ pub trait RangeStore: Send + Sync + 'static {
     /// replicate its writes to a quorum, and implement [`Self::collect`] and [`Self::clear_live`]. Must not block.
     fn can_repair_cache(&self) -> bool {
         false
+    }
+
+    /// Whether the agent calls [`Self::purge_outdated`] on a cache ring. Must not block.
+    fn needs_purges(&self) -> bool {
+        false
+    }
+
+    /// Deletes the entries of `slots`, which may have missed writes while this node was marked down. The replicas
+    /// stay open. The agent calls this before the guard adopts `view`, while no other call runs.
+    ///
+    /// # Errors
+    /// The agent keeps its previous view, reports the error and retries every second.
+    fn purge_outdated(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
+        let _ = (view, slots);
+        Ok(())
     }
 
     /// Atomically and durably replaces the slot's live replica, if any, with an empty one that has no watermark.

@@ -35,6 +35,8 @@ pub struct Reported {
     pub behind: u32,
     pub free_bytes: u64,
     pub problem: Option<v1::Problem>,
+    pub store_reset: Option<v1::StoreReset>,
+    pub warm_up_loss: Option<v1::WarmUpLoss>,
     pub unreached: Vec<v1::Unreached>,
     pub retained: BTreeMap<u64, Vec<u32>>,
     pub hellos: Vec<v1::Hello>,
@@ -71,6 +73,9 @@ pub struct Script {
     pub rebuilds: bool,
     /// The members that are marked down.
     pub down: Vec<&'static str>,
+    pub marked_down: Vec<v1::MarkedDown>,
+    pub generation: u64,
+    pub kept_generation: u64,
     pub permits: bool,
     /// Whether responses to `ConfirmPermit` are held back.
     pub permits_late: bool,
@@ -141,6 +146,9 @@ impl Leader {
             rejects_only: None,
             rebuilds: false,
             down: Vec::new(),
+            marked_down: Vec::new(),
+            generation: 1,
+            kept_generation: 0,
             permits: true,
             permits_late: false,
             frozen: BTreeSet::new(),
@@ -265,7 +273,7 @@ impl Leader {
             format: annulus_ring::snapshot::FORMAT,
             cluster_id: ClusterId(CLUSTER),
             ring: RingName::new("r").unwrap(),
-            generation: Generation(1),
+            generation: Generation(script.generation),
             epoch: Epoch(script.epoch),
             previous_checksum: script.previous,
             created_at_ms: 0,
@@ -305,6 +313,8 @@ impl Leader {
         script.previous = encoded.checksum;
         script.view = Some(v1::View {
             converting: script.converting,
+            marked_down: script.marked_down.clone(),
+            kept_generation: script.kept_generation,
             begun_empty: script.begun_empty.clone(),
             snapshot: Some(encoded.message()),
             reigns: script.reigns.clone(),
@@ -420,6 +430,8 @@ impl Leader {
             known.behind = report.behind_ranges;
             known.free_bytes = report.free_bytes;
             known.problem = report.problem;
+            known.store_reset = report.store_reset;
+            known.warm_up_loss = report.warm_up_loss;
             known.unreached = report.unreached;
             known.retained = report
                 .retained

@@ -23,6 +23,7 @@ mod layers;
 mod leader;
 mod load;
 mod lost_store;
+mod missed_writes;
 mod node;
 mod outage;
 mod pause;

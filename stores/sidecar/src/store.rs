@@ -24,6 +24,8 @@ fn no_records<T>() -> Result<T> {
 
 impl CacheStore for Shared {
     const WARMS_ITSELF: bool = true;
+    /// `commit_epoch` has the service delete those slots.
+    const PURGES_ITSELF: bool = true;
 
     fn catalog(&self) -> &Catalog {
         &self.catalog

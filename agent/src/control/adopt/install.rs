@@ -113,6 +113,9 @@ impl Adopter {
         let known = self.shared.identity.get();
         let own = self.own_handle(view);
         self.remember_cut(view).await?;
+        if let Some(own) = own {
+            self.purge_missed_writes(view, own).await?;
+        }
         let mut unheld = BTreeSet::new();
         // The service of an exclusive ring tracks its own slots.
         if !view.terms.exclusive
@@ -184,6 +187,7 @@ impl Adopter {
             drained.await;
             quiet.await;
             caught_up.await;
+            simulated::before_ack().await;
         }));
         let was_member = self
             .current

@@ -40,6 +40,7 @@ mod assign;
 mod convert;
 mod direct;
 mod install;
+mod missed_writes;
 mod owners;
 mod replicas;
 mod seals;
@@ -129,6 +130,8 @@ pub(crate) struct Adopter {
     has_had_leader: bool,
     /// On an exclusive ring: batches up to this ID began before this process's first directive.
     inherited_batches: Option<u64>,
+    /// On a cache ring: the last view that this process has checked for missed writes.
+    checked: Option<missed_writes::Checked>,
 }
 
 #[derive(Clone)]
@@ -161,6 +164,7 @@ impl Adopter {
             is_refused: false,
             has_had_leader: false,
             inherited_batches: None,
+            checked: None,
         }
     }
 

@@ -321,6 +321,9 @@ impl RedisStore {
 }
 
 impl CacheStore for RedisStore {
+    /// The fence does so in `begin_epoch`, because clients reach Redis without the agent.
+    const PURGES_ITSELF: bool = true;
+
     fn catalog(&self) -> &Catalog {
         &self.inner.catalog
     }
