@@ -20,6 +20,8 @@ pub enum Entries {
     Kept,
     /// The agents of cache servers delete them, for this reason.
     Purged(String),
+    /// The ring has no cache servers. Nodes that embed a `CacheStore` delete those of replicated slots, for this reason.
+    PurgedIfEmbedded(String),
 }
 
 impl Display for Entries {
@@ -30,6 +32,11 @@ impl Display for Entries {
                 f,
                 "adopting empties every cache server of the ring, because {reason}; services behind \
                  sidecars keep their state"
+            ),
+            Self::PurgedIfEmbedded(reason) => write!(
+                f,
+                "kv nodes keep their entries; adopting empties the replicated slots of a CacheStore, \
+                 because {reason}"
             ),
         }
     }
@@ -53,8 +60,12 @@ pub(super) fn decide(
         // An earlier value stays, because a server may have been unreachable since the last recovery.
         ring.kept_generation = ring.generation;
     }
-    let reason = doubt.filter(|_| ring.empties_servers());
-    Some(reason.map_or(Entries::Kept, Entries::Purged))
+    let is_replicated = ring.replication().rf > 1 || ring.transition.is_some();
+    Some(match doubt {
+        Some(reason) if ring.empties_servers() => Entries::Purged(reason),
+        Some(reason) if is_replicated => Entries::PurgedIfEmbedded(reason),
+        Some(_) | None => Entries::Kept,
+    })
 }
 
 /// Why entries may be stale. Reasons that waiting cannot remove come first.

@@ -525,6 +525,18 @@ fn the_recovery_preview_warns_of_no_purge_on_a_ring_without_redis() {
 }
 
 #[test]
+fn the_recovery_preview_says_that_an_embedded_cache_loses_its_replicated_slots() {
+    let mut world = cache(5, None);
+    let state = world.state.clone().restored(NOW_MS);
+    world.join("c").unwrap();
+    world.run_until("the transition", |world| world.step().is_some());
+    let nodes = ["a", "b", "c"].map(|node| report(&world, node));
+    let assessment = assess(&state, &name(), &nodes, Some(&view(&world))).unwrap();
+    let entries = assessment.entries.unwrap();
+    assert!(matches!(entries, Entries::PurgedIfEmbedded(_)), "{entries}");
+}
+
+#[test]
 fn entries_stay_valid_through_several_recoveries_but_not_past_one_that_purged() {
     let mut world = cache(5, Some("redis:6379"));
     let (backup, first) = (world.state.clone(), world.ring_state().generation);
