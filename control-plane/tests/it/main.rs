@@ -18,6 +18,7 @@ mod divergence;
 mod earlier;
 mod external;
 mod foreign_keys;
+mod full_reports;
 mod health;
 mod initialization;
 mod largest_ring;

@@ -291,7 +291,19 @@ impl Session {
                 return Some(End::refused(ApiError::field("message", reason), true));
             }
         };
-        (!is_current).then_some(End::Leader)
+        (!is_current || self.needs_full_report()).then_some(End::Leader)
+    }
+
+    /// Whether the agent must reconnect, which makes an agent of any release send a full report.
+    fn needs_full_report(&self) -> bool {
+        let (ring, node) = (&self.hello.ring, &self.hello.node_id);
+        let is_needed = self
+            .stream
+            .with_reports(|reports| reports.needs_full_report(node));
+        if is_needed == Some(true) {
+            tracing::debug!(%ring, %node, "closing control stream to get a full report");
+        }
+        is_needed == Some(true)
     }
 
     /// Requests a leadership confirmation for a heartbeat, if the ring has a safety window. A heartbeat

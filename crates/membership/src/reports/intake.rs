@@ -41,6 +41,14 @@ impl Reports {
         }
     }
 
+    /// Whether the leader must end the node's stream, because only a new one begins with a full report. That
+    /// waits until the node has adopted the last conversion, or the leader would discard the full report too.
+    #[must_use]
+    pub fn needs_full_report(&self, node: &NodeId) -> bool {
+        let report = self.nodes.get(node);
+        report.is_some_and(|report| report.is_incomplete && report.adopted >= self.converted)
+    }
+
     /// Merges a report. Late and repeated reports are harmless: the adopted epoch never falls, an older
     /// copy attempt never replaces a newer one, and an outdated list of retained replicas is ignored.
     pub fn take(&mut self, node: &NodeId, report: Report, now_ms: u64) {
@@ -66,7 +74,8 @@ impl Reports {
         known.stopping_ms = known.stopping_ms.or(report.stopping_ms);
         known.store_outlives_agent = report.store_outlives_agent;
         if report.adopted < self.converted {
-            // The node reconnects and sends a full report once it has adopted the conversion.
+            // The slot numbers may be obsolete. Every report repeats all else, but not the replicas' progress.
+            known.is_incomplete |= !report.slots.is_empty();
             return;
         }
         let is_late = report.adopted < known.adopted;

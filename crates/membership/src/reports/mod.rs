@@ -1,7 +1,8 @@
 //! The nodes' reports to the leader. They are kept in its memory and never enter the log.
 //!
 //! A node persists every fact before it reports it, and opens every control stream with a full report. A
-//! new leader therefore needs nothing from its predecessor's memory.
+//! new leader therefore needs nothing from its predecessor's memory. Code that drops a report which is
+//! still valid must set [`NodeReport::is_incomplete`].
 
 pub(crate) mod assignments;
 pub(crate) mod batches;

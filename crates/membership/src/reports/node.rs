@@ -26,6 +26,8 @@ pub struct NodeReport {
     pub adopted: Epoch,
     /// The epoch that it had adopted at the handshake. No report on this stream is older.
     pub connected_at_epoch: Epoch,
+    /// Whether the leader has dropped something that the node will not repeat on this stream.
+    pub is_incomplete: bool,
     /// The progress of its replicas, by (session, slot). Session 0 holds the live replicas.
     pub slots: BTreeMap<(SessionId, Slot), ReplicaProgress>,
     /// The digests that it computed as an owner, by session and then by (slot, receiving node).
@@ -354,6 +356,7 @@ impl NodeReport {
             heard_ms: self.heard_ms,
             adopted: self.adopted,
             connected_at_epoch: self.connected_at_epoch,
+            is_incomplete: true,
             copied_bytes: self.copied_bytes,
             free_bytes: self.free_bytes,
             reserve_bytes: self.reserve_bytes,
