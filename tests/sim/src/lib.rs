@@ -19,6 +19,7 @@ pub mod copies;
 pub mod damage;
 pub mod dead_cache;
 pub mod disk;
+pub mod empty_start;
 pub mod exclusive;
 pub mod export;
 pub mod external;

@@ -13,6 +13,7 @@
 mod balancer;
 mod batches;
 mod contained;
+mod empty_starts;
 mod external;
 mod gate;
 mod latency;
@@ -118,6 +119,7 @@ fn every_promise_holds() {
         assert_eq!(standing.broken, None);
         let scenario = annulus_sim::refill::Scenario::of(seed);
         assert_eq!(refills::run(seed, scenario, Record::printed()).broken, None);
+        assert_eq!(empty_starts::run(seed, Record::printed()).broken, None);
         if seed.is_multiple_of(contained::DEAD_CACHE_STRIDE) {
             let run = contained::run_dead_cache(seed, Record::printed());
             assert_eq!(run.broken, None);
