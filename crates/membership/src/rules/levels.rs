@@ -249,9 +249,12 @@ const LEVEL_6: Rules = Rules {
     recovery_reason: recovered,
     ..LEVEL_5
 };
+/// Not released yet.
+const LEVEL_7: Rules = LEVEL_6;
 
-const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] =
-    [LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6];
+const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [
+    LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7,
+];
 
 const _: () = assert!(
     RULES[RULES.len() - 1].placement_version == ASSIGNER_VERSION,
