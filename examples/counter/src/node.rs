@@ -30,7 +30,9 @@ impl Disk {
     }
 
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Bytes>> {
-        let row = self.0.begin_read()?.open_table(ROWS)?.get((slot.0, key))?;
+        // The table must outlive the row, or redb may reuse its page.
+        let table = self.0.begin_read()?.open_table(ROWS)?;
+        let row = table.get((slot.0, key))?;
         Ok(row.map(|value| Bytes::copy_from_slice(value.value())))
     }
 
