@@ -57,7 +57,8 @@ impl Handle {
 }
 
 /// A member's lifecycle state. It is a summary for operators: only a slot's read and write sets determine
-/// what a node may do with that slot.
+/// what a node may do with that slot. External and exclusive rings switch a few slots at a time, so there a
+/// `CatchingUp` member already serves the slots that have switched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
