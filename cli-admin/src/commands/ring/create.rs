@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use annulus_client::{AdminClient, AdminError};
+use annulus_membership::condition::suited_members;
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingKind, RingName};
 use clap::{ArgGroup, Args, ValueEnum, builder::NonEmptyStringValueParser, value_parser};
@@ -250,10 +251,24 @@ pub(super) async fn create(global: &Global, admin: &AdminClient, args: &CreateAr
         render::print_notes(&[note.to_owned()]);
         return Err(failure);
     }
+    render::print_notes(&[slot_count_note(args)]);
     if args.bootstrap_with.is_empty() {
         return print_done(global, &args.ring, "created", &created);
     }
     bootstrap_created(global, admin, args).await
+}
+
+fn slot_count_note(args: &CreateArgs) -> String {
+    let slots = 1_u64 << args.slot_bits;
+    let members = suited_members(args.slot_bits, args.layout == "slots");
+    let note = format!("{slots} slots suit up to {members} member(s)");
+    if args.external || args.exclusive {
+        format!(
+            "{note}; the slot count cannot change, so a larger ring must be created with a higher --slot-bits"
+        )
+    } else {
+        note
+    }
 }
 
 /// Bootstraps the ring that `ring create --bootstrap-with` has created.

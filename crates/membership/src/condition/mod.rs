@@ -9,6 +9,7 @@ mod external;
 mod nodes;
 mod ring;
 mod sentence;
+mod slot_count;
 mod transition;
 
 use std::collections::BTreeSet;
@@ -20,6 +21,7 @@ pub use self::{
     code::Code,
     copies::{CacheCopies, cache_copies},
     external::store_notices,
+    slot_count::suited_members,
 };
 use crate::{
     health::{Fault, Health, Purpose},
