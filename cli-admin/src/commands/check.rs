@@ -172,9 +172,17 @@ async fn examine_unboxed(
     if unreachable > 0 {
         // The leader's counts treat these owners as up.
         replication.raise_to(&reachability);
+        // Its other outages may overlap with these slots, but those of another owner cannot.
+        let known: u64 = current_rings(&cluster)
+            .into_iter()
+            .flat_map(conditions)
+            .filter(|(code, _)| *code == Code::OwnerUnreachable)
+            .map(|(_, outage)| u64::from(outage.slot_count))
+            .sum();
         replication.summary = format!(
-            "{} ring(s); slots unavailable: at least {unreachable}",
-            cluster.rings.len()
+            "{} ring(s); slots unavailable: at least {}",
+            cluster.rings.len(),
+            unreachable + known
         );
     }
     Ok(Report::new([

@@ -105,6 +105,26 @@ struct Slow {
     open_ms: Wide,
     /// The age of the watcher's snapshot, as last reported.
     age_ms: Option<Wide>,
+    /// The time since that report. Servers of 0.5.0 and earlier omit it.
+    reported_ms_ago: Option<Wide>,
+}
+
+impl Slow {
+    /// A frozen watcher stops reporting, so its snapshot's age means nothing without the report's.
+    fn last_report(&self) -> String {
+        let when = match self.reported_ms_ago {
+            Some(ago) => format!("{} ago", span(ago.0)),
+            None => "at an unknown time".to_owned(),
+        };
+        match (self.age_ms, self.reported_ms_ago) {
+            (Some(age), _) => format!(
+                "; last reported {when}, when its snapshot was {} old",
+                span(age.0)
+            ),
+            (None, Some(_)) => format!("; last reported {when}"),
+            (None, None) => String::new(),
+        }
+    }
 }
 
 impl Adopted {
@@ -123,6 +143,7 @@ impl Adopted {
                 applied: Wide(watcher.applied),
                 open_ms: Wide(watcher.open_ms),
                 age_ms: watcher.age_ms.map(Wide),
+                reported_ms_ago: watcher.reported_ms_ago.map(Wide),
             }));
         }
         slowest.sort_by_key(|slow| (slow.applied, slow.address.clone()));
@@ -221,10 +242,7 @@ impl Render for Adopted {
                 slow.address,
                 slow.server,
                 span(slow.open_ms.0),
-                slow.age_ms.map_or_else(String::new, |age| format!(
-                    ", its snapshot {} old",
-                    span(age.0)
-                ))
+                slow.last_report()
             )?;
         }
         Ok(())
@@ -243,6 +261,7 @@ mod tests {
             applied,
             open_ms: 90_000,
             age_ms: (applied == 7).then_some(2_000),
+            reported_ms_ago: (name == "late").then_some(40_000),
         };
         let adoption = |epoch, adopted, slowest| v1::Adoption {
             epoch,
@@ -290,8 +309,8 @@ mod tests {
              FORK: odd (10.0.0.2:5) held a different snapshot at epoch 6 than b:1, 30.0 s ago; \
              restart it without its snapshot cache and report this as a bug\n\
              mute (10.0.0.1:5) has not reported an epoch, connected to b:1 for 1 min 30 s\n\
-             late (10.0.0.1:5) is at epoch 7, connected to a:1 for 1 min 30 s, its snapshot 2.0 s old\n\
-             old (10.0.0.1:5) is at epoch 7, connected to b:1 for 1 min 30 s, its snapshot 2.0 s old\n"
+             late (10.0.0.1:5) is at epoch 7, connected to a:1 for 1 min 30 s; last reported 40.0 s ago, when its snapshot was 2.0 s old\n\
+             old (10.0.0.1:5) is at epoch 7, connected to b:1 for 1 min 30 s; last reported at an unknown time, when its snapshot was 2.0 s old\n"
         );
     }
 }

@@ -4126,7 +4126,9 @@ type Watcher struct {
 	// Time since the watcher's stream opened.
 	OpenMs uint64 `protobuf:"varint,4,opt,name=open_ms,json=openMs,proto3" json:"open_ms,omitempty"`
 	// The age of the watcher's snapshot, as last reported. Absent = not reported.
-	AgeMs         *uint64 `protobuf:"varint,5,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
+	AgeMs *uint64 `protobuf:"varint,5,opt,name=age_ms,json=ageMs,proto3,oneof" json:"age_ms,omitempty"`
+	// Time since the watcher's last report. Absent = it has sent none, or the server is version 0.5.0 or older.
+	ReportedMsAgo *uint64 `protobuf:"varint,6,opt,name=reported_ms_ago,json=reportedMsAgo,proto3,oneof" json:"reported_ms_ago,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4192,6 +4194,13 @@ func (x *Watcher) GetOpenMs() uint64 {
 func (x *Watcher) GetAgeMs() uint64 {
 	if x != nil && x.AgeMs != nil {
 		return *x.AgeMs
+	}
+	return 0
+}
+
+func (x *Watcher) GetReportedMsAgo() uint64 {
+	if x != nil && x.ReportedMsAgo != nil {
+		return *x.ReportedMsAgo
 	}
 	return 0
 }
@@ -5695,14 +5704,16 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12(\n" +
 	"\x04held\x18\x03 \x01(\v2\x14.annulus.v1.EpochRefR\x04held\x12\x15\n" +
-	"\x06ago_ms\x18\x04 \x01(\x04R\x05agoMs\"\x91\x01\n" +
+	"\x06ago_ms\x18\x04 \x01(\x04R\x05agoMs\"\xd2\x01\n" +
 	"\aWatcher\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x17\n" +
 	"\aopen_ms\x18\x04 \x01(\x04R\x06openMs\x12\x1a\n" +
-	"\x06age_ms\x18\x05 \x01(\x04H\x00R\x05ageMs\x88\x01\x01B\t\n" +
-	"\a_age_ms\"a\n" +
+	"\x06age_ms\x18\x05 \x01(\x04H\x00R\x05ageMs\x88\x01\x01\x12+\n" +
+	"\x0freported_ms_ago\x18\x06 \x01(\x04H\x01R\rreportedMsAgo\x88\x01\x01B\t\n" +
+	"\a_age_msB\x12\n" +
+	"\x10_reported_ms_ago\"a\n" +
 	"\tPinStatus\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\bR\x05owner\x12*\n" +

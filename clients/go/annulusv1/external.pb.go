@@ -892,7 +892,8 @@ type RenewTaskRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Ring  string                 `protobuf:"bytes,1,opt,name=ring,proto3" json:"ring,omitempty"`
 	Token *MoveToken             `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// How far the task has come, for display. At most 1,024 printable bytes. Empty = unchanged.
+	// How far the task has come, for display. At most 1,024 printable bytes. Empty = unchanged. In a "copy" that has
+	// not failed, a new text also resets the transition's idle time.
 	Progress      string `protobuf:"bytes,3,opt,name=progress,proto3" json:"progress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1136,7 +1137,9 @@ type AuditStoresRequest struct {
 	// Advice that does not make the ring unhealthy. At most 100, each of at most 1,024 printable bytes.
 	Notices []string `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
 	// Independent of `token`. Repeat them every 5 s while they are current. Version 0.4.0 ignores them.
-	Sizes         []*StoreSize `protobuf:"bytes,5,rep,name=sizes,proto3" json:"sizes,omitempty"`
+	Sizes []*StoreSize `protobuf:"bytes,5,rep,name=sizes,proto3" json:"sizes,omitempty"`
+	// Independent of `token`. Repeat them every 15 s; the leader forgets them after a minute. Version 0.5.0 ignores them.
+	Probes        *StoreProbes `protobuf:"bytes,6,opt,name=probes,proto3" json:"probes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1206,6 +1209,67 @@ func (x *AuditStoresRequest) GetSizes() []*StoreSize {
 	return nil
 }
 
+func (x *AuditStoresRequest) GetProbes() *StoreProbes {
+	if x != nil {
+		return x.Probes
+	}
+	return nil
+}
+
+// One mover's latest attempts to connect to the stores. They replace its earlier ones.
+type StoreProbes struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 16 random bytes that the mover chooses when it starts. Several movers may share a name.
+	MoverId       []byte               `protobuf:"bytes,1,opt,name=mover_id,json=moverId,proto3" json:"mover_id,omitempty"`
+	Results       []*StoreProbes_Probe `protobuf:"bytes,2,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoreProbes) Reset() {
+	*x = StoreProbes{}
+	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoreProbes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoreProbes) ProtoMessage() {}
+
+func (x *StoreProbes) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoreProbes.ProtoReflect.Descriptor instead.
+func (*StoreProbes) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *StoreProbes) GetMoverId() []byte {
+	if x != nil {
+		return x.MoverId
+	}
+	return nil
+}
+
+func (x *StoreProbes) GetResults() []*StoreProbes_Probe {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
 // The estimated data of one member or declared node.
 type StoreSize struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1223,7 +1287,7 @@ type StoreSize struct {
 
 func (x *StoreSize) Reset() {
 	*x = StoreSize{}
-	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	mi := &file_annulus_v1_external_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1235,7 +1299,7 @@ func (x *StoreSize) String() string {
 func (*StoreSize) ProtoMessage() {}
 
 func (x *StoreSize) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[13]
+	mi := &file_annulus_v1_external_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1248,7 +1312,7 @@ func (x *StoreSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreSize.ProtoReflect.Descriptor instead.
 func (*StoreSize) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{13}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StoreSize) GetNode() string {
@@ -1289,7 +1353,8 @@ func (x *StoreSize) GetRoomBytes() uint64 {
 type AuditStoresResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A "survey" that must raise no token. Its groups have every slot's replica set, and its members are those to
-	// audit. Its token is the newest one so far: ignore records with a higher one. Absent after a report.
+	// audit. Its token is the newest one so far: ignore records with a higher one. Absent after a report of
+	// findings or probes.
 	Map *MoveTask `protobuf:"bytes,1,opt,name=map,proto3" json:"map,omitempty"`
 	// The slots that a move may have paused.
 	FencedSlots []uint32 `protobuf:"varint,2,rep,packed,name=fenced_slots,json=fencedSlots,proto3" json:"fenced_slots,omitempty"`
@@ -1301,7 +1366,7 @@ type AuditStoresResponse struct {
 
 func (x *AuditStoresResponse) Reset() {
 	*x = AuditStoresResponse{}
-	mi := &file_annulus_v1_external_proto_msgTypes[14]
+	mi := &file_annulus_v1_external_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1378,7 @@ func (x *AuditStoresResponse) String() string {
 func (*AuditStoresResponse) ProtoMessage() {}
 
 func (x *AuditStoresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[14]
+	mi := &file_annulus_v1_external_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1391,7 @@ func (x *AuditStoresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditStoresResponse.ProtoReflect.Descriptor instead.
 func (*AuditStoresResponse) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{14}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AuditStoresResponse) GetMap() *MoveTask {
@@ -1370,7 +1435,7 @@ type DeclareNodeRequest struct {
 
 func (x *DeclareNodeRequest) Reset() {
 	*x = DeclareNodeRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[15]
+	mi := &file_annulus_v1_external_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1447,7 @@ func (x *DeclareNodeRequest) String() string {
 func (*DeclareNodeRequest) ProtoMessage() {}
 
 func (x *DeclareNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[15]
+	mi := &file_annulus_v1_external_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1460,7 @@ func (x *DeclareNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareNodeRequest.ProtoReflect.Descriptor instead.
 func (*DeclareNodeRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{15}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeclareNodeRequest) GetRequestId() []byte {
@@ -1466,7 +1531,7 @@ type SetAvailabilityRequest struct {
 
 func (x *SetAvailabilityRequest) Reset() {
 	*x = SetAvailabilityRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[16]
+	mi := &file_annulus_v1_external_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1543,7 @@ func (x *SetAvailabilityRequest) String() string {
 func (*SetAvailabilityRequest) ProtoMessage() {}
 
 func (x *SetAvailabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[16]
+	mi := &file_annulus_v1_external_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1556,7 @@ func (x *SetAvailabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAvailabilityRequest.ProtoReflect.Descriptor instead.
 func (*SetAvailabilityRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{16}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SetAvailabilityRequest) GetRequestId() []byte {
@@ -1543,7 +1608,7 @@ type SetOwnerRequest struct {
 
 func (x *SetOwnerRequest) Reset() {
 	*x = SetOwnerRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	mi := &file_annulus_v1_external_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1555,7 +1620,7 @@ func (x *SetOwnerRequest) String() string {
 func (*SetOwnerRequest) ProtoMessage() {}
 
 func (x *SetOwnerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[17]
+	mi := &file_annulus_v1_external_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1568,7 +1633,7 @@ func (x *SetOwnerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetOwnerRequest.ProtoReflect.Descriptor instead.
 func (*SetOwnerRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{17}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SetOwnerRequest) GetRequestId() []byte {
@@ -1632,7 +1697,7 @@ type SetMoveLimitRequest struct {
 
 func (x *SetMoveLimitRequest) Reset() {
 	*x = SetMoveLimitRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	mi := &file_annulus_v1_external_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1644,7 +1709,7 @@ func (x *SetMoveLimitRequest) String() string {
 func (*SetMoveLimitRequest) ProtoMessage() {}
 
 func (x *SetMoveLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[18]
+	mi := &file_annulus_v1_external_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1657,7 +1722,7 @@ func (x *SetMoveLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetMoveLimitRequest.ProtoReflect.Descriptor instead.
 func (*SetMoveLimitRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{18}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SetMoveLimitRequest) GetRequestId() []byte {
@@ -1691,7 +1756,7 @@ type EvenOwnersRequest struct {
 
 func (x *EvenOwnersRequest) Reset() {
 	*x = EvenOwnersRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[19]
+	mi := &file_annulus_v1_external_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1703,7 +1768,7 @@ func (x *EvenOwnersRequest) String() string {
 func (*EvenOwnersRequest) ProtoMessage() {}
 
 func (x *EvenOwnersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[19]
+	mi := &file_annulus_v1_external_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1716,7 +1781,7 @@ func (x *EvenOwnersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvenOwnersRequest.ProtoReflect.Descriptor instead.
 func (*EvenOwnersRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{19}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *EvenOwnersRequest) GetRequestId() []byte {
@@ -1746,7 +1811,7 @@ type SlotMap struct {
 
 func (x *SlotMap) Reset() {
 	*x = SlotMap{}
-	mi := &file_annulus_v1_external_proto_msgTypes[20]
+	mi := &file_annulus_v1_external_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1823,7 @@ func (x *SlotMap) String() string {
 func (*SlotMap) ProtoMessage() {}
 
 func (x *SlotMap) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[20]
+	mi := &file_annulus_v1_external_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1836,7 @@ func (x *SlotMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotMap.ProtoReflect.Descriptor instead.
 func (*SlotMap) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{20}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SlotMap) GetRows() []*SlotMap_Row {
@@ -1800,7 +1865,7 @@ type BeginRecoveryRequest struct {
 
 func (x *BeginRecoveryRequest) Reset() {
 	*x = BeginRecoveryRequest{}
-	mi := &file_annulus_v1_external_proto_msgTypes[21]
+	mi := &file_annulus_v1_external_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1877,7 @@ func (x *BeginRecoveryRequest) String() string {
 func (*BeginRecoveryRequest) ProtoMessage() {}
 
 func (x *BeginRecoveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[21]
+	mi := &file_annulus_v1_external_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1890,7 @@ func (x *BeginRecoveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRecoveryRequest.ProtoReflect.Descriptor instead.
 func (*BeginRecoveryRequest) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BeginRecoveryRequest) GetRequestId() []byte {
@@ -1866,7 +1931,7 @@ type MemberSurvey struct {
 
 func (x *MemberSurvey) Reset() {
 	*x = MemberSurvey{}
-	mi := &file_annulus_v1_external_proto_msgTypes[22]
+	mi := &file_annulus_v1_external_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1878,7 +1943,7 @@ func (x *MemberSurvey) String() string {
 func (*MemberSurvey) ProtoMessage() {}
 
 func (x *MemberSurvey) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[22]
+	mi := &file_annulus_v1_external_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1891,7 +1956,7 @@ func (x *MemberSurvey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberSurvey.ProtoReflect.Descriptor instead.
 func (*MemberSurvey) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{22}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MemberSurvey) GetNode() string {
@@ -1949,7 +2014,7 @@ type MoveTask_Member struct {
 
 func (x *MoveTask_Member) Reset() {
 	*x = MoveTask_Member{}
-	mi := &file_annulus_v1_external_proto_msgTypes[23]
+	mi := &file_annulus_v1_external_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1961,7 +2026,7 @@ func (x *MoveTask_Member) String() string {
 func (*MoveTask_Member) ProtoMessage() {}
 
 func (x *MoveTask_Member) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[23]
+	mi := &file_annulus_v1_external_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2017,7 +2082,7 @@ type MoveTask_Group struct {
 
 func (x *MoveTask_Group) Reset() {
 	*x = MoveTask_Group{}
-	mi := &file_annulus_v1_external_proto_msgTypes[24]
+	mi := &file_annulus_v1_external_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2029,7 +2094,7 @@ func (x *MoveTask_Group) String() string {
 func (*MoveTask_Group) ProtoMessage() {}
 
 func (x *MoveTask_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[24]
+	mi := &file_annulus_v1_external_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2079,7 +2144,7 @@ type AuditStoresRequest_Finding struct {
 
 func (x *AuditStoresRequest_Finding) Reset() {
 	*x = AuditStoresRequest_Finding{}
-	mi := &file_annulus_v1_external_proto_msgTypes[25]
+	mi := &file_annulus_v1_external_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2091,7 +2156,7 @@ func (x *AuditStoresRequest_Finding) String() string {
 func (*AuditStoresRequest_Finding) ProtoMessage() {}
 
 func (x *AuditStoresRequest_Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[25]
+	mi := &file_annulus_v1_external_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2128,6 +2193,68 @@ func (x *AuditStoresRequest_Finding) GetMessage() string {
 	return ""
 }
 
+type StoreProbes_Probe struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// The HOST:PORT that was tried. The result counts only while the node has this address.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// Why the connection failed, in at most 1,024 printable bytes. Absent = it succeeded.
+	Error         *string `protobuf:"bytes,3,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoreProbes_Probe) Reset() {
+	*x = StoreProbes_Probe{}
+	mi := &file_annulus_v1_external_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoreProbes_Probe) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoreProbes_Probe) ProtoMessage() {}
+
+func (x *StoreProbes_Probe) ProtoReflect() protoreflect.Message {
+	mi := &file_annulus_v1_external_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoreProbes_Probe.ProtoReflect.Descriptor instead.
+func (*StoreProbes_Probe) Descriptor() ([]byte, []int) {
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{13, 0}
+}
+
+func (x *StoreProbes_Probe) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *StoreProbes_Probe) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *StoreProbes_Probe) GetError() string {
+	if x != nil && x.Error != nil {
+		return *x.Error
+	}
+	return ""
+}
+
 type SlotMap_Row struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Slots []*SlotSpan            `protobuf:"bytes,1,rep,name=slots,proto3" json:"slots,omitempty"`
@@ -2141,7 +2268,7 @@ type SlotMap_Row struct {
 
 func (x *SlotMap_Row) Reset() {
 	*x = SlotMap_Row{}
-	mi := &file_annulus_v1_external_proto_msgTypes[26]
+	mi := &file_annulus_v1_external_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2280,7 @@ func (x *SlotMap_Row) String() string {
 func (*SlotMap_Row) ProtoMessage() {}
 
 func (x *SlotMap_Row) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[26]
+	mi := &file_annulus_v1_external_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2293,7 @@ func (x *SlotMap_Row) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotMap_Row.ProtoReflect.Descriptor instead.
 func (*SlotMap_Row) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{20, 0}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{21, 0}
 }
 
 func (x *SlotMap_Row) GetSlots() []*SlotSpan {
@@ -2209,7 +2336,7 @@ type MemberSurvey_Entry struct {
 
 func (x *MemberSurvey_Entry) Reset() {
 	*x = MemberSurvey_Entry{}
-	mi := &file_annulus_v1_external_proto_msgTypes[27]
+	mi := &file_annulus_v1_external_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2221,7 +2348,7 @@ func (x *MemberSurvey_Entry) String() string {
 func (*MemberSurvey_Entry) ProtoMessage() {}
 
 func (x *MemberSurvey_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_annulus_v1_external_proto_msgTypes[27]
+	mi := &file_annulus_v1_external_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2234,7 +2361,7 @@ func (x *MemberSurvey_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberSurvey_Entry.ProtoReflect.Descriptor instead.
 func (*MemberSurvey_Entry) Descriptor() ([]byte, []int) {
-	return file_annulus_v1_external_proto_rawDescGZIP(), []int{22, 0}
+	return file_annulus_v1_external_proto_rawDescGZIP(), []int{23, 0}
 }
 
 func (x *MemberSurvey_Entry) GetSlots() []uint32 {
@@ -2398,17 +2525,26 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\a_cursor\"T\n" +
 	"\x12FinishTaskResponse\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12(\n" +
-	"\x04next\x18\x02 \x01(\v2\x14.annulus.v1.MoveTaskR\x04next\"\xb5\x02\n" +
+	"\x04next\x18\x02 \x01(\v2\x14.annulus.v1.MoveTaskR\x04next\"\xe6\x02\n" +
 	"\x12AuditStoresRequest\x12\x12\n" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\x12+\n" +
 	"\x05token\x18\x02 \x01(\v2\x15.annulus.v1.MoveTokenR\x05token\x12B\n" +
 	"\bfindings\x18\x03 \x03(\v2&.annulus.v1.AuditStoresRequest.FindingR\bfindings\x12\x18\n" +
 	"\anotices\x18\x04 \x03(\tR\anotices\x12+\n" +
-	"\x05sizes\x18\x05 \x03(\v2\x15.annulus.v1.StoreSizeR\x05sizes\x1aS\n" +
+	"\x05sizes\x18\x05 \x03(\v2\x15.annulus.v1.StoreSizeR\x05sizes\x12/\n" +
+	"\x06probes\x18\x06 \x01(\v2\x17.annulus.v1.StoreProbesR\x06probes\x1aS\n" +
 	"\aFinding\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
 	"\bdiverged\x18\x02 \x01(\bR\bdiverged\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"\x94\x01\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\xbd\x01\n" +
+	"\vStoreProbes\x12\x19\n" +
+	"\bmover_id\x18\x01 \x01(\fR\amoverId\x127\n" +
+	"\aresults\x18\x02 \x03(\v2\x1d.annulus.v1.StoreProbes.ProbeR\aresults\x1aZ\n" +
+	"\x05Probe\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x19\n" +
+	"\x05error\x18\x03 \x01(\tH\x00R\x05error\x88\x01\x01B\b\n" +
+	"\x06_error\"\x94\x01\n" +
 	"\tStoreSize\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x14\n" +
@@ -2517,7 +2653,7 @@ func file_annulus_v1_external_proto_rawDescGZIP() []byte {
 }
 
 var file_annulus_v1_external_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_annulus_v1_external_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_annulus_v1_external_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_annulus_v1_external_proto_goTypes = []any{
 	(FinishTaskRequest_TaskResult)(0),  // 0: annulus.v1.FinishTaskRequest.TaskResult
 	(*MoveToken)(nil),                  // 1: annulus.v1.MoveToken
@@ -2533,31 +2669,33 @@ var file_annulus_v1_external_proto_goTypes = []any{
 	(*FinishTaskRequest)(nil),          // 11: annulus.v1.FinishTaskRequest
 	(*FinishTaskResponse)(nil),         // 12: annulus.v1.FinishTaskResponse
 	(*AuditStoresRequest)(nil),         // 13: annulus.v1.AuditStoresRequest
-	(*StoreSize)(nil),                  // 14: annulus.v1.StoreSize
-	(*AuditStoresResponse)(nil),        // 15: annulus.v1.AuditStoresResponse
-	(*DeclareNodeRequest)(nil),         // 16: annulus.v1.DeclareNodeRequest
-	(*SetAvailabilityRequest)(nil),     // 17: annulus.v1.SetAvailabilityRequest
-	(*SetOwnerRequest)(nil),            // 18: annulus.v1.SetOwnerRequest
-	(*SetMoveLimitRequest)(nil),        // 19: annulus.v1.SetMoveLimitRequest
-	(*EvenOwnersRequest)(nil),          // 20: annulus.v1.EvenOwnersRequest
-	(*SlotMap)(nil),                    // 21: annulus.v1.SlotMap
-	(*BeginRecoveryRequest)(nil),       // 22: annulus.v1.BeginRecoveryRequest
-	(*MemberSurvey)(nil),               // 23: annulus.v1.MemberSurvey
-	(*MoveTask_Member)(nil),            // 24: annulus.v1.MoveTask.Member
-	(*MoveTask_Group)(nil),             // 25: annulus.v1.MoveTask.Group
-	(*AuditStoresRequest_Finding)(nil), // 26: annulus.v1.AuditStoresRequest.Finding
-	(*SlotMap_Row)(nil),                // 27: annulus.v1.SlotMap.Row
-	(*MemberSurvey_Entry)(nil),         // 28: annulus.v1.MemberSurvey.Entry
-	(*SlotSpan)(nil),                   // 29: annulus.v1.SlotSpan
+	(*StoreProbes)(nil),                // 14: annulus.v1.StoreProbes
+	(*StoreSize)(nil),                  // 15: annulus.v1.StoreSize
+	(*AuditStoresResponse)(nil),        // 16: annulus.v1.AuditStoresResponse
+	(*DeclareNodeRequest)(nil),         // 17: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),     // 18: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),            // 19: annulus.v1.SetOwnerRequest
+	(*SetMoveLimitRequest)(nil),        // 20: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),          // 21: annulus.v1.EvenOwnersRequest
+	(*SlotMap)(nil),                    // 22: annulus.v1.SlotMap
+	(*BeginRecoveryRequest)(nil),       // 23: annulus.v1.BeginRecoveryRequest
+	(*MemberSurvey)(nil),               // 24: annulus.v1.MemberSurvey
+	(*MoveTask_Member)(nil),            // 25: annulus.v1.MoveTask.Member
+	(*MoveTask_Group)(nil),             // 26: annulus.v1.MoveTask.Group
+	(*AuditStoresRequest_Finding)(nil), // 27: annulus.v1.AuditStoresRequest.Finding
+	(*StoreProbes_Probe)(nil),          // 28: annulus.v1.StoreProbes.Probe
+	(*SlotMap_Row)(nil),                // 29: annulus.v1.SlotMap.Row
+	(*MemberSurvey_Entry)(nil),         // 30: annulus.v1.MemberSurvey.Entry
+	(*SlotSpan)(nil),                   // 31: annulus.v1.SlotSpan
 }
 var file_annulus_v1_external_proto_depIdxs = []int32{
 	1,  // 0: annulus.v1.MoveTask.token:type_name -> annulus.v1.MoveToken
-	24, // 1: annulus.v1.MoveTask.source:type_name -> annulus.v1.MoveTask.Member
-	24, // 2: annulus.v1.MoveTask.target:type_name -> annulus.v1.MoveTask.Member
-	25, // 3: annulus.v1.MoveTask.groups:type_name -> annulus.v1.MoveTask.Group
-	24, // 4: annulus.v1.MoveTask.members:type_name -> annulus.v1.MoveTask.Member
+	25, // 1: annulus.v1.MoveTask.source:type_name -> annulus.v1.MoveTask.Member
+	25, // 2: annulus.v1.MoveTask.target:type_name -> annulus.v1.MoveTask.Member
+	26, // 3: annulus.v1.MoveTask.groups:type_name -> annulus.v1.MoveTask.Group
+	25, // 4: annulus.v1.MoveTask.members:type_name -> annulus.v1.MoveTask.Member
 	5,  // 5: annulus.v1.ListMovesResponse.moves:type_name -> annulus.v1.MoveStatus
-	29, // 6: annulus.v1.MoveStatus.slots:type_name -> annulus.v1.SlotSpan
+	31, // 6: annulus.v1.MoveStatus.slots:type_name -> annulus.v1.SlotSpan
 	1,  // 7: annulus.v1.MoveStatus.token:type_name -> annulus.v1.MoveToken
 	5,  // 8: annulus.v1.ExternalStatus.moves:type_name -> annulus.v1.MoveStatus
 	1,  // 9: annulus.v1.ClaimTaskRequest.newest_token:type_name -> annulus.v1.MoveToken
@@ -2568,31 +2706,33 @@ var file_annulus_v1_external_proto_depIdxs = []int32{
 	1,  // 14: annulus.v1.FinishTaskRequest.stored_token:type_name -> annulus.v1.MoveToken
 	2,  // 15: annulus.v1.FinishTaskResponse.next:type_name -> annulus.v1.MoveTask
 	1,  // 16: annulus.v1.AuditStoresRequest.token:type_name -> annulus.v1.MoveToken
-	26, // 17: annulus.v1.AuditStoresRequest.findings:type_name -> annulus.v1.AuditStoresRequest.Finding
-	14, // 18: annulus.v1.AuditStoresRequest.sizes:type_name -> annulus.v1.StoreSize
-	2,  // 19: annulus.v1.AuditStoresResponse.map:type_name -> annulus.v1.MoveTask
-	24, // 20: annulus.v1.AuditStoresResponse.declared:type_name -> annulus.v1.MoveTask.Member
-	29, // 21: annulus.v1.SetOwnerRequest.slots:type_name -> annulus.v1.SlotSpan
-	27, // 22: annulus.v1.SlotMap.rows:type_name -> annulus.v1.SlotMap.Row
-	1,  // 23: annulus.v1.MemberSurvey.token:type_name -> annulus.v1.MoveToken
-	28, // 24: annulus.v1.MemberSurvey.entries:type_name -> annulus.v1.MemberSurvey.Entry
-	29, // 25: annulus.v1.SlotMap.Row.slots:type_name -> annulus.v1.SlotSpan
-	1,  // 26: annulus.v1.MemberSurvey.Entry.activation:type_name -> annulus.v1.MoveToken
-	3,  // 27: annulus.v1.Mover.ListMoves:input_type -> annulus.v1.ListMovesRequest
-	7,  // 28: annulus.v1.Mover.ClaimTask:input_type -> annulus.v1.ClaimTaskRequest
-	9,  // 29: annulus.v1.Mover.RenewTask:input_type -> annulus.v1.RenewTaskRequest
-	11, // 30: annulus.v1.Mover.FinishTask:input_type -> annulus.v1.FinishTaskRequest
-	13, // 31: annulus.v1.Mover.AuditStores:input_type -> annulus.v1.AuditStoresRequest
-	4,  // 32: annulus.v1.Mover.ListMoves:output_type -> annulus.v1.ListMovesResponse
-	8,  // 33: annulus.v1.Mover.ClaimTask:output_type -> annulus.v1.ClaimTaskResponse
-	10, // 34: annulus.v1.Mover.RenewTask:output_type -> annulus.v1.RenewTaskResponse
-	12, // 35: annulus.v1.Mover.FinishTask:output_type -> annulus.v1.FinishTaskResponse
-	15, // 36: annulus.v1.Mover.AuditStores:output_type -> annulus.v1.AuditStoresResponse
-	32, // [32:37] is the sub-list for method output_type
-	27, // [27:32] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	27, // 17: annulus.v1.AuditStoresRequest.findings:type_name -> annulus.v1.AuditStoresRequest.Finding
+	15, // 18: annulus.v1.AuditStoresRequest.sizes:type_name -> annulus.v1.StoreSize
+	14, // 19: annulus.v1.AuditStoresRequest.probes:type_name -> annulus.v1.StoreProbes
+	28, // 20: annulus.v1.StoreProbes.results:type_name -> annulus.v1.StoreProbes.Probe
+	2,  // 21: annulus.v1.AuditStoresResponse.map:type_name -> annulus.v1.MoveTask
+	25, // 22: annulus.v1.AuditStoresResponse.declared:type_name -> annulus.v1.MoveTask.Member
+	31, // 23: annulus.v1.SetOwnerRequest.slots:type_name -> annulus.v1.SlotSpan
+	29, // 24: annulus.v1.SlotMap.rows:type_name -> annulus.v1.SlotMap.Row
+	1,  // 25: annulus.v1.MemberSurvey.token:type_name -> annulus.v1.MoveToken
+	30, // 26: annulus.v1.MemberSurvey.entries:type_name -> annulus.v1.MemberSurvey.Entry
+	31, // 27: annulus.v1.SlotMap.Row.slots:type_name -> annulus.v1.SlotSpan
+	1,  // 28: annulus.v1.MemberSurvey.Entry.activation:type_name -> annulus.v1.MoveToken
+	3,  // 29: annulus.v1.Mover.ListMoves:input_type -> annulus.v1.ListMovesRequest
+	7,  // 30: annulus.v1.Mover.ClaimTask:input_type -> annulus.v1.ClaimTaskRequest
+	9,  // 31: annulus.v1.Mover.RenewTask:input_type -> annulus.v1.RenewTaskRequest
+	11, // 32: annulus.v1.Mover.FinishTask:input_type -> annulus.v1.FinishTaskRequest
+	13, // 33: annulus.v1.Mover.AuditStores:input_type -> annulus.v1.AuditStoresRequest
+	4,  // 34: annulus.v1.Mover.ListMoves:output_type -> annulus.v1.ListMovesResponse
+	8,  // 35: annulus.v1.Mover.ClaimTask:output_type -> annulus.v1.ClaimTaskResponse
+	10, // 36: annulus.v1.Mover.RenewTask:output_type -> annulus.v1.RenewTaskResponse
+	12, // 37: annulus.v1.Mover.FinishTask:output_type -> annulus.v1.FinishTaskResponse
+	16, // 38: annulus.v1.Mover.AuditStores:output_type -> annulus.v1.AuditStoresResponse
+	34, // [34:39] is the sub-list for method output_type
+	29, // [29:34] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_external_proto_init() }
@@ -2603,16 +2743,17 @@ func file_annulus_v1_external_proto_init() {
 	file_annulus_v1_plan_proto_init()
 	file_annulus_v1_external_proto_msgTypes[4].OneofWrappers = []any{}
 	file_annulus_v1_external_proto_msgTypes[10].OneofWrappers = []any{}
-	file_annulus_v1_external_proto_msgTypes[13].OneofWrappers = []any{}
-	file_annulus_v1_external_proto_msgTypes[15].OneofWrappers = []any{}
-	file_annulus_v1_external_proto_msgTypes[22].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[14].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[16].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[23].OneofWrappers = []any{}
+	file_annulus_v1_external_proto_msgTypes[27].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_external_proto_rawDesc), len(file_annulus_v1_external_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   28,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

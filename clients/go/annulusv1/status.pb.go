@@ -334,9 +334,10 @@ type TransitionStatus struct {
 	Step          uint32                 `protobuf:"varint,2,opt,name=step,proto3" json:"step,omitempty"`
 	ChangedRanges uint32                 `protobuf:"varint,3,opt,name=changed_ranges,json=changedRanges,proto3" json:"changed_ranges,omitempty"`
 	// Slot copies (one per incoming replica): in total, completed and verified. Leader only.
-	Copies      uint32 `protobuf:"varint,4,opt,name=copies,proto3" json:"copies,omitempty"`
-	Copied      uint32 `protobuf:"varint,5,opt,name=copied,proto3" json:"copied,omitempty"`
-	Verified    uint32 `protobuf:"varint,6,opt,name=verified,proto3" json:"verified,omitempty"`
+	Copies   uint32 `protobuf:"varint,4,opt,name=copies,proto3" json:"copies,omitempty"`
+	Copied   uint32 `protobuf:"varint,5,opt,name=copied,proto3" json:"copied,omitempty"`
+	Verified uint32 `protobuf:"varint,6,opt,name=verified,proto3" json:"verified,omitempty"`
+	// 0 on an external ring, whose movers do not report it.
 	CopiedBytes uint64 `protobuf:"varint,7,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
 	// What the transition waits for, with the command that would help.
 	WaitingFor []string `protobuf:"bytes,8,rep,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`

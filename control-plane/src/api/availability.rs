@@ -23,7 +23,7 @@ impl AffectedSlots {
     ) -> Self {
         let mut affected = Self::by_committed_liveness(ring);
         if ring.capabilities().has_movers {
-            affected.unavailable = external_outage(ring, wall_ms);
+            affected.unavailable = external_outage(ring, reports, now_ms, wall_ms);
         } else if let Some(reports) = reports.filter(|_| ring.founded) {
             let outages = outages(ring, reports, now_ms);
             let slots: usize = outages.iter().map(|outage| outage.slots.len()).sum();
@@ -62,12 +62,16 @@ fn marked_down(ring: &RingState) -> BTreeSet<Handle> {
         .collect()
 }
 
-/// Counts the slots that stay fenced, whose owner is down, or that lack a write quorum.
-fn external_outage(ring: &RingState, wall_ms: u64) -> u32 {
+/// Counts the slots that stay fenced, whose owner is down or unreachable, or that lack a write quorum.
+fn external_outage(ring: &RingState, reports: Option<&Reports>, now_ms: u64, wall_ms: u64) -> u32 {
     let moves = ring.external.moves.values();
     let fenced = moves.filter(|one| one.fenced_ms(wall_ms) >= Some(LONG_FENCE_MS));
     let mut slots = BTreeSet::from_iter(fenced.flat_map(|one| &one.slots).copied());
     slots.extend(ring.slots_without_quorum());
+    if let Some(reports) = reports {
+        let unreachable = reports.movers.probes.unreachable_owners(ring, now_ms);
+        slots.extend(unreachable.flat_map(|owner| owner.slots));
+    }
     let down = marked_down(ring);
     slots.extend(ring.slots.slots().filter(|slot| {
         let owner = ring.slots.list(*slot).first();

@@ -25,7 +25,9 @@ pub(crate) mod status;
 
 pub(crate) use availability::AffectedSlots;
 pub(crate) use load::RingLoad;
-pub(crate) use show::{Progress, adopted, liveness, progress, ring as ring_status};
+pub(crate) use show::{
+    Progress, adopted, liveness, progress, retained_copies, ring as ring_status, shortfall,
+};
 
 use annulus_membership::RingState;
 use annulus_ring::{RingName, Slot};

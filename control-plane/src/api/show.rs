@@ -7,7 +7,7 @@ use annulus_membership::{
     Spans, State, TransitionState, condition, external::Task, fold,
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step};
+use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step, place::Shortfall};
 
 use super::{
     AffectedSlots, RingLoad, changes::span_messages, conditions, count, forwarding::Trouble,
@@ -32,12 +32,7 @@ pub(crate) fn ring(
     let wall_ms = context.node.wall_ms();
     let has_agents = ring.capabilities().has_agents;
     let mut status = context.streams.while_leading(name, |reports| {
-        // A ring that is not bootstrapped has no replica sets, so no slot is under-replicated.
-        let shortfall = if ring.founded {
-            ring.shortfall()
-        } else {
-            annulus_ring::place::Shortfall::default()
-        };
+        let shortfall = shortfall(ring);
         let replication = ring.config.replication;
         let affected = AffectedSlots::of(ring, reports, now_ms, wall_ms);
         let found = reports.map(|reports| condition::conditions(state, ring, reports, now_ms));
@@ -113,12 +108,7 @@ pub(crate) fn ring(
             unspread_ranges: shortfall.unspread,
             warnings,
             freshness: Some(freshness),
-            retained_copies: count(
-                ring.retained
-                    .iter()
-                    .map(|held| held.kept.len() + held.permitted.len())
-                    .sum(),
-            ),
+            retained_copies: retained_copies(ring),
             watchers_at: context
                 .publisher
                 .watchers
@@ -225,6 +215,25 @@ pub(crate) fn ring(
     status
 }
 
+/// The slots that lack replicas or zones. A ring that is not bootstrapped has no replica sets, and so has none.
+pub(crate) fn shortfall(ring: &RingState) -> Shortfall {
+    if ring.founded {
+        ring.shortfall()
+    } else {
+        Shortfall::default()
+    }
+}
+
+/// How many outgoing replicas have yet to be deleted.
+pub(crate) fn retained_copies(ring: &RingState) -> u32 {
+    let retained = ring.retained.iter();
+    count(
+        retained
+            .map(|copies| copies.kept.len() + copies.permitted.len())
+            .sum(),
+    )
+}
+
 /// The ring after its queued and running changes.
 fn projected(ring: &RingState) -> v1::ProjectedRing {
     let expected = fold::after_queue(ring);
@@ -269,6 +278,7 @@ fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adop
         applied: watcher.applied.0,
         open_ms: whole_ms(watcher.open),
         age_ms: watcher.age.map(whole_ms),
+        reported_ms_ago: watcher.since_report.map(whole_ms),
     });
     Some(v1::Adoption {
         epoch: adoption.epoch.0,
@@ -411,13 +421,13 @@ pub(crate) fn liveness(
     member: &Member,
     now_ms: u64,
 ) -> &'static str {
-    if !ring.capabilities().has_agents {
+    if ring.maintenance.contains_key(&member.node_id) {
+        "maintenance"
+    } else if !ring.capabilities().has_agents {
         match member.availability {
             Availability::Up => "up",
             Availability::Down => "down",
         }
-    } else if ring.maintenance.contains_key(&member.node_id) {
-        "maintenance"
     } else {
         reports.liveness_of(member, now_ms).as_str()
     }
@@ -569,12 +579,19 @@ pub(crate) fn progress(
     progress
 }
 
-/// The progress of an external ring. A slot counts as verified once it has switched.
+/// The progress of an external ring. A replica counts as verified once it has switched, and a move that only changes
+/// a slot's owner counts as one copy.
 fn move_progress(ring: &RingState, running: &TransitionState) -> Progress {
-    let moves = ring.external.running().map(|(_, one)| one);
+    let moves = ring.external.in_transition();
     let copied = moves.filter(|one| one.task.precedes_switch() && one.task != Task::Copy);
     let copied = count(copied.map(|one| one.slots.len()).sum());
-    let copies = count(changed_slots(ring, running));
+    // Each move brings in one replica, so a slot that gains several needs further moves.
+    let further_moves = running.target.iter().map(|(slot, goal)| {
+        let current = ring.slots.list(*slot);
+        let incoming = goal.iter().filter(|member| !current.contains(member));
+        incoming.count().saturating_sub(1)
+    });
+    let copies = count(changed_slots(ring, running) + further_moves.sum::<usize>());
     Progress {
         copies,
         copied: copies.min(ring.external.switched + copied),

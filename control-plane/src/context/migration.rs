@@ -61,6 +61,7 @@ impl Migration {
         if ring.waits_for_timer(ring_time_ms) {
             self.progressed_ms = now_ms;
         }
+        self.progressed_ms = self.progressed_ms.max(reports.movers.copy_advanced_ms());
         if self
             .samples
             .back()
@@ -76,8 +77,9 @@ impl Migration {
                 usize::from(slot.copied.is_some()) + usize::from(slot.digest.is_some())
             });
         // A move that keeps failing repeats its earlier tasks, which is no progress.
-        let moves = ring.external.running();
-        let copied = moves.filter(|(_, one)| one.task != Task::Copy && one.failure.is_none());
+        let moves = ring.external.in_transition();
+        let copied =
+            moves.filter(|running| running.task != Task::Copy && running.failure.is_none());
         let checkpoint = Checkpoint {
             session,
             step: running.step,

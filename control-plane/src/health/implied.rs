@@ -10,7 +10,7 @@ use super::{Times, has, members, mode, moves, with_code};
 use crate::names::{BalanceState, BalanceWait, Liveness};
 
 const STUCK_AFTER_MS: u64 = 5 * 60_000;
-/// The servers see no progress within a mover's task, so a large copy looks like one that hangs.
+/// A mover need not report progress within a task, so a large copy can look like one that hangs.
 const COPY_STUCK_AFTER_MS: u64 = 60 * 60_000;
 /// How many rounds the balancer may wait for a member's load.
 const MAX_UNMEASURED_ROUNDS: u64 = 3;

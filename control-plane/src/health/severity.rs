@@ -36,7 +36,9 @@ pub(super) fn of(ring: &RingStatus, one: &Condition) -> Severity {
         | Code::OwnerCutOff
         | Code::NoWriteQuorum => when(!one.recoverable, Critical),
         Code::SlotsFenced => when(is_long_fence(ring, one), Critical),
-        Code::StoreBusy | Code::ReplicaLost | Code::StoreDiverged => Critical,
+        Code::OwnerUnreachable | Code::StoreBusy | Code::ReplicaLost | Code::StoreDiverged => {
+            Critical
+        }
 
         Code::DiskStalled => when(
             member().is_some_and(|it| !members::is_excused(ring, it)),

@@ -226,10 +226,8 @@ impl Gauges {
                 set(&self.epoch, ring.epoch.0);
                 let recovery = context.recoveries.reason(state, name);
                 set(&self.recovering, recovery.is_some().into());
-                set(&self.short, ring.shortfall().short.into());
-                let retained = ring.retained.iter();
-                let retained = retained.map(|held| held.kept.len() + held.permitted.len());
-                set(&self.retained, retained.sum::<usize>() as u64);
+                set(&self.short, api::shortfall(ring).short.into());
+                set(&self.retained, api::retained_copies(ring).into());
                 for (epoch, count) in context.publisher.watchers.by_epoch(name) {
                     at(&self.watchers, epoch.0, count);
                 }

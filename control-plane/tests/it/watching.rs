@@ -56,6 +56,48 @@ async fn one_stream_watches_several_rings_and_ends_for_all_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_says_how_old_a_watchers_report_is() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    let status = async || {
+        let request = v1::GetRingRequest {
+            ring: "r".to_owned(),
+            ..Default::default()
+        };
+        cluster
+            .admin(1)
+            .get_ring(request)
+            .await
+            .unwrap()
+            .into_inner()
+    };
+    let _agents = cluster.founded().await;
+    let watcher = async || status().await.adoption.unwrap().slowest.remove(0);
+    let mut client = WatchClient::new(channel(&cluster.endpoint(1)));
+    let mut stream = client.watch(request("r", &[])).await.unwrap().into_inner();
+    next(&mut stream).await;
+    assert_eq!(watcher().await.reported_ms_ago, None);
+
+    let ring = status().await;
+    let report = v1::ReportAppliedRequest {
+        ring: ring.ring,
+        watcher: "test".to_owned(),
+        applied: Some(v1::EpochRef {
+            generation: ring.generation,
+            epoch: ring.epoch,
+            checksum: ring.checksum,
+        }),
+        age_ms: Some(7),
+        ..Default::default()
+    };
+    client.report_applied(report).await.unwrap();
+    let silent = until("the report to age", || async {
+        Some(watcher().await).filter(|watcher| watcher.reported_ms_ago > Some(300))
+    });
+    assert_eq!(silent.await.age_ms, Some(7));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watcher_that_accepts_gzip_gets_the_same_snapshot() {
     let cluster = Cluster::three().await;
     let _agents = cluster.founded().await;

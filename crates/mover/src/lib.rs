@@ -33,6 +33,8 @@ pub trait Perform: Send + Sync {
     fn perform(&self, task: &Task) -> impl Future<Output = Result<Output, TaskError>> + Send;
 
     /// How far a running task has come, for `annulus move list`. A [`Mover`] asks every 2 s.
+    ///
+    /// The leader takes a new text as proof that a copy advances, so leave out the elapsed time.
     fn progress(&self, _task: &Task) -> Option<String> {
         None
     }

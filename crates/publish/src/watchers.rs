@@ -95,6 +95,8 @@ pub struct WatcherStatus {
     pub open: Duration,
     /// The age of the watcher's snapshot in its last report.
     pub age: Option<Duration>,
+    /// The time since that report.
+    pub since_report: Option<Duration>,
 }
 
 /// A new stream would exceed a limit.
@@ -125,6 +127,7 @@ struct Watcher {
     /// The applied epoch; 0 until the first report.
     applied: Epoch,
     age: Option<Duration>,
+    reported_at: Option<Instant>,
     /// If the watcher is a relay, the epochs of its own readers.
     readers: Readers,
     since: Instant,
@@ -258,6 +261,7 @@ impl Watchers {
             remote,
             applied: Epoch(0),
             age: None,
+            reported_at: None,
             readers: Readers::new(),
             since: Instant::now(),
         };
@@ -308,6 +312,7 @@ impl Watchers {
                 watcher.applied = epoch;
             }
             watcher.age = age;
+            watcher.reported_at = Some(Instant::now());
             watcher.readers = std::mem::take(&mut readers);
             let after: Readers = watcher.counts().collect();
             inner.moved(ring, before, after);
@@ -364,6 +369,7 @@ impl Watchers {
             applied: watcher.applied,
             open: watcher.since.elapsed(),
             age: watcher.age,
+            since_report: watcher.reported_at.map(|at| at.elapsed()),
         });
         statuses.collect()
     }

@@ -64,6 +64,7 @@ pub struct TransitionStatus {
     pub copied: u32,
     #[prost(uint32, tag = "6")]
     pub verified: u32,
+    /// 0 on an external ring, whose movers do not report it.
     #[prost(uint64, tag = "7")]
     pub copied_bytes: u64,
     /// What the transition waits for, with the command that would help.
@@ -1433,7 +1434,8 @@ pub struct RenewTaskRequest {
     pub ring: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub token: ::core::option::Option<MoveToken>,
-    /// How far the task has come, for display. At most 1,024 printable bytes. Empty = unchanged.
+    /// How far the task has come, for display. At most 1,024 printable bytes. Empty = unchanged. In a "copy" that has
+    /// not failed, a new text also resets the transition's idle time.
     #[prost(string, tag = "3")]
     pub progress: ::prost::alloc::string::String,
 }
@@ -1529,6 +1531,9 @@ pub struct AuditStoresRequest {
     /// Independent of `token`. Repeat them every 5 s while they are current. Version 0.4.0 ignores them.
     #[prost(message, repeated, tag = "5")]
     pub sizes: ::prost::alloc::vec::Vec<StoreSize>,
+    /// Independent of `token`. Repeat them every 15 s; the leader forgets them after a minute. Version 0.5.0 ignores them.
+    #[prost(message, optional, tag = "6")]
+    pub probes: ::core::option::Option<StoreProbes>,
 }
 /// Nested message and enum types in `AuditStoresRequest`.
 pub mod audit_stores_request {
@@ -1542,6 +1547,29 @@ pub mod audit_stores_request {
         /// At most 1,024 printable bytes.
         #[prost(string, tag = "3")]
         pub message: ::prost::alloc::string::String,
+    }
+}
+/// One mover's latest attempts to connect to the stores. They replace its earlier ones.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoreProbes {
+    /// 16 random bytes that the mover chooses when it starts. Several movers may share a name.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub mover_id: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub results: ::prost::alloc::vec::Vec<store_probes::Probe>,
+}
+/// Nested message and enum types in `StoreProbes`.
+pub mod store_probes {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Probe {
+        #[prost(string, tag = "1")]
+        pub node: ::prost::alloc::string::String,
+        /// The HOST:PORT that was tried. The result counts only while the node has this address.
+        #[prost(string, tag = "2")]
+        pub address: ::prost::alloc::string::String,
+        /// Why the connection failed, in at most 1,024 printable bytes. Absent = it succeeded.
+        #[prost(string, optional, tag = "3")]
+        pub error: ::core::option::Option<::prost::alloc::string::String>,
     }
 }
 /// The estimated data of one member or declared node.
@@ -1564,7 +1592,8 @@ pub struct StoreSize {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AuditStoresResponse {
     /// A "survey" that must raise no token. Its groups have every slot's replica set, and its members are those to
-    /// audit. Its token is the newest one so far: ignore records with a higher one. Absent after a report.
+    /// audit. Its token is the newest one so far: ignore records with a higher one. Absent after a report of
+    /// findings or probes.
     #[prost(message, optional, tag = "1")]
     pub map: ::core::option::Option<MoveTask>,
     /// The slots that a move may have paused.
@@ -4079,6 +4108,9 @@ pub struct Watcher {
     /// The age of the watcher's snapshot, as last reported. Absent = not reported.
     #[prost(uint64, optional, tag = "5")]
     pub age_ms: ::core::option::Option<u64>,
+    /// Time since the watcher's last report. Absent = it has sent none, or the server is version 0.5.0 or older.
+    #[prost(uint64, optional, tag = "6")]
+    pub reported_ms_ago: ::core::option::Option<u64>,
 }
 /// Slots that are pinned to one node, either as owner or as any replica.
 #[derive(Clone, PartialEq, ::prost::Message)]

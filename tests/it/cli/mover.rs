@@ -7,7 +7,7 @@ use annulus_tests::{
     command::CommandOutput,
     files, ports,
     process::Process,
-    wait::until_true,
+    wait::{until, until_true},
 };
 
 use super::daemons::get;
@@ -197,6 +197,40 @@ async fn a_mover_that_can_never_work_exits_with_the_reason() {
             .run(&format!("mover {flags}"))
             .await
             .ended_with(code, &[reason]);
+    }
+}
+
+#[tokio::test]
+async fn a_probing_mover_tells_the_leader_of_a_dead_owner() {
+    let mut rig = Rig::start(Setup::default(), "probe_stores = true").await;
+    let created = rig.run("ring create shards --external").await.done();
+    assert!(
+        created.stderr.contains("256 slots suit up to 64 member(s)"),
+        "{created:?}"
+    );
+    let declare = format!(
+        "node add shards db1 --address 127.0.0.1:{} --zone z1",
+        ports::free()
+    );
+    for line in [&declare, "ring bootstrap shards"] {
+        let _ = rig.run(line).await.done();
+    }
+    rig.mover.start();
+    until(STARTUP_TIMEOUT, "critical health", || async {
+        let ring = rig.cluster.show(RING).await;
+        (ring["health"] == "critical")
+            .then_some(())
+            .ok_or(ring.to_string())
+    })
+    .await;
+    for line in ["check", "check --no-probe"] {
+        let report = rig.run(line).await;
+        let findings = report.stdout.matches("CRITICAL owner_unreachable").count();
+        assert_eq!((report.code, findings), (1, 1), "{report:?}");
+        assert!(
+            report.stdout.contains("slots unavailable: 256"),
+            "{report:?}"
+        );
     }
 }
 

@@ -44,6 +44,18 @@ pub fn member_down(ring: &RingView, node: &NodeView) -> Advice {
     })
 }
 
+/// The advice about an owner that no probing mover reaches.
+pub fn unreachable_from_movers(name: &str) -> Advice {
+    Advice::new(format!(
+        "{}; if it runs, check its address and the firewall between it and the movers",
+        restore_owner(name)
+    ))
+}
+
+fn restore_owner(name: &str) -> String {
+    format!("restart its store, or run `annulus node down RING {name}` and fail it over")
+}
+
 /// A member that owns slots and is not marked down, but failed this host's probe.
 pub struct UnreachableOwner<'a> {
     pub ring: &'a RingView,
@@ -72,8 +84,8 @@ pub async fn unreachable_owners(
                 message += &format!(": {slots}");
             }
             let remedy = format!(
-                "restart its store, or run `annulus node down RING {name}` and fail it over; if it runs, \
-                 check its address and the firewall, or pass --no-probe"
+                "{}; if it runs, check its address and the firewall, or pass --no-probe",
+                restore_owner(name)
             );
             let (severity, code) = match one.is_outage {
                 true => (Critical, "owner_unreachable"),

@@ -56,6 +56,7 @@ fn check_of(code: Option<Code>) -> &'static str {
             | Code::DiskStalled
             | Code::DataLoss
             | Code::NodeUnreachable
+            | Code::OwnerUnreachable
             | Code::PeerUnreachable
             | Code::ReplicationFailing,
         ) => reachability::NAME,

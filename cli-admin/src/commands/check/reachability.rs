@@ -70,6 +70,10 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
     for (ring, node, result) in results {
         let Err(error) = result else { continue };
         up -= 1;
+        if !stale && ring.condition(Code::OwnerUnreachable, &node.node).is_some() {
+            // The leader's condition is already a finding, and counts in its unavailable slots.
+            continue;
+        }
         let message = format!(
             "this host cannot connect to {} at {}: {error}",
             node.node, node.endpoint
@@ -137,6 +141,7 @@ fn advice(ring: &RingView, code: Code, one: &ConditionView) -> Advice {
             connect_nodes().with_message(format!("no peer can reach {name}: {}", one.message))
         }
         (Code::PeerUnreachable | Code::ReplicationFailing, _) => connect_nodes(),
+        (Code::OwnerUnreachable, _) => super::external::unreachable_from_movers(name),
         (Code::NodeRefused, _) => {
             Advice::new("follow the message; the node keeps trying to connect")
         }

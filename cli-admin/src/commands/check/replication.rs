@@ -117,7 +117,8 @@ fn restore_replicas(ring: &RingView, replicas: &[&NodeView]) -> String {
     let stopped = down().filter(|node| !node.is_running && node.maintenance_left_ms.is_none());
     let stopped = Vec::from_iter(stopped.map(|node| node.node.as_str()));
     if ring.is_external() {
-        "resolve the findings about fenced slots and members that are down".to_owned()
+        "resolve the findings about fenced slots and members that are down or unreachable"
+            .to_owned()
     } else if !stopped.is_empty() {
         let mut names = stopped[..stopped.len().min(NAMED)].join(", ");
         if stopped.len() > NAMED {

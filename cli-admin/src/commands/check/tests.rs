@@ -189,6 +189,7 @@ fn ring_with(code: Code) -> v1::RingStatus {
             }
             Code::MembersUnactivated => with_move(it, "recovery", "activate").id = 1,
             Code::StoreDiverged
+            | Code::OwnerUnreachable
             | Code::StoreUnverified
             | Code::StoreNotice
             | Code::OwnersUneven

@@ -63,7 +63,7 @@ pub struct CommonArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     #[serde(rename = "metrics_listen")]
     metrics: Option<SocketAddr>,
-    /// Test the stores' ports every 15 s, for --metrics
+    /// Test the stores' ports every 15 s, for the ring's health and --metrics
     #[arg(long)]
     probe_stores: bool,
     /// Exit when standard input closes (for child processes)
@@ -89,12 +89,6 @@ impl CommonArgs {
         let stored: Self = file.parse()?;
         fill!(self, stored; ring, name, fence_timeout, copy_timeout, stop_timeout, lease, metrics);
         self.probe_stores |= stored.probe_stores;
-        if self.probe_stores && self.metrics.is_none() {
-            return Err(Failure::usage(
-                "--probe-stores reports only through metrics",
-                "add --metrics IP:PORT",
-            ));
-        }
         let ring = required(self.ring.take(), "--ring", "ring")?;
         let mut config = Config::new(ring, self.name.take().unwrap_or_else(default_name));
         config.fence_timeout = self.fence_timeout.unwrap_or(config.fence_timeout);
@@ -144,19 +138,19 @@ impl Daemon {
             return super::until_signal(closing, survey).await;
         }
         let dial = self.dial.clone();
-        let mover = Mover::new(
-            global.admin_over(dial.clone())?,
-            self.config.clone(),
-            performer,
-        );
+        let admin = global.admin_over(dial.clone())?;
+        let mover = Mover::new(admin.clone(), self.config.clone(), performer);
         let watcher = self.watch(&dial)?;
         let health = Health::new(Default::default());
+        let mut registry = metrics::registry(watcher.clone());
+        mover.metrics().register(&mut registry);
+        if let Some(watcher) = watcher.clone().filter(|_| self.args.probe_stores) {
+            health.spawn(
+                "store probes",
+                stores::monitor(watcher, admin, &mut registry),
+            );
+        }
         if let Some(address) = self.args.metrics {
-            let mut registry = metrics::registry(watcher.clone());
-            mover.metrics().register(&mut registry);
-            if let Some(watcher) = watcher.clone().filter(|_| self.args.probe_stores) {
-                health.spawn("store probes", stores::monitor(watcher, &mut registry));
-            }
             metrics::serve(address, &health, registry).await?;
             report_readiness(&health, mover.metrics());
         }

@@ -2,14 +2,19 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use annulus_client::Client;
+use annulus_client::{AdminClient, Client};
+use annulus_proto::v1::{self, store_probes::Probe};
 use annulus_ring::{Availability, Member};
 use futures::{StreamExt as _, stream};
 use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+use tracing::warn;
 
 const INTERVAL: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -17,22 +22,47 @@ const CONCURRENT_PROBES: usize = 64;
 
 type Labels = [(&'static str, String); 2];
 
-/// Registers the gauge, and returns the endless task that updates it.
-pub fn monitor(client: Client, registry: &mut Registry) -> impl Future<Output = ()> + use<> {
+/// Registers the gauge, and returns the endless task that updates it and sends the results to the leader.
+pub fn monitor(
+    client: Client,
+    admin: AdminClient,
+    registry: &mut Registry,
+) -> impl Future<Output = ()> + use<> {
     let gauges = Family::<Labels, Gauge>::default();
     let help = "1 if the store of an owner that is not marked down accepts connections";
     registry.register("mover_store_reachable", help, gauges.clone());
     async move {
+        let mover_id = admin.request_id();
         drop(client.ready(INTERVAL).await);
         loop {
             let probes = stream::iter(owners(&client)).map(probe);
             let results: Vec<_> = probes.buffer_unordered(CONCURRENT_PROBES).collect().await;
             gauges.clear();
-            for (node, is_reachable) in results {
-                let labels = [("ring", client.ring().to_string()), ("node", node)];
-                gauges.get_or_create(&labels).set(is_reachable.into());
+            for result in &results {
+                let labels = [
+                    ("ring", client.ring().to_string()),
+                    ("node", result.node.clone()),
+                ];
+                gauges
+                    .get_or_create(&labels)
+                    .set(result.error.is_none().into());
             }
-            tokio::time::sleep(INTERVAL).await;
+            let request = v1::AuditStoresRequest {
+                ring: client.ring().to_string(),
+                probes: Some(v1::StoreProbes {
+                    mover_id: mover_id.clone(),
+                    results,
+                }),
+                ..Default::default()
+            };
+            // The gauge must stay current while the servers are down.
+            let (reported, ()) = tokio::join!(
+                timeout(INTERVAL, admin.audit_stores(request)),
+                sleep(INTERVAL)
+            );
+            if let Ok(Err(error)) = reported {
+                warn!(%error, "cannot report the probes of the stores");
+            }
         }
     }
 }
@@ -51,7 +81,14 @@ fn owners(client: &Client) -> Vec<Member> {
         .collect()
 }
 
-async fn probe(owner: Member) -> (String, bool) {
+async fn probe(owner: Member) -> Probe {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(owner.endpoint.as_str())).await;
-    (owner.node_id.to_string(), matches!(connected, Ok(Ok(_))))
+    Probe {
+        node: owner.node_id.to_string(),
+        address: owner.endpoint.to_string(),
+        error: match connected {
+            Ok(connected) => connected.err().map(|error| error.to_string()),
+            Err(_) => Some(format!("no answer within {CONNECT_TIMEOUT:?}")),
+        },
+    }
 }

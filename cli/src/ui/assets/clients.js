@@ -7,6 +7,9 @@ import { bar, card, h, note, placeholder, stat } from './dom.js';
 import { count, duration, percent, UNKNOWN } from './format.js';
 import { table } from './table.js';
 
+/** @type {(ms: string | null) => string} */
+const lastReport = (ms) => (ms === null ? UNKNOWN : `${duration(ms)} ago`);
+
 /** @type {(view: URLSearchParams, ring: Ring) => Element[]} */
 export function clientsPage(view, ring) {
   /** @type {Resource<Adoption>} */
@@ -32,7 +35,8 @@ export function clientsPage(view, ring) {
     { title: 'Address', cell: (watcher) => watcher.address },
     { title: 'Server', cell: (watcher) => watcher.server },
     { title: 'Epoch', numeric: true, sort: (watcher) => Number(watcher.applied), cell: (watcher) => watcher.applied },
-    { title: 'Snapshot age', numeric: true, cell: (watcher) => duration(watcher.age_ms) },
+    { title: 'Last report', numeric: true, cell: (watcher) => lastReport(watcher.reported_ms_ago) },
+    { title: 'Snapshot age then', numeric: true, cell: (watcher) => duration(watcher.age_ms) },
     { title: 'Connected for', numeric: true, cell: (watcher) => duration(watcher.open_ms) },
   ]);
   const mismatches = forks.map(({ name, address, server, epoch }) =>

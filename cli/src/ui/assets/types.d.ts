@@ -249,6 +249,14 @@ export interface Adoption {
     `after_${50 | 99 | 100}_ms`,
     string | null
   >)[];
-  slowest: { name: string; address: string; server: string; applied: string; open_ms: string; age_ms: string | null }[];
+  slowest: {
+    name: string;
+    address: string;
+    server: string;
+    applied: string;
+    open_ms: string;
+    age_ms: string | null;
+    reported_ms_ago: string | null;
+  }[];
   forks: { name: string; address: string; server: string; epoch: string }[];
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod members;
+mod reports;
 mod tasks;
 
 use std::fmt::Debug;

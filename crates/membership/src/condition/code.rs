@@ -29,6 +29,7 @@ codes! {
     OwnerDiskFull = "owner_disk_full", "Slots take no writes because their owner's disk is full.";
     OwnerDataOld = "owner_data_old", "Slots take no writes because their owner's data is old or lost.";
     OwnerCutOff = "owner_cut_off", "Slots take no writes because their owner cannot reach their replicas.";
+    OwnerUnreachable = "owner_unreachable", "Slots take no writes because no probing mover can connect to their owner.";
     NoWriteQuorum = "no_write_quorum", "Slots take no writes because too few replicas can store them.";
     DiskStalled = "disk_stalled", "A node's disk does not complete writes.";
     DiskFull = "disk_full", "A node's disk is too full to take writes.";
@@ -130,6 +131,7 @@ impl Code {
                 | Self::OwnerDiskFull
                 | Self::OwnerDataOld
                 | Self::OwnerCutOff
+                | Self::OwnerUnreachable
                 | Self::NoWriteQuorum
         )
     }

@@ -1,11 +1,11 @@
-//! The conditions of an external ring. They come from its moves and from what operators have declared.
+//! The conditions of an external ring. They come from its moves, its movers' reports and what operators have declared.
 
 use std::{
     collections::BTreeMap,
     fmt::{self, Formatter},
 };
 
-use annulus_ring::{NodeId, Slot};
+use annulus_ring::{Endpoint, NodeId, Slot};
 
 use super::{Code, Condition, Detail, Observed, Since};
 use crate::{
@@ -32,6 +32,10 @@ pub(super) enum ExternalDetail {
     DeclaredDead,
     OwnerDown {
         has_replicas: bool,
+    },
+    OwnerUnreachable {
+        address: Endpoint,
+        error: String,
     },
     NoQuorum,
     Uneven {
@@ -92,6 +96,7 @@ impl Observed<'_> {
     pub(super) fn external(self, state: &State, found: &mut Vec<Condition>) {
         self.balance(found);
         self.declared_members(found);
+        self.probed_stores(found);
         self.audited_stores(found);
         self.waiting_moves(state, found);
         let aborted = self.ring.external.stopping.iter().flatten();
@@ -149,6 +154,18 @@ impl Observed<'_> {
         if let Some(node) = nodes.next() {
             let count = 1 + nodes.count();
             found.push(ExternalDetail::Unactivated { count }.at(Some(node)));
+        }
+    }
+
+    fn probed_stores(self, found: &mut Vec<Condition>) {
+        let probes = &self.reports.movers.probes;
+        for owner in probes.unreachable_owners(self.ring, self.now_ms) {
+            let detail = ExternalDetail::OwnerUnreachable {
+                address: owner.member.endpoint.clone(),
+                error: owner.error.to_owned(),
+            };
+            let outage = detail.at(Some(&owner.member.node_id));
+            found.push(outage.with_slots(owner.slots));
         }
     }
 
@@ -295,6 +312,7 @@ impl ExternalDetail {
         match self {
             Self::DeclaredDead => Code::NodeDeclaredDead,
             Self::OwnerDown { .. } => Code::OwnerDown,
+            Self::OwnerUnreachable { .. } => Code::OwnerUnreachable,
             Self::NoQuorum => Code::NoWriteQuorum,
             Self::Uneven { .. } => Code::OwnersUneven,
             Self::TooFewSlots(_) => Code::TooFewSlots,
@@ -324,6 +342,10 @@ impl ExternalDetail {
                     "if a standby has taken over, see `annulus node address --help`"
                 })
             }
+            Self::OwnerUnreachable { address, error } => write!(
+                f,
+                "no mover can connect to {node} at {address}: {error}; it owns {slots} slot(s)"
+            ),
             Self::NoQuorum => write!(
                 f,
                 "{slots} slot(s) have fewer replicas up than the write quorum; start the stores that are down, and \

@@ -21,6 +21,7 @@ mod repairs;
 mod retries;
 pub(crate) mod sizes;
 mod stops;
+mod store_probes;
 mod stores;
 mod warm_up;
 
@@ -43,6 +44,7 @@ pub use self::{
     },
     probes::{Address, Probe, ProbeFailure, Probes},
     problems::{Problem, Severity},
+    store_probes::{STORE_PROBE_TTL_MS, StoreProbe, StoreProbes, UnreachableOwner},
     stores::{StoreSize, StoreSizes},
     warm_up::WarmUpLoss,
 };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Epoch, Generation, Handle, NodeId};
 
-use super::StoreSizes;
+use super::{StoreProbes, StoreSizes};
 use crate::{
     model::{
         RingState, State,
@@ -65,8 +65,11 @@ pub struct Movers {
     pub(crate) audit: Option<Audit>,
     /// What movers have estimated of the stores' data.
     pub sizes: StoreSizes,
+    /// Which stores the movers can connect to.
+    pub probes: StoreProbes,
     /// What a mover last said about a move's task.
     progress: BTreeMap<MoveId, (Task, String)>,
+    copy_advanced_ms: u64,
     /// When the last audit arrived, or else when this leader first examined the ring.
     unaudited_since_ms: Option<u64>,
 }
@@ -139,10 +142,22 @@ impl Movers {
     }
 
     /// Notes how far the task with this token has come.
-    pub fn note_progress(&mut self, ring: &RingState, token: Token, text: &str) {
-        if let Some((id, one)) = ring.external.claimed(|claim| claim.token == token) {
-            self.progress.insert(id, (one.task, text.to_owned()));
+    pub fn note_progress(&mut self, ring: &RingState, token: Token, text: &str, now_ms: u64) {
+        let Some((id, claimed)) = ring.external.claimed(|claim| claim.token == token) else {
+            return;
+        };
+        // A retry may repeat earlier work, and a catch-up can run forever without gaining on the writes.
+        let is_first_copy = claimed.task == Task::Copy && claimed.failure.is_none();
+        if is_first_copy && self.progress(id) != Some(text) {
+            self.copy_advanced_ms = now_ms;
         }
+        self.progress.insert(id, (claimed.task, text.to_owned()));
+    }
+
+    /// When a mover last reported a new position in a copy that has not failed, or 0.
+    #[must_use]
+    pub fn copy_advanced_ms(&self) -> u64 {
+        self.copy_advanced_ms
     }
 
     /// How far a move's current task has come, also in an earlier attempt.

@@ -119,7 +119,9 @@ async fn renew(
         let (ring, now_ms) = (running_ring(state, name)?, context.clock.now_ms());
         let is_current = context.streams.with_reports(name, |reports| {
             if !request.progress.is_empty() {
-                reports.movers.note_progress(ring, token, &request.progress);
+                reports
+                    .movers
+                    .note_progress(ring, token, &request.progress, now_ms);
             }
             reports.movers.renew(ring, token, now_ms)
         });

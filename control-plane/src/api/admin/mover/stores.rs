@@ -1,11 +1,11 @@
-//! `AuditStores`: gives a mover the map to compare the stores with, and keeps its findings and sizes in memory.
+//! `AuditStores`: gives a mover the map to compare the stores with, and keeps its findings, sizes and probes in memory.
 
 use std::collections::BTreeMap;
 
 use annulus_membership::{
     Command, RingCommand,
     external::{ExternalCommand, MAX_TASK_TEXT},
-    reports::StoreSize,
+    reports::{StoreProbe, StoreSize},
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, NodeId, RingName, Slot};
@@ -35,7 +35,13 @@ pub(super) async fn audit(
         return await_leader(call, &leader, Access::Read, response).await;
     }
     take_sizes(context, name, &request.sizes)?;
+    if let Some(probes) = &request.probes {
+        take_probes(context, name, probes)?;
+    }
     let Some(token) = request.token.map(move_task::token_of) else {
+        if request.probes.is_some() {
+            return Ok(v1::AuditStoresResponse::default());
+        }
         return context
             .read_state(|state| Ok(move_task::audit(state, name, running_ring(state, name)?)));
     };
@@ -103,6 +109,33 @@ fn take_sizes(context: &Context, name: &RingName, sizes: &[v1::StoreSize]) -> Re
                 reports.movers.sizes.take(ring, &node, &size, now_ms)
             });
         }
+        Ok(())
+    })
+}
+
+fn take_probes(
+    context: &Context,
+    name: &RingName,
+    probes: &v1::StoreProbes,
+) -> Result<(), ApiError> {
+    let mover = convert::id128("probes.mover_id", &probes.mover_id)?;
+    let mut results = BTreeMap::new();
+    for result in &probes.results {
+        check_text("probes.results.error", result.error())?;
+        let probe = StoreProbe {
+            address: convert::endpoint("probes.results.address", &result.address)?,
+            error: result.error.clone(),
+        };
+        results.insert(
+            convert::node_id("probes.results.node", &result.node)?,
+            probe,
+        );
+    }
+    context.read_state(|state| {
+        let (ring, now_ms) = (running_ring(state, name)?, context.clock.now_ms());
+        context.streams.with_reports(name, |reports| {
+            reports.movers.probes.record(ring, mover, results, now_ms);
+        });
         Ok(())
     })
 }
