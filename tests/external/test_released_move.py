@@ -26,7 +26,11 @@ class ReleasedMoveTest(RingCase):
     def test_a_join_of_level_6_continues_in_the_same_way(self) -> None:
         self.finish_join("format-6/sqlite-move")
 
-    def finish_join(self, fixture: str) -> None:
+    @pytest.mark.long
+    def test_a_join_of_level_6_continues_after_the_upgrade_is_finalized(self) -> None:
+        self.finish_join("format-6/sqlite-move", finalizes=True)
+
+    def finish_join(self, fixture: str, finalizes: bool = False) -> None:
         expected = released_ring.unpack(self, fixture)
         released_ring.move_databases(self, expected)
         for name, port in released_ring.ports(expected).items():
@@ -38,6 +42,8 @@ class ReleasedMoveTest(RingCase):
         self.sql("db2", COUNT_ERASED)
 
         released_ring.start_server(self)
+        if finalizes:
+            self.annulus("cluster upgrade finalize")
         self.start_mover()
         owners = released_ring.finish_join(self, expected)
 

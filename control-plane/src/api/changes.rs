@@ -14,6 +14,7 @@ pub(super) fn forced_removal(message: v1::Burial) -> ForcedRemoval {
         lost: spans(&message.lost),
         empty: spans(&message.empty),
         stopped: message.stopped,
+        accepts_zone_loss: false,
     }
 }
 

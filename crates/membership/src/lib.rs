@@ -64,6 +64,7 @@ pub use query::{
     external::LONG_FENCE_MS,
     kept::{self, Kept, Lack, why_kept},
     progress::{self, Moved, change_waits, moved},
+    removal::{join_and_remove, skipped_checks},
     restart::{self, Blocked, Restart},
 };
 pub use reconcile::{

@@ -31,6 +31,7 @@ mod suspension;
 mod unreadable;
 
 pub(crate) use change::decide as change;
+pub(crate) use external::abort as abort_external;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
 pub(crate) use hand_over::{may_succeed_while_moving, passes as hand_over_passes, reordered};

@@ -1,5 +1,7 @@
 //! Registrations, and the state of single members.
 
+use std::collections::BTreeSet;
+
 use annulus_ring::{Endpoint, Incarnation, NodeId};
 
 use crate::model::{
@@ -56,6 +58,7 @@ impl RingState {
                 until_ms,
                 since_ms: wall_ms,
                 by_node,
+                failed_heirs: BTreeSet::new(),
             };
             self.maintenance.insert(node.clone(), maintenance);
         }

@@ -6,6 +6,7 @@
 
 mod detector;
 mod drains;
+mod external_abort;
 mod fault;
 pub(crate) mod fleet;
 mod member;

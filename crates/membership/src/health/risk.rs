@@ -123,6 +123,9 @@ pub fn check_abort(
     reports: &Reports,
     now_ms: u64,
 ) -> Result<(), Rejection> {
+    if ring.capabilities().has_movers {
+        return super::external_abort::check(ring, change);
+    }
     let (Some(record), Some(transition)) = (ring.changes.get(&change), &ring.transition) else {
         return Ok(());
     };

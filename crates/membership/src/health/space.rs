@@ -206,6 +206,33 @@ impl Disks {
         Some(after)
     }
 
+    /// The nodes that lack room for a forced removal which [`Self::incoming`] leaves out because it is urgent.
+    #[must_use]
+    pub fn waived_shortages(&self, ring: &RingState, change: &Change) -> Vec<Shortage> {
+        match is_urgent(ring, change) {
+            true => self.removal_shortages(ring, change),
+            false => Vec::new(),
+        }
+    }
+
+    /// The nodes that lack room for the replicas of the member that `change` declares dead. It needs no placement.
+    #[must_use]
+    pub fn removal_shortages(&self, ring: &RingState, change: &Change) -> Vec<Shortage> {
+        let dead = change.forced_removal().map(|(node, _)| node);
+        match (
+            dead.and_then(|node| ring.members.get(node)),
+            change.joiner(),
+        ) {
+            (None, _) => Vec::new(),
+            (Some(dead), None) => self.shortages_without(ring, dead),
+            (Some(dead), Some(joiner)) => {
+                let sizes = self.slot_sizes(ring);
+                let held = ring.held_by(dead.handle).map(|slot| sizes[slot.index()]);
+                self.lacks([(joiner.clone(), held.fold(0, u64::saturating_add))].into())
+            }
+        }
+    }
+
     /// The nodes that lack room for the slots of `dead`. It needs no placement, and so may run under a
     /// lock: each slot is shared by weight among the nodes that keep its zone spread.
     /// O(slots x rf), plus O(members) for each distinct replica set of `dead`.

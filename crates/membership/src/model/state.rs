@@ -193,6 +193,9 @@ pub struct Maintenance {
     /// Whether the member took it for its own restart. It then ends when the member is back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub by_node: bool,
+    /// On an external ring, the followers to which the member's handovers kept failing.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub failed_heirs: BTreeSet<NodeId>,
 }
 
 /// An operator's pause or deletion hold.

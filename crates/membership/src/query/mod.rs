@@ -3,4 +3,5 @@
 pub mod external;
 pub mod kept;
 pub mod progress;
+pub mod removal;
 pub mod restart;

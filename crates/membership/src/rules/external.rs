@@ -2,13 +2,19 @@
 
 mod gate;
 mod goals;
+pub(crate) mod maintenance;
+mod swap;
 
 use std::collections::BTreeMap;
 
 use annulus_ring::{Generation, Handle, List, Member, NodeId, Slot, Strategy};
 
 pub use self::gate::Wait;
-pub(crate) use self::{gate::Gate, goals::GoalRules};
+pub(crate) use self::{
+    gate::Gate,
+    goals::GoalRules,
+    swap::{Swap, next_swap},
+};
 use super::modes::Mode;
 use crate::{
     model::{
@@ -142,47 +148,6 @@ pub(crate) fn with_owner(list: &[Handle], owner: Handle) -> List {
     let mut reordered = without(list, &[owner]);
     reordered.insert(0, owner);
     reordered
-}
-
-/// One move's change to a replica set: at most one member leaves, and at most one arrives.
-pub(crate) struct Swap {
-    pub outgoing: Option<Handle>,
-    pub incoming: Option<Handle>,
-    pub new: List,
-}
-
-/// The next step of `slot` toward `goal`. Members that are down leave first, and zones stay where they can.
-pub(crate) fn next_swap(ring: &RingState, slot: Slot, goal: &[Handle]) -> Swap {
-    let old = ring.slots.list(slot);
-    let zone = |handle: Handle| ring.by_handle(handle).map(|member| &member.zone);
-    let leaving = without(old, goal)
-        .into_iter()
-        .filter(|_| old.len() >= goal.len());
-    let outgoing = leaving.min_by_key(|one| ring.is_up(*one));
-    let arriving = without(goal, old).into_iter();
-    let incoming = arriving.min_by_key(|one| zone(*one) != outgoing.and_then(zone));
-
-    let mut new = without(old, outgoing.as_slice());
-    new.extend(incoming);
-    new.sort_by_key(|one| goal.iter().position(|it| it == one).unwrap_or(goal.len()));
-    let rank = |one: &&Handle| {
-        (
-            old.first() != Some(*one),
-            !ring.is_up(**one),
-            ring.is_away(**one),
-            !old.contains(one),
-        )
-    };
-    if outgoing.or(incoming).is_some()
-        && let Some(&owner) = new.iter().min_by_key(rank)
-    {
-        new = with_owner(&new, owner);
-    }
-    Swap {
-        outgoing,
-        incoming,
-        new,
-    }
 }
 
 /// Slots of one task that have the same old and new replica sets.

@@ -158,6 +158,12 @@ pub(crate) struct Rules {
     pub(crate) orders_elections: bool,
     /// Whether an external ring may have the `tokens` layout, and its members may be in maintenance.
     pub(crate) extends_external_rings: bool,
+    /// Whether each move of an external ring takes its incoming member from a zone that the slot would otherwise lack.
+    pub(crate) spreads_each_move: bool,
+    /// Whether a member's maintenance ends the claims of the copies that it receives, and no claim of a fence.
+    pub(crate) interrupts_copies: bool,
+    /// Whether [`ExternalCommand::Redirect`] cancels a move that keeps slots on an owner in maintenance.
+    pub(crate) unblocks_maintenance: bool,
     /// The stored reason for the pause and the deletion hold of a ring that has just been recovered.
     pub(crate) recovery_reason: fn(&RingState) -> &'static str,
 }
@@ -201,6 +207,9 @@ const LEVEL_1: Rules = Rules {
     balances_by_copying: false,
     orders_elections: false,
     extends_external_rings: false,
+    spreads_each_move: false,
+    interrupts_copies: false,
+    unblocks_maintenance: false,
     recovery_reason: recovered,
 };
 /// Released in 0.1.1. Do not edit.
@@ -250,7 +259,12 @@ const LEVEL_6: Rules = Rules {
     ..LEVEL_5
 };
 /// Not released yet.
-const LEVEL_7: Rules = LEVEL_6;
+const LEVEL_7: Rules = Rules {
+    spreads_each_move: true,
+    interrupts_copies: true,
+    unblocks_maintenance: true,
+    ..LEVEL_6
+};
 
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [
     LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7,
@@ -355,10 +369,10 @@ impl RingCommand {
             | Self::RecordCold { .. }
             | Self::PromoteIncoming { .. }
             | Self::Salvage { .. }
-            | Self::Requested { .. }
             | Self::SetSelfService { .. }
             | Self::RenewTerms { .. }
             | Self::Evacuate { .. } => FeatureLevel(4),
+            Self::Requested { change, .. } => FeatureLevel(4).max(change.level()),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }
@@ -426,6 +440,7 @@ impl ExternalCommand {
 impl Change {
     fn level(&self) -> FeatureLevel {
         match self {
+            _ if self.accepts_zone_loss() => FeatureLevel(7),
             Self::Layout { .. } => FeatureLevel(2),
             Self::Replace { accept: true, .. } => FeatureLevel(4),
             Self::Join { .. }

@@ -126,9 +126,7 @@ pub(crate) fn check_rebuild(
     if !ring.capabilities().protects_writes {
         return Ok(());
     }
-    let mut others = up(ring);
-    others.remove(&member.handle);
-    let AtRisk { too_few, nobody } = AtRisk::among(ring, member, &others);
+    let AtRisk { too_few, nobody } = AtRisk::without(ring, member);
     // A transition from or to one replica could end, or roll back, onto the empty directory alone.
     let moving = ring.transition.iter().flat_map(|one| one.target.keys());
     let single = moving.copied().filter(|slot| {
@@ -291,6 +289,13 @@ impl AtRisk {
     #[must_use]
     pub fn about(ring: &RingState, dead: &Member) -> Self {
         Self::among(ring, dead, &up(ring))
+    }
+
+    /// Like [`Self::about`], for a member that may still be marked up.
+    pub(crate) fn without(ring: &RingState, member: &Member) -> Self {
+        let mut others = up(ring);
+        others.remove(&member.handle);
+        Self::among(ring, member, &others)
     }
 
     fn among(ring: &RingState, dead: &Member, up: &BTreeSet<Handle>) -> Self {

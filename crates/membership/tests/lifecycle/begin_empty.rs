@@ -44,6 +44,7 @@ fn about_to_begin() -> (World, Vec<SlotChange>, Vec<NodeEvidence>) {
             lost: Spans::of(doubt.too_few),
             empty: Spans::of(doubt.nobody),
             stopped: Some("seen".to_owned()),
+            accepts_zone_loss: false,
         };
         let node = id(node);
         world.change(Change::Remove { node, removal }).unwrap();

@@ -136,6 +136,7 @@ fn with_two_dead_nodes_the_advice_names_the_one_that_was_not_declared_dead() {
         lost,
         empty: Spans::default(),
         stopped: Some("powered off".to_owned()),
+        accepts_zone_loss: false,
     };
     let node = id("b");
     world.change(Change::Remove { node, removal }).unwrap();

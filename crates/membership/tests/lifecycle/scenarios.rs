@@ -86,6 +86,7 @@ impl Stage {
                     lost: option("lost").map_or_else(Spans::default, spans),
                     empty: option("begin-empty").map_or_else(Spans::default, spans),
                     stopped: option("stopped").map(str::to_owned),
+                    accepts_zone_loss: false,
                 },
             }),
             "weight" => {

@@ -1,5 +1,6 @@
 //! Decides the commands of an external ring. Each command of other rings is shared, replaced or refused.
 
+mod maintenance;
 mod members;
 mod owners;
 mod tasks;
@@ -7,6 +8,7 @@ mod transition;
 
 use annulus_ring::{Availability, RingName};
 
+pub(crate) use self::transition::abort;
 use super::Decision;
 use crate::{
     model::{
@@ -190,7 +192,7 @@ fn own(
             request,
         } => tasks::claim(state, ring, (*id, *task), mover, *lease_ms, *request),
         ExternalCommand::Finish { token, result } => tasks::finish(state, ring, *token, result),
-        ExternalCommand::Open { slots } => transition::open(ring, slots),
+        ExternalCommand::Open { slots } => transition::open(state, ring, slots),
         ExternalCommand::PlanOwners { transition, owners } => {
             transition::plan_owners(ring, *transition, owners)
         }
@@ -211,7 +213,7 @@ fn own(
         ExternalCommand::OpenHandover { owner, slots } => {
             owners::open_handover(ring, *owner, slots)
         }
-        ExternalCommand::Redirect { id } => owners::redirect(ring, *id),
+        ExternalCommand::Redirect { id } => owners::redirect(state, ring, *id),
         ExternalCommand::Detour { transition, goals } => {
             transition::detour(ring, *transition, goals)
         }
@@ -232,7 +234,7 @@ fn extend(state: &State, ring: &RingState, mut decision: Decision) -> Decision {
                 }
             }
             Event::MaintenanceSet { node, until_ms, .. } => {
-                added.extend(owners::maintained(ring, node, until_ms.is_some()));
+                added.extend(maintenance::set(state, ring, node, until_ms.is_some()));
                 if until_ms.is_none() && ring.is_down(node) {
                     decision.notes.push(format!(
                         "{node} is marked down, and gets no slots back until you run `annulus node up RING {node}` \

@@ -115,10 +115,15 @@ pub(super) fn open_handover(
     Ok(vec![ExternalEvent::Opened(Box::new(opened)).into()])
 }
 
-pub(super) fn redirect(ring: &RingState, id: MoveId) -> Result<Vec<Event>, Rejection> {
-    let moves = &ring.external.moves;
-    let one =
-        (moves.get(&id).filter(|one| is_misdirected(ring, one))).ok_or(Rejection::StaleTarget)?;
+pub(super) fn redirect(
+    state: &State,
+    ring: &RingState,
+    id: MoveId,
+) -> Result<Vec<Event>, Rejection> {
+    let one = ring.external.moves.get(&id).ok_or(Rejection::StaleTarget)?;
+    if !is_misdirected(ring, one) {
+        return super::maintenance::unblock(state, ring, id, one);
+    }
     let mut events = vec![ExternalEvent::Outdated(id).into()];
     if one.task == Task::Activate {
         let owners = one
@@ -128,17 +133,6 @@ pub(super) fn redirect(ring: &RingState, id: MoveId) -> Result<Vec<Event>, Rejec
         events.extend(set_owners(ring, owners.collect()));
     }
     Ok(events)
-}
-
-/// What the start or the end of a member's maintenance means for the moves.
-pub(super) fn maintained(ring: &RingState, node: &NodeId, begins: bool) -> Vec<Event> {
-    if !begins {
-        return vec![ExternalEvent::Evening(true).into()];
-    }
-    let handle = ring.handle(node);
-    outdate(ring, |one| {
-        one.task.precedes_switch() && ring.owners_of(one).any(|it| Some(it) == handle)
-    })
 }
 
 impl RingState {

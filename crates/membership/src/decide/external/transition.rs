@@ -6,15 +6,20 @@ use super::outdate;
 use crate::{
     decide::{self, suspension},
     model::{
-        ChangeId, ChangePhase, Decision, Event, Rejection, RingState,
+        ChangeId, ChangePhase, Decision, Event, Rejection, RingState, State,
         external::{ExternalEvent, MAX_MOVE_SLOTS, MOVE_LIMITS, Move, Origin, Task},
     },
     rules::external::{GoalRules, next_swap, unsupported},
 };
 
-pub(super) fn open(ring: &RingState, slots: &[Slot]) -> Result<Vec<Event>, Rejection> {
+pub(super) fn open(
+    state: &State,
+    ring: &RingState,
+    slots: &[Slot],
+) -> Result<Vec<Event>, Rejection> {
+    let rules = state.rules();
     let target = &ring.running(ring.last_transition)?.target;
-    let swap = |slot: &Slot| Some(next_swap(ring, *slot, target.get(slot)?));
+    let swap = |slot: &Slot| Some(next_swap(&rules, ring, *slot, target.get(slot)?));
     let swaps: Vec<_> = slots
         .iter()
         .map(swap)
@@ -115,7 +120,7 @@ pub(super) fn stop(ring: &RingState, aborted: Option<ChangeId>) -> Vec<Event> {
     events
 }
 
-pub(super) fn abort(ring: &RingState, id: ChangeId) -> Result<Decision, Rejection> {
+pub(crate) fn abort(ring: &RingState, id: ChangeId) -> Result<Decision, Rejection> {
     let phase = ring.changes.get(&id).map(|record| &record.phase);
     if ring.transition.is_none() || !matches!(phase, Some(ChangePhase::Running(_))) {
         return decide::abort::decide(ring, id);

@@ -6,7 +6,7 @@ mod transition;
 
 use crate::{
     model::{
-        RingState,
+        Event, RingState,
         external::{ExternalEvent, Origin, Task},
     },
     rules::external::{has_same_members, with_owner},
@@ -28,6 +28,8 @@ impl RingState {
                 copy_again,
             } => self.fail(*id, error.clone(), *copy_again, wall_ms),
             ExternalEvent::Outdated(id) => self.outdate(*id, wall_ms),
+            ExternalEvent::Interrupted(id) => self.end_claim(*id),
+            ExternalEvent::HeirFailed(heir, slots) => self.record_failed_heir(*heir, slots),
             ExternalEvent::Resumed => {
                 let moves = self.external.moves.values_mut();
                 for one in moves.filter(|one| one.task == Task::Fence && one.claim.is_none()) {
@@ -63,6 +65,18 @@ impl RingState {
             ExternalEvent::Evening(is_on) => self.external.evens_owners = *is_on,
             ExternalEvent::Detoured(goals) => self.detour(goals),
         }
+    }
+
+    /// A copy of the ring after the `events` of an abort, once movers have canceled the unswitched moves.
+    pub(crate) fn after_abort(&self, events: &[Event]) -> Self {
+        let mut ring = self.clone();
+        for event in events {
+            ring.evolve(event, 0, 0);
+        }
+        if ring.external.stopping.is_some() {
+            ring.stop_external();
+        }
+        ring
     }
 
     /// Writes one replica set to the table. The slot leaves the target once it has the right members.

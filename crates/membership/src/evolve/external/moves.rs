@@ -217,6 +217,23 @@ impl RingState {
         }
     }
 
+    pub(super) fn end_claim(&mut self, id: MoveId) {
+        if let Some(interrupted) = self.external.moves.get_mut(&id) {
+            interrupted.claim = None;
+        }
+    }
+
+    pub(super) fn record_failed_heir(&mut self, heir: Handle, slots: &[Slot]) {
+        for slot in slots {
+            let owner = self.node_of(self.slots.list(*slot)[0]);
+            if let (Some(owner), Some(heir)) = (owner, self.node_of(heir))
+                && let Some(maintenance) = self.maintenance.get_mut(&owner)
+            {
+                maintenance.failed_heirs.insert(heir);
+            }
+        }
+    }
+
     pub(super) fn waive(&mut self, node: &NodeId) {
         let activates = |one: &Move| one.is_first_activation() && one.target.as_ref() == Some(node);
         self.external

@@ -118,6 +118,9 @@ pub struct ForcedRemoval {
     /// 1), and the wait for the safety window.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped: Option<String>,
+    /// Accept that replica sets will span fewer zones, because the node is the last of its zone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_zone_loss: bool,
 }
 
 impl ForcedRemoval {
@@ -230,6 +233,12 @@ impl Change {
             | Self::Layout { .. }
             | Self::Replication { .. } => None,
         }
+    }
+
+    /// Whether this is a forced removal that may empty a zone.
+    pub(crate) fn accepts_zone_loss(&self) -> bool {
+        self.forced_removal()
+            .is_some_and(|(_, removal)| removal.accepts_zone_loss)
     }
 
     /// The name of this kind of change, such as "join" or "drain zone".

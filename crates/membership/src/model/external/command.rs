@@ -120,6 +120,7 @@ pub enum ExternalCommand {
         slots: Vec<Slot>,
     },
     /// Gives up a move's new owners that are down. An activation gets other owners, and an earlier task is canceled.
+    /// Also cancels a move that keeps slots on an owner in maintenance.
     Redirect {
         /// The move.
         id: MoveId,

@@ -29,6 +29,10 @@ pub enum ExternalEvent {
     },
     /// A move's task no longer fits the ring. An unswitched move is canceled, and another task is reissued.
     Outdated(MoveId),
+    /// A move's claim ended without a failure. Its task stays.
+    Interrupted(MoveId),
+    /// The handover of these slots to this follower was given up, because it kept failing.
+    HeirFailed(Handle, Vec<Slot>),
     /// The pause ended, so the moves that wait for their fence catch up again.
     Resumed,
     /// The tasks that concern only this node were dropped, because it has left the ring.
@@ -75,6 +79,8 @@ impl ExternalEvent {
             | Self::Done(..)
             | Self::Failed { .. }
             | Self::Outdated(_)
+            | Self::Interrupted(_)
+            | Self::HeirFailed(..)
             | Self::Resumed
             | Self::AuditsExpected
             | Self::Elected(..)

@@ -248,6 +248,18 @@ impl Move {
         self.origin != Origin::Transition && self.task == Task::Activate
     }
 
+    /// Whether a mover is performing the fence.
+    pub(crate) fn is_fencing(&self) -> bool {
+        self.task == Task::Fence && self.claim.is_some()
+    }
+
+    /// Whether a retry has failed too.
+    pub(crate) fn keeps_failing(&self) -> bool {
+        self.failure
+            .as_ref()
+            .is_some_and(|failure| failure.count >= 2)
+    }
+
     pub(crate) fn deletes_from(&self, node: &NodeId) -> bool {
         self.task == Task::Delete && self.source.as_ref() == Some(node)
     }

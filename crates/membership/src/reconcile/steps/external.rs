@@ -3,10 +3,7 @@
 mod balance;
 mod detours;
 mod handovers;
-
-use std::collections::BTreeMap;
-
-use annulus_ring::{Handle, Slot};
+mod order;
 
 use super::{Next, start, tidy};
 use crate::{
@@ -15,7 +12,7 @@ use crate::{
         external::{ExternalCommand, MAX_MOVE_SLOTS, Move, Task, TaskResult},
     },
     reports::{Movers, Reports},
-    rules::{chain, external::next_swap, levels::Feature},
+    rules::{chain, levels::Feature},
 };
 
 /// A move holds at most one in this many of the ring's slots.
@@ -32,11 +29,17 @@ pub(super) fn next(
     if is_replicated && ring.founded {
         command = command
             .or_else(|| detours::next(ring, &mut reports.movers))
+            .or_else(|| {
+                state
+                    .rules()
+                    .unblocks_maintenance
+                    .then(|| handovers::unblock(ring))?
+            })
             .or_else(|| handovers::next(ring, reports));
     }
     let command = match (command, &ring.transition) {
         (Some(command), _) => command,
-        (None, Some(transition)) => advance(ring, transition, reports, now_ms)?,
+        (None, Some(transition)) => advance(state, ring, transition, reports, now_ms)?,
         (None, None) => {
             return begin(ring, &mut reports.movers, is_replicated)
                 .or_else(|| balance::start_round(ring, reports, now_ms).map(Next::Propose));
@@ -50,10 +53,13 @@ fn slots_per_move(ring: &RingState) -> usize {
     (ring.slots.slot_count() / RING_FRACTION).clamp(1, MAX_MOVE_SLOTS)
 }
 
-/// A move that keeps failing or waits for a member gives up its turn, because the cause may concern only its own slots.
+/// A move that keeps failing or has to wait gives up its turn, because the cause may concern only its own slots.
 fn is_advancing(ring: &RingState, one: &Move) -> bool {
-    let waits = one.claim.is_none() && one.task != Task::Activate && ring.absence(one).is_some();
-    !waits && one.failure.as_ref().is_none_or(|it| it.count < 2)
+    let is_held = || one.task == Task::Copy && ring.held.is_some() && ring.overwrites_retained(one);
+    let waits = one.claim.is_none()
+        && one.task != Task::Activate
+        && (ring.absence(one).is_some() || is_held());
+    !waits && !one.keeps_failing()
 }
 
 fn expiry(ring: &RingState, movers: &Movers, now_ms: u64) -> Option<ExternalCommand> {
@@ -86,6 +92,7 @@ fn begin(ring: &RingState, movers: &mut Movers, may_detour: bool) -> Option<Next
 }
 
 fn advance(
+    state: &State,
     ring: &RingState,
     running: &TransitionState,
     reports: &mut Reports,
@@ -110,7 +117,7 @@ fn advance(
     }
     if moves > 0 || !running.target.is_empty() {
         // A few moves that wait for a member show the cause. More would take the room of those that can advance.
-        let (waits, slots) = next_move(ring, running)?;
+        let (waits, slots) = order::next_move(&state.rules(), ring, running)?;
         return (!waits || moves < external.concurrent_moves())
             .then_some(ExternalCommand::Open { slots });
     }
@@ -142,41 +149,4 @@ fn is_in_the_way(ring: &RingState, running: &TransitionState) -> bool {
     }
     let mut dead = queued.filter_map(|one| ring.handle(one.removal()?.0));
     dead.any(|handle| running.lists(handle))
-}
-
-/// Whether the next move would wait for a member, and its slots. Members with the fewest running moves go first.
-fn next_move(ring: &RingState, running: &TransitionState) -> Option<(bool, Vec<Slot>)> {
-    let (busy, limit) = (ring.external.busy_slots(), slots_per_move(ring));
-    let mut groups: BTreeMap<(bool, [Option<Handle>; 3]), Vec<Slot>> = BTreeMap::new();
-    for (slot, goal) in &running.target {
-        let old_owner = ring.slots.list(*slot)[0];
-        // A handover takes such a slot first.
-        if busy.contains(slot) || ring.is_maintained(old_owner) {
-            continue;
-        }
-        let swap = next_swap(ring, *slot, goal);
-        let mut needed = [old_owner, swap.new[0]].into_iter().chain(swap.incoming);
-        let waits = needed.any(|one| ring.is_away(one));
-        // Slots that only change their owner are grouped by the new one.
-        let owner = swap
-            .outgoing
-            .or(swap.incoming)
-            .is_none()
-            .then(|| swap.new[0]);
-        let group = groups
-            .entry((waits, [swap.outgoing, swap.incoming, owner]))
-            .or_default();
-        if group.len() < limit {
-            group.push(*slot);
-        }
-    }
-    let nodes =
-        (ring.external.in_transition()).flat_map(|one| one.source.iter().chain(&one.target));
-    let loaded: Vec<Option<Handle>> = nodes.map(|node| ring.handle(node)).collect();
-    let load =
-        |members: &[Option<Handle>; 3]| loaded.iter().filter(|one| members.contains(one)).count();
-    let ((waits, _), slots) = groups
-        .into_iter()
-        .min_by_key(|((waits, members), _)| (*waits, load(members)))?;
-    Some((waits, slots))
 }

@@ -119,7 +119,7 @@ impl<'a> Gate<'a> {
         if let Some(node) = self.unactivated {
             return Some(Wait::Unactivated(node.clone()));
         }
-        if ring.held.is_some() && self.erases(one) {
+        if ring.held.is_some() && (one.task == Task::Delete || ring.overwrites_retained(one)) {
             return Some(Wait::Held);
         }
         if let Some(wait) = ring.absence(one) {
@@ -136,16 +136,17 @@ impl<'a> Gate<'a> {
             _ => None,
         }
     }
-
-    fn erases(&self, one: &Move) -> bool {
-        let mut retained =
-            (self.ring.retained.iter()).filter(|it| Some(&it.node) == one.target.as_ref());
-        one.task == Task::Delete
-            || retained.any(|it| one.slots.iter().any(|slot| it.kept.contains(slot)))
-    }
 }
 
 impl RingState {
+    /// Whether a move's target retains an old copy of any of its slots.
+    pub(crate) fn overwrites_retained(&self, incoming: &Move) -> bool {
+        let retained = self.retained.iter();
+        retained
+            .filter(|copies| Some(&copies.node) == incoming.target.as_ref())
+            .any(|copies| incoming.slots.iter().any(|slot| copies.kept.contains(slot)))
+    }
+
     /// The member that a move's next task waits for. A handover takes slots from a member in maintenance, so it
     /// does not wait for that.
     pub(crate) fn absence(&self, one: &Move) -> Option<Wait> {

@@ -124,7 +124,10 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             Some(member) => removal::check_removal(ring, member, removal),
             None => {
                 removal::check_staying_member(ring, expected, node, removal)?;
-                check_vacate(expected, node)
+                match check_vacate(expected, node) {
+                    Err(Rejection::EmptiesZone { .. }) if removal.accepts_zone_loss => Ok(()),
+                    checked => checked,
+                }
             }
         },
         Change::Replace {

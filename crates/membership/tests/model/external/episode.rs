@@ -12,7 +12,7 @@ use fastrand::Rng;
 
 use super::{
     invariants::{check_settled, check_store, is_idle},
-    operator::{drain, join, remove},
+    operator::{drain, join, remove, remove_accepting},
     reporter::{Report, Reporter},
     suite::{World, config, id, token},
 };
@@ -196,7 +196,7 @@ impl Episode {
     }
 
     fn draw_change(&mut self) -> Change {
-        let (node, zone) = (self.member(), format!("z{}", self.random.u8(..3)));
+        let (node, zone) = (self.member(), format!("z{}", self.random.u8(..4)));
         match self.random.u8(..13) {
             0..2 => join(&self.world.add_node(&zone)),
             2 => join(&self.any_node()),
@@ -304,10 +304,10 @@ impl Episode {
             return Ok(());
         }
         world.report_owners();
-        let change = if self.random.bool() {
-            remove(node)
-        } else {
-            world.replacement(node, true)
+        let change = match self.random.u8(..4) {
+            0 => remove(node),
+            1 => remove_accepting(node),
+            _ => world.replacement(node, true),
         };
         world.change(change)?;
         world.lose(node);

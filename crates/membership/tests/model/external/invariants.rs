@@ -4,7 +4,7 @@ use annulus_membership::{
     Command, Effect, Entry, RingCommand, RingState,
     external::{ExternalCommand, MAX_HANDOVERS, Move, Task, TaskResult},
 };
-use annulus_ring::{MemberState, NodeId, Slot};
+use annulus_ring::{FeatureLevel, MemberState, NodeId, Slot};
 use annulus_test_support::external::SlotState;
 
 use super::suite::World;
@@ -26,6 +26,10 @@ pub fn check_entry(world: &mut World, entry: &Entry, effect: &Effect) {
     }
     check_moves(before, after);
     check_table(before, after, command);
+    if world.state.feature_level >= FeatureLevel(7) {
+        super::zones::check_opened(before, after, command);
+        check_fence_continues(before, after, command);
+    }
     let suite = &mut world.suite;
     suite.seen.insert(match command {
         RingCommand::External(command) => variants::name(command),
@@ -72,6 +76,18 @@ pub fn check_entry(world: &mut World, entry: &Entry, effect: &Effect) {
                 }
             }
             _ => {}
+        }
+    }
+}
+
+fn check_fence_continues(before: &RingState, after: &RingState, command: &RingCommand) {
+    if !matches!(command, RingCommand::Maintain { .. }) {
+        return;
+    }
+    for (id, old) in before.external.running() {
+        if old.task == Task::Fence && old.claim.is_some() {
+            let new = after.external.moves.get(id);
+            assert_eq!(new, Some(old), "AVAILABLE: maintenance interrupted a fence");
         }
     }
 }

@@ -9,6 +9,7 @@ use annulus_membership::{
     restart,
 };
 use annulus_ring::{Availability, NodeId};
+use annulus_test_support::external::Failure;
 
 use super::suite::{World, config, id};
 
@@ -69,18 +70,90 @@ fn a_second_member_of_a_slot_cannot_stop() {
 fn maintenance_waits_for_a_running_task_and_holds_back_the_next() {
     let mut world = World::serving(3, 6);
     let (joiner, _) = world.join_new();
-    let copy = world.reach(Task::Copy);
+    world.reach(Task::Copy);
+    assert_eq!(ask(&world, &joiner).moving.len(), 1, "AVAILABLE");
+    let fence = world.reach(Task::Fence);
     world.maintain(&joiner, true).unwrap();
     assert_eq!(ask(&world, &joiner).moving.len(), 1, "AVAILABLE");
-    world.complete(&copy);
+    let activation = world.complete(&fence).unwrap();
+    world.complete(&activation);
     assert!(ask(&world, &joiner).together);
     assert_eq!(
-        world.waits(Task::CatchUp),
+        world.waits(Task::Copy),
         [Some(Wait::Maintenance(joiner.clone()))],
         "AVAILABLE"
     );
     world.maintain(&joiner, false).unwrap();
     world.settle();
+}
+
+#[test]
+fn maintenance_ends_the_claim_of_an_incoming_copy_and_keeps_its_move() {
+    for task in [Task::Copy, Task::CatchUp] {
+        let mut world = World::serving(3, 6);
+        let (joiner, _) = world.join_new();
+        let run = world.reach(task);
+        let mut expected = world.ring().external.moves.clone();
+        expected.values_mut().for_each(|kept| kept.claim = None);
+        world.maintain(&joiner, true).unwrap();
+        assert!(ask(&world, &joiner).together, "NEVER-STUCK");
+        assert!(world.report(&run, Ok(())).is_err());
+        assert_eq!(world.offer(), None);
+        world.maintain(&joiner, false).unwrap();
+        assert_eq!(world.ring().external.moves, expected);
+        assert_eq!(
+            world.claim(world.offer().unwrap()).unwrap().task.groups,
+            run.task.groups
+        );
+        world.settle();
+    }
+}
+
+#[test]
+fn an_owner_hands_over_a_slot_whose_fence_outlasted_the_start_of_its_maintenance() {
+    for result in [Ok(()), Err(Failure::Unreachable)] {
+        let mut world = World::serving(3, 6);
+        world.join_new();
+        let fence = world.reach(Task::Fence);
+        let owner = id(&fence.task.groups[0].old[0]);
+        world.maintain(&owner, true).unwrap();
+        world.lead(0);
+        world.perform(&fence).unwrap();
+        if let Some(activation) = world.report(&fence, result).unwrap() {
+            world.complete(&activation);
+        }
+        world.pass_time();
+        assert!(ask(&world, &owner).together, "NEVER-STUCK");
+        world.maintain(&owner, false).unwrap();
+        world.settle();
+    }
+}
+
+#[test]
+fn a_failing_heir_is_passed_over_only_if_the_slot_keeps_its_quorum_without_it() {
+    for (rf, may_stop) in [(5, true), (3, false)] {
+        let mut world = World::serving(rf, usize::from(rf));
+        let owner = id("n0");
+        world.maintain(&owner, true).unwrap();
+        let mut failing = None;
+        for _ in 0..30 {
+            world.lead(10_000);
+            while let Some(offer) = world.offer() {
+                let run = world.claim(offer).unwrap();
+                let heir = &run.task.groups[0].new[0];
+                if offer.1 == Task::CatchUp && failing.get_or_insert(heir.clone()) == heir {
+                    world.report(&run, Err(Failure::Unreachable)).unwrap();
+                } else if let Some(activation) = world.complete(&run) {
+                    world.complete(&activation);
+                }
+            }
+        }
+        assert_eq!(ask(&world, &owner).together, may_stop, "AVAILABLE: rf {rf}");
+        let has_canceled = world.claims.iter().any(|(_, task)| *task == Task::Cancel);
+        assert_eq!(has_canceled, may_stop, "AVAILABLE: rf {rf}");
+        world.maintain(&owner, false).unwrap();
+        world.settle();
+    }
 }
 
 #[test]

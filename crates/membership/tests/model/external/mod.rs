@@ -5,13 +5,18 @@
 
 mod balance;
 mod changes;
+mod checks;
 mod elections;
 mod episode;
 mod failures;
 mod invariants;
 mod maintenance;
 mod operator;
+mod order;
 mod refusals;
 mod repairs;
 mod reporter;
+mod reports;
 mod suite;
+mod upgrade;
+mod zones;

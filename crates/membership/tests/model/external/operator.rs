@@ -33,7 +33,18 @@ pub fn remove(node: &NodeId) -> Change {
     }
 }
 
-fn confirmed() -> ForcedRemoval {
+/// A forced removal that may empty a zone.
+pub fn remove_accepting(node: &NodeId) -> Change {
+    Change::Remove {
+        node: node.clone(),
+        removal: ForcedRemoval {
+            accepts_zone_loss: true,
+            ..confirmed()
+        },
+    }
+}
+
+pub fn confirmed() -> ForcedRemoval {
     ForcedRemoval {
         stopped: Some(STOPPED.to_owned()),
         ..ForcedRemoval::default()
@@ -154,6 +165,14 @@ impl World {
                 }
                 _ => true,
             })
+    }
+
+    /// Stops a member, gives its slots other owners, and marks it down.
+    pub fn fail_over(&mut self, node: &NodeId) {
+        self.set_running(node, false);
+        assert!(self.elect_successors(node));
+        self.report_owners();
+        self.mark(node, Availability::Down).unwrap();
     }
 
     /// Tells the servers each owner that differs from theirs. They refuse one that is down.

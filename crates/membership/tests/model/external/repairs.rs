@@ -4,19 +4,12 @@ use annulus_membership::{
     ChangePhase,
     external::{ExternalCommand, Task},
 };
-use annulus_ring::{Availability, Generation, NodeId};
+use annulus_ring::{Availability, Generation};
 
 use super::{
     operator::remove,
     suite::{World, id},
 };
-
-fn fail_over(world: &mut World, node: &NodeId) {
-    world.set_running(node, false);
-    assert!(world.elect_successors(node));
-    world.report_owners();
-    world.mark(node, Availability::Down).unwrap();
-}
 
 /// n3 and n6 share the zone of n0, so they inherit its slots.
 fn check_repaired_without_n3(world: &mut World) {
@@ -45,15 +38,15 @@ fn check_repaired_without_n3(world: &mut World) {
 fn a_removal_avoids_a_member_that_is_down_and_gives_it_its_share_later() {
     for is_down_first in [true, false] {
         let mut world = World::serving(3, 9);
-        fail_over(&mut world, &id("n0"));
+        world.fail_over(&id("n0"));
         world.lose(&id("n0"));
         if is_down_first {
-            fail_over(&mut world, &id("n3"));
+            world.fail_over(&id("n3"));
         }
         let removal = world.change(remove(&id("n0"))).unwrap();
         if !is_down_first {
             world.reach(Task::Copy);
-            fail_over(&mut world, &id("n3"));
+            world.fail_over(&id("n3"));
         }
         check_repaired_without_n3(&mut world);
         assert_eq!(world.ring().changes[&removal].phase, ChangePhase::Done);
@@ -63,7 +56,7 @@ fn a_removal_avoids_a_member_that_is_down_and_gives_it_its_share_later() {
 #[test]
 fn replicas_that_a_recovery_has_dropped_are_restored_while_a_member_is_down() {
     let mut world = World::serving(3, 9);
-    fail_over(&mut world, &id("n0"));
+    world.fail_over(&id("n0"));
     world.lose(&id("n0"));
     let (reason, generation) = ("test".to_owned(), Generation(0));
     world
@@ -72,7 +65,7 @@ fn replicas_that_a_recovery_has_dropped_are_restored_while_a_member_is_down() {
     let surveys = Vec::from_iter(world.survivors().iter().map(|node| world.survey(node)));
     world.adopt(&surveys);
     world.work(None);
-    fail_over(&mut world, &id("n3"));
+    world.fail_over(&id("n3"));
     world.pause(false).and(world.hold(false)).unwrap();
     check_repaired_without_n3(&mut world);
 }

@@ -33,6 +33,12 @@ pub struct External {
 impl Suite for External {
     type Nodes = Store;
 
+    fn check_proposal(world: &mut World, command: Option<&RingCommand>) {
+        if let Some(RingCommand::External(ExternalCommand::Open { slots })) = command {
+            super::order::check_proposed(world.ring(), slots);
+        }
+    }
+
     fn after_entry(world: &mut World, entry: &Entry, effect: &Effect) {
         if world.prints_entries {
             println!("{:?} => {:?}", entry.command, effect.outcome);
@@ -75,7 +81,11 @@ pub fn token((generation, counter): mover::Token) -> Token {
 impl World {
     /// A ring with the declared nodes n0, n1 and so on, in three zones.
     pub fn declared(config: RingConfig, nodes: usize) -> Self {
-        let mut world = Self::cluster(External::default(), FeatureLevel::NEWEST);
+        Self::declared_at(FeatureLevel::NEWEST, config, nodes)
+    }
+
+    pub fn declared_at(level: FeatureLevel, config: RingConfig, nodes: usize) -> Self {
+        let mut world = Self::cluster(External::default(), level);
         world.acked = vec![Rows::new(); 1 << config.slot_bits];
         world
             .propose(RingCommand::Create {

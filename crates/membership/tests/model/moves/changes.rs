@@ -407,6 +407,7 @@ fn removal(words: Words<'_>) -> ForcedRemoval {
         lost: words.option("lost").map(spans).unwrap_or_default(),
         empty: words.option("empty").map(spans).unwrap_or_default(),
         stopped: words.option("stopped").map(str::to_owned),
+        accepts_zone_loss: false,
     }
 }
 

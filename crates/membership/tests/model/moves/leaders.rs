@@ -267,6 +267,7 @@ fn removes_lost_nodes(world: &mut World) {
             lost: Spans::of(doubt.too_few),
             empty: Spans::of(doubt.nobody),
             stopped: Some("its machine is gone".to_owned()),
+            accepts_zone_loss: false,
         };
         let running = ring.transition.as_ref().filter(|_| ring.seals_at_switch());
         let running = running.and_then(|one| one.changes.first().copied());

@@ -204,6 +204,7 @@ impl Cell {
             lost: Spans::default(),
             empty: Spans::default(),
             stopped: self.stopped.then(stopped).flatten(),
+            accepts_zone_loss: false,
         };
         loop {
             let change = Change::Remove {

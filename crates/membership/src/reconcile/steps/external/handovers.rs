@@ -11,7 +11,15 @@ use crate::{
         external::{ExternalCommand, MAX_HANDOVERS},
     },
     reports::{Reports, Unevenness},
+    rules::external::maintenance::{blocks_maintenance, heirs},
 };
+
+/// Cancels a move that keeps slots on an owner in maintenance.
+pub(super) fn unblock(ring: &RingState) -> Option<ExternalCommand> {
+    let mut moves = ring.external.running();
+    let (&id, _) = moves.find(|(_, running)| blocks_maintenance(ring, running))?;
+    Some(ExternalCommand::Redirect { id })
+}
 
 /// Only one move at a time can be fenced, and a handover copies nothing, so handovers take turns.
 pub(super) fn next(ring: &RingState, reports: &mut Reports) -> Option<ExternalCommand> {
@@ -51,20 +59,16 @@ fn owned_counts(ring: &RingState) -> BTreeMap<Handle, u64> {
     counts
 }
 
-/// Gives each slot of a running member in maintenance to the follower that owns the fewest for its weight.
+/// Gives each slot of a running member in maintenance to the heir that owns the fewest for its weight.
 fn from_maintained(ring: &RingState) -> Vec<(Slot, Handle)> {
     if ring.maintenance.is_empty() {
         return Vec::new();
     }
     let mut counts = owned_counts(ring);
     let hand_over = |slot: Slot| {
-        let (&owner, followers) = ring.slots.list(slot).split_first()?;
-        if !ring.is_maintained(owner) || !ring.is_up(owner) {
-            return None;
-        }
-        let takers = followers.iter().filter(|one| !ring.is_away(**one));
-        let taker = takers
-            .filter_map(|one| ring.by_handle(*one))
+        let taker = heirs(ring, slot)
+            .iter()
+            .filter_map(|heir| ring.by_handle(*heir))
             .min_by_key(|one| {
                 let count = counts.get(&one.handle).map_or(1, |count| count + 1);
                 (
