@@ -13,7 +13,7 @@ pub(crate) fn unreadable(node: &NodeId) -> String {
     format!("the server of {node} cannot read the format of a key that moves to it")
 }
 
-/// The command that requests `change` with `--accept`. `None` for a removal, which has no such flag.
+/// The command that requests `change` with `--accept`. `None` for a removal, whose flag only accepts fewer zones.
 pub(crate) fn accept_command(change: &Change) -> Option<String> {
     let words = match change {
         Change::Join { node, .. } => format!("node join RING {node}"),
@@ -47,6 +47,27 @@ pub(crate) fn accept_command(change: &Change) -> Option<String> {
         Change::Remove { .. } => return None,
     };
     Some(format!("annulus {words} --accept"))
+}
+
+/// The commands that request a join and a forced removal. The first does not wait, because the join may need the
+/// dead member until that is removed.
+pub(crate) fn join_then_remove(steps: &[Change]) -> String {
+    let flag = |is_set: bool, flag| if is_set { flag } else { "" };
+    let commands = steps.iter().filter_map(|step| match step {
+        Change::Join { node, accept, .. } => {
+            let accept = flag(*accept, " --accept");
+            Some(format!("`annulus node join RING {node} --detach{accept}`"))
+        }
+        Change::Remove { node, removal } => {
+            let stopped = flag(removal.stopped.is_some(), " --stopped REASON");
+            let accept = flag(removal.accepts_zone_loss, " --accept");
+            Some(format!(
+                "`annulus node remove RING {node} --dead{stopped}{accept}`"
+            ))
+        }
+        _ => None,
+    });
+    commands.collect::<Vec<_>>().join(", and then ")
 }
 
 /// Replaces the argument `RING` of each backticked `annulus` command in `text`.

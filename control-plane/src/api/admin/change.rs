@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use annulus_membership::{ChangeId, Rejection, RingCommand, State, check_abort};
+use annulus_membership::{ChangeId, Rejection, Reports, RequestId, RingCommand, check_abort};
 use annulus_proto::{convert, v1};
+use annulus_ring::RingName;
 use tokio::time::{Instant, sleep};
 
 use super::{Admin, reconnect::await_members, request_id_of, unknown_ring};
 use crate::api::{
     forwarding::{Call, Place, forward},
-    show,
+    run_blocking, show,
     status::ApiError,
 };
 
@@ -93,38 +94,63 @@ pub(super) async fn abort(
     let request_id = request_id_of(&request.request_id)?;
     let name = convert::ring_name("ring", &request.ring)?;
     let change = ChangeId(request.change_id);
-    if !request.accept {
-        // Only the leader receives heartbeats.
-        if let Place::Leader(leader) = call.place(context).await? {
-            request.request_id = convert::id128_bytes(request_id.0);
-            return forward!(admin, call, leader.abort_change(request), Write);
-        }
-        let check = |state: &State| {
-            // Skip the safety check if this request ID was already answered or the ring is unknown. The
-            // proposal below gives the right response in both cases. An external ring undoes no switch.
-            let ring = state
-                .rings
-                .get(&name)
-                .filter(|ring| ring.capabilities().rolls_back);
-            let (None, Some(ring)) = (state.answer(request_id), ring) else {
-                return Ok(());
-            };
-            let now_ms = context.clock.now_ms();
-            (context.streams)
-                .with_reports(&name, |reports| check_abort(ring, change, reports, now_ms))
-        };
-        let deadline = Instant::now() + RECONNECT_GRACE;
-        loop {
-            match context.read_state(check) {
-                Err(Rejection::RestoresDeadNode { .. }) if Instant::now() < deadline => {
-                    await_members(context, call, |ring, _| *ring == name).await?;
-                    sleep(RECONNECT_GRACE / 20).await;
-                }
-                checked => break checked?,
-            }
-        }
+    // Only the leader receives heartbeats.
+    if let Place::Leader(leader) = call.place(context).await? {
+        request.request_id = convert::id128_bytes(request_id.0);
+        return forward!(admin, call, leader.abort_change(request), Write);
     }
-    admin
-        .propose(call, request_id, name, RingCommand::Abort { change })
-        .await
+    let deadline = Instant::now() + RECONNECT_GRACE;
+    let accepted_risk = loop {
+        match abort_risk(admin, request_id, &name, change).await? {
+            Some((Rejection::RestoresDeadNode { .. }, true))
+                if !request.accept && Instant::now() < deadline =>
+            {
+                await_members(context, call, |ring, _| *ring == name).await?;
+                sleep(RECONNECT_GRACE / 20).await;
+            }
+            Some((risk, _)) if !request.accept => return Err(risk.into()),
+            risk => break risk.and_then(|(risk, _)| abort_warning(&risk)),
+        }
+    };
+    let command = RingCommand::Abort { change };
+    let mut response = admin.propose(call, request_id, name, command).await?;
+    response.notes.extend(accepted_risk);
+    Ok(response)
+}
+
+/// Why the abort needs the operator's consent, and whether an agent's next report could change that. `None` also if
+/// this request ID was already answered or the ring is unknown, because the proposal gives the right response then.
+async fn abort_risk(
+    admin: &Admin,
+    request_id: RequestId,
+    name: &RingName,
+    change: ChangeId,
+) -> Result<Option<(Rejection, bool)>, ApiError> {
+    let context = &admin.context;
+    let ring = context.read_state(|state| {
+        let ring = state.rings.get(name);
+        ring.filter(|_| state.answer(request_id).is_none()).cloned()
+    });
+    let Some(ring) = ring else { return Ok(None) };
+    let (now_ms, has_agents) = (context.clock.now_ms(), ring.capabilities().has_agents);
+    let checked = if has_agents {
+        let check = |reports: &mut Reports| check_abort(&ring, change, reports, now_ms);
+        context.streams.with_reports(name, check)
+    } else {
+        // This check reads no report, and may compute a placement.
+        run_blocking(move || check_abort(&ring, change, &Reports::default(), now_ms)).await?
+    };
+    Ok(checked.err().map(|risk| (risk, has_agents)))
+}
+
+fn abort_warning(risk: &Rejection) -> Option<String> {
+    match risk {
+        Rejection::RestoresDeadNode { node, ranges, .. } => Some(format!(
+            "the abort gives {ranges} replica(s) back to {node}, which is down or unresponsive"
+        )),
+        Rejection::RestoresEmptiedNode { node, ranges, .. } => Some(format!(
+            "the abort gives {ranges} slot(s) back to {node}, which has lost their entries"
+        )),
+        _ => None,
+    }
 }

@@ -335,6 +335,14 @@ fn advice(rejection: &Rejection) -> Option<String> {
             "node {node} is marked down; when its store serves again, run `annulus node up RING {node}`, or if it is \
              lost, `annulus node replace RING {node} NEW --dead --stopped REASON`"
         ),
+        Rejection::RestoresDeadNode {
+            node,
+            change,
+            ranges,
+        } => format!(
+            "node {node} is marked down, and aborting change {change} would give {ranges} replica(s) back to it; let \
+             the change finish, or when its store serves again, run `annulus node up RING {node}`"
+        ),
         Rejection::TakenForDead { node } => format!(
             "node {node} was declared dead and is being removed; abort the removal, or wait for it and \
              declare an empty store"

@@ -20,15 +20,17 @@ pub(super) async fn warnings(
     name: &RingName,
     command: &RingCommand,
 ) -> Option<Vec<String>> {
-    let is_planned = match command {
-        RingCommand::Change { change, .. } => change.forced_removal().is_none(),
-        RingCommand::ChangeBySteps { .. } | RingCommand::CommitPlan { .. } => true,
-        _ => false,
+    let removal = match command {
+        RingCommand::Change { change, .. } => change.forced_removal().map(|_| change.clone()),
+        RingCommand::ChangeBySteps { .. } | RingCommand::CommitPlan { .. } => None,
+        _ => return None,
     };
     let context = &admin.context;
-    let copies =
-        |ring: &RingState| !ring.config.warm_up.is_none() && ring.capabilities().may_drop_entries;
-    if !is_planned || !context.read_state(|state| state.rings.get(name).is_some_and(copies)) {
+    let copies = |ring: &RingState| {
+        let has_source = removal.is_none() || ring.config.replication.rf > 1;
+        has_source && !ring.config.warm_up.is_none() && ring.capabilities().may_drop_entries
+    };
+    if !context.read_state(|state| state.rings.get(name).is_some_and(copies)) {
         return None;
     }
     let timeout = ASK_TIMEOUT.min(call.work_timeout() / 4);
@@ -40,9 +42,12 @@ pub(super) async fn warnings(
     }
     let ring = context.read_state(|state| state.rings.get(name).cloned())?;
     let command = command.clone();
-    let shortages = run_blocking(move || memory.shortages(ring, &command))
-        .await
-        .ok()?;
+    let shortages = run_blocking(move || match removal {
+        Some(removal) => memory.removal_shortages(&ring, &removal),
+        None => memory.shortages(ring, &command),
+    })
+    .await
+    .ok()?;
     Some(shortages.iter().map(Shortage::memory_warning).collect())
 }
 

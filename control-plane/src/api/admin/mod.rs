@@ -26,6 +26,7 @@ mod risk;
 mod self_service;
 mod servers;
 mod service;
+mod skipped;
 mod space;
 mod store_checks;
 mod surveys;
@@ -149,6 +150,7 @@ impl Admin {
         }
         let warnings = Box::pin(memory::warnings(self, call, &ring, &command)).await;
         let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;
+        let skipped = Box::pin(skipped::findings(self, call, &ring, &command)).await;
         if accept && self.checks_formats(&ring) {
             command = RingCommand::AcceptUnreadable(command.into());
         } else if !accept && foreign_keys::needs_mark(self, &ring, &command) {
@@ -164,9 +166,12 @@ impl Admin {
             Err(error) => return Err(risk::unless_held(self, call, &ring, error).await),
         };
         earlier.add_to(&mut response, &ring);
-        response
-            .notes
-            .extend(warnings.into_iter().chain(unchecked).flatten());
+        response.notes.extend(
+            [warnings, unchecked, skipped]
+                .into_iter()
+                .flatten()
+                .flatten(),
+        );
         if joins {
             let shared = self.context.node.shared();
             response

@@ -3,18 +3,23 @@
 use annulus_membership::Feature;
 use std::collections::BTreeSet;
 
-use annulus_membership::{Blocked, Change, ForcedRemoval, Restart, RingCommand, restart};
+use annulus_membership::{
+    Blocked, Change, ForcedRemoval, Rejection, Restart, RingCommand, join_and_remove, restart,
+};
 use annulus_proto::{convert, v1};
-use annulus_ring::{FeatureLevel, NodeId};
+use annulus_ring::{FeatureLevel, NodeId, RingName};
 
 use super::{
     Admin, Decoded, change_command, hold_down, reconnect::await_members, request_id_of,
     unknown_ring,
 };
-use crate::api::{
-    changes, count,
-    forwarding::{Call, Place, forward},
-    status::ApiError,
+use crate::{
+    api::{
+        changes, count,
+        forwarding::{Call, Place, forward},
+        status::ApiError,
+    },
+    hints,
 };
 
 pub(super) async fn join(
@@ -99,7 +104,38 @@ pub(super) async fn replace(
         return forward!(admin, call, leader.replace_node(request), Write);
     }
     let (id, ring) = (&request.request_id, &request.ring);
-    admin.change(call, id, ring, command, request.accept).await
+    let replaced = admin.change(call, id, ring, command, request.accept).await;
+    replaced.map_err(|error| advise_other_zone(admin, &request, error))
+}
+
+/// The rejection of a replacement in another zone advises a drain, which a dead member refuses.
+fn advise_other_zone(admin: &Admin, request: &v1::ReplaceNodeRequest, error: ApiError) -> ApiError {
+    let ApiError::Rejected(
+        rejection @ Rejection::ReplacementZone {
+            node,
+            zone,
+            by,
+            other,
+        },
+    ) = &error
+    else {
+        return error;
+    };
+    let steps = admin.context.read_state(|state| {
+        let ring = state.rings.get(&RingName::new(&request.ring).ok()?)?;
+        let removal = changes::forced_removal(request.burial.clone()?);
+        Some(join_and_remove(ring, node, by, &removal))
+    });
+    let Some(steps) = steps else {
+        return error;
+    };
+    let advice = hints::join_then_remove(&steps);
+    ApiError::Reworded {
+        message: format!(
+            "{node} is in zone {zone}, but its replacement {by} is in zone {other}; run {advice}"
+        ),
+        rejection: Box::new(rejection.clone()),
+    }
 }
 
 fn replace_command(request: &v1::ReplaceNodeRequest, level: FeatureLevel) -> Decoded {

@@ -75,6 +75,15 @@ pub(super) async fn check(
     Ok(())
 }
 
+/// A sentence for each of the first shortages, and one for the rest.
+pub(super) fn describe(shortages: &[Shortage], sentence: fn(&Shortage) -> String) -> Vec<String> {
+    let mut lacks: Vec<_> = shortages.iter().take(NAMED_NODES).map(sentence).collect();
+    if let more @ 1.. = shortages.len().saturating_sub(NAMED_NODES) {
+        lacks.push(format!("{more} more node(s) lack room"));
+    }
+    lacks
+}
+
 fn refusal(shortages: &[Shortage], command: &RingCommand, is_external: bool) -> ApiError {
     let (sentence, remedy): (fn(&Shortage) -> String, _) = match is_external {
         true => (
@@ -83,10 +92,7 @@ fn refusal(shortages: &[Shortage], command: &RingCommand, is_external: bool) -> 
         ),
         false => (Shortage::to_string, "free up space"),
     };
-    let mut lacks = Vec::from_iter(shortages.iter().take(NAMED_NODES).map(sentence));
-    if let more @ 1.. = shortages.len().saturating_sub(NAMED_NODES) {
-        lacks.push(format!("{more} more node(s) lack room"));
-    }
+    let lacks = describe(shortages, sentence);
     let anyway = match command {
         RingCommand::CommitPlan { plan } => {
             format!("run `annulus plan commit RING {plan} --ignore-space`")
@@ -147,7 +153,7 @@ pub(super) async fn unchecked(
 
 /// The disks as the leader knows them, and the slots' sizes if movers report them. Empty if there is no leader or
 /// it does not respond.
-async fn disks(admin: &Admin, call: &Call, name: &RingName) -> (Disks, Vec<u64>) {
+pub(super) async fn disks(admin: &Admin, call: &Call, name: &RingName) -> (Disks, Vec<u64>) {
     let context = &admin.context;
     let standing = context.node.standing();
     let Some(leader) = standing.leader.as_ref().filter(|_| !standing.is_leader()) else {
