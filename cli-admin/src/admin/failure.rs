@@ -143,10 +143,16 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
              the registered nodes"
         }
         "ShortensLists" | "EmptiesZone" => {
+            let lost_zone = match reason {
+                "EmptiesZone" => format!(
+                    "; if its whole zone is lost, run `annulus node remove RING {node} --dead --accept`"
+                ),
+                _ => String::new(),
+            };
             return format!(
                 "start a node in the same zone, then run `annulus node replace RING {node} NEW`, with \
                  --dead if {node} is lost; if it has lost only its disk and rf is above 1, run \
-                 `annulus node rebuild RING {node}`"
+                 `annulus node rebuild RING {node}`{lost_zone}"
             );
         }
         "StopUnconfirmed" => "retry with `--stopped \"who checked, and how\"`",

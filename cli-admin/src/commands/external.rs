@@ -59,7 +59,12 @@ pub async fn advise(global: &Global, ring: Option<&RingName>, failure: Failure) 
              `annulus node replace RING OLD NEW --dead --stopped REASON`"
         }
         "NodeUp" => "if it is lost, first run `annulus node down RING NODE`",
-        "ShortensLists" | "EmptiesZone" => {
+        "EmptiesZone" => {
+            "declare a node in the same zone, then run `annulus node replace RING OLD NEW`; if OLD is \
+             lost, add --dead --stopped REASON; if its whole zone is lost, run \
+             `annulus node remove RING OLD --dead --stopped REASON --accept`"
+        }
+        "ShortensLists" => {
             "declare a node in the same zone, then run `annulus node replace RING OLD NEW`; if OLD is \
              lost, add --dead --stopped REASON"
         }

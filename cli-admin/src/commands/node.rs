@@ -226,6 +226,9 @@ pub struct RemoveArgs {
     /// Confirm that the node is permanently lost (use `node drain` for a live node)
     #[arg(long, required = true)]
     pub dead: bool,
+    /// Allow replicas to span fewer zones, if the node is the last of its zone
+    #[arg(long)]
+    pub accept: bool,
     /// Confirmations for the forced removal.
     #[command(flatten)]
     pub removal: ForcedRemovalArgs,
@@ -444,6 +447,7 @@ async fn remove(global: &Global, admin: &AdminClient, args: RemoveArgs) -> Resul
         node: args.node.to_string(),
         burial: Some(args.removal.resolve(admin, &args.ring, &args.node).await?),
         expected_layout_epoch: args.change.expect_layout,
+        accept: args.accept,
     };
     let accepted = admin.remove_node(request).await?;
     let asked = RequestedChange::new(args.ring, format!("remove {}", args.node));

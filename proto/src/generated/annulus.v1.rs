@@ -3443,6 +3443,9 @@ pub struct RemoveNodeRequest {
     pub burial: ::core::option::Option<Burial>,
     #[prost(uint64, optional, tag = "5")]
     pub expected_layout_epoch: ::core::option::Option<u64>,
+    /// Accept that replicas will span fewer zones, if the node is the last of its zone. Needs feature level 7.
+    #[prost(bool, tag = "6")]
+    pub accept: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetWeightRequest {

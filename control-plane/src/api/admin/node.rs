@@ -162,7 +162,10 @@ fn replace_command(request: &v1::ReplaceNodeRequest, level: FeatureLevel) -> Dec
 
 pub(super) fn remove(request: &v1::RemoveNodeRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
-    let removal = changes::forced_removal(request.burial.clone().unwrap_or_default());
+    let removal = ForcedRemoval {
+        accepts_zone_loss: request.accept,
+        ..changes::forced_removal(request.burial.clone().unwrap_or_default())
+    };
     let change = Change::Remove { node, removal };
     Ok(change_command(change, None, request.expected_layout_epoch))
 }

@@ -272,7 +272,7 @@ requests! {
     DrainNodeRequest in ring { node, steps, on_exit, accept }
     SetSelfServiceRequest in ring { allowed or "false" }
     ReplaceNodeRequest in ring { node, by, burial, accept }
-    RemoveNodeRequest in ring { node, burial }
+    RemoveNodeRequest in ring { node, burial, accept }
     ForgetNodeRequest in ring { node }
     SetWeightRequest in ring { node, weight or "0", steps, accept }
     SetZoneRequest in ring { node, zone, accept }
