@@ -190,10 +190,13 @@ impl<S: Storage> Model<S> {
         }
         let found = self.storage.load_records()?;
         if found != self.records {
-            let [found, expected] =
-                [&found, &self.records].map(|bytes| bytes.as_ref().map(Bytes::len));
+            let describe = |records: &Option<Bytes>| match records {
+                Some(bytes) => format!("{} bytes", bytes.len()),
+                None => "none".to_owned(),
+            };
+            let (found, expected) = (describe(&found), describe(&self.records));
             return Err(format!(
-                "the records differ: found {found:?} bytes, expected {expected:?}"
+                "the loaded records ({found}) differ from the saved ones ({expected})"
             )
             .into());
         }

@@ -33,7 +33,7 @@ pub enum StartError {
 #[non_exhaustive]
 pub enum Error {
     /// The node does not serve the keys, so the closure did not run. The caller's router repeats the request.
-    #[error("this node does not serve the key now; retry through a router")]
+    #[error("this node does not serve the key now, as during or after a move; make the call again")]
     NotServed,
     /// The request was routed by a key of another slot than the keys that its handler has named.
     #[error(
@@ -58,7 +58,8 @@ pub enum Error {
          was created with hash tags"
     )]
     SeveralSlots(Slot, Slot),
-    /// The closure failed or panicked, and may have written. A [`Status`] from it reaches the caller unchanged.
+    /// The closure failed or panicked, and may have written. A [`Status`] from it reaches the caller,
+    /// except that `UNAVAILABLE` becomes `UNKNOWN` after a write.
     #[error(transparent)]
     Failed(BoxError),
 }

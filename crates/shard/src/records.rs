@@ -118,8 +118,8 @@ impl Records {
             Some(own) if own == asked => return Ok(()),
             Some(own) if self.identity.is_some() => {
                 return fail(format!(
-                    "its rows are stored by {own}, but the ring has {asked}; create the ring with the \
-                     original settings"
+                    "its rows are stored by {own}, but the ring has {asked}; use the original settings, or \
+                     empty storage"
                 ));
             }
             _ => {}

@@ -21,7 +21,7 @@ use prometheus_client::{encoding::text, registry::Registry};
 use tokio::{net::TcpListener, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{
-    Status,
+    Code, Status,
     body::Body,
     server::NamedService,
     service::RoutesBuilder,
@@ -160,8 +160,8 @@ fn encode(registry: &Registry) -> String {
     page
 }
 
-/// Turns the refusal of a call that has already written into an unknown outcome, because a router repeats the
-/// whole call after a refusal.
+/// Turns `UNAVAILABLE` into an unknown outcome if the call has already written. That code tells routers and
+/// applications that they can repeat the whole call.
 #[derive(Clone)]
 struct AtMostOnce<S> {
     service: S,
@@ -196,14 +196,11 @@ where
         let response = CALL.scope(Arc::clone(&call), self.service.call(request));
         Box::pin(async move {
             let correct = move |status: &mut HeaderMap| {
-                if status.contains_key(headers::REFUSED) && call.may_have_written(&node) {
-                    for name in [headers::REFUSED, headers::EPOCH, "grpc-status-details-bin"] {
-                        status.remove(name);
-                    }
-                    let message =
-                        "the slot closed during the call, which may have been applied in part";
-                    // Plain text is always a valid header value.
-                    let _ = Status::unknown(message).add_header(status);
+                let code = status.get(Status::GRPC_STATUS);
+                if code.is_some_and(|code| Code::from_bytes(code.as_bytes()) == Code::Unavailable)
+                    && call.may_have_written(&node)
+                {
+                    make_unknown(status);
                 }
             };
             let mut response = response.await?;
@@ -220,4 +217,19 @@ where
             }))
         })
     }
+}
+
+fn make_unknown(status: &mut HeaderMap) {
+    let cause = match status.remove(headers::REFUSED) {
+        Some(_) => Some("the slot closed".to_owned()),
+        None => Status::from_header_map(status).map(|status| status.message().to_owned()),
+    };
+    status.remove(headers::EPOCH);
+    status.remove(Status::GRPC_STATUS_DETAILS);
+    let message = format!(
+        "the call may have been applied in part: {}",
+        cause.unwrap_or_default()
+    );
+    // The message is percent-encoded, so it is always a valid header value.
+    let _ = Status::unknown(message).add_header(status);
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use annulus_client::{Client, Dial, grpc::ForwardLayer};
+use annulus_client::{Client, Dial, Source, Status, grpc::ForwardLayer};
 use annulus_ring::Slot;
 use annulus_security::Role;
 use bytes::Bytes;
@@ -153,13 +153,17 @@ impl<S> fmt::Debug for Shard<S> {
     }
 }
 
-/// A snapshot from the client's cache directory may have been restored with the storage, so it does not count.
+/// A snapshot from the client's cache directory may have been restored with the storage. It counts only once a
+/// server has confirmed it, which lowers its age.
 async fn current_map(client: &Client) {
+    let mut last_age = client.age();
     loop {
-        let status = client.status();
-        if status.endpoint.is_some() && status.age.is_some_and(|age| age < CURRENT_AGE) {
+        let Status { source, age, .. } = client.status();
+        let is_confirmed = matches!(source, Source::Stream(_)) || age < last_age;
+        if is_confirmed && age.is_some_and(|age| age < CURRENT_AGE) {
             return;
         }
+        last_age = age;
         sleep(Duration::from_millis(5)).await;
     }
 }

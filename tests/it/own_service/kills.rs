@@ -79,6 +79,10 @@ impl Churn {
     /// `unfence` and `cancel` are too short to be seen, so their source is paused until the mover has claimed them.
     async fn pause_mover_in_undo(&mut self, task: &str) -> MoveStatus {
         loop {
+            // The moves that follow an abort belong to no change that could be aborted.
+            if task == "cancel" {
+                self.rig.settle().await;
+            }
             let undone = self.pause_mover_in("fence").await;
             let source = &self.rig.nodes[&undone.source].process;
             source.pause();

@@ -110,8 +110,8 @@ fn contradictions(
     let slots: BTreeSet<u32> = owned.iter().chain(by_slot.keys()).copied().collect();
     for slot in slots {
         let record = by_slot.get(&slot).copied().unwrap_or(&unlisted);
-        let is_paused = audit.fenced_slots.contains(&slot)
-            && matches!(record.state(), State::Fenced | State::Staged);
+        let is_paused = matches!(record.state(), State::Fenced | State::Staged)
+            && audit.fenced_slots.contains(&slot);
         // A task has touched the slot since the map was read.
         if record.token() > audit.map.token || is_paused {
             continue;

@@ -40,10 +40,11 @@ impl<'a> Remote<'a> {
                 _ => false,
             };
             let hint = match is_foreign {
-                true => "; if this store does not use annulus-shard, its mover needs a program",
+                true => "; check that this is the port of an annulus-shard node, since any other store needs a program",
                 false => "",
             };
             let (node, endpoint, cause) = (&self.node, &self.endpoint, explain::status(&status));
+            let cause = cause.trim_end_matches([':', ' ']);
             self.refused(TaskError::new(format!(
                 "{node} at {endpoint}: {cause}{hint}"
             )))

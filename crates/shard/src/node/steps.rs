@@ -145,8 +145,8 @@ impl Node {
         let asked = &order.address;
         if asked.node != node.as_str() || asked.ring != ring.as_str() {
             return fail(format!(
-                "this node was started as {node} of ring {ring}, but the task is for {asked}; check the \
-                 member's address"
+                "this node was started as {node} of ring {ring}, but the task is for {asked}; check its \
+                 name and the member's address"
             ));
         }
         if let Some(own) = cluster.filter(|own| *own != asked.cluster) {

@@ -80,6 +80,20 @@ async fn a_call_that_has_written_has_an_unknown_outcome_when_its_slot_closes() {
 }
 
 #[tokio::test]
+async fn a_handler_cannot_report_unavailable_after_it_has_written() {
+    let (servers, [mut a, _b]) = ring().await;
+    serve(&mut a, &servers, |shard, _| async move {
+        write(shard).await?;
+        Err(Status::unavailable("another service is down"))
+    })
+    .await;
+    assert_eq!(
+        call(&a, Some(&key(MOVING, 0))).await,
+        (Code::Unknown, false)
+    );
+}
+
+#[tokio::test]
 async fn a_write_in_a_spawned_task_counts_for_its_call_even_without_a_routing_key() {
     for routing_key in [Some(key(MOVING, 0)), Some(key(Slot(1), 0)), None] {
         let (servers, [mut a, _b]) = ring().await;
