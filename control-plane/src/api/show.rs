@@ -585,13 +585,7 @@ fn move_progress(ring: &RingState, running: &TransitionState) -> Progress {
     let moves = ring.external.in_transition();
     let copied = moves.filter(|one| one.task.precedes_switch() && one.task != Task::Copy);
     let copied = count(copied.map(|one| one.slots.len()).sum());
-    // Each move brings in one replica, so a slot that gains several needs further moves.
-    let further_moves = running.target.iter().map(|(slot, goal)| {
-        let current = ring.slots.list(*slot);
-        let incoming = goal.iter().filter(|member| !current.contains(member));
-        incoming.count().saturating_sub(1)
-    });
-    let copies = count(changed_slots(ring, running) + further_moves.sum::<usize>());
+    let copies = count(changed_slots(ring, running));
     Progress {
         copies,
         copied: copies.min(ring.external.switched + copied),
