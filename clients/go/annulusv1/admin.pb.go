@@ -1130,8 +1130,10 @@ type RemoveNodeRequest struct {
 	Node                string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
 	Burial              *Burial                `protobuf:"bytes,4,opt,name=burial,proto3" json:"burial,omitempty"`
 	ExpectedLayoutEpoch *uint64                `protobuf:"varint,5,opt,name=expected_layout_epoch,json=expectedLayoutEpoch,proto3,oneof" json:"expected_layout_epoch,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Accept that replicas will span fewer zones, if the node is the last of its zone. Needs feature level 7.
+	Accept        bool `protobuf:"varint,6,opt,name=accept,proto3" json:"accept,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RemoveNodeRequest) Reset() {
@@ -1197,6 +1199,13 @@ func (x *RemoveNodeRequest) GetExpectedLayoutEpoch() uint64 {
 		return *x.ExpectedLayoutEpoch
 	}
 	return 0
+}
+
+func (x *RemoveNodeRequest) GetAccept() bool {
+	if x != nil {
+		return x.Accept
+	}
+	return false
 }
 
 type SetWeightRequest struct {
@@ -5368,14 +5377,15 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x06burial\x18\x06 \x01(\v2\x12.annulus.v1.BurialH\x01R\x06burial\x88\x01\x01\x12\x16\n" +
 	"\x06accept\x18\a \x01(\bR\x06acceptB\x18\n" +
 	"\x16_expected_layout_epochB\t\n" +
-	"\a_burial\"\xd9\x01\n" +
+	"\a_burial\"\xf1\x01\n" +
 	"\x11RemoveNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04ring\x18\x02 \x01(\tR\x04ring\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12*\n" +
 	"\x06burial\x18\x04 \x01(\v2\x12.annulus.v1.BurialR\x06burial\x127\n" +
-	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01B\x18\n" +
+	"\x15expected_layout_epoch\x18\x05 \x01(\x04H\x00R\x13expectedLayoutEpoch\x88\x01\x01\x12\x16\n" +
+	"\x06accept\x18\x06 \x01(\bR\x06acceptB\x18\n" +
 	"\x16_expected_layout_epoch\"\x81\x02\n" +
 	"\x10SetWeightRequest\x12\x1d\n" +
 	"\n" +
