@@ -20,8 +20,10 @@ fn skew_percent(ring: &RingState, slot_bytes: &BTreeMap<u32, u64>) -> u64 {
         *held.entry(ring.slots.list(slot)[0]).or_default() += slot_bytes[&slot.0];
     }
     let weight = |handle| u64::from(ring.by_handle(handle).expect("an owner").weight.get());
-    let (weights, total): (u64, u64) =
-        (held.keys().map(|it| weight(*it)).sum(), held.values().sum());
+    let (weights, total): (u64, u64) = (
+        held.keys().map(|owner| weight(*owner)).sum(),
+        held.values().sum(),
+    );
     let ratios = held
         .iter()
         .map(|(handle, bytes)| 100 * bytes * weights / weight(*handle) / total);

@@ -1,4 +1,4 @@
-//! Starts the hosts, makes admin calls, and waits for the ring.
+//! Makes admin calls, and waits for the ring.
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
@@ -6,17 +6,19 @@ use annulus_client::{AdminClient, AdminError};
 use annulus_control_plane::raft::backup::Backup;
 use annulus_membership::{RingState, external::Task as Step};
 use annulus_mover::{Task, TaskKind};
-use annulus_proto::v1;
 use annulus_ring::Slot;
 use bytes::Bytes;
 use futures::{FutureExt as _, future::LocalBoxFuture};
 use tokio::time::sleep;
 
-use super::{SLOT_BITS, SLOTS, Shared, State, client, mover};
-use crate::{admin::Admin, judge::Recorder, run::until, world::World};
+use super::{
+    SLOTS, Shared, State,
+    invariants::{Invariants, position},
+    overlap::Overlap,
+    setup::Setup,
+};
+use crate::{admin::Admin, judge::Recorder, peek::Peek, run::step, world::World};
 
-pub(super) const INITIAL_MEMBERS: usize = 5;
-const GRACE_MS: u64 = 5_000;
 /// For any one wait. It covers a lease and the longest retry delay several times.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,16 +35,30 @@ pub(super) struct Driver {
     pub backup: Option<Backup>,
     /// Each slot's owner when the ring last settled.
     pub settled_owners: Vec<String>,
+    pub setup: Setup,
+    pub invariants: Invariants,
+    /// The faults that have yet to begin or end on their own.
+    pub overlaps: Vec<Overlap>,
+    /// Whether other faults have been scheduled beside the injected one.
+    pub has_overlaps: bool,
+    /// Whether every fault lasts longer than a lease, instead of one in three.
+    pub outlasts_leases: bool,
     /// What the operator's host runs next.
     job: Rc<RefCell<Option<Job>>>,
 }
 
+/// The leader, unless a deposed one could be mistaken for it.
+fn current_leader<'a>(world: &'a World<'_>) -> Option<&'a Peek> {
+    let peeks = world.servers.iter().map(|server| &server.peek);
+    let mut leaders = peeks.clone().filter(|peek| peek.leads());
+    let leader = leaders.next().filter(|_| leaders.next().is_none())?;
+    let position_of = |peek: &Peek| peek.read_ring(&world.ring, position);
+    (Some(position_of(leader)) == peeks.map(position_of).max()).then_some(leader)
+}
+
 /// Whether there is a leader, and its ring satisfies `holds`.
 pub(super) fn ring_is(world: &World<'_>, holds: impl FnOnce(&RingState) -> bool) -> bool {
-    world
-        .leader_peek()
-        .and_then(|peek| peek.read_ring(&world.ring, holds))
-        == Some(true)
+    current_leader(world).and_then(|peek| peek.read_ring(&world.ring, holds)) == Some(true)
 }
 
 /// Whether only deletions are left.
@@ -56,11 +72,20 @@ fn is_at_rest(ring: &RingState) -> bool {
             .external
             .moves
             .values()
-            .all(|one| one.task == Step::Delete)
+            .all(|left| left.task == Step::Delete)
 }
 
 fn is_idle(ring: &RingState) -> bool {
     is_at_rest(ring) && ring.external.moves.is_empty()
+}
+
+/// Whether no task is to come. Deletions can wait for the end of a maintenance.
+fn is_out_of_tasks(ring: &RingState) -> bool {
+    let mut maintained = ring.maintenance.keys();
+    match ring.maintenance.is_empty() {
+        true => is_idle(ring),
+        false => is_at_rest(ring) && maintained.all(|node| ring.owned_count(node) == 0),
+    }
 }
 
 impl Driver {
@@ -72,31 +97,16 @@ impl Driver {
             aim: TaskKind::Copy,
             backup: None,
             settled_owners: Vec::new(),
+            setup: Setup::default(),
+            invariants: Invariants::default(),
+            overlaps: Vec::new(),
+            has_overlaps: false,
+            outlasts_leases: false,
             job: Rc::default(),
         }
     }
 
-    pub fn start(&mut self, rf: u32, has_tokens: bool, movers: u64) -> Result {
-        self.world.say(&format!(
-            "an external ring with rf {rf} and {movers} mover(s)"
-        ));
-        (0..3).for_each(|_| self.world.add_server());
-        self.add_operator();
-        for _ in 0..movers {
-            let (admin, shared) = (self.world.admin_config(), self.shared.clone());
-            self.world
-                .add_program(move |plan| mover::run(plan, admin.clone(), shared.clone()));
-        }
-        self.bootstrap(rf, has_tokens)?;
-        for latency in [2, 200].map(Duration::from_millis) {
-            let shared = self.shared.clone();
-            self.world
-                .add_program(move |plan| client::run(plan, latency, shared.clone()));
-        }
-        self.settle()
-    }
-
-    fn add_operator(&mut self) {
+    pub fn add_operator(&mut self) {
         let (config, ring) = (self.world.admin_config(), self.world.ring.clone());
         let job = Rc::clone(&self.job);
         self.world.sim.client("operator", async move {
@@ -114,46 +124,21 @@ impl Driver {
         });
     }
 
-    fn bootstrap(&mut self, rf: u32, has_tokens: bool) -> Result {
-        if has_tokens {
-            self.drew("tokens layout");
-        }
-        let servers = Vec::from_iter((1..).zip(self.world.control()));
-        self.call("init", async move |admin, _| {
-            admin.client.init_cluster(servers.clone()).await
-        })?;
-        self.call("create", async move |admin, request_id| {
-            let request = v1::CreateRingRequest {
-                request_id,
-                ring: admin.ring.to_string(),
-                external: true,
-                slot_bits: SLOT_BITS,
-                rf,
-                grace_ms: Some(GRACE_MS),
-                layout: if has_tokens { "tokens" } else { "slots" }.to_owned(),
-                ..Default::default()
-            };
-            admin.client.create_ring(request).await
-        })?;
-        for _ in 0..INITIAL_MEMBERS {
-            self.add_node(None)?;
-        }
-        self.call("bootstrap", async |admin, request_id| {
-            let request = v1::FoundRingRequest {
-                request_id,
-                ring: admin.ring.to_string(),
-                ..Default::default()
-            };
-            admin.client.found_ring(request).await.map(drop)
-        })
-    }
-
     /// Repeats a call on the operator's host, with one request ID, until it is answered. A refusal ends the run.
     pub fn call<T: 'static>(
         &mut self,
         what: &str,
         call: impl AsyncFn(&Admin, Bytes) -> std::result::Result<T, AdminError> + 'static,
     ) -> Result<T> {
+        self.try_call(what, call)?
+    }
+
+    /// Like [`Self::call`], but returns a refusal as the inner error.
+    pub fn try_call<T: 'static>(
+        &mut self,
+        what: &str,
+        call: impl AsyncFn(&Admin, Bytes) -> std::result::Result<T, AdminError> + 'static,
+    ) -> Result<Result<T>> {
         self.world.say(what);
         let answer = Rc::new(RefCell::new(None));
         let answered = Rc::clone(&answer);
@@ -172,7 +157,7 @@ impl Driver {
         self.job.replace(Some(Box::new(job)));
         self.wait(what, |_, _| answer.borrow().is_some())?;
         let result = answer.take().expect("the call was answered");
-        result.map_err(|error| format!("{what}: {error}"))
+        Ok(result.map_err(|error| format!("{what}: {error}")))
     }
 
     pub fn drew(&self, name: &'static str) {
@@ -181,13 +166,39 @@ impl Driver {
 
     /// Runs until the condition holds. A violation ends the run at once, so that its log ends with the cause.
     pub fn wait(&mut self, what: &str, holds: impl Fn(&World<'_>, &State) -> bool) -> Result {
-        let shared = &self.shared;
-        until(&mut self.world, TIMEOUT, what, |world| {
-            shared.with(|state| state.violation.is_some() || holds(world, state))
-        })?;
-        shared
-            .with(|state| state.violation.clone())
-            .map_or(Ok(()), Err)
+        let deadline = self.world.sim.elapsed() + TIMEOUT;
+        loop {
+            self.advance_overlaps();
+            let is_done = self.shared.with(|state| {
+                self.invariants.check(&self.world, state);
+                let violation = state.violation.clone();
+                violation.map_or_else(|| Ok(holds(&self.world, state)), Err)
+            })?;
+            if is_done {
+                return Ok(());
+            }
+            if self.world.sim.elapsed() > deadline {
+                return Err(format!(
+                    "LIVENESS: {TIMEOUT:?} was not enough for {what}; {}",
+                    self.describe_ring()
+                ));
+            }
+            step(&mut self.world)?;
+        }
+    }
+
+    fn describe_ring(&self) -> String {
+        let describe = |ring: &RingState| {
+            let changes = ring.changes.values();
+            let open: Vec<_> = changes.filter(|change| !change.phase.ended()).collect();
+            format!(
+                "at epoch {}, the open changes are {open:?}, the transition is {:?}, and the moves are {:?}",
+                ring.epoch, ring.transition, ring.external.moves
+            )
+        };
+        current_leader(&self.world)
+            .and_then(|peek| peek.read_ring(&self.world.ring, describe))
+            .unwrap_or_else(|| "there is no leader".to_owned())
     }
 
     pub fn run_for(&mut self, time: Duration) -> Result {
@@ -203,7 +214,7 @@ impl Driver {
     /// Waits for a leader, and reads its ring.
     pub fn read<T>(&mut self, read: impl FnOnce(&RingState) -> T) -> Result<T> {
         self.wait("a leader", |world, _| ring_is(world, |_| true))?;
-        let leader = self.world.leader_peek();
+        let leader = current_leader(&self.world);
         Ok(leader
             .and_then(|peek| peek.read_ring(&self.world.ring, read))
             .expect("the leader has the ring"))
@@ -221,21 +232,46 @@ impl Driver {
                 .cloned()
         };
         self.wait(kind.as_str(), |world, state| {
-            find(state).is_some() || ring_is(world, is_idle)
+            find(state).is_some() || ring_is(world, is_out_of_tasks)
         })?;
         Ok(self.shared.with(|state| find(state)))
     }
 
-    /// Waits until every change has ended and every slot has served a request.
-    pub fn settle(&mut self) -> Result {
-        self.wait("every change to end", |world, _| ring_is(world, is_at_rest))?;
+    /// Waits until every slot has served a request.
+    pub fn expect_full_service(&mut self, what: &str) -> Result {
         self.shared.with(|state| state.served.clear());
-        self.wait("every slot to serve", |_, state| {
-            state.served.len() == SLOTS as usize
+        self.wait(what, |_, state| state.served.len() == SLOTS as usize)
+    }
+
+    /// Waits until every fault and change has ended and every slot has served a request. The map must then name the
+    /// store's owners.
+    pub fn settle(&mut self) -> Result {
+        self.outlast_overlaps()?;
+        self.wait("every change to end", |world, state| {
+            state.elections.are_reported()
+                && state.outages.unreported.is_empty()
+                && ring_is(world, is_at_rest)
+        })?;
+        self.end_elections()?;
+        self.shared.with(|state| state.fails_fence = false);
+        self.expect_full_service("every slot to serve")?;
+        self.wait("the last reports", |world, state| {
+            state.elections.are_reported() && ring_is(world, is_at_rest)
         })?;
         let sets = self.replica_sets()?;
         self.settled_owners = sets.iter().map(|set| set[0].clone()).collect();
-        Ok(())
+        self.shared.with(|state| {
+            state.elections.slots.clear();
+            for (slot, owner) in (0..).zip(&self.settled_owners) {
+                let elected = &state.store.replicas(slot)[0];
+                if elected != owner {
+                    return Err(format!(
+                        "TRUE-OWNER: the map gives slot {slot} to {owner}, and the store to {elected}"
+                    ));
+                }
+            }
+            Ok(())
+        })
     }
 
     pub fn replica_sets(&mut self) -> Result<Vec<Vec<String>>> {

@@ -6,16 +6,29 @@ use annulus_mover::{Task, TaskKind};
 use annulus_proto::v1;
 
 use super::{
-    State,
+    SLOTS, State,
     driver::{Driver, Result},
     mover::FENCE_TIMEOUT,
+    operations::zone_of,
+    outages::Outage,
+    overlap::Effect,
 };
 use crate::faults::Fault;
 
 /// Begins and ends a fault, given the task and its mover's host.
 pub(super) type Injection = (&'static str, fn(&mut Driver, String, &Task) -> Result);
 
-pub(super) const FAULTS: [Injection; 11] = [
+pub(super) const PARTITIONS: [Injection; 3] = [
+    ("mover partition", |driver, mover, _| {
+        driver.endure(Fault::Isolated(mover))
+    }),
+    ("leader partition", |driver, _, _| {
+        driver.hit_leader(Fault::Isolated)
+    }),
+    ("store partition", Driver::cut_off_store),
+];
+
+pub(super) const FAULTS: [Injection; 13] = [
     ("mover kill", |driver, mover, _| {
         driver.endure(Fault::Killed(mover))
     }),
@@ -30,22 +43,22 @@ pub(super) const FAULTS: [Injection; 11] = [
     }),
     ("outage", |driver, _, _| driver.kill_servers()),
     ("mover stop", |driver, mover, _| driver.stop_mover(&mover)),
-    ("mover partition", |driver, mover, _| {
-        driver.endure(Fault::Isolated(mover))
-    }),
+    PARTITIONS[0],
     ("standby", |driver, _, task| driver.kill_store(task, true)),
     ("hung program", |driver, _, task| driver.hang(task)),
-    ("leader partition", |driver, _, _| {
-        driver.hit_leader(Fault::Isolated)
-    }),
+    PARTITIONS[1],
     ("restore", |driver, _, _| driver.restore()),
+    ("zone outage", |driver, _, task| driver.stop_zone(task)),
+    PARTITIONS[2],
 ];
 
-const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(12);
+pub(super) const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(12);
 
 impl Driver {
-    /// Injects the fault during or just after a task of the aimed kind, if the operation has one.
-    pub fn inject(&mut self, (name, fault): Injection) -> Result {
+    /// Injects the fault during or just after a task of the aimed kind, if the operation has one. Half of the faults
+    /// overlap with others.
+    pub fn inject(&mut self, fault: Injection) -> Result {
+        self.allow_elections();
         let Some((mover, task)) = self.reach(self.aim)? else {
             return Ok(());
         };
@@ -57,12 +70,21 @@ impl Driver {
                 100
             },
         )?;
+        self.has_overlaps = self.random.bool();
+        if self.has_overlaps {
+            self.schedule_overlaps(&mover, &task);
+        }
+        self.hit(fault, mover, &task)
+    }
+
+    /// Injects the fault now, and returns after its end.
+    pub fn hit(&mut self, (name, fault): Injection, mover: String, task: &Task) -> Result {
         self.shared.with(State::wake_orphans);
         self.world
             .say(&format!("FAULT: {name} in {} {}", task.kind, task.token));
         self.drew(name);
         self.drew(task.kind.as_str());
-        fault(self, mover, &task)?;
+        fault(self, mover, task)?;
         self.world.say("the fault ends");
         if self.random.bool() {
             self.run_up_to(1_000)?;
@@ -71,28 +93,83 @@ impl Driver {
         Ok(())
     }
 
+    /// Whether something other than the injected fault can end a claim.
+    fn is_disturbed(&self) -> bool {
+        self.has_overlaps || self.shared.with(|state| !state.elections.slots.is_empty())
+    }
+
     /// Lets a fault last. One in three outlasts a lease.
     fn prolong(&mut self) -> Result {
-        match self.random.u8(..3) {
-            0 => self.run_for(LONGER_THAN_A_LEASE),
-            _ => self.run_up_to(3_000),
+        match self.outlasts_leases || self.random.u8(..3) == 0 {
+            true => self.run_for(LONGER_THAN_A_LEASE),
+            false => self.run_up_to(3_000),
         }
     }
 
     fn endure(&mut self, fault: Fault) -> Result {
         self.world.begin(&fault, &mut self.random);
         self.prolong()?;
+        if matches!(fault, Fault::Isolated(_)) {
+            self.expect_undisturbed_service("slots to serve in a partition")?;
+        }
         self.world.end(&fault, &mut self.random);
         Ok(())
     }
 
     fn hit_leader(&mut self, fault: fn(String) -> Fault) -> Result {
         self.wait("a leader", |world, _| world.leader().is_some())?;
-        self.endure(fault(self.world.leader().expect("there is one")))?;
-        // Otherwise the driver could read the ring of a deposed leader.
-        self.wait("a single leader", |world, _| {
-            world.servers.iter().filter(|one| one.peek.leads()).count() == 1
+        self.endure(fault(self.world.leader().expect("there is one")))
+    }
+
+    /// Waits until every slot has served that is not fenced, and has kept an owner that is up.
+    fn expect_undisturbed_service(&mut self, what: &str) -> Result {
+        self.shared.with(|state| state.served.clear());
+        let owners = self.settled_owners.clone();
+        self.wait(what, |_, state| {
+            (0..).zip(&owners).all(|(slot, owner)| {
+                state.served.contains(&slot)
+                    || state.elections.slots.contains(&slot)
+                    || !state.store.nodes[owner].is_up
+                    || state.store.serving(slot).all(|serving| serving != owner)
+            })
         })
+    }
+
+    /// The task's mover cannot reach one of the task's stores, which goes on serving clients.
+    fn cut_off_store(&mut self, mover: String, task: &Task) -> Result {
+        let needed = task.target.as_ref().filter(|_| self.random.bool());
+        let member = needed.or(task.source.as_ref()).unwrap_or(&task.members[0]);
+        self.shared
+            .with(|state| state.cut_off = Some((mover, member.node.clone())));
+        self.prolong()?;
+        self.expect_undisturbed_service("slots to serve in a partition")?;
+        self.shared.with(|state| state.cut_off = None);
+        Ok(())
+    }
+
+    /// The zone of one of the task's members goes down. With several replicas, every slot must serve without it.
+    fn stop_zone(&mut self, task: &Task) -> Result {
+        let zone = zone_of(&task.members[self.random.usize(..task.members.len())].node);
+        let stores = self.shared.with(|state| state.stores_in(zone));
+        let outage = Effect::Stores(stores, Outage::Detected);
+        self.begin(&outage);
+        self.prolong()?;
+        // After a death, a slot can have its only live replica in that zone.
+        let has_survivors = self.shared.with(|state| {
+            (0..SLOTS).all(|slot| {
+                let mut replicas = state.store.replicas(slot).iter();
+                replicas.any(|node| state.store.nodes[node].is_up)
+            })
+        });
+        let has_deaths = self.read(|ring| {
+            let mut members = ring.members.keys();
+            members.any(|node| ring.is_force_removed(node))
+        })?;
+        if self.setup.rf > 1 && (has_survivors || !has_deaths) {
+            self.expect_full_service("every slot to serve in a zone outage")?;
+        }
+        self.end(&outage);
+        Ok(())
     }
 
     /// Every slot that is neither fenced nor has just moved must serve without the servers.
@@ -102,13 +179,7 @@ impl Driver {
             self.world.begin(fault, &mut self.random);
         }
         self.prolong()?;
-        self.shared.with(|state| state.served.clear());
-        let owners = self.settled_owners.clone();
-        self.wait("slots to serve in an outage", |_, state| {
-            (0..).zip(&owners).all(|(slot, owner)| {
-                state.served.contains(&slot) || state.store.serving(slot).all(|one| one != owner)
-            })
-        })?;
+        self.expect_undisturbed_service("slots to serve in an outage")?;
         for fault in &faults {
             self.world.end(fault, &mut self.random);
         }
@@ -119,10 +190,10 @@ impl Driver {
     fn kill_store(&mut self, task: &Task, has_standby: bool) -> Result {
         let member = &task.members[self.random.usize(..task.members.len())];
         self.shared
-            .with(|state| state.store.node(&member.node).is_up = false);
+            .with(|state| state.stop_store(&member.node, Outage::Unnoticed));
         self.prolong()?;
         self.shared
-            .with(|state| state.store.node(&member.node).is_up = true);
+            .with(|state| state.start_store(&member.node, Outage::Unnoticed));
         let is_member = |ring: &annulus_membership::RingState| {
             ring.members.keys().any(|node| node.as_str() == member.node)
         };
@@ -155,16 +226,17 @@ impl Driver {
         self.wait("the mover to stop", |_, state| state.stopping.is_none())?;
         let left = self.read(|ring| {
             let mut moves = ring.external.moves.values();
-            let left = moves.find(|one| match &one.claim {
+            let left = moves.find(|running| match &running.claim {
                 Some(claim) => claim.mover == mover,
-                None => one.fenced_since_ms.is_some(),
+                None => running.fenced_since_ms.is_some(),
             });
             left.cloned()
         })?;
         self.world.bounce(mover);
-        left.map_or(Ok(()), |one| {
-            Err(format!("{mover} stopped and left {one:?}"))
-        })
+        left.filter(|_| !self.is_disturbed())
+            .map_or(Ok(()), |left| {
+                Err(format!("{mover} stopped and left {left:?}"))
+            })
     }
 
     /// A task on which service depends must time out. Any other must keep its claim.
@@ -197,6 +269,7 @@ impl Driver {
         match (may_last, is_claimed(self)?) {
             (true, true) => self.drew("long task"),
             (false, false) => self.drew("timed-out task"),
+            _ if self.is_disturbed() => {}
             // A slot that returns drops its deletion.
             _ if task.kind == TaskKind::Delete => {}
             (_, is_claimed) => {

@@ -2,12 +2,21 @@
 
 mod balance;
 mod client;
+mod deaths;
 mod driver;
+mod elections;
 mod faults;
+mod invariants;
+mod maintenance;
 mod mover;
 mod operations;
+mod outages;
+mod overlap;
 mod owners;
+mod plays;
 mod recovery;
+mod reporter;
+mod setup;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,13 +34,15 @@ use crate::{
     world::World,
 };
 use driver::Driver;
+use elections::{ELECTIONS, Elections};
 use faults::FAULTS;
 use operations::OPERATIONS;
+use outages::Outages;
+use overlap::OVERLAPS;
+use plays::{INCIDENTS, WIDE_INCIDENTS};
 
 const SLOT_BITS: u32 = 6;
 const SLOTS: u32 = 1 << SLOT_BITS;
-/// The operations of one run. Each meets one fault.
-const ROUNDS: usize = 4;
 /// The tasks at which any operation can be hit. An abort is hit at its `cancel`.
 const TASKS: [TaskKind; 6] = [
     TaskKind::Copy,
@@ -44,7 +55,8 @@ const TASKS: [TaskKind; 6] = [
 
 /// The name of every operation and fault. Consecutive seeds take them in turn.
 pub fn scheduled() -> impl Iterator<Item = &'static str> {
-    let names = OPERATIONS.map(|(name, _)| name).into_iter();
+    let operations = OPERATIONS.iter().chain(&INCIDENTS).chain(&WIDE_INCIDENTS);
+    let names = operations.map(|(name, _)| *name);
     names.chain(FAULTS.map(|(name, _)| name)).chain([
         "forced removal",
         "maintenance",
@@ -65,8 +77,18 @@ pub fn incidental() -> impl Iterator<Item = &'static str> {
         "elected outgoing replica",
         "redirected activation",
         "detour",
+        "intermediate replica set",
+        "repair beside other moves",
+        "repairs of unequal urgency",
+        "accepted abort",
+        "zone replaced",
+        "failed handover",
     ];
-    TASKS.map(TaskKind::as_str).into_iter().chain(effects)
+    let tasks = TASKS.map(TaskKind::as_str).into_iter();
+    tasks
+        .chain(ELECTIONS.map(|(_, name)| name))
+        .chain(OVERLAPS.map(|(name, _)| name))
+        .chain(effects)
 }
 
 /// The store, and what the driver and the simulated hosts tell each other.
@@ -93,6 +115,12 @@ struct State {
     frozen: Option<String>,
     /// The host of the mover that is told to stop, until it has.
     stopping: Option<String>,
+    /// The host of a mover, and the store that it cannot reach although clients can.
+    cut_off: Option<(String, String)>,
+    /// The member to which every handover fails.
+    failing_follower: Option<String>,
+    elections: Elections,
+    outages: Outages,
     drawn: BTreeSet<&'static str>,
     violation: Option<String>,
 }
@@ -108,6 +136,21 @@ impl State {
                     .get_or_insert(format!("ONE-OWNER: {owners:?} serve slot {slot}"));
             }
         }
+        result
+    }
+
+    /// Like [`Self::step`], for the mover on `host`, which may be cut off from a store.
+    fn step_from(
+        &mut self,
+        host: &str,
+        run: &mut store::Run,
+    ) -> Option<Result<(), store::Failure>> {
+        let Some((_, node)) = self.cut_off.clone().filter(|(mover, _)| mover == host) else {
+            return self.step(run);
+        };
+        let is_up = std::mem::take(&mut self.store.node(&node).is_up);
+        let result = self.step(run);
+        self.store.node(&node).is_up = is_up;
         result
     }
 
@@ -132,9 +175,19 @@ impl Shared {
     }
 }
 
-/// Runs one seed on this thread. Every third has three replicas, every fourth tokens, and every other a second mover.
+/// Runs one seed of the sweep on this thread.
 #[must_use]
 pub fn run(seed: u64, record: Record) -> Run {
+    simulate(seed, record, plays::sweep)
+}
+
+/// Runs changes through every kind of partition, on this thread. Odd seeds have three replicas.
+#[must_use]
+pub fn run_partitions(seed: u64, record: Record) -> Run {
+    simulate(seed, record, plays::partitions)
+}
+
+fn simulate(seed: u64, record: Record, play: fn(&mut Driver, u64) -> driver::Result) -> Run {
     let began = cpu();
     let mut driver = Driver::new(World::new(seed, record.clone()), seed);
     let outcome = catch_unwind(AssertUnwindSafe(|| play(&mut driver, seed)));
@@ -147,30 +200,4 @@ pub fn run(seed: u64, record: Record) -> Run {
         broken: outcome.map_or_else(|panic| Some(describe_panic(&*panic)), Result::err),
         record: record.all(),
     }
-}
-
-fn play(driver: &mut Driver, seed: u64) -> Result<(), String> {
-    let rf = if seed.is_multiple_of(3) { 3 } else { 1 };
-    let has_tokens = seed % 4 == 2;
-    driver.start(rf, has_tokens, 1 + seed % 2)?;
-    driver.save_backup()?;
-    // The lists' lengths are coprime, so consecutive seeds go through all pairs.
-    for round in (seed as usize * ROUNDS..).take(ROUNDS) {
-        let (name, operation) = OPERATIONS[round % OPERATIONS.len()];
-        driver.aim = TASKS[driver.random.usize(..TASKS.len())];
-        operation(driver)?;
-        driver.drew(name);
-        driver.inject(FAULTS[round % FAULTS.len()])?;
-        driver.settle()?;
-    }
-    if rf > 1 {
-        driver.maintain(FAULTS[seed as usize % 2])?;
-        driver.cross_reports()?;
-        driver.lose_new_owner(true)?;
-        driver.lose_new_owner(false)?;
-        driver.remove_dead_member()?;
-    } else if !has_tokens {
-        driver.balance(FAULTS[seed as usize % 4])?;
-    }
-    driver.audit()
 }

@@ -81,7 +81,9 @@ impl Perform for Program {
         while process.result.is_none() {
             sleep(STEP).await;
             if self.shared.with(|state| state.hung != Some(task.token)) {
-                process.result = self.shared.with(|state| state.step(&mut process.run));
+                process.result = self
+                    .shared
+                    .with(|state| state.step_from(&self.host, &mut process.run));
             }
         }
         if task.kind == TaskKind::Fence
@@ -91,6 +93,9 @@ impl Perform for Program {
         {
             process.result = Some(Err(Failure::Unreachable));
         }
+        if self.shared.with(|state| state.fails_handover(task)) {
+            process.result = Some(Err(Failure::Refused("the follower is restoring")));
+        }
         self.record
             .say(&self.host, &format!("{name}: {:?}", process.result));
         process.result.transpose().map_err(task_error)?;
@@ -99,6 +104,17 @@ impl Perform for Program {
             cursor: None,
             entries,
         })
+    }
+}
+
+impl State {
+    /// Whether the task prepares a handover to the failing follower.
+    fn fails_handover(&mut self, task: &Task) -> bool {
+        let mut groups = task.groups.iter();
+        let fails = task.kind == TaskKind::CatchUp
+            && groups.any(|group| group.new.first() == self.failing_follower.as_ref());
+        self.drawn.extend(fails.then_some("failed handover"));
+        fails
     }
 }
 

@@ -1,6 +1,6 @@
 //! What the operator does. Each operation returns while its last moves are still to come.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use annulus_mover::TaskKind;
 use annulus_proto::v1;
@@ -8,11 +8,12 @@ use annulus_ring::MemberState;
 
 use super::{
     SLOTS,
-    driver::{Driver, INITIAL_MEMBERS, Result, ring_is},
+    driver::{Driver, Result, ring_is},
+    outages::Outage,
 };
 use crate::admin::AdminRequest;
 
-type Operation = (&'static str, fn(&mut Driver) -> Result);
+pub(super) type Operation = (&'static str, fn(&mut Driver) -> Result);
 
 pub(super) const OPERATIONS: [Operation; 7] = [
     ("join", |driver| driver.join().map(drop)),
@@ -34,7 +35,7 @@ impl Driver {
     pub fn add_node(&mut self, zone: Option<&str>) -> Result<String> {
         let number = self.shared.with(|state| state.store.nodes.len() + 1);
         // A name that ends in a digit could be drained as if its agent were stopping.
-        let node = format!("n{number}-{}", zone.unwrap_or(&format!("z{number}db")));
+        let node = format!("n{number}-{}", zone.unwrap_or(&self.new_zone()));
         let address = format!("{node}:1");
         self.shared
             .with(|state| state.store.add(&node, &address, SLOTS as usize));
@@ -45,6 +46,12 @@ impl Driver {
             ..Default::default()
         })?;
         Ok(node)
+    }
+
+    /// A zone that has no store yet.
+    pub fn new_zone(&self) -> String {
+        let number = self.shared.with(|state| state.store.nodes.len() + 1);
+        format!("z{number}db")
     }
 
     pub fn declare(&mut self, request: v1::DeclareNodeRequest) -> Result {
@@ -72,24 +79,69 @@ impl Driver {
             let active = ring
                 .members
                 .values()
-                .filter(|one| one.state == MemberState::Active);
-            Vec::from_iter(active.map(|one| (one.node_id.to_string(), one.weight.get())))
+                .filter(|member| member.state == MemberState::Active);
+            Vec::from_iter(active.map(|member| (member.node_id.to_string(), member.weight.get())))
         })?;
         self.random.shuffle(&mut members);
         Ok(members)
     }
 
+    /// The zones of the active members, in random order.
+    pub fn zones(&mut self) -> Result<Vec<String>> {
+        let members = self.members()?;
+        let zones: BTreeSet<_> = members.iter().map(|(node, _)| zone_of(node)).collect();
+        let mut zones: Vec<_> = zones.into_iter().map(str::to_owned).collect();
+        self.random.shuffle(&mut zones);
+        Ok(zones)
+    }
+
     pub fn join(&mut self) -> Result<u64> {
-        let node = self.add_node(None)?;
+        let zone = match self.setup.is_zoned {
+            true => self.zones()?.pop(),
+            false => None,
+        };
+        let node = self.add_node(zone.as_deref())?;
         self.ask(AdminRequest::Join(node))
     }
 
-    fn drain(&mut self) -> Result<u64> {
-        let mut members = self.members()?;
-        if members.len() < INITIAL_MEMBERS {
-            self.join()?;
+    /// Joins a new member in each of `zones`, in one transition.
+    pub fn join_at_once(&mut self, zones: &[&str]) -> Result {
+        self.set_pause(Some("to queue the joins"))?;
+        for zone in zones {
+            let node = self.add_node(Some(zone))?;
+            self.call(&format!("join {node}"), async move |admin, request_id| {
+                let request = v1::JoinNodeRequest {
+                    request_id,
+                    ring: admin.ring.to_string(),
+                    node: node.clone(),
+                    // The first member of a new zone may get a replica of every slot.
+                    accept: true,
+                    ..Default::default()
+                };
+                admin.client.join_node(request).await.map(drop)
+            })?;
         }
-        self.ask(AdminRequest::Drain(members.remove(0).0))
+        self.set_pause(None)
+    }
+
+    /// Five members join, two of them in a new zone, so that slots swap several replicas between zones.
+    pub fn join_with_new_zone(&mut self) -> Result {
+        let (zones, new) = (self.zones()?, self.new_zone());
+        self.join_at_once(&[&new, &new, &zones[0], &zones[1], &zones[2]])
+    }
+
+    pub fn drain(&mut self) -> Result<u64> {
+        let members = self.members()?;
+        let (node, _) = &members[0];
+        let zone = Some(zone_of(node)).filter(|_| self.setup.is_zoned);
+        let neighbors = members
+            .iter()
+            .filter(|(other, _)| Some(zone_of(other)) == zone);
+        if members.len() < self.setup.initial_members() || neighbors.count() == 1 {
+            let joiner = self.add_node(zone)?;
+            self.ask(AdminRequest::Join(joiner))?;
+        }
+        self.ask(AdminRequest::Drain(node.clone()))
     }
 
     fn replace(&mut self) -> Result<u64> {
@@ -143,16 +195,22 @@ impl Driver {
                 ring.external
                     .moves
                     .values()
-                    .all(|one| one.fenced_since_ms.is_none())
+                    .all(|running| running.fenced_since_ms.is_none())
             })
         })?;
-        let before = self.read(|ring| ring.slots.clone())?;
-        self.shared.with(|state| state.served.clear());
+        let before = self.replica_sets()?;
         self.run_for(Duration::from_secs(1))?;
-        self.wait("a paused ring to serve", |_, state| {
-            state.served.len() == SLOTS as usize
-        })?;
-        if self.read(|ring| ring.slots != before)? {
+        self.expect_full_service("a paused ring to serve")?;
+        let after = self.replica_sets()?;
+        let elected = self.shared.with(|state| state.elections.slots.clone());
+        let has_switched = |slot: u32| {
+            let (before, after) = (&before[slot as usize], &after[slot as usize]);
+            match elected.contains(&slot) {
+                true => before.iter().any(|node| !after.contains(node)),
+                false => before != after,
+            }
+        };
+        if (0..SLOTS).any(has_switched) {
             return Err("a slot switched during a pause".to_owned());
         }
         self.set_pause(None)
@@ -178,7 +236,7 @@ impl Driver {
         let mut members = self.members()?;
         let ((dead, _), (absent, _)) = (members.remove(0), members.remove(0));
         self.shared
-            .with(|state| state.store.node(&dead).is_up = false);
+            .with(|state| state.stop_store(&dead, Outage::Unnoticed));
         for node in [&dead, &absent] {
             self.mark(node.clone(), true)?;
             for (heir, _) in &members {

@@ -1,54 +1,11 @@
 //! Operations that change only the owners of a ring with several replicas.
 
 use annulus_client::AdminError;
-use annulus_mover::TaskKind;
 use annulus_proto::v1;
-use annulus_ring::NodeId;
 
-use super::{
-    driver::{Driver, Result, ring_is},
-    faults::Injection,
-};
+use super::driver::{Driver, Result, ring_is};
 
 impl Driver {
-    /// A member hands over its slots through a fault, and is stopped while they all serve.
-    pub fn maintain(&mut self, fault: Injection) -> Result {
-        let (node, _) = self.members()?.remove(0);
-        let id: NodeId = node.parse().expect("a member's name");
-        self.set_maintenance(node.clone(), Some(3_600_000))?;
-        self.aim = [TaskKind::Fence, TaskKind::Activate][self.random.usize(..2)];
-        self.inject(fault)?;
-        self.wait("the handovers", |world, _| {
-            ring_is(world, |ring| {
-                ring.owned_count(&id) == 0 && ring.external.running().next().is_none()
-            })
-        })?;
-        for is_up in [false, true] {
-            self.shared
-                .with(|state| state.store.node(&node).is_up = is_up);
-            self.settle()?;
-        }
-        self.set_maintenance(node, None)?;
-        self.drew("maintenance");
-        self.settle()
-    }
-
-    fn set_maintenance(&mut self, node: String, for_ms: Option<u64>) -> Result {
-        self.call(
-            &format!("maintain {node}: {for_ms:?}"),
-            async move |admin, request_id| {
-                let request = v1::MaintainRequest {
-                    request_id,
-                    ring: admin.ring.to_string(),
-                    node: node.clone(),
-                    for_ms,
-                    accept: false,
-                };
-                admin.client.maintain_node(request).await.map(drop)
-            },
-        )
-    }
-
     /// The store elects a follower and then the owner again, and the second report arrives first.
     pub fn cross_reports(&mut self) -> Result {
         let set = self.shared.with(|state| state.store.replicas(0).to_vec());

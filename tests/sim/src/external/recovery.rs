@@ -12,6 +12,7 @@ use annulus_proto::v1;
 
 use super::{
     driver::{Driver, Result},
+    invariants::Invariants,
     mover::Program,
     operations::zone_of,
 };
@@ -31,6 +32,11 @@ impl Driver {
     pub fn restore(&mut self) -> Result {
         self.world
             .restore_servers(self.backup.take().expect("a run restores once"))?;
+        self.invariants = Invariants::default();
+        // A survey reads the stores one by one, and needs them all.
+        self.outlast_overlaps()?;
+        self.shared
+            .with(|state| state.elections.is_suspended = true);
         let surveys = self.survey()?.into_messages();
         self.call("adopt", async move |admin, request_id| {
             let request = v1::AdoptRingRequest {
@@ -41,6 +47,8 @@ impl Driver {
             };
             admin.client.adopt_ring(request).await
         })?;
+        self.shared
+            .with(|state| state.elections.is_suspended = false);
         self.set_pause(None)?;
         self.call("release the hold", async |admin, request_id| {
             let request = v1::BrakeRequest {

@@ -27,9 +27,18 @@ fn moves_lose_no_write_whatever_fails() {
     sweep(&Vec::from_iter(first..first + count));
 }
 
+/// A mover or the leader is cut off from every host, or a mover from one store, for longer than a lease.
+#[test]
+fn a_partition_during_a_move_loses_no_write() {
+    sweep_scenario([1, 2].into_iter(), |seed, record| {
+        let thread = std::thread::spawn(move || external::run_partitions(seed, record));
+        thread.join().unwrap()
+    });
+}
+
 #[test]
 fn the_same_seed_gives_the_same_moves() {
-    // This seed has two movers, kills one, and restores the servers.
+    // This seed has two movers, isolates the leader, and restores the servers.
     let [one, other] = [5, 5].map(|seed| run(seed, Record::default()).record);
     for (at, (one, other)) in one.iter().zip(&other).enumerate() {
         assert_eq!(one, other, "event {at}");
