@@ -34,6 +34,20 @@ fn is_source(record: &Record) -> bool {
 
 impl Node {
     pub(super) async fn step(self: &Arc<Self>, order: &Arc<Order>) -> StepResult {
+        if matches!(order.step, Step::Sync | Step::Fence | Step::Finish) {
+            self.throttle.begin_pause();
+        }
+        let result = self.perform(order).await;
+        if matches!(
+            order.step,
+            Step::Activate | Step::Retain | Step::Unfence | Step::Cancel
+        ) {
+            self.throttle.end_pause();
+        }
+        result
+    }
+
+    async fn perform(self: &Arc<Self>, order: &Arc<Order>) -> StepResult {
         match order.step {
             Step::Unspecified => fail("this node does not know the step; upgrade it"),
             Step::Survey => self.commit(order, |_, _, _| Ok(()), nothing).await,

@@ -61,6 +61,7 @@ impl Pull {
                 let erase = move |storage: &dyn Storage| {
                     storage::erase_page(storage, slot, &from).map_err(storage_failed)
                 };
+                self.node.throttle.yield_to_pause().await;
                 next = self.on_staged(slot, erase).await?;
             }
         }
@@ -83,6 +84,7 @@ impl Pull {
                     .read(slot, progress, Some(Page::RowsFrom(from)))
                     .await?;
                 (next, progress.acknowledged) = (page.next, page.sequence);
+                self.node.throttle.yield_to_pause().await;
                 let bytes = self.store(slot, page.rows, false).await?;
                 self.node.throttle.pay(bytes, began).await;
                 self.sync_if_due(&self.order.slots[..complete], &mut synced_at)
@@ -101,6 +103,7 @@ impl Pull {
             let mut next = Some(Bytes::new());
             while let Some(from) = next.take() {
                 let began = Instant::now();
+                self.node.throttle.yield_to_pause().await;
                 let asked = Some(Page::DigestFrom(from.clone()));
                 let page = self.read(slot, self.progress(slot)?, asked).await?;
                 next.clone_from(&page.next);

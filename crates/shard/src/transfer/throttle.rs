@@ -1,14 +1,22 @@
-//! Limits the bytes per second that moves copy and verify on one node.
+//! Limits the bytes per second that moves copy and verify on one node, and holds that work back during a pause.
 
 use std::{num::NonZeroU64, sync::Mutex, time::Duration};
 
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout_at},
+};
 
 use crate::{locks::lock, storage::BATCH_BYTES};
+
+/// How long each step of a pause holds other moves back, in case its next step never comes.
+const PAUSE_PRIORITY: Duration = Duration::from_millis(250);
 
 pub(crate) struct Throttle {
     bytes_per_second: Option<NonZeroU64>,
     free_at: Mutex<Instant>,
+    /// Until when a pause has the storage to itself.
+    reserved_until: watch::Sender<Option<Instant>>,
 }
 
 impl Throttle {
@@ -16,6 +24,31 @@ impl Throttle {
         Self {
             bytes_per_second,
             free_at: Mutex::new(Instant::now()),
+            reserved_until: watch::Sender::new(None),
+        }
+    }
+
+    /// A storage with one writer would make each sync of the pause wait for a batch of every other move.
+    pub(crate) fn begin_pause(&self) {
+        self.reserved_until
+            .send_replace(Some(Instant::now() + PAUSE_PRIORITY));
+    }
+
+    pub(crate) fn end_pause(&self) {
+        self.reserved_until.send_replace(None);
+    }
+
+    /// Call this before each batch that no pause waits for.
+    pub(super) async fn yield_to_pause(&self) {
+        let mut reserved = self.reserved_until.subscribe();
+        loop {
+            let until = reserved
+                .borrow_and_update()
+                .filter(|until| *until > Instant::now());
+            let Some(until) = until else {
+                return;
+            };
+            let _expired = timeout_at(until, reserved.changed()).await;
         }
     }
 

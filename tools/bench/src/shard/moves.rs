@@ -112,7 +112,7 @@ async fn join_and_drain(report: &mut Report, megabytes: usize) -> f64 {
     };
     until(Duration::from_secs(60), "the first activation", read).await;
 
-    let began = Instant::now();
+    let (idle, began) = (peak_mb(&nodes[1].0), Instant::now());
     ops.join("n2", &nodes[1].1).await.expect("a join");
     let join = began.elapsed().as_secs_f64();
     // A small join mostly waits for its epochs.
@@ -134,7 +134,8 @@ async fn join_and_drain(report: &mut Report, megabytes: usize) -> f64 {
         .map(|(process, _)| peak_mb(process))
         .fold(0.0, f64::max);
     let name = format!("move {megabytes} MB: a node's peak memory beyond its cache");
-    report.row(name, peak - CACHE_MB, "MB", Goal::AtMost(64.0), "");
+    let note = format!("an idle node has {idle:.0} of those");
+    report.row(name, peak - CACHE_MB, "MB", Goal::AtMost(64.0), note);
 
     pauses.lock().expect("no panic").clear();
     for writer in 0..4 {
