@@ -56,18 +56,19 @@ pub(crate) fn join_then_remove(steps: &[Change]) -> String {
     let commands = steps.iter().filter_map(|step| match step {
         Change::Join { node, accept, .. } => {
             let accept = flag(*accept, " --accept");
-            Some(format!("`annulus node join RING {node} --detach{accept}`"))
+            Some(format!("annulus node join RING {node} --detach{accept}"))
         }
         Change::Remove { node, removal } => {
             let stopped = flag(removal.stopped.is_some(), " --stopped REASON");
             let accept = flag(removal.accepts_zone_loss, " --accept");
             Some(format!(
-                "`annulus node remove RING {node} --dead{stopped}{accept}`"
+                "annulus node remove RING {node} --dead{stopped}{accept}"
             ))
         }
         _ => None,
     });
-    commands.collect::<Vec<_>>().join(", and then ")
+    let quoted: Vec<_> = commands.map(|command| format!("`{command}`")).collect();
+    quoted.join(", and then ")
 }
 
 /// Replaces the argument `RING` of each backticked `annulus` command in `text`.
