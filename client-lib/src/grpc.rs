@@ -278,7 +278,10 @@ fn refusal(headers: &HeaderMap) -> Option<CallError> {
             epoch,
             owner: text(headers::OWNER).and_then(|owner| NodeId::new(owner).ok()),
         },
-        _ => CallError::Unavailable(text("grpc-message").unwrap_or(word).into()),
+        _ => {
+            let status = Status::from_header_map(headers);
+            CallError::Unavailable(status.as_ref().map_or(word, Status::message).into())
+        }
     })
 }
 
@@ -327,6 +330,15 @@ mod tests {
             assert!(header.len() <= 9, "{header}");
             assert!(grpc_timeout(header).unwrap() <= left, "{header}");
         }
+    }
+
+    #[test]
+    fn a_refusals_message_is_decoded() {
+        let reason = annulus_ring::admission::Reason::Unavailable;
+        let response: http::Response<Body> =
+            node::refusal(reason, Epoch(1), None, "a is down").into_http();
+        let error = refusal(response.headers()).unwrap();
+        assert_eq!(error.to_string(), "unavailable: a is down");
     }
 
     #[test]

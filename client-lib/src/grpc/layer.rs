@@ -27,6 +27,8 @@ use crate::{Addressee, CallError, Channels, Client, Deadline, Dial};
 
 /// Limits the memory that callers with long deadlines can occupy while a slot stays closed.
 const MAX_HOLD: Duration = Duration::from_secs(30);
+/// Without this, each retry would be held for most of the remaining time, until a refusal came too late.
+const MIN_REFUSAL_TIME: Duration = Duration::from_millis(100);
 
 /// Routes the requests that reach a node's gRPC service. Cheap to clone.
 ///
@@ -277,7 +279,8 @@ impl Routing {
         let (mut records, mut epochs) = (self.ownership.changes(), self.client.epochs());
         // The refusal must arrive before the deadline, or the caller could not know that nothing was applied.
         let left = waiting.deadline.map_or(DEFAULT_TIMEOUT, Deadline::left);
-        let mut expiry = std::pin::pin!(sleep(working_time(left).min(MAX_HOLD)));
+        let longest = working_time(left).min(left.saturating_sub(MIN_REFUSAL_TIME));
+        let mut expiry = std::pin::pin!(sleep(longest.min(MAX_HOLD)));
         let mut is_counted = false;
         loop {
             records.mark_unchanged();
