@@ -78,6 +78,9 @@ pub async fn run(global: &Global, mut args: MoverArgs) -> Result {
     }
     let sizes = args.sizes.or(file.sizes);
     let Some(mut program) = program(args.exec.or(file.exec), &args.args)? else {
+        tracing::info!(
+            "no program is given with --exec, so the ring's nodes must use annulus-shard"
+        );
         let mut nodes = ShardMover::new(daemon.node_dial());
         if let Some(interval) = sizes {
             nodes = nodes.with_sizes(interval);

@@ -33,15 +33,9 @@ impl<'a> Remote<'a> {
 
     pub(crate) fn answer<T>(&self, result: Result<Response<T>, Status>) -> StepResult<T> {
         result.map(Response::into_inner).map_err(|status| {
-            // A connection that was made but not understood suggests another kind of store.
-            let is_foreign = match status.code() {
-                Code::Unimplemented => true,
-                Code::Unknown | Code::Internal => std::error::Error::source(&status).is_some(),
-                _ => false,
-            };
-            let hint = match is_foreign {
-                true => "; check that this is the port of an annulus-shard node, since any other store needs a program",
-                false => "",
+            let hint = match status.code() {
+                Code::Unimplemented => "; check that this is the port of an annulus-shard node",
+                _ => "",
             };
             let (node, endpoint, cause) = (&self.node, &self.endpoint, explain::status(&status));
             let cause = cause.trim_end_matches([':', ' ']);

@@ -230,6 +230,7 @@ pub(super) fn write_steps(out: &mut dyn Write, task: &Task) -> io::Result<()> {
         "\nnext: save this table as members.txt, add the stores that it lacks, and run\n  \
          annulus mover --ring {ring} --exec PROGRAM --survey members.txt > surveys.json\n  \
          annulus ring recover {ring} --surveys surveys.json\n\
+         for nodes of annulus-shard, leave out --exec\n\
          for PostgreSQL, survey with `annulus postgres mover`, and --tables FILE in place of --exec"
     )?;
     if task.members.is_empty() {
