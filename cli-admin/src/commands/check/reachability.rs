@@ -48,7 +48,8 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
             }
             if node.maintenance_left_ms.is_some() {
                 maintained += 1;
-            } else if is_up(node) {
+            } else if is_up(node) && ring.condition(Code::OwnerUnreachable, &node.node).is_none() {
+                // An owner that no mover reaches is already a finding.
                 up += 1;
                 if probe {
                     probes.push((ring, node));
@@ -70,10 +71,6 @@ pub async fn check(cluster: &ClusterView, probe: bool) -> (Check, Vec<Unreachabl
     for (ring, node, result) in results {
         let Err(error) = result else { continue };
         up -= 1;
-        if !stale && ring.condition(Code::OwnerUnreachable, &node.node).is_some() {
-            // The leader's condition is already a finding, and counts in its unavailable slots.
-            continue;
-        }
         let message = format!(
             "this host cannot connect to {} at {}: {error}",
             node.node, node.endpoint
