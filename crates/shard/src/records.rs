@@ -125,8 +125,8 @@ impl Records {
             _ => {}
         }
         let token = self.slots.iter().map(|record| record.token()).max();
-        self.slots =
-            vec![Arc::new(Record::absent(token.unwrap_or_default())); hashing.slot_count()];
+        let absent = Arc::new(Record::absent(token.unwrap_or_default()));
+        self.slots = vec![absent; hashing.slot_count()];
         self.hashing = Some(hashing.clone());
         Ok(())
     }
@@ -214,8 +214,8 @@ impl Records {
             }
         };
         let hashing = Hashing::new(message.layout.ok_or(DAMAGED)?)?;
-        let unlisted = Record::absent(message.token.unwrap_or_default().into());
-        let mut slots = vec![Arc::new(unlisted); hashing.slot_count()];
+        let unlisted = Arc::new(Record::absent(message.token.unwrap_or_default().into()));
+        let mut slots = vec![unlisted; hashing.slot_count()];
         for group in message.groups {
             let record = Arc::new(group.record.ok_or(DAMAGED)?);
             for slot in group.slots {

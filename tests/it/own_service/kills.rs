@@ -112,7 +112,11 @@ impl Churn {
                     == 0;
             }
             self.rig.mover.resume();
-            while is_undone {
+            if !is_undone {
+                source.resume();
+                continue;
+            }
+            loop {
                 let moves = self.rig.moves().await;
                 match moves.into_iter().find(|status| status.id == undone.id) {
                     Some(status) if status.task == task && status.state == "claimed" => {
