@@ -15,7 +15,7 @@
 use annulus_ring::{Checksum, Epoch, Generation, Snapshot};
 
 use crate::{
-    snapshot::{DecodeError, Expect, verify_and_decode_with},
+    snapshot::{DecodeError, Expect},
     v1,
 };
 
@@ -83,8 +83,8 @@ impl DeltaError {
 
 /// Applies a delta to `held`, then verifies and decodes the result like any snapshot.
 ///
-/// Costs O(members + slots x rf). Unchanged sections are shared, changed ones are encoded again, and all
-/// are hashed. `expect` is as for [`crate::snapshot::verify_and_decode`].
+/// Only changed members and slots are decoded and checked, unless a member has left. The tables are copied,
+/// and all sections are hashed. `expect` is as for [`crate::snapshot::verify_and_decode`].
 ///
 /// # Errors
 /// [`DeltaError`], in which case no part of the delta is used.
@@ -93,7 +93,5 @@ pub fn apply(
     delta: &v1::Delta,
     expect: Expect<'_>,
 ) -> Result<(v1::SnapshotBytes, Snapshot), DeltaError> {
-    let (bytes, known) = apply::sections(held, delta)?;
-    let snapshot = verify_and_decode_with(&bytes, expect, Some(known))?;
-    Ok((bytes, snapshot))
+    apply::apply(held, delta, expect)
 }

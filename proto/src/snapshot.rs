@@ -16,7 +16,7 @@ pub(crate) mod encode;
 mod placement;
 mod services;
 
-pub use encode::{encode, encode_with};
+pub use encode::{Previous, encode, encode_after, encode_with};
 pub use placement::placement;
 pub use services::services;
 
@@ -46,20 +46,6 @@ pub struct Encoded {
 }
 
 impl Encoded {
-    /// Hashes the sections and computes the checksum.
-    fn new(format: u32, sections: Vec<Bytes>, transition: Option<TransitionId>) -> Self {
-        let hashes = hash_sections(&sections);
-        let lengths = sections.iter().map(Bytes::len);
-        let checksum = checksum(format, lengths.zip(&hashes));
-        Self {
-            checksum,
-            sections,
-            hashes,
-            format,
-            transition,
-        }
-    }
-
     /// The snapshot as a wire message. Shares the bytes.
     #[must_use]
     pub fn message(&self) -> v1::SnapshotBytes {
@@ -319,15 +305,20 @@ pub fn verify_and_decode(
     verify_and_decode_with(message, expect, None)
 }
 
-/// Like [`verify_and_decode`], but skips unpacking the replica sets if `known` provides them.
+/// Like [`verify_and_decode`], but neither decodes nor checks again what `known` provides.
 pub(crate) fn verify_and_decode_with(
     message: &v1::SnapshotBytes,
     expect: Expect<'_>,
-    known: Option<decode::KnownReplicaSets>,
+    known: Option<decode::Known<'_>>,
 ) -> Result<annulus_ring::Snapshot, DecodeError> {
     let header = verify(message, expect)?;
+    let changes = known.as_ref().map(|known| (known.base, known.changed));
     let snapshot = decode::decode(message, header, known)?;
-    snapshot.check().map_err(|source| DecodeError::Sense {
+    let checked = match changes {
+        Some((base, changed)) => snapshot.check_after(base, changed),
+        None => snapshot.check(),
+    };
+    checked.map_err(|source| DecodeError::Sense {
         epoch: snapshot.epoch,
         source,
     })?;

@@ -46,6 +46,8 @@ pub struct Published {
     pub(super) deltas: Deltas,
     /// The lookup table, compiled for the first `Lookup` call.
     pub(super) compiled: OnceCell<Option<Arc<Lookup>>>,
+    /// The previous epoch's table, if that was compiled. Updating it is cheaper than compiling another.
+    pub(super) compiled_before: Option<Arc<Lookup>>,
 }
 
 impl Published {
@@ -205,6 +207,7 @@ impl Hub {
         let (generation, epoch) = place;
         let decoded = decoded.filter(|snapshot| (snapshot.generation, snapshot.epoch) == place);
         let published = |before: Option<&Published>| {
+            let compiled_before = before.and_then(|before| before.compiled.get()?.clone());
             let before = before.and_then(|before| before.decoded.get()?.clone());
             Arc::new(Published {
                 generation,
@@ -217,6 +220,7 @@ impl Hub {
                 before,
                 deltas: Deltas::default(),
                 compiled: OnceCell::new(),
+                compiled_before,
             })
         };
         match rings.get(ring) {

@@ -133,7 +133,12 @@ impl Published {
 
     fn compile(&self, ring: &RingName) -> Option<Arc<Table>> {
         let snapshot = self.decoded.get_or_init(|| self.decode(&self.bytes, ring));
-        let table = Table::compile(snapshot.clone()?).ok()?;
-        Some(Arc::new(table.with_services(services(&self.bytes).ok()?)))
+        let table = match &self.compiled_before {
+            Some(before) => before.updated(snapshot.clone()?),
+            None => Table::compile(snapshot.clone()?),
+        };
+        Some(Arc::new(
+            table.ok()?.with_services(services(&self.bytes).ok()?),
+        ))
     }
 }

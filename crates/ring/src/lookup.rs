@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use crate::{
     Endpoint, Epoch, Handle, HashName, Layout, Member, NodeId, RangeSets, Services, Slot,
-    SlotTable, Snapshot, SnapshotError, Step, TokenRange,
+    SlotTable, Snapshot, SnapshotError, Step, TokenRange, placement::changed_slots,
 };
 
 mod cells;
@@ -114,7 +114,7 @@ impl Lookup {
         if shape(old, &self.snapshot) != shape(new, &snapshot) {
             return Self::compile(snapshot);
         }
-        let changed = changed(old, new);
+        let changed = changed_slots(old, new);
         snapshot.check_after(&self.snapshot, &changed)?;
         let mut read = self.read.clone();
         // Undo the previous snapshot's switch, apply the table's changes, then apply the new switch.
@@ -310,22 +310,6 @@ fn switched(snapshot: &Snapshot) -> &[crate::SlotChange] {
         Some(transition) if transition.step == Step::Switched => &transition.target,
         Some(_) | None => &[],
     }
-}
-
-/// The slots whose replica sets differ between two tables of equal k and rf, in order.
-fn changed(old: &SlotTable, new: &SlotTable) -> Vec<Slot> {
-    let (rf, mut changed) = (usize::from(old.rf()), Vec::new());
-    // Compare 64 slots at a time, because most such blocks are equal.
-    let stretch = 64 * rf;
-    let pairs = old.flat().chunks(stretch).zip(new.flat().chunks(stretch));
-    for (at, (old, new)) in pairs.enumerate() {
-        if old != new {
-            let lists = old.chunks(rf).zip(new.chunks(rf)).enumerate();
-            let differ = lists.filter(|(_, (old, new))| old != new);
-            changed.extend(differ.map(|(list, _)| Slot((at * 64 + list) as u32)));
-        }
-    }
-    changed
 }
 
 impl<'a> Route<'a> {

@@ -37,17 +37,31 @@ pub fn diff(old: &SlotTable, new: &SlotTable) -> Vec<SlotChange> {
         new.bits(),
         "both tables must have the same number of slots"
     );
-    if old.flat() == new.flat() {
-        // Fast path: most epochs change no replica set, and this call delays the delta for every watcher.
-        return Vec::new();
+    let change = |slot| SlotChange {
+        slot,
+        to: List::from_slice(new.list(slot)),
+    };
+    changed_slots(old, new).into_iter().map(change).collect()
+}
+
+/// The slots whose replica sets differ between two tables of equal k, in order.
+pub(crate) fn changed_slots(old: &SlotTable, new: &SlotTable) -> Vec<Slot> {
+    // Most blocks are equal, and one comparison of their memory shows that.
+    const BLOCK: usize = 256;
+    let old_blocks = old.flat().chunks(BLOCK * usize::from(old.rf()));
+    let new_blocks = new.flat().chunks(BLOCK * usize::from(new.rf()));
+    let mut changed = Vec::new();
+    for (at, (old_block, new_block)) in old_blocks.zip(new_blocks).enumerate() {
+        // A loop that never exits early is vectorized.
+        let pairs = old_block.iter().zip(new_block);
+        let differences = pairs.fold(0, |bits, (before, after)| bits | (before.0 ^ after.0));
+        if differences != 0 || old.rf() != new.rf() {
+            let slots = (at * BLOCK..old.slot_count()).take(BLOCK);
+            let slots = slots.map(|slot| Slot(slot as u32));
+            changed.extend(slots.filter(|slot| old.list(*slot) != new.list(*slot)));
+        }
     }
-    old.slots()
-        .filter(|slot| old.list(*slot) != new.list(*slot))
-        .map(|slot| SlotChange {
-            slot,
-            to: List::from_slice(new.list(slot)),
-        })
-        .collect()
+    changed
 }
 
 /// Writes the changed replica sets into `table`: `apply(old, diff(old, new)) == new`.

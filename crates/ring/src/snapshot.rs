@@ -94,7 +94,8 @@ pub struct Transition {
     pub id: TransitionId,
     /// The current step.
     pub step: Step,
-    /// The new replica sets of the changed slots, sorted by slot, each once.
+    /// The new replica sets of the changed slots, sorted by slot, each once. A large change of an external
+    /// ring also lists slots that have already moved; [`crate::Placement::waiting`] omits those.
     pub target: Vec<SlotChange>,
     /// The new rf, w and r, if the transition changes them. Every slot is then in `target`, even if its
     /// replica set stays the same.
@@ -279,7 +280,8 @@ impl Snapshot {
 
     /// Like [`Snapshot::check`], but checks only the `changed` slots. `before` must be valid and have the
     /// same k and rf. O(changed x rf + members), or a full check if a member has left.
-    pub(crate) fn check_after(&self, before: &Self, changed: &[Slot]) -> Result<(), SnapshotError> {
+    #[doc(hidden)]
+    pub fn check_after(&self, before: &Self, changed: &[Slot]) -> Result<(), SnapshotError> {
         self.check_lists(changed.iter().copied(), Some(before))
     }
 
@@ -316,9 +318,12 @@ impl Snapshot {
                 known.check(slot, self.layout.slots.list(slot))?;
             }
         }
+        let checked = before.and_then(|before| before.transition.as_ref());
         match &self.transition {
-            Some(transition) => self.check_target(transition, &known),
-            None => Ok(()),
+            Some(transition) if gone || checked != Some(transition) => {
+                self.check_target(transition, &known)
+            }
+            _ => Ok(()),
         }
     }
 

@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::rendezvous::RendezvousNode as Node;
 use crate::{
-    Candidate, HashName, List, Member, NodeId, Rendezvous, Slot, SlotTable, Token, TokenNode,
-    TokenTable, TokensError, Weight, hash::mix64, jump, place, tokens, zones::Zones,
+    Candidate, HashName, List, Member, NodeId, Rendezvous, Slot, SlotChange, SlotTable, Snapshot,
+    Token, TokenNode, TokenTable, TokensError, Weight, hash::mix64, jump, place, tokens,
+    zones::Zones,
 };
 
 /// Tokens of a node of weight 100, unless the ring sets another count.
@@ -252,9 +253,36 @@ pub struct Placement {
     pub buckets: BTreeMap<NodeId, u32>,
     /// The members' service addresses.
     pub services: crate::Services,
+    /// How many slots in the transition's target have already moved. An external ring keeps them there
+    /// during a large change, so that the target need not be sent again after each move.
+    pub finished_slots: usize,
 }
 
 impl Placement {
+    /// The entries of `snapshot`'s target that have yet to take effect. O(target).
+    pub fn waiting<'a>(
+        &self,
+        snapshot: &'a Snapshot,
+    ) -> impl Iterator<Item = &'a SlotChange> + use<'a> {
+        let target = snapshot
+            .transition
+            .iter()
+            .flat_map(|running| &running.target);
+        let current = |change: &SlotChange| snapshot.layout.slots.list(change.slot);
+        let moves_data = move |change: &SlotChange| {
+            let old = current(change);
+            old.len() != change.to.len() || !old.iter().all(|member| change.to.contains(member))
+        };
+        let has_finished = self.finished_slots > 0;
+        // Owners move only after all data has. Until then, a finished slot may have any of its replicas as owner.
+        let moves_owners = has_finished && !target.clone().any(moves_data);
+        target.filter(move |change| {
+            !has_finished
+                || moves_data(change)
+                || (moves_owners && current(change).first() != change.to.first())
+        })
+    }
+
     /// The token at which the walk for `slot` starts, and its node. O(members x log tokens).
     #[must_use]
     pub fn token_of(&self, slot: Slot, bits: u8) -> Option<(Token, &NodeId)> {

@@ -1,7 +1,7 @@
-//! The receiver's side: rebuilds a snapshot's sections from a delta, without verifying them.
+//! The receiver's side: rebuilds a snapshot's sections from a delta, and has the result verified.
 
 use annulus_ring::{
-    Checksum, Epoch, Generation, SlotChange, SlotTable, placement,
+    Checksum, Epoch, Generation, Member, Slot, SlotChange, SlotTable, Snapshot, placement,
     slots::{MAX_RF, SLOT_BITS},
 };
 use bytes::Bytes;
@@ -10,9 +10,10 @@ use prost::Message as _;
 use super::{DeltaError, Held, pairs};
 use crate::{
     snapshot::{
-        SLOTS_PER_SECTION,
-        decode::KnownReplicaSets,
-        encode::{slot_section, target_sections},
+        Expect, SLOTS_PER_SECTION,
+        decode::Known,
+        encode::{first_target_section, slot_section, target_sections},
+        verify_and_decode_with,
     },
     v1,
 };
@@ -21,12 +22,13 @@ fn shape<T>(what: &'static str) -> Result<T, DeltaError> {
     Err(DeltaError::Shape { what })
 }
 
-/// Rebuilds the full snapshot, and also returns the replica sets that its sections encode. Unchanged
-/// sections come from the base, so they match the base's replica sets. The caller must verify the result.
-pub(super) fn sections(
+/// Rebuilds and verifies the full snapshot. Unchanged sections come from the base, so they match what the base
+/// has decoded.
+pub(super) fn apply(
     held: Held<'_>,
     delta: &v1::Delta,
-) -> Result<(v1::SnapshotBytes, KnownReplicaSets), DeltaError> {
+    expect: Expect<'_>,
+) -> Result<(v1::SnapshotBytes, Snapshot), DeltaError> {
     starts_from(held, delta)?;
     let (base, slots) = (held.snapshot, &held.snapshot.layout.slots);
     if delta.format != held.bytes.format {
@@ -40,48 +42,66 @@ pub(super) fn sections(
     }
 
     let mut sections = vec![delta.header.clone()];
-    sections.extend(members(held, delta)?);
-    let (slot_sections, table) = slot_sections(held, delta)?;
-    sections.extend(slot_sections);
-    let mut known = KnownReplicaSets {
-        slots: table,
-        target: Vec::new(),
-    };
-    if let Some(transition) = &header.transition {
-        let rf = match &transition.replication {
-            Some(new) => usize::try_from(new.rf).unwrap_or(usize::MAX),
-            None => slots.rf().into(),
-        };
-        if !(1..=usize::from(MAX_RF)).contains(&rf) {
-            return shape("rf is out of range");
+    let (member_sections, members): (Vec<_>, Vec<_>) = members(held, delta)?.into_iter().unzip();
+    sections.extend(member_sections);
+    let (table, changed) = slot_table(held, delta)?;
+    sections.extend(slot_sections(held, &table, &changed)?);
+    let target = match (&header.transition, &delta.target) {
+        (Some(transition), _) => {
+            let (target, target_sections) = target(held, delta, transition)?;
+            sections.extend(target_sections);
+            target
         }
-        let given = match &delta.target {
-            Some(target) => Some(pairs::unpack(target, rf, slots.slot_count())?),
-            None => None,
-        };
-        let target: &[SlotChange] = match (&given, &base.transition) {
-            (Some(target), _) => target,
-            (None, Some(transition)) if usize::from(base.quorums().new.rf) == rf => {
-                &transition.target
-            }
-            (None, Some(_)) => {
-                return shape(
-                    "rf differs from the base snapshot's, but the replica sets are missing",
-                );
-            }
-            (None, None) => return shape("transition has no target"),
-        };
-        sections.extend(target_sections(target, rf));
-        known.target = target.to_vec();
-    } else if delta.target.is_some() {
-        return shape("target has no transition");
-    }
+        (None, Some(_)) => return shape("target has no transition"),
+        (None, None) => Vec::new(),
+    };
     let bytes = v1::SnapshotBytes {
         format: delta.format,
         checksum: delta.checksum.clone(),
         sections,
     };
-    Ok((bytes, known))
+    let known = Known {
+        base,
+        members: &members,
+        changed: &changed,
+        slots: table,
+        target,
+    };
+    let snapshot = verify_and_decode_with(&bytes, expect, Some(known))?;
+    Ok((bytes, snapshot))
+}
+
+/// The delta's target or else the base's, with its sections.
+fn target(
+    held: Held<'_>,
+    delta: &v1::Delta,
+    header: &v1::TransitionHeader,
+) -> Result<(Vec<SlotChange>, Vec<Bytes>), DeltaError> {
+    let (base, slots) = (held.snapshot, &held.snapshot.layout.slots);
+    let rf = match &header.replication {
+        Some(new) => usize::try_from(new.rf).unwrap_or(usize::MAX),
+        None => slots.rf().into(),
+    };
+    if !(1..=usize::from(MAX_RF)).contains(&rf) {
+        return shape("rf is out of range");
+    }
+    match (&delta.target, &base.transition) {
+        (Some(pairs), _) => {
+            let target = pairs::unpack(pairs, rf, slots.slot_count())?;
+            let sections = target_sections(&target, rf).collect();
+            Ok((target, sections))
+        }
+        (None, Some(transition)) if usize::from(base.quorums().new.rf) == rf => {
+            match held.bytes.sections.get(first_target_section(base)..) {
+                Some(sections) => Ok((transition.target.clone(), sections.to_vec())),
+                None => shape("base snapshot has no target sections"),
+            }
+        }
+        (None, Some(_)) => {
+            shape("rf differs from the base snapshot's, but the replica sets are missing")
+        }
+        (None, None) => shape("transition has no target"),
+    }
 }
 
 /// Checks that the delta's base is the current snapshot.
@@ -108,7 +128,11 @@ fn starts_from(held: Held<'_>, delta: &v1::Delta) -> Result<(), DeltaError> {
 }
 
 /// Merges the delta's new, changed and removed members into the base's member sections, by node ID.
-fn members(held: Held<'_>, delta: &v1::Delta) -> Result<Vec<Bytes>, DeltaError> {
+/// An unchanged section comes with its decoded member.
+fn members<'a>(
+    held: Held<'a>,
+    delta: &v1::Delta,
+) -> Result<Vec<(Bytes, Option<&'a Member>)>, DeltaError> {
     let old = &held.snapshot.members;
     let Some(before) = held.bytes.sections.get(1..=old.len()) else {
         return shape("base snapshot has no member sections");
@@ -128,25 +152,25 @@ fn members(held: Held<'_>, delta: &v1::Delta) -> Result<Vec<Bytes>, DeltaError> 
     for (member, section) in old.iter().zip(before) {
         let id = member.node_id.as_str();
         while let Some((_, section)) = new.next_if(|(other, _)| other.as_str() < id) {
-            merged.push(section.clone());
+            merged.push((section.clone(), None));
         }
         if removed.next_if(|gone| gone.as_str() == id).is_some() {
             continue;
         }
         match new.next_if(|(other, _)| other == id) {
-            Some((_, section)) => merged.push(section.clone()),
-            None => merged.push(section.clone()),
+            Some((_, section)) => merged.push((section.clone(), None)),
+            None => merged.push((section.clone(), Some(member))),
         }
     }
-    merged.extend(new.map(|(_, section)| section.clone()));
+    merged.extend(new.map(|(_, section)| (section.clone(), None)));
     if removed.next().is_some() {
         return shape("removes a member that is not in the base snapshot");
     }
     Ok(merged)
 }
 
-/// The base's slot sections, with those that contain changed replica sets encoded again.
-fn slot_sections(held: Held<'_>, delta: &v1::Delta) -> Result<(Vec<Bytes>, SlotTable), DeltaError> {
+/// The new table, and the slots that the delta has written in it, in order.
+fn slot_table(held: Held<'_>, delta: &v1::Delta) -> Result<(SlotTable, Vec<Slot>), DeltaError> {
     let slots = &held.snapshot.layout.slots;
     let (rf, count) = (usize::from(slots.rf()), slots.slot_count());
     let mut changes = match (delta.settled, &held.snapshot.transition) {
@@ -160,22 +184,28 @@ fn slot_sections(held: Held<'_>, delta: &v1::Delta) -> Result<(Vec<Bytes>, SlotT
     if let Some(pairs) = &delta.slots {
         changes.extend(pairs::unpack(pairs, rf, count)?);
     }
-    let first = 1 + held.snapshot.members.len();
-    let sections = first..first + count.div_ceil(SLOTS_PER_SECTION);
-    let Some(before) = held.bytes.sections.get(sections) else {
+    let mut table = slots.clone();
+    placement::apply(&mut table, &changes);
+    let mut changed: Vec<Slot> = changes.iter().map(|change| change.slot).collect();
+    changed.sort();
+    Ok((table, changed))
+}
+
+/// The base's slot sections, with those that contain `changed` slots encoded again.
+fn slot_sections(
+    held: Held<'_>,
+    table: &SlotTable,
+    changed: &[Slot],
+) -> Result<Vec<Bytes>, DeltaError> {
+    let range = 1 + held.snapshot.members.len()..first_target_section(held.snapshot);
+    let Some(before) = held.bytes.sections.get(range) else {
         return shape("base snapshot has no slot sections");
     };
     let mut sections = before.to_vec();
-    let mut table = slots.clone();
-    placement::apply(&mut table, &changes);
-    let mut touched = vec![false; sections.len()];
-    for change in &changes {
-        touched[change.slot.index() / SLOTS_PER_SECTION] = true;
+    let section_of = |slot: &Slot| slot.index() / SLOTS_PER_SECTION;
+    for slots in changed.chunk_by(|slot, next| section_of(slot) == section_of(next)) {
+        let at = section_of(&slots[0]);
+        sections[at] = slot_section(table, at * SLOTS_PER_SECTION);
     }
-    for (at, section) in sections.iter_mut().enumerate() {
-        if touched[at] {
-            *section = slot_section(&table, at * SLOTS_PER_SECTION);
-        }
-    }
-    Ok((sections, table))
+    Ok(sections)
 }

@@ -1,6 +1,6 @@
 //! The sender's side: computes the delta for a watcher that has the base snapshot.
 
-use annulus_ring::{SlotChange, Snapshot, placement};
+use annulus_ring::{SlotChange, SlotTable, Snapshot, placement};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -64,7 +64,8 @@ fn changed(from: &Snapshot, to: &Snapshot) -> (bool, Vec<SlotChange>) {
     match &from.transition {
         // A target with a different rf cannot be applied to the base's table.
         Some(transition)
-            if !changed.is_empty() && from.quorums().new.rf == to.layout.slots.rf() =>
+            if from.quorums().new.rf == to.layout.slots.rf()
+                && misses_fewer(&transition.target, &to.layout.slots, changed.len()) =>
         {
             let mut settled = from.layout.slots.clone();
             placement::apply(&mut settled, &transition.target);
@@ -79,21 +80,37 @@ fn changed(from: &Snapshot, to: &Snapshot) -> (bool, Vec<SlotChange>) {
     }
 }
 
+/// Whether `table` differs from `target` in fewer than `limit` slots.
+fn misses_fewer(target: &[SlotChange], table: &SlotTable, limit: usize) -> bool {
+    let missed = target
+        .iter()
+        .filter(|change| table.list(change.slot) != change.to.as_slice());
+    missed.take(limit).count() < limit
+}
+
 /// The sections of new or changed members. `None` if either snapshot lacks its member sections.
 fn members(base: Held<'_>, new: Held<'_>) -> Option<Vec<Bytes>> {
     let before = base.bytes.sections.get(1..=base.snapshot.members.len())?;
     let after = new.bytes.sections.get(1..=new.snapshot.members.len())?;
-    let old = &base.snapshot.members;
-    let differs = |(member, section): &(&annulus_ring::Member, &Bytes)| {
-        let at = old.binary_search_by(|other| other.node_id.cmp(&member.node_id));
-        at.ok().is_none_or(|at| before[at] != **section)
-    };
-    let pairs = new.snapshot.members.iter().zip(after).filter(differs);
-    Some(pairs.map(|(_, section)| section.clone()).collect())
+    let mut old = base.snapshot.members.iter().zip(before).peekable();
+    let mut changed = Vec::new();
+    for (member, section) in new.snapshot.members.iter().zip(after) {
+        while old
+            .next_if(|(other, _)| other.node_id < member.node_id)
+            .is_some()
+        {}
+        if old.next_if(|(_, before)| *before == section).is_none() {
+            changed.push(section.clone());
+        }
+    }
+    Some(changed)
 }
 
 fn removed(from: &Snapshot, to: &Snapshot) -> Vec<String> {
-    let gone = |member: &&annulus_ring::Member| to.member(&member.node_id).is_none();
-    let gone = from.members.iter().filter(gone);
+    let mut staying = to.members.iter().map(|member| &member.node_id).peekable();
+    let gone = from.members.iter().filter(|member| {
+        while staying.next_if(|node| **node < member.node_id).is_some() {}
+        staying.next_if_eq(&&member.node_id).is_none()
+    });
     gone.map(|member| member.node_id.to_string()).collect()
 }

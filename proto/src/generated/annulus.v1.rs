@@ -597,6 +597,10 @@ pub struct TransitionHeader {
     /// as changed, and the target is packed with this rf.
     #[prost(message, optional, tag = "4")]
     pub replication: ::core::option::Option<ReplicationHeader>,
+    /// How many of the changed slots already have the members of their new replica set. An external ring keeps
+    /// such slots in a large target, so that deltas need not repeat it. They have no effect on routing.
+    #[prost(uint32, tag = "5")]
+    pub finished_slots: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicationHeader {

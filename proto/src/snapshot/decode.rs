@@ -60,8 +60,14 @@ pub(super) fn previous_checksum(header: &v1::SnapshotHeader) -> Result<Checksum,
     )
 }
 
-/// Replica sets that the caller already has from applying a delta, so decoding need not unpack them.
-pub(crate) struct KnownReplicaSets {
+/// What the caller already has from applying a delta, so that it need not be decoded or checked again.
+pub(crate) struct Known<'a> {
+    /// The valid snapshot to which the delta was applied.
+    pub base: &'a Snapshot,
+    /// For each member section, the base's member if the section is unchanged.
+    pub members: &'a [Option<&'a Member>],
+    /// The slots whose replica sets may differ from the base's, in order.
+    pub changed: &'a [Slot],
     pub slots: SlotTable,
     /// The target of the running transition. Empty if there is none.
     pub target: Vec<SlotChange>,
@@ -71,7 +77,7 @@ pub(crate) struct KnownReplicaSets {
 pub(super) fn decode(
     message: &v1::SnapshotBytes,
     header: v1::SnapshotHeader,
-    known: Option<KnownReplicaSets>,
+    known: Option<Known<'_>>,
 ) -> Result<Snapshot, DecodeError> {
     let epoch = Epoch(header.epoch);
     let layout = empty_layout(&header, epoch)?;
@@ -81,7 +87,8 @@ pub(super) fn decode(
         rf: layout.replication.rf.into(),
     };
 
-    let (members, unknown_state_members) = reader.members(&header)?;
+    let unchanged = known.as_ref().map_or(&[][..], |known| known.members);
+    let (members, unknown_state_members) = reader.members(&header, unchanged)?;
     let (slots, target) = match known {
         Some(known) => {
             reader.next += known.slots.slot_count().div_ceil(SLOTS_PER_SECTION);
@@ -188,13 +195,22 @@ impl Reader<'_> {
     fn members(
         &mut self,
         header: &v1::SnapshotHeader,
+        unchanged: &[Option<&Member>],
     ) -> Result<(Vec<Member>, Vec<UnknownStateMember>), DecodeError> {
         let count = header.member_count as usize;
         if count > MAX_MEMBERS || count >= self.message.sections.len() {
             return Err(shape(0, "more members than sections"));
         }
         let (mut members, mut unknown_state_members) = (Vec::with_capacity(count), Vec::new());
-        for _ in 0..count {
+        for index in 0..count {
+            // `Joining` may stand for an unknown state, which must be checked against each new table.
+            if let Some(Some(member)) = unchanged.get(index)
+                && member.state != MemberState::Joining
+            {
+                members.push((*member).clone());
+                self.next += 1;
+                continue;
+            }
             let (at, found) = self.take::<MemberSection>()?;
             let (member, known) = member(at, &found)?;
             if !known {

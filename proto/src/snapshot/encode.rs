@@ -1,10 +1,24 @@
 //! Encodes a snapshot into sections. Equal snapshots give equal bytes on every server.
 
-use annulus_ring::{List, Member, Placement, Slot, SlotChange, SlotTable, Snapshot, Strategy};
+use annulus_ring::{
+    List, Member, NodeId, Placement, Slot, SlotChange, SlotTable, Snapshot, Strategy, placement,
+};
 use bytes::Bytes;
+use sha2::{Digest, Sha256};
 
-use super::{Encoded, HASH_TAGS, SLOTS_PER_SECTION};
+use super::{Encoded, HASH_TAGS, SLOTS_PER_SECTION, checksum};
 use crate::{convert, packing::pack, v1};
+
+/// An earlier snapshot, whose unchanged sections a later one shares.
+#[derive(Clone, Copy, Debug)]
+pub struct Previous<'a> {
+    /// The earlier snapshot.
+    pub snapshot: &'a Snapshot,
+    /// Its placement.
+    pub placement: &'a Placement,
+    /// The encoding of both.
+    pub encoded: &'a Encoded,
+}
 
 /// Encodes and hashes a snapshot of a ring with the slots strategy. O(members + slots x rf).
 #[must_use]
@@ -16,21 +30,128 @@ pub fn encode(snapshot: &Snapshot) -> Encoded {
 /// O(members + tokens + slots x rf).
 #[must_use]
 pub fn encode_with(snapshot: &Snapshot, placement: &Placement) -> Encoded {
-    let rf = usize::from(snapshot.layout.slots.rf());
-    let mut sections = vec![section(&header(snapshot, placement.strategy))];
-    sections.extend(
-        snapshot
-            .members
-            .iter()
-            .map(|member| member_section(member, placement)),
-    );
-    sections.extend(slot_sections(&snapshot.layout.slots));
-    if let Some(transition) = &snapshot.transition {
-        let rf = transition.replication.map_or(rf, |new| new.rf.into());
-        sections.extend(target_sections(&transition.target, rf));
+    encode_after(None, snapshot, placement)
+}
+
+/// The same result as [`encode_with`]. Only the sections that differ from those of `previous` are encoded and
+/// hashed, and the others are merely compared.
+#[must_use]
+pub fn encode_after(
+    previous: Option<Previous<'_>>,
+    snapshot: &Snapshot,
+    placement: &Placement,
+) -> Encoded {
+    let mut encoder = Encoder {
+        previous,
+        sections: Vec::new(),
+        hashes: Vec::new(),
+    };
+    encoder.push(None, || section(&header(snapshot, placement)));
+    encoder.members(&snapshot.members, placement);
+    encoder.slots(&snapshot.layout.slots);
+    encoder.target(snapshot);
+    let Encoder {
+        sections, hashes, ..
+    } = encoder;
+    let lengths = sections.iter().map(Bytes::len);
+    Encoded {
+        checksum: checksum(snapshot.format, lengths.zip(&hashes)),
+        sections,
+        hashes,
+        format: snapshot.format,
+        transition: snapshot.transition.as_ref().map(|transition| transition.id),
     }
-    let transition = snapshot.transition.as_ref().map(|transition| transition.id);
-    Encoded::new(snapshot.format, sections, transition)
+}
+
+struct Encoder<'a> {
+    previous: Option<Previous<'a>>,
+    sections: Vec<Bytes>,
+    hashes: Vec<[u8; 32]>,
+}
+
+impl Encoder<'_> {
+    /// Adds the previous snapshot's section at index `same`, or else a new one.
+    fn push(&mut self, same: Option<usize>, encode: impl FnOnce() -> Bytes) {
+        if let Some((at, previous)) = same.zip(self.previous) {
+            self.sections.push(previous.encoded.sections[at].clone());
+            self.hashes.push(previous.encoded.hashes[at]);
+        } else {
+            let section = encode();
+            self.hashes.push(Sha256::digest(&section).into());
+            self.sections.push(section);
+        }
+    }
+
+    fn members(&mut self, members: &[Member], placement: &Placement) {
+        let (old_members, old_placement) = match self.previous {
+            Some(previous) => (&previous.snapshot.members[..], previous.placement),
+            None => (&[][..], placement),
+        };
+        let is_placed_alike = |node: &NodeId| {
+            old_placement.tokens.get(node) == placement.tokens.get(node)
+                && old_placement.buckets.get(node) == placement.buckets.get(node)
+                && old_placement.services.get(node) == placement.services.get(node)
+        };
+        let mut old = old_members.iter().zip(1..).peekable();
+        for member in members {
+            let node = &member.node_id;
+            while old.next_if(|(gone, _)| gone.node_id < *node).is_some() {}
+            let same = old
+                .next_if(|(before, _)| before.node_id == *node)
+                .filter(|(before, _)| *before == member && is_placed_alike(node));
+            self.push(same.map(|(_, at)| at), || member_section(member, placement));
+        }
+    }
+
+    fn slots(&mut self, table: &SlotTable) {
+        let mut same = vec![None; table.slot_count().div_ceil(SLOTS_PER_SECTION)];
+        if let Some(Previous { snapshot, .. }) = self.previous
+            && let old = &snapshot.layout.slots
+            && (old.bits(), old.rf()) == (table.bits(), table.rf())
+        {
+            let first = 1 + snapshot.members.len();
+            same = (first..first + same.len()).map(Some).collect();
+            for change in placement::diff(old, table) {
+                same[change.slot.index() / SLOTS_PER_SECTION] = None;
+            }
+        }
+        for (at, same) in same.into_iter().enumerate() {
+            self.push(same, || slot_section(table, at * SLOTS_PER_SECTION));
+        }
+    }
+
+    fn target(&mut self, snapshot: &Snapshot) {
+        let Some(transition) = &snapshot.transition else {
+            return;
+        };
+        let rf = target_rf(snapshot);
+        let previous = self
+            .previous
+            .filter(|previous| target_rf(previous.snapshot) == rf);
+        let mut old = previous.into_iter().flat_map(|previous| {
+            let running = previous.snapshot.transition.iter();
+            let chunks = running.flat_map(|running| running.target.chunks(SLOTS_PER_SECTION));
+            chunks.zip(first_target_section(previous.snapshot)..)
+        });
+        for chunk in transition.target.chunks(SLOTS_PER_SECTION) {
+            let same = old.next().filter(|(before, _)| *before == chunk);
+            self.push(same.map(|(_, at)| at), || {
+                section(&target_section(chunk, rf))
+            });
+        }
+    }
+}
+
+/// The number of handles to which the target's replica sets are padded.
+fn target_rf(snapshot: &Snapshot) -> usize {
+    let new = snapshot.transition.as_ref().and_then(|new| new.replication);
+    new.map_or(snapshot.layout.slots.rf(), |new| new.rf).into()
+}
+
+/// The index of the section that follows the header, the members and the slots.
+pub(crate) fn first_target_section(snapshot: &Snapshot) -> usize {
+    let slots = snapshot.layout.slots.slot_count();
+    1 + snapshot.members.len() + slots.div_ceil(SLOTS_PER_SECTION)
 }
 
 fn section(message: &impl prost::Message) -> Bytes {
@@ -51,8 +172,8 @@ fn member_section(member: &Member, placement: &Placement) -> Bytes {
     })
 }
 
-fn header(snapshot: &Snapshot, strategy: Strategy) -> v1::SnapshotHeader {
-    let layout = &snapshot.layout;
+fn header(snapshot: &Snapshot, placement: &Placement) -> v1::SnapshotHeader {
+    let (layout, strategy) = (&snapshot.layout, placement.strategy);
     v1::SnapshotHeader {
         format: snapshot.format,
         cluster_id: convert::id128_bytes(snapshot.cluster_id.0),
@@ -78,6 +199,7 @@ fn header(snapshot: &Snapshot, strategy: Strategy) -> v1::SnapshotHeader {
                 id: transition.id.0,
                 step: transition.step.number().into(),
                 changed_slots: transition.target.len() as u32,
+                finished_slots: placement.finished_slots as u32,
                 replication: transition.replication.map(|new| v1::ReplicationHeader {
                     rf: new.rf.into(),
                     w: new.w.into(),
@@ -95,11 +217,6 @@ fn header(snapshot: &Snapshot, strategy: Strategy) -> v1::SnapshotHeader {
             _ => 0,
         },
     }
-}
-
-fn slot_sections(table: &SlotTable) -> impl Iterator<Item = Bytes> {
-    let firsts = (0..table.slot_count()).step_by(SLOTS_PER_SECTION);
-    firsts.map(move |first| slot_section(table, first))
 }
 
 /// Encodes the slot section that starts at `first`, a multiple of [`SLOTS_PER_SECTION`].

@@ -17,6 +17,9 @@ pub fn placement(message: &v1::SnapshotBytes) -> Result<Placement, DecodeError> 
     let header: v1::SnapshotHeader = section(message, 0)?;
     let mut placement = Placement::default();
     placement.services = super::services(message)?;
+    placement.finished_slots = header
+        .transition
+        .map_or(0, |transition| transition.finished_slots as usize);
     if header.strategy.is_empty() {
         return Ok(placement);
     }

@@ -3,12 +3,14 @@
 use crate::common::*;
 use annulus_proto::{
     delta::{self, DeltaError, Held},
-    snapshot::{DecodeError, Expect, encode},
+    snapshot::{
+        DecodeError, Expect, Previous, encode, encode_after, encode_with, verify_and_decode,
+    },
     v1,
 };
 use annulus_ring::{
-    Checksum, Epoch, Handle, List, Replication, Slot, SlotChange, SlotTable, Snapshot, Step,
-    Transition, TransitionId, Weight, placement,
+    Checksum, Epoch, Handle, List, Placement, Replication, Slot, SlotChange, SlotTable, Snapshot,
+    Step, Token, Transition, TransitionId, Weight, placement,
 };
 use proptest::prelude::*;
 use prost::Message as _;
@@ -211,6 +213,79 @@ proptest! {
                 prop_assert_eq!(&bytes, &full);
             }
         }
+    }
+}
+
+/// Random tokens, buckets and services, of which most are the same for every seed.
+fn placed(snapshot: &Snapshot, rng: &mut Rng) -> Placement {
+    let mut placement = Placement::default();
+    let mut services = Vec::new();
+    for member in &snapshot.members {
+        let (node, draw) = (&member.node_id, rng.roll(20));
+        let token = Token((draw == 0).into());
+        placement.tokens.insert(node.clone(), vec![token]);
+        placement.buckets.insert(node.clone(), (draw == 1).into());
+        services.extend((draw == 2).then(|| (node.clone(), member.endpoint.clone())));
+    }
+    placement.services = services.into_iter().collect();
+    placement
+}
+
+#[test]
+fn encoding_after_an_earlier_epoch_equals_encoding_from_scratch() {
+    for seed in 0..4 {
+        let mut rng = Rng(seed);
+        let (mut base, _) = wide(seed);
+        let mut base_placement = placed(&base, &mut rng);
+        let mut base_encoded = encode_with(&base, &base_placement);
+        let mut shared = 0;
+        for step in 0..25 {
+            let new = after(&base, base_encoded.checksum, seed * 100 + step);
+            let placement = placed(&new, &mut rng);
+            let previous = Previous {
+                snapshot: &base,
+                placement: &base_placement,
+                encoded: &base_encoded,
+            };
+            let encoded = encode_after(Some(previous), &new, &placement);
+            assert_eq!(encoded, encode_with(&new, &placement), "{seed}, {step}");
+            for section in &encoded.sections {
+                let mut before = base_encoded.sections.iter();
+                if let Some(equal) = before.find(|before| *before == section) {
+                    shared += usize::from(equal.as_ptr() == section.as_ptr());
+                }
+            }
+            (base, base_placement, base_encoded) = (new, placement, encoded);
+        }
+        assert!(shared > 25 * 10, "only {shared} sections were shared");
+    }
+}
+
+#[test]
+fn a_delta_to_an_invalid_snapshot_is_refused_like_the_full_snapshot() {
+    let breaks: [fn(&mut Snapshot); 5] = [
+        |new| new.layout.slots.set(Slot(9), &[Handle(31)]),
+        |new| new.layout.slots.set(Slot(2_000), &[Handle(1), Handle(1)]),
+        |new| drop(new.members.remove(3)),
+        |new| new.members[3].handle = Handle(40),
+        |new| new.transition.as_mut().unwrap().target[1].to[0] = Handle(31),
+    ];
+    let (base, _) = wide(1);
+    let old = encode(&base).message();
+    for damage in breaks {
+        let mut new = base.clone();
+        new.epoch = base.epoch.next();
+        damage(&mut new);
+        let full = encode(&new).message();
+        let [held, sent] =
+            [(&old, &base), (&full, &new)].map(|(bytes, snapshot)| Held { bytes, snapshot });
+        let delta = delta::between(held, sent).unwrap();
+        let refused = verify_and_decode(&full, expect(&base)).unwrap_err();
+        assert_eq!(refused.kind(), "sense");
+        assert_eq!(
+            delta::apply(held, &delta, expect(&base)),
+            Err(refused.into())
+        );
     }
 }
 

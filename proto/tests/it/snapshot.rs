@@ -202,7 +202,7 @@ fn invalid_content_is_rejected_despite_a_valid_checksum() {
                 id: 1,
                 step: 8,
                 changed_slots: 0,
-                replication: None,
+                ..Default::default()
             });
         }),
         ("malformed", |header| {
@@ -210,7 +210,7 @@ fn invalid_content_is_rejected_despite_a_valid_checksum() {
                 id: 1,
                 step: 1,
                 changed_slots: u32::MAX,
-                replication: None,
+                ..Default::default()
             });
         }),
     ] {
