@@ -3,7 +3,10 @@
 //! The store is replicated with the state and is part of the Raft snapshot. Its order and trimming are
 //! therefore deterministic, and do not depend on which servers or nodes are up.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use annulus_ring::{Checksum, Epoch, Generation, RingName, TransitionId};
 use bytes::Bytes;
@@ -18,7 +21,7 @@ pub use history::KeptList;
 
 /// The maximum number of stored epochs per ring.
 pub const MAX_EPOCHS: usize = 1_000;
-/// The maximum bytes of sections over all rings. A shared section counts once.
+/// The maximum of [`SnapshotStore::bytes`].
 pub const MAX_BYTES: usize = 256 << 20;
 
 /// The snapshot store: the recent epochs of all rings.
@@ -43,7 +46,7 @@ struct History {
     /// Oldest first; ordered by (generation, epoch).
     epochs: VecDeque<StoredSnapshot>,
     sections: BTreeMap<SectionHash, SharedSection>,
-    /// The total size of `sections`.
+    /// The total size of `sections`, and of the hashes by which `epochs` refer to them.
     bytes: usize,
 }
 
@@ -55,7 +58,8 @@ struct StoredSnapshot {
     checksum: Checksum,
     format: u32,
     transition: Option<TransitionId>,
-    sections: Vec<SectionHash>,
+    /// Shared with the copies of the store from which log snapshots and backups are written.
+    sections: Arc<[SectionHash]>,
 }
 
 /// A section with its reference count.
@@ -102,7 +106,7 @@ impl SnapshotStore {
                 checksum: encoded.checksum,
                 format: encoded.format,
                 transition: encoded.transition,
-                sections: encoded.hashes.clone(),
+                sections: encoded.hashes.as_slice().into(),
             },
             encoded.sections.iter(),
         );
@@ -188,7 +192,7 @@ impl SnapshotStore {
         self.rings.keys()
     }
 
-    /// Bytes of all sections, each counted once per ring.
+    /// Bytes of all sections, each counted once per ring, plus 32 for each use of a section by an epoch.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.rings.values().map(|history| history.bytes).sum()
@@ -209,6 +213,7 @@ impl History {
             });
             counted.uses += 1;
         }
+        self.bytes += size_of_val(&*kept.sections);
         self.epochs.push_back(kept);
     }
 
@@ -234,7 +239,8 @@ impl History {
         else {
             return false;
         };
-        for hash in &kept.sections {
+        self.bytes -= size_of_val(&*kept.sections);
+        for hash in kept.sections.iter() {
             let Some(counted) = self.sections.get_mut(hash) else {
                 continue;
             };

@@ -192,7 +192,7 @@ impl StoredHistory {
                 checksum: found,
                 format: stored.format,
                 transition: stored.transition,
-                sections: own,
+                sections: own.into(),
             };
             history.add(kept, bytes);
         }

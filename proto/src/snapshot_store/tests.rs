@@ -102,7 +102,8 @@ fn stored_epochs_are_returned_and_share_equal_sections() {
     // Five distinct headers share the two slot sections.
     let header = encoded.sections[0].len();
     let slots: usize = encoded.sections[1..].iter().map(Bytes::len).sum();
-    assert_eq!(snapshot_store.bytes(), 5 * header + slots);
+    let hashes = 5 * 32 * encoded.sections.len();
+    assert_eq!(snapshot_store.bytes(), 5 * header + slots + hashes);
 }
 
 #[test]
