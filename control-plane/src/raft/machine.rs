@@ -10,7 +10,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use annulus_membership::{Command, Outcome, State};
-use annulus_proto::snapshot;
 use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::{Epoch, Generation, RingName};
 use bytes::Bytes;
@@ -22,6 +21,7 @@ use super::codec::CodecError;
 use super::divergence::{self, Attestation};
 use super::log_snapshot::{self, LogSnapshots};
 use super::log_store::LogStore;
+use super::newest::Newest;
 use super::shared::Inner;
 use super::state_hash::is_checkpoint;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, no_outcome};
@@ -141,15 +141,11 @@ pub(super) fn apply(
         newest.remove(ring);
     }
     let published = effect.published.map(|ring| {
-        let snapshot = state
-            .snapshot(&ring)
-            .expect("a ring whose epoch rose has one");
-        let placement = state.rings[&ring].placement();
-        let encoded = snapshot::encode_with(&snapshot, &placement);
-        state.note_checksum(&ring, encoded.checksum);
-        let place = (snapshot.generation, snapshot.epoch);
-        snapshot_store.push(&ring, place.0, place.1, &encoded);
-        newest.insert(ring.clone(), Arc::new(snapshot));
+        let next = Newest::of(state, &ring, newest.get(&ring).map(Arc::as_ref));
+        state.note_checksum(&ring, next.encoded.checksum);
+        let place = (next.snapshot.generation, next.snapshot.epoch);
+        snapshot_store.push(&ring, place.0, place.1, &next.encoded);
+        newest.insert(ring.clone(), Arc::new(next));
         (ring, place)
     });
     (effect.outcome, published)

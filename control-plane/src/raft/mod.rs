@@ -33,6 +33,7 @@ mod machine;
 mod machine_proxy;
 mod metrics;
 mod network;
+mod newest;
 mod node;
 mod outages;
 mod pipeline;

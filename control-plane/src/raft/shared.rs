@@ -8,7 +8,7 @@ use annulus_proto::snapshot_store::SnapshotStore;
 use annulus_ring::{Epoch, FeatureLevel, Generation, RingName, Snapshot};
 use tokio::sync::watch;
 
-use super::{Divergence, state_hash::StateHashes};
+use super::{Divergence, newest::Newest, state_hash::StateHashes};
 
 /// How far this server has applied the log, and the epochs published up to there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,8 +38,8 @@ pub(super) struct Inner {
     pub(super) index: u64,
     pub(super) state: State,
     pub(super) snapshot_store: SnapshotStore,
-    /// Each ring's newest snapshot in decoded form, which saves readers from decoding it again.
-    pub(super) newest: BTreeMap<RingName, Arc<Snapshot>>,
+    /// Each ring's newest snapshot, which readers then need not decode, nor the next epoch encode again.
+    pub(super) newest: BTreeMap<RingName, Arc<Newest>>,
 }
 
 impl Shared {
@@ -110,7 +110,7 @@ impl Shared {
     /// A ring's newest snapshot in decoded form. `None` after a restart, until the ring's next epoch.
     pub(crate) fn newest(&self, ring: &RingName) -> Option<Arc<Snapshot>> {
         let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
-        inner.newest.get(ring).map(Arc::clone)
+        Some(Arc::clone(&inner.newest.get(ring)?.snapshot))
     }
 
     pub(super) fn write<T>(&self, writer: impl FnOnce(&mut Inner) -> T) -> T {

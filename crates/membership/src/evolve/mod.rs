@@ -42,7 +42,7 @@ impl State {
         for event in &decision.events {
             self.evolve_rings(name, event);
         }
-        let (wall_ms, now_ms) = (self.wall_ms, self.ring_time_ms);
+        let (wall_ms, now_ms, rules) = (self.wall_ms, self.ring_time_ms, self.rules());
         let Some(ring) = self.rings.get_mut(name) else {
             return (applied(&decision, Epoch(0)), None);
         };
@@ -62,6 +62,7 @@ impl State {
         ring.trim_ended_changes();
         ring.trim_auto_removals();
         ring.prune_refills();
+        ring.trim_finished_slots(&rules);
         let published = publishes.then(|| name.clone());
         (applied(&decision, ring.epoch), published)
     }

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, mem};
 
+use annulus_ring::{Handle, HashName, SlotTable};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
@@ -36,8 +37,9 @@ impl State {
         let rings = mem::take(&mut rest.rings);
         let answers = mem::take(&mut rest.answers);
         let audit = mem::take(&mut rest.audit);
+        let has_binary_tables = self.rules().hashes_binary_tables;
         let parts = (
-            rings.hashes(cache, hash_ring),
+            rings.hashes(cache, |ring| hash_ring(ring, has_binary_tables)),
             answers.queue().hash(cache, hash_answer),
             audit.hashes(cache, hash_part::<Record>),
         );
@@ -65,10 +67,39 @@ fn hash_whole(mut state: State) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-fn hash_ring(ring: &RingState) -> u128 {
+fn hash_ring(ring: &RingState, has_binary_tables: bool) -> u128 {
     let mut ring = ring.clone();
     let refused = strip_ring(&mut ring);
-    hash_part(&(ring, refused))
+    if !has_binary_tables {
+        return hash_part(&(ring, refused));
+    }
+    let tables = take_tables(&mut ring);
+    hash_part(&(ring, refused, tables))
+}
+
+/// Removes the tables that have an entry for each slot, and returns their hashes. Writing them as JSON would take
+/// most of the time.
+fn take_tables(ring: &mut RingState) -> [u64; 3] {
+    let mut bytes = Vec::with_capacity(ring.slots.slot_count() * size_of::<u64>());
+    let empty = SlotTable::empty(1, ring.slots.rf());
+    let table = mem::replace(&mut ring.slots, empty);
+    for slot in table.slots() {
+        for handle in table.list(slot) {
+            bytes.extend(handle.0.to_le_bytes());
+        }
+        bytes.extend(Handle::NONE.0.to_le_bytes());
+    }
+    let slots = HashName::Xxh3_64.hash(0, &bytes);
+    let [reigns, last_changes] = [&mut ring.reigns, &mut ring.last_changes].map(|epochs| {
+        bytes.clear();
+        bytes.extend(
+            mem::take(epochs)
+                .iter()
+                .flat_map(|epoch| epoch.0.to_le_bytes()),
+        );
+        HashName::Xxh3_64.hash(0, &bytes)
+    });
+    [slots, reigns, last_changes]
 }
 
 fn hash_answer(answer: &Answer) -> u128 {
@@ -116,7 +147,9 @@ fn strip_ring(ring: &mut RingState) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_ring::{Checksum, ClusterId, FeatureLevel, RingName};
+    use std::collections::BTreeSet;
+
+    use annulus_ring::{Checksum, ClusterId, FeatureLevel, RingName, Slot};
 
     use super::*;
     use crate::model::{
@@ -250,6 +283,38 @@ mod tests {
             change(&mut state);
             assert_ne!(state.hash(HashCache::Reuse), before, "change {at}");
         }
+    }
+
+    #[test]
+    fn every_entry_of_a_rings_tables_is_hashed() {
+        let changes: [fn(&mut RingState, Slot); 4] = [
+            |ring, slot| ring.slots.set(slot, &[Handle(0)]),
+            |ring, slot| ring.slots.set(slot, &[Handle(0), Handle(1)]),
+            |ring, slot| ring.reigns[slot.index()].0 += 1,
+            |ring, slot| ring.last_changes[slot.index()].0 += 1 << 40,
+        ];
+        let mut state = cluster(FeatureLevel::NEWEST.0);
+        apply(&mut state, 1, on_ring(0, create()));
+        let mut hashes = BTreeSet::from([state.hash(HashCache::Reuse)]);
+        for (change, slot) in changes
+            .iter()
+            .flat_map(|change| (0..4).map(move |slot| (change, slot)))
+        {
+            let mut changed = state.clone();
+            change(changed.rings.get_mut(&name(0)).unwrap(), Slot(slot));
+            assert!(hashes.insert(changed.hash(HashCache::Reuse)), "slot {slot}");
+        }
+    }
+
+    #[test]
+    fn raising_the_level_drops_the_hashes_of_the_old_rules() {
+        let mut state = cluster(6);
+        apply(&mut state, 1, on_ring(0, create()));
+        let _ = state.hash(HashCache::Reuse);
+        let level = FeatureLevel(7);
+        apply(&mut state, 2, Command::RaiseLevel { level });
+        assert_eq!(state.feature_level, level);
+        assert_eq!(state.hash(HashCache::Reuse), from_scratch(&state));
     }
 
     #[test]

@@ -5,7 +5,9 @@
 //! still valid must set [`NodeReport::is_incomplete`].
 
 pub(crate) mod assignments;
+pub(crate) mod backlog;
 pub(crate) mod batches;
+pub(crate) mod derived;
 mod foreign_keys;
 pub(crate) mod gaps;
 pub(crate) mod history;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Epoch, Generation, Handle, NodeId};
+use annulus_ring::{Epoch, Generation, NodeId};
 
-use super::{StoreProbes, StoreSizes};
+use super::{StoreProbes, StoreSizes, derived::Derived};
 use crate::{
     model::{
         RingState, State,
@@ -56,10 +56,7 @@ pub struct Movers {
     called_ms: BTreeMap<String, u64>,
     /// When any mover last called, or else when this leader first examined the ring.
     quiet_since_ms: Option<u64>,
-    /// The last epoch in which no replica set needed repair.
-    pub(crate) complete_at: Epoch,
-    /// The last epoch, with the members that were away in it, in which no goal could avoid them.
-    pub(crate) no_detour_at: (Epoch, Vec<Handle>),
+    pub(crate) derived: Derived,
     /// The last epoch in which the owners were compared with an even spread, and the result.
     pub(crate) uneven: (Epoch, Option<Unevenness>),
     pub(crate) audit: Option<Audit>,

@@ -164,6 +164,10 @@ pub(crate) struct Rules {
     pub(crate) interrupts_copies: bool,
     /// Whether [`ExternalCommand::Redirect`] cancels a move that keeps slots on an owner in maintenance.
     pub(crate) unblocks_maintenance: bool,
+    /// Whether an external ring keeps finished slots in a large published target, and records its last detour.
+    pub(crate) keeps_finished_slots: bool,
+    /// Whether the state's hash covers a ring's tables in binary form, instead of as JSON.
+    pub(crate) hashes_binary_tables: bool,
     /// The stored reason for the pause and the deletion hold of a ring that has just been recovered.
     pub(crate) recovery_reason: fn(&RingState) -> &'static str,
 }
@@ -210,6 +214,8 @@ const LEVEL_1: Rules = Rules {
     spreads_each_move: false,
     interrupts_copies: false,
     unblocks_maintenance: false,
+    keeps_finished_slots: false,
+    hashes_binary_tables: false,
     recovery_reason: recovered,
 };
 /// Released in 0.1.1. Do not edit.
@@ -260,6 +266,8 @@ const LEVEL_6: Rules = Rules {
 };
 /// Not released yet.
 const LEVEL_7: Rules = Rules {
+    keeps_finished_slots: true,
+    hashes_binary_tables: true,
     spreads_each_move: true,
     interrupts_copies: true,
     unblocks_maintenance: true,

@@ -1,7 +1,8 @@
 //! What a ring's layout allows, and the replica sets that it prescribes.
 
 use annulus_ring::{
-    List, MemberState, NodeId, Placement, SlotChange, SlotTable, Strategy, Weight, place,
+    List, Member, MemberState, NodeId, Placement, SlotChange, SlotTable, Snapshot, Step, Strategy,
+    Weight, place,
     strategy::{MAX_RING_TOKENS, Node, StrategyError},
 };
 
@@ -223,14 +224,34 @@ impl RingState {
     /// The strategy, tokens, buckets and services of the ring's snapshot. O(tokens x log tokens).
     #[must_use]
     pub fn placement(&self) -> Placement {
+        self.placement_after(None)
+    }
+
+    /// The same result as [`Self::placement`]. Tokens are copied from the ring's `previous` epoch where possible.
+    #[must_use]
+    pub fn placement_after(&self, previous: Option<(&Snapshot, &Placement)>) -> Placement {
         let strategy = self.config.strategy;
         let mut placement = Placement::default();
         placement.strategy = strategy;
         placement.services = self.services();
         placement.buckets = self.buckets.iter().cloned().zip(0..).collect();
+        placement.finished_slots = self.external.finished.len();
         if !matches!(strategy, Strategy::Tokens { .. }) {
             return placement;
         }
+        let known_tokens = |member: &Member| {
+            let (snapshot, before) = previous?;
+            let was = snapshot.member(&member.node_id)?;
+            // A member that was joining may have had the tokens of another layout.
+            let has_joined = was.state == MemberState::Active
+                && snapshot
+                    .transition
+                    .as_ref()
+                    .is_none_or(|running| running.step != Step::Switched);
+            let inputs = (before.strategy, snapshot.layout.seed, was.weight);
+            let is_same = has_joined && inputs == (strategy, self.config.seed, member.weight);
+            before.tokens.get(&member.node_id).filter(|_| is_same)
+        };
         for (node, member) in &self.members {
             // Give a joining node the tokens of the new layout, since the limits were checked against
             // that one.
@@ -241,7 +262,10 @@ impl RingState {
             let strategy = joins
                 .and_then(|one| one.afterwards.strategy)
                 .unwrap_or(strategy);
-            let tokens = strategy.tokens(self.config.seed, node, member.weight);
+            let tokens = match known_tokens(member) {
+                Some(tokens) if joins.is_none() => tokens.clone(),
+                _ => strategy.tokens(self.config.seed, node, member.weight),
+            };
             if !tokens.is_empty() && crate::rules::removal::drained(self, node).is_none() {
                 placement.tokens.insert(node.clone(), tokens);
             }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{
-    Availability, Candidate, Handle, Layout, Member, MemberState, NodeId, Replication, RingName,
-    Slot, SlotChange, Snapshot, Transition, Weight,
+    Availability, Candidate, Handle, Layout, List, Member, MemberState, NodeId, Replication,
+    RingName, Slot, SlotChange, Snapshot, Transition, Weight,
     place::{self, Shortfall},
 };
 
@@ -42,18 +42,29 @@ impl State {
             transition: ring.transition.as_ref().map(|transition| Transition {
                 id: transition.id,
                 step: transition.step,
-                target: transition
-                    .target
-                    .iter()
-                    .map(|(slot, to)| SlotChange {
-                        slot: *slot,
-                        to: to.clone(),
-                    })
-                    .collect(),
+                target: merged(&transition.target, &ring.external.finished),
                 replication: transition.requorum.map(|both| both.to),
             }),
         })
     }
+}
+
+/// The goals of two disjoint sets of slots, in order.
+fn merged(waiting: &BTreeMap<Slot, List>, finished: &BTreeMap<Slot, List>) -> Vec<SlotChange> {
+    let change = |(slot, to): (&Slot, &List)| SlotChange {
+        slot: *slot,
+        to: List::from_slice(to),
+    };
+    let mut target = Vec::with_capacity(waiting.len() + finished.len());
+    let mut finished = finished.iter().peekable();
+    for goal in waiting {
+        while let Some(earlier) = finished.next_if(|(slot, _)| *slot < goal.0) {
+            target.push(change(earlier));
+        }
+        target.push(change(goal));
+    }
+    target.extend(finished.map(change));
+    target
 }
 
 /// The number of candidates with a nonzero weight.

@@ -4,12 +4,17 @@ mod elections;
 mod moves;
 mod transition;
 
+use annulus_ring::Epoch;
+
 use crate::{
     model::{
         Event, RingState,
-        external::{ExternalEvent, Origin, Task},
+        external::{ExternalEvent, MAX_EXACT_TARGET, Origin, Task},
     },
-    rules::external::{has_same_members, with_owner},
+    rules::{
+        external::{has_same_members, with_owner},
+        levels::Rules,
+    },
 };
 
 impl RingState {
@@ -88,11 +93,33 @@ impl RingState {
         self.slots.set(slot, set);
         self.last_changes[slot.index()] = self.epoch;
         self.layout_epoch = self.epoch;
+        let finished = &mut self.external.finished;
         if let Some(transition) = &mut self.transition
             && let Some(goal) = transition.target.get(&slot)
             && has_same_members(goal, set)
         {
-            transition.target.remove(&slot);
+            finished.extend(transition.target.remove_entry(&slot));
+        } else if finished
+            .get(&slot)
+            .is_some_and(|goal| !has_same_members(goal, set))
+        {
+            finished.remove(&slot);
+        }
+    }
+
+    /// Runs after each entry. Dropping finished slots changes the published target, which must then be sent and
+    /// stored again. Doing so only when half are finished keeps the total within twice the first target's size.
+    pub(super) fn trim_finished_slots(&mut self, rules: &Rules) {
+        let running = self
+            .transition
+            .as_ref()
+            .filter(|_| rules.keeps_finished_slots);
+        if running.is_none() {
+            self.external.detour_epoch = Epoch(0);
+        }
+        let waiting = running.map_or(0, |running| running.target.len());
+        if waiting <= MAX_EXACT_TARGET.max(self.external.finished.len()) {
+            self.external.finished.clear();
         }
     }
 }

@@ -26,6 +26,7 @@ impl RingState {
         let Some(transition) = &mut self.transition else {
             return;
         };
+        self.external.detour_epoch = self.epoch;
         for SlotChange { slot, to } in goals {
             let planned = match has_same_members(to, self.slots.list(*slot)) {
                 true => transition.target.remove(slot),

@@ -36,6 +36,8 @@ pub const MOVE_LIMITS: RangeInclusive<u32> = 1..=64;
 pub const MAX_HANDOVERS: usize = 4;
 /// The most deletions that are claimed at a time.
 pub const MAX_DELETIONS: usize = 2;
+/// With at most this many slots waiting, a snapshot's target lists no finished ones.
+pub const MAX_EXACT_TARGET: usize = 1_024;
 /// The longest cursor or error text of a task, in bytes.
 pub const MAX_TASK_TEXT: usize = 1_024;
 /// How long a claim lasts without a renewal unless its mover asks for more, in ms.
@@ -77,6 +79,13 @@ pub struct External {
     /// Whether the running transition has given up balance to avoid a member that is away.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub detoured: bool,
+    /// The last epoch in which the running transition replaced goals.
+    #[serde(default, skip_serializing_if = "Epoch::is_zero")]
+    pub detour_epoch: Epoch,
+    /// The goals that the running transition has reached, and that snapshots still list in their target. Each has
+    /// the members of its slot's replica set, so it changes no read or write set.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub finished: BTreeMap<Slot, List>,
 }
 
 /// An owner that lost a slot in an election. Its own records may still say that it owns the slot.

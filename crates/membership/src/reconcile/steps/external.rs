@@ -25,6 +25,7 @@ pub(super) fn next(
     now_ms: u64,
 ) -> Option<Next> {
     let is_replicated = Feature::ReplicatedStores.is_in(state.feature_level);
+    reports.movers.derived.see(state, ring);
     let mut command = expiry(ring, &reports.movers, now_ms);
     if is_replicated && ring.founded {
         command = command
@@ -80,14 +81,12 @@ fn begin(ring: &RingState, movers: &mut Movers, may_detour: bool) -> Option<Next
     if realigns || !waiting.accepted.is_empty() || !waiting.refused.is_empty() {
         return Some(Next::Plan);
     }
-    if movers.complete_at == ring.epoch {
+    if movers.derived.is_complete {
         return None;
     }
     let repair = tidy::complete_replica_sets(ring)
         .or_else(|| detours::begin_repair(ring).filter(|_| may_detour));
-    if repair.is_none() {
-        movers.complete_at = ring.epoch;
-    }
+    movers.derived.is_complete = repair.is_none();
     repair.map(Next::Propose)
 }
 
@@ -117,7 +116,8 @@ fn advance(
     }
     if moves > 0 || !running.target.is_empty() {
         // A few moves that wait for a member show the cause. More would take the room of those that can advance.
-        let (waits, slots) = order::next_move(&state.rules(), ring, running)?;
+        let backlog = &mut reports.movers.derived.backlog;
+        let (waits, slots) = order::next_move(&state.rules(), ring, running, backlog)?;
         return (!waits || moves < external.concurrent_moves())
             .then_some(ExternalCommand::Open { slots });
     }

@@ -18,7 +18,10 @@ pub fn check_entry(world: &mut World, entry: &Entry, effect: &Effect) {
     };
     let (after, snapshot) = (&world.state.rings[&world.ring], world.snapshot());
     match effect.published {
-        Some(_) => snapshot.check().unwrap(),
+        Some(_) => {
+            snapshot.check().unwrap();
+            super::large_changes::check_published(after, &snapshot);
+        }
         None => assert!(
             Some(snapshot) == world.twin.snapshot(&world.ring),
             "EPOCH-CHAIN: {command:?}"

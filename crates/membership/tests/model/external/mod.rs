@@ -10,6 +10,7 @@ mod elections;
 mod episode;
 mod failures;
 mod invariants;
+mod large_changes;
 mod maintenance;
 mod operator;
 mod order;

@@ -7,7 +7,7 @@ use annulus_ring::{Handle, List, Slot, SlotChange};
 use crate::{
     decide::check_target,
     model::{RingCommand, RingState, TransitionState, external::ExternalCommand},
-    reports::Movers,
+    reports::{Movers, derived::Unexamined},
     rules::{
         chain::without,
         external::{GoalRules, has_same_members, is_misdirected},
@@ -25,29 +25,41 @@ pub(super) fn next(ring: &RingState, movers: &mut Movers) -> Option<ExternalComm
         return Some(ExternalCommand::Redirect { id });
     }
     let running = ring.transition.as_ref()?;
-    let members = ring.members.values().map(|one| one.handle);
-    let away = Vec::from_iter(members.filter(|one| ring.is_away(*one)));
-    let inputs = (ring.epoch, away);
-    if inputs.1.is_empty() || ring.external.stopping.is_some() || movers.no_detour_at == inputs {
+    let derived = &mut movers.derived;
+    if derived.away.is_empty() || ring.external.stopping.is_some() {
         return None;
     }
-    let goals = goals(ring, running, &inputs.1);
+    let goals = match derived.detours.take() {
+        Unexamined::All => goals(ring, running, &derived.away, running.target.iter()),
+        Unexamined::Only(slots) => {
+            let planned = slots
+                .iter()
+                .filter_map(|slot| running.target.get_key_value(slot));
+            goals(ring, running, &derived.away, planned)
+        }
+    };
     if goals.is_empty() {
-        movers.no_detour_at = inputs;
         return None;
     }
+    // The proposal may fail.
+    derived.detours = Unexamined::All;
     let transition = running.id;
     Some(ExternalCommand::Detour { transition, goals })
 }
 
 /// Other goals for the slots that wait for a member in `away`. A slot that has all its replicas keeps a goal that
 /// an operator's change has given it.
-fn goals(ring: &RingState, running: &TransitionState, away: &[Handle]) -> Vec<SlotChange> {
+fn goals<'a>(
+    ring: &RingState,
+    running: &TransitionState,
+    away: &[Handle],
+    planned: impl Iterator<Item = (&'a Slot, &'a List)>,
+) -> Vec<SlotChange> {
     let changes = running.changes.iter().filter_map(|id| ring.changes.get(id));
     let only_repairs = { changes }.all(|one| one.change.forced_removal().is_some());
     let (dead, mut planner) = (ring.dead_handles(), None);
     let mut goals = Vec::new();
-    for (&slot, planned) in &running.target {
+    for (&slot, planned) in planned {
         let current = ring.slots.list(slot);
         if has_same_members(planned, current) {
             let to = List::from_slice(current);

@@ -10,7 +10,7 @@ use crate::{
         RingState,
         external::{ExternalCommand, MAX_HANDOVERS},
     },
-    reports::{Reports, Unevenness},
+    reports::{Reports, Unevenness, derived::Derived},
     rules::external::maintenance::{blocks_maintenance, heirs},
 };
 
@@ -28,7 +28,7 @@ pub(super) fn next(ring: &RingState, reports: &mut Reports) -> Option<ExternalCo
     if running >= MAX_HANDOVERS || external.handovers().any(|one| is_advancing(ring, one)) {
         return None;
     }
-    let mut wanted = from_maintained(ring);
+    let mut wanted = from_maintained(ring, &reports.movers.derived);
     // A transition ends by evening out the owners itself.
     let is_at_rest = wanted.is_empty() && ring.transition.is_none();
     if is_at_rest && external.evens_owners {
@@ -39,8 +39,12 @@ pub(super) fn next(ring: &RingState, reports: &mut Reports) -> Option<ExternalCo
             return Some(ExternalCommand::OwnersEven);
         }
     } else if is_at_rest && ring.maintenance.is_empty() && reports.movers.uneven.0 != ring.epoch {
-        let handovers = tidy::even_owners(ring, &mut reports.preferred_owners);
-        reports.movers.uneven = (ring.epoch, unevenness(ring, &handovers));
+        let derived = &mut reports.movers.derived;
+        if derived.shares.is_none() {
+            let handovers = tidy::even_owners(ring, &mut reports.preferred_owners);
+            derived.shares = Some(shares(ring, derived, &handovers));
+        }
+        reports.movers.uneven = (ring.epoch, unevenness(ring, derived));
     }
     let busy = external.busy_slots();
     wanted.retain(|(slot, _)| !busy.contains(slot));
@@ -51,52 +55,64 @@ pub(super) fn next(ring: &RingState, reports: &mut Reports) -> Option<ExternalCo
     Some(ExternalCommand::OpenHandover { owner, slots })
 }
 
-fn owned_counts(ring: &RingState) -> BTreeMap<Handle, u64> {
-    let mut counts = BTreeMap::new();
-    for slot in ring.slots.slots() {
-        *counts.entry(ring.slots.list(slot)[0]).or_default() += 1;
-    }
-    counts
-}
-
 /// Gives each slot of a running member in maintenance to the heir that owns the fewest for its weight.
-fn from_maintained(ring: &RingState) -> Vec<(Slot, Handle)> {
-    if ring.maintenance.is_empty() {
+fn from_maintained(ring: &RingState, derived: &Derived) -> Vec<(Slot, Handle)> {
+    let maintained = ring.maintenance.keys().filter_map(|node| ring.handle(node));
+    let owners: Vec<Handle> = maintained
+        .filter(|member| ring.is_up(*member) && derived.owned(*member) > 0)
+        .collect();
+    if owners.is_empty() {
         return Vec::new();
     }
-    let mut counts = owned_counts(ring);
+    let mut given: BTreeMap<Handle, u64> = BTreeMap::new();
     let hand_over = |slot: Slot| {
         let taker = heirs(ring, slot)
             .iter()
             .filter_map(|heir| ring.by_handle(*heir))
             .min_by_key(|one| {
-                let count = counts.get(&one.handle).map_or(1, |count| count + 1);
+                let count = derived.owned(one.handle) + given.get(&one.handle).unwrap_or(&0) + 1;
                 (
                     one.state == MemberState::Draining,
                     (count << 20) / u64::from(one.weight.get().max(1)),
                 )
             })?;
-        *counts.entry(taker.handle).or_default() += 1;
+        *given.entry(taker.handle).or_default() += 1;
         Some((slot, taker.handle))
     };
-    ring.slots.slots().filter_map(hand_over).collect()
+    let slots = ring.slots.slots();
+    slots
+        .filter(|slot| owners.contains(&ring.slots.list(*slot)[0]))
+        .filter_map(hand_over)
+        .collect()
 }
 
-/// The live member whose count `handovers` would change the most, if that is by more than a slot and a quarter of its share.
-fn unevenness(ring: &RingState, handovers: &[(Slot, Handle)]) -> Option<Unevenness> {
-    let before = owned_counts(ring);
-    let mut after = before.clone();
+/// How many slots each member would own after `handovers`. Those of a member that is down cannot be handed over.
+fn shares(
+    ring: &RingState,
+    derived: &Derived,
+    handovers: &[(Slot, Handle)],
+) -> BTreeMap<Handle, u64> {
+    let members = ring.members.values().map(|member| member.handle);
+    let mut shares: BTreeMap<Handle, u64> = members
+        .map(|member| (member, derived.owned(member)))
+        .collect();
     for &(slot, owner) in handovers {
         let former = ring.slots.list(slot)[0];
         if ring.is_up(former) {
-            *after.entry(owner).or_default() += 1;
-            *after.entry(former).or_default() -= 1;
+            *shares.entry(owner).or_default() += 1;
+            *shares.entry(former).or_default() -= 1;
         }
     }
-    let members = after.into_iter().filter_map(|(member, share)| {
-        let owned = before.get(&member).copied().unwrap_or(0);
-        let node = ring.node_of(member)?;
-        (owned.abs_diff(share) > (share / 4).max(1)).then_some(Unevenness { node, owned, share })
-    });
-    members.max_by_key(|one| one.owned.abs_diff(one.share))
+    shares
+}
+
+/// The member that is furthest from its share, if that is by more than a slot and a quarter of the share.
+fn unevenness(ring: &RingState, derived: &Derived) -> Option<Unevenness> {
+    let shares = derived.shares.iter().flatten();
+    let (member, owned, share) = shares
+        .map(|(&member, &share)| (member, derived.owned(member), share))
+        .filter(|(_, owned, share)| owned.abs_diff(*share) > (share / 4).max(1))
+        .max_by_key(|(_, owned, share)| owned.abs_diff(*share))?;
+    let node = ring.node_of(member)?;
+    Some(Unevenness { node, owned, share })
 }

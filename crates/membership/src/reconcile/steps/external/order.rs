@@ -1,74 +1,112 @@
 //! Chooses the next move of a transition.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use annulus_ring::{Handle, Slot};
 
 use super::slots_per_move;
 use crate::{
-    model::{RingState, TransitionState},
+    model::{RingState, TransitionState, external::MAX_EXACT_TARGET},
+    reports::{
+        backlog::{Backlog, Group, Urgency},
+        derived::Unexamined,
+    },
     rules::{
         external::{Swap, next_swap},
         levels::Rules,
     },
 };
 
-/// The most urgent sorts first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
-    /// The move replaces a replica that is down or missing.
-    Repair {
-        live_replicas: usize,
-    },
-    Routine,
-    /// The move needs a member that is away, or would overwrite a copy while deletion is on hold.
-    Blocked,
-}
-
 /// Whether the next move would have to wait, and its slots. Among equally urgent moves, those whose members have the
-/// fewest running moves go first. O(moving slots x rf).
+/// fewest running moves go first. O(groups), once the backlog has the slots that changed since the last call.
 pub(super) fn next_move(
     rules: &Rules,
     ring: &RingState,
     running: &TransitionState,
+    backlog: &mut Backlog,
 ) -> Option<(bool, Vec<Slot>)> {
-    let (busy, limit) = (ring.external.busy_slots(), slots_per_move(ring));
-    let (held, failing) = (held_copies(ring), failing_targets(ring));
-    let mut groups: BTreeMap<(Urgency, [Option<Handle>; 3]), Vec<Slot>> = BTreeMap::new();
-    for (slot, goal) in &running.target {
-        let old = ring.slots.list(*slot);
-        // A handover takes such a slot first.
-        if busy.contains(slot) || ring.is_maintained(old[0]) {
-            continue;
-        }
-        let swap = next_swap(rules, ring, *slot, goal);
-        let urgency = match (urgency(ring, old, &swap), swap.incoming) {
-            (_, Some(target)) if held.contains(&(target, *slot)) => Urgency::Blocked,
-            (Urgency::Repair { .. }, Some(target)) if failing.contains(&target) => Urgency::Routine,
-            (urgency, _) => urgency,
-        };
-        // Slots that only change their owner are grouped by the new one.
-        let owner = swap
-            .outgoing
-            .or(swap.incoming)
-            .is_none()
-            .then(|| swap.new[0]);
-        let group = groups
-            .entry((urgency, [swap.outgoing, swap.incoming, owner]))
-            .or_default();
-        if group.len() < limit {
-            group.push(*slot);
-        }
+    update(rules, ring, running, backlog);
+    let next = choose(ring, running, backlog);
+    if cfg!(debug_assertions) && running.target.len() <= MAX_EXACT_TARGET {
+        let mut rebuilt = Backlog::default();
+        update(rules, ring, running, &mut rebuilt);
+        assert_eq!(next, choose(ring, running, &rebuilt), "stale backlog");
     }
+    next
+}
+
+fn update(rules: &Rules, ring: &RingState, running: &TransitionState, backlog: &mut Backlog) {
+    let (held, failing) = (held_copies(ring), failing_targets(ring));
+    if failing != backlog.failing {
+        *backlog = Backlog::default();
+    }
+    for (_, slot) in held.symmetric_difference(&backlog.held) {
+        backlog.unexamined.add(*slot);
+    }
+    (backlog.held, backlog.failing) = (held, failing);
+    let slots: Vec<Slot> = match backlog.unexamined.take() {
+        Unexamined::All => running.target.keys().copied().collect(),
+        Unexamined::Only(slots) => slots.into_iter().collect(),
+    };
+    for slot in slots {
+        let goal = running.target.get(&slot);
+        let group = goal.and_then(|goal| group(rules, ring, backlog, slot, goal));
+        backlog.file(slot, group);
+    }
+}
+
+fn group(
+    rules: &Rules,
+    ring: &RingState,
+    backlog: &Backlog,
+    slot: Slot,
+    goal: &[Handle],
+) -> Option<Group> {
+    let old = ring.slots.list(slot);
+    // A handover takes such a slot first.
+    if ring.is_maintained(old[0]) {
+        return None;
+    }
+    let swap = next_swap(rules, ring, slot, goal);
+    let urgency = match (urgency(ring, old, &swap), swap.incoming) {
+        (_, Some(target)) if backlog.held.contains(&(target, slot)) => Urgency::Blocked,
+        (Urgency::Repair { .. }, Some(target)) if backlog.failing.contains(&target) => {
+            Urgency::Routine
+        }
+        (urgency, _) => urgency,
+    };
+    let owner = swap
+        .outgoing
+        .or(swap.incoming)
+        .is_none()
+        .then(|| swap.new[0]);
+    let members = [swap.outgoing, swap.incoming, owner];
+    Some(Group { urgency, members })
+}
+
+fn choose(
+    ring: &RingState,
+    running: &TransitionState,
+    backlog: &Backlog,
+) -> Option<(bool, Vec<Slot>)> {
+    let busy = ring.external.busy_slots();
+    // An election that confirms the owner can finish a slot without changing its replica set.
+    let is_free = |slot: &&Slot| !busy.contains(slot) && running.target.contains_key(slot);
     let moves = ring.external.in_transition();
     let nodes = moves.flat_map(|running| running.source.iter().chain(&running.target));
     let loaded: Vec<Option<Handle>> = nodes.map(|node| ring.handle(node)).collect();
-    let load =
-        |members: &[Option<Handle>; 3]| loaded.iter().filter(|node| members.contains(node)).count();
-    let ((urgency, _), slots) = groups
-        .into_iter()
-        .min_by_key(|((urgency, members), _)| (*urgency, load(members)))?;
-    Some((urgency == Urgency::Blocked, slots))
+    let load = |group: &Group| {
+        loaded
+            .iter()
+            .filter(|node| group.members.contains(node))
+            .count()
+    };
+    let (group, slots) = backlog
+        .groups()
+        .filter(|(_, slots)| slots.iter().any(|slot| is_free(&slot)))
+        .min_by_key(|(group, _)| (group.urgency, load(group)))?;
+    let slots = slots.iter().filter(is_free).take(slots_per_move(ring));
+    Some((group.urgency == Urgency::Blocked, slots.copied().collect()))
 }
 
 fn urgency(ring: &RingState, old: &[Handle], swap: &Swap) -> Urgency {
@@ -85,16 +123,16 @@ fn urgency(ring: &RingState, old: &[Handle], swap: &Swap) -> Urgency {
 
 /// The targets of the moves that keep failing, once there are many of those. More repairs to these members could
 /// use up the room of every other move.
-fn failing_targets(ring: &RingState) -> Vec<Handle> {
+fn failing_targets(ring: &RingState) -> BTreeSet<Handle> {
     let moves = ring.external.in_transition();
     let failing = moves.filter(|running| running.keeps_failing());
     let targets: Vec<Handle> = failing
         .filter_map(|running| ring.handle(running.target.as_ref()?))
         .collect();
     if targets.len() < ring.external.concurrent_moves() {
-        return Vec::new();
+        return BTreeSet::new();
     }
-    targets
+    targets.into_iter().collect()
 }
 
 /// The retained copies that a deletion hold protects, by member and slot.
