@@ -83,7 +83,16 @@ impl Change {
             }
             // A handover only reorders a replica set. Only a transition changes its members.
             let moved = placement::movement(slot, &was, &is);
-            if !moved.gainers.is_empty() || !moved.losers.is_empty() {
+            let has_other_members = !moved.gainers.is_empty() || !moved.losers.is_empty();
+            // An external ring may switch a slot and leave it in the target.
+            let sets = (now.bits() == bits).then(|| new.sets(slot));
+            if let Some((running, sets)) = new.transition.as_ref().zip(sets)
+                && sets.step.is_some()
+                && (has_other_members || sets.new == is)
+            {
+                return Reason::Moving(running.id, running.step);
+            }
+            if has_other_members {
                 return Reason::MovedUnseen;
             }
             reordered = true;

@@ -240,11 +240,20 @@ fn transition(old: &Snapshot, new: &Snapshot, changes: &mut Vec<Change>) {
     if let Some(before) = before
         && now.is_none_or(|now| now.id != before.id)
     {
+        let lacks_members = |snapshot: &Snapshot| {
+            before.target.iter().any(|change| {
+                let set = snapshot.layout.slots.list(change.slot);
+                let moved = placement::movement(change.slot, set, &change.to);
+                !moved.gainers.is_empty() || !moved.losers.is_empty()
+            })
+        };
+        // An external ring chooses the owners of the slots that it has moved as it goes.
         let table = &new.layout.slots;
-        let settled = before
-            .target
-            .iter()
-            .all(|change| table.list(change.slot) == &change.to[..]);
+        let settled = (lacks_members(old) && !lacks_members(new))
+            || before
+                .target
+                .iter()
+                .all(|change| table.list(change.slot) == &change.to[..]);
         changes.push(Change::TransitionEnded {
             id: Wide(before.id.0),
             settled,

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use annulus_ring::{Slot, Snapshot};
+use annulus_ring::{Placement, Slot, Snapshot};
 use serde::Serialize;
 
 use crate::output::render::Wide;
@@ -25,17 +25,14 @@ struct Node<'a> {
 }
 
 impl<'a> Layout<'a> {
-    pub fn new(snapshot: &'a Snapshot, checksum: &[u8]) -> Self {
+    pub fn new(snapshot: &'a Snapshot, placement: &Placement, checksum: &[u8]) -> Self {
         let (members, table) = (&snapshot.members, &snapshot.layout.slots);
         let indexes: HashMap<_, _> = members
             .iter()
             .map(|member| member.handle)
             .zip(0..)
             .collect();
-        let changes = snapshot
-            .transition
-            .iter()
-            .flat_map(|transition| &transition.target);
+        let changes = placement.waiting(snapshot);
         let moving: HashSet<_> = changes.map(|change| change.slot).collect();
         let run = |slot: Slot| {
             let owner = table.list(slot).first();

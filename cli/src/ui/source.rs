@@ -148,7 +148,8 @@ impl Source {
         match *query {
             RingQuery::Layout => {
                 let (snapshot, bytes) = admin.snapshot_bytes(name, None, read).await?;
-                encode(Layout::new(&snapshot, &bytes.checksum))
+                let (_, placement) = crate::admin::placement(&bytes)?;
+                encode(Layout::new(&snapshot, &placement, &bytes.checksum))
             }
             RingQuery::Key(ref key) => {
                 encode(explain_slot(admin, name, What::Key(key.clone().into()), read).await?)

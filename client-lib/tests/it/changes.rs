@@ -78,6 +78,13 @@ fn change_reason_is_the_most_significant_difference() {
     let id = TransitionId(1);
     assert_eq!(reason(&steady, &moving), Reason::Moving(id, Step::Copying));
     assert_eq!(reason(&moving, &ring(3)), Reason::Moved(id));
+    let mut switched = moving.clone();
+    let change = &moving.transition.as_ref().unwrap().target[0];
+    switched.layout.slots.set(change.slot, &change.to);
+    assert_eq!(
+        reason(&moving, &switched),
+        Reason::Moving(id, Step::Copying)
+    );
     // A reordered replica set is a handover. A new member implies a transition that the client missed.
     let mut after = steady.clone();
     let lists = &mut after.layout.slots;

@@ -1,6 +1,9 @@
 //! The view of `annulus ring dump`.
 
-use std::io::{self, Write};
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+};
 
 use annulus_ring::{Member, Placement, Snapshot, Strategy, Transition};
 use serde::Serialize;
@@ -82,18 +85,22 @@ impl Dump {
     ) -> Self {
         let table = &snapshot.layout.slots;
         let replication = snapshot.layout.replication;
+        let members = snapshot.members.iter();
+        let nodes: BTreeMap<_, _> = members
+            .map(|member| (member.handle, &member.node_id))
+            .collect();
         let names = |list: &[annulus_ring::Handle]| -> Vec<String> {
             list.iter()
-                .filter_map(|handle| snapshot.member_by_handle(*handle))
-                .map(|member| member.node_id.to_string())
+                .filter_map(|handle| nodes.get(handle))
+                .map(ToString::to_string)
                 .collect()
         };
+        let waiting: Vec<_> = placement.waiting(snapshot).collect();
         let target = |slot: annulus_ring::Slot| {
-            let target = &snapshot.transition.as_ref()?.target;
-            let at = target
+            let at = waiting
                 .binary_search_by_key(&slot, |change| change.slot)
                 .ok()?;
-            Some(names(&target[at].to))
+            Some(names(&waiting[at].to))
         };
         let member = |member: &Member| {
             let node = &member.node_id;
@@ -124,7 +131,10 @@ impl Dump {
             id: Wide(transition.id.0),
             step: transition.step.number(),
             step_name: transition.step.as_str(),
-            changed_ranges: transition.target.len(),
+            changed_ranges: transition
+                .target
+                .len()
+                .saturating_sub(placement.finished_slots),
             replication: transition.replication,
         };
         Self {
