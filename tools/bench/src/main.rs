@@ -24,6 +24,7 @@ mod peers;
 mod place;
 mod reader;
 mod report;
+mod scale;
 mod setup;
 mod shard;
 mod stand_ins;
@@ -31,19 +32,21 @@ mod state_hash;
 mod storage;
 mod timing;
 mod tokens;
+mod usage;
 mod watch;
 
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover|external|shard [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|hash|storage|cutover|external|shard|scale [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
   of commit: latency throughput killed frozen; of cutover: hash single wide; of shard: layer move;
+  of scale: epoch growth rings;
   of storage: start double writes memory join growth resume scans lifecycle, sizes in MB, and the
   duration of a slow scan, such as 60s (scans needs strace)
-  ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet and storage to compare with";
+  ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet, storage and scale to compare with";
 
 /// Measures one group of rows. The flag selects quick mode.
 type Group = fn(&mut Report, bool);
@@ -63,6 +66,7 @@ fn main() {
         Some("storage") => Some(storage::measure),
         Some("cutover") => Some(cutover::measure),
         Some("external") => Some(external::measure),
+        Some("scale") => Some(scale::measure),
         Some("shard") => Some(shard::measure),
         Some(shard::NODE) => return shard::serve(arguments),
         Some("watch") => Some(watch::measure),

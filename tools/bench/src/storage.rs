@@ -14,7 +14,6 @@ mod resume;
 mod rig;
 mod scans;
 mod start;
-mod usage;
 mod writer;
 mod writes;
 

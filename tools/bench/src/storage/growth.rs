@@ -5,9 +5,9 @@ use annulus_ring::Step;
 use super::{
     Build, Data, MB,
     rig::{Rig, SOURCE},
-    usage::{disk, with_peak_disk},
 };
 use crate::report::{Goal, Report};
+use crate::usage::{disk, with_peak_disk};
 
 /// The throttle stretches the copy to this many seconds, so that it outlasts the overwrites.
 const COPY_SECONDS: usize = 1_000;

@@ -12,10 +12,10 @@ use annulus_tests::wait::until_true;
 use super::{
     Build, Data, MB, MIB,
     rig::{BUDGET_MIB, JOINER, RING, Rig, SOURCE},
-    usage::{disk, with_peak_disk},
     writer::Writer,
 };
 use crate::report::{Goal, Report};
+use crate::usage::{disk, with_peak_disk};
 
 /// Larger than in the other parts, so that reading every key back takes minutes.
 const VALUE_BYTES: usize = 4_000;

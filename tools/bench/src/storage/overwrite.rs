@@ -8,9 +8,9 @@ use annulus_tests::process::Process;
 use super::{
     Build, Data, MB,
     rig::{JOINER, RING, Rig, SOURCE},
-    usage::{disk, with_peak_disk},
     writer::Writer,
 };
+use crate::usage::{disk, with_peak_disk};
 use crate::{
     report::{Goal, Report},
     setup,

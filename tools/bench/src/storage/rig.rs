@@ -20,8 +20,8 @@ use annulus_tests::{
 use super::{
     Build, MB, TIMEOUT,
     data::{self, Data},
-    usage::Usage,
 };
+use crate::usage::Usage;
 
 pub const RING: &str = "storage";
 /// The first member, which is the only one in a ring with one replica.

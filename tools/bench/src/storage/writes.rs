@@ -5,9 +5,9 @@ use std::time::Instant;
 use super::{
     Build, Data, MB,
     rig::{Rig, SOURCE},
-    usage::disk,
 };
 use crate::report::{Goal, Report};
+use crate::usage::disk;
 
 /// The baseline's B-tree defers no work, so a sample of the overwrites gives the same ratio.
 const BASELINE_DIVISOR: usize = 20;

@@ -28,7 +28,7 @@ impl Usage {
     pub fn of(process: &Process) -> Self {
         let file = |name: &str| {
             std::fs::read_to_string(format!("/proc/{}/{name}", process.pid()))
-                .expect("a running node")
+                .expect("a running process")
         };
         let text = file("io") + &file("status");
         let field = |name: &str| {
