@@ -76,7 +76,7 @@ impl Movers {
         self.quiet_since_ms.get_or_insert(now_ms);
         self.unaudited_since_ms.get_or_insert(now_ms);
         (self.called_ms).retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < MOVER_TIMEOUT_MS);
-        let moves = ring.external.moves.iter();
+        let moves = ring.external.moves.active();
         let timed = moves.filter(|(_, one)| one.claim.is_some() || one.failure.is_some());
         let timer = |(id, one): (&MoveId, &Move)| {
             (*id, (attempt(one), now_ms - self.age_ms(*id, one, now_ms)))

@@ -82,13 +82,13 @@ fn differs(node: &NodeId, known: &Registered, asked: &Endpoint) -> Rejection {
 
 /// Two names for one store would let a move delete the rows that it has just copied.
 fn check_unused(ring: &RingState, node: &NodeId, address: &Endpoint) -> Result<(), Rejection> {
-    let uses = |other: &&NodeId| {
-        ring.registered(other)
-            .is_some_and(|one| one.endpoint == *address)
-    };
-    match ring.roster.keys().find(uses) {
+    let user = ring.roster.iter().find(|(_, entry)| {
+        let registered = entry.registered.as_ref();
+        registered.is_some_and(|registered| registered.endpoint == *address)
+    });
+    match user {
         None => Ok(()),
-        Some(by) => Err(Rejection::EndpointTaken {
+        Some((by, _)) => Err(Rejection::EndpointTaken {
             node: node.clone(),
             endpoint: address.clone(),
             by: by.clone(),

@@ -10,6 +10,7 @@
 
 mod command;
 mod event;
+mod move_table;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     command::{ExternalCommand, TaskResult},
     event::ExternalEvent,
+    move_table::MoveTable,
 };
 use crate::model::{ChangeId, RequestId};
 
@@ -49,7 +51,7 @@ pub const LEASE_MS: RangeInclusive<u64> = DEFAULT_LEASE_MS..=7 * 24 * 60 * 60 * 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct External {
     /// The moves that have a task left.
-    pub moves: BTreeMap<MoveId, Move>,
+    pub moves: MoveTable,
     /// The ID of the newest move.
     pub last_move: MoveId,
     /// The counter of the newest [`Token`].
@@ -145,13 +147,14 @@ impl External {
 
     /// The moves that change a replica set or an owner, and are neither activated nor canceled yet.
     pub fn running(&self) -> impl Iterator<Item = (&MoveId, &Move)> {
-        let runs = |one: &Move| one.origin == Origin::Transition && one.task != Task::Delete;
-        self.moves.iter().filter(move |(_, one)| runs(one))
+        self.moves
+            .active()
+            .filter(|(_, active)| active.is_running())
     }
 
     /// The move whose current claim satisfies `is_wanted`.
     pub fn claimed(&self, is_wanted: impl Fn(&Claim) -> bool) -> Option<(MoveId, &Move)> {
-        let mut moves = self.moves.iter().map(|(id, one)| (*id, one));
+        let mut moves = self.moves.active().map(|(id, active)| (*id, active));
         moves.find(|(_, one)| one.claim.as_ref().is_some_and(&is_wanted))
     }
 
@@ -249,6 +252,10 @@ impl Move {
             fenced_since_ms: None,
             is_handover: false,
         }
+    }
+
+    fn is_running(&self) -> bool {
+        self.origin == Origin::Transition && self.task != Task::Delete
     }
 
     /// Whether this tells a member all its slots, after a bootstrap or recovery.

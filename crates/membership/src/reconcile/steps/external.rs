@@ -64,7 +64,7 @@ fn is_advancing(ring: &RingState, one: &Move) -> bool {
 }
 
 fn expiry(ring: &RingState, movers: &Movers, now_ms: u64) -> Option<ExternalCommand> {
-    let mut moves = ring.external.moves.iter();
+    let mut moves = ring.external.moves.active();
     let (_, one) = moves.find(|(id, one)| movers.lease_left_ms(**id, one, now_ms) == Some(0))?;
     Some(ExternalCommand::Finish {
         token: one.claim.as_ref()?.token,

@@ -57,7 +57,7 @@ impl fmt::Display for Wait {
     }
 }
 
-/// What all tasks of a ring may wait for. Building it is O(moves), so callers reuse it for every move.
+/// What all tasks of a ring may wait for. Building it is O(retained copies), so callers reuse it for every move.
 pub(crate) struct Gate<'a> {
     ring: &'a RingState,
     unactivated: Option<&'a NodeId>,
@@ -70,11 +70,13 @@ pub(crate) struct Gate<'a> {
 impl<'a> Gate<'a> {
     pub(crate) fn new(state: &State, ring: &'a RingState) -> Self {
         let moves = &ring.external.moves;
-        let first = moves.values().filter(|one| one.is_first_activation());
+        let first = moves.first_activations();
         let mut unactivated = first.filter_map(|one| one.target.as_ref());
         let claimed = |task| {
-            let is_claimed = |one: &&Move| one.task == task && one.claim.is_some();
-            moves.values().filter(is_claimed).count()
+            let active = moves.active().map(|(_, active)| active);
+            active
+                .filter(|active| active.task == task && active.claim.is_some())
+                .count()
         };
         let graces = ring
             .retained
