@@ -77,7 +77,11 @@ async fn until_even(admin: &AdminClient, ring: &RingName, generation: u64) -> Re
             ));
         }
         if view.external.as_ref().is_none_or(|it| !it.evens_owners) {
-            return Ok(view.epoch.0);
+            let mut conditions = view.conditions.iter();
+            return match conditions.find(|found| found.code() == Some(Code::OwnersUneven)) {
+                Some(uneven) => Err(Failure::failed(&uneven.message, "")),
+                None => Ok(view.epoch.0),
+            };
         }
         for one in &view.conditions {
             if let Some(at) = unseen.iter().position(|code| *code == one.code) {

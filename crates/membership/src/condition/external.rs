@@ -1,7 +1,7 @@
 //! The conditions of an external ring. They come from its moves, its movers' reports and what operators have declared.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::{self, Formatter},
 };
 
@@ -23,6 +23,8 @@ use crate::{
 
 /// How many different failures a status names. One stopped store can fail hundreds of deletions.
 const LISTED_FAILURES: usize = 5;
+/// How many members one sentence gives a command for.
+const LISTED_NODES: usize = 3;
 /// An audit is overdue after this long, in ms.
 const AUDIT_TIMEOUT_MS: u64 = 60_000;
 
@@ -42,6 +44,8 @@ pub(super) enum ExternalDetail {
         owned: u64,
         share: u64,
     },
+    /// Evening out the owners has given up on the condition's node.
+    HeirFailed,
     TooFewSlots(String),
     /// The condition's node is the first of `count`.
     Unactivated {
@@ -69,6 +73,8 @@ pub(super) enum ExternalDetail {
         title: String,
         failure: Failure,
         waiver: Option<Waiver>,
+        /// The followers that would become owners, if they can be the cause.
+        heirs: Vec<NodeId>,
         /// How many other moves have the same failure.
         others: usize,
         is_cleanup: bool,
@@ -118,9 +124,19 @@ impl Observed<'_> {
         let warning = too_few_slots(&ring.config, weighted(&ring.candidates()));
         found.extend(warning.map(|text| ExternalDetail::TooFewSlots(text).at(None)));
         let is_changing = ring.external.evens_owners || !ring.maintenance.is_empty();
+        let failed = ring.external.failed_heirs.iter();
+        let failed: Vec<_> = failed
+            .filter(|node| ring.members.contains_key(*node))
+            .collect();
+        found.extend(
+            failed
+                .iter()
+                .map(|&node| ExternalDetail::HeirFailed.at(Some(node))),
+        );
         if let (epoch, Some(Unevenness { node, owned, share })) = self.reports.movers.uneven.clone()
             && epoch == ring.epoch
             && !is_changing
+            && failed.is_empty()
         {
             found.push(ExternalDetail::Uneven { owned, share }.at(Some(&node)));
         }
@@ -207,7 +223,7 @@ impl Observed<'_> {
                 }
                 wait if runs && one.failure.is_none() && one.fenced_since_ms.is_none() => {
                     let running = ExternalDetail::Running {
-                        title: title(id, one),
+                        title: self.title(id, one),
                         task: one.task,
                         mover: one.claim.as_ref().map(|claim| claim.mover.clone()),
                         wait,
@@ -231,7 +247,7 @@ impl Observed<'_> {
         for (&id, one) in &self.ring.external.moves {
             if let Some(since_ms) = one.fenced_since_ms {
                 let fenced = ExternalDetail::Fenced {
-                    title: title(id, one),
+                    title: self.title(id, one),
                     task: one.task,
                 };
                 found.push(fenced.of(one).with_since(Some(Since::WallMs(since_ms))));
@@ -240,7 +256,7 @@ impl Observed<'_> {
                 // The advice about a deletion depends on its node.
                 let node = one.source.as_ref().filter(|_| one.task == Task::Delete);
                 failing
-                    .entry((failure.task, node, &failure.error))
+                    .entry((failure.task, node, one.heir(), &failure.error))
                     .or_default()
                     .push((id, one, failure));
             }
@@ -248,15 +264,39 @@ impl Observed<'_> {
         for alike in failing.values().take(LISTED_FAILURES).rev() {
             let (id, one, failure) = alike[0];
             let detail = ExternalDetail::Failing {
-                title: title(id, one),
+                title: self.title(id, one),
                 failure: failure.clone(),
                 waiver: self.waiver(one),
+                heirs: self.suspected_heirs(one, failure),
                 others: alike.len() - 1,
                 is_cleanup: one.task == Task::Delete,
             };
             let slots = alike.iter().flat_map(|(_, one, _)| &one.slots);
             found.push(detail.of(one).with_slots(slots.copied()));
         }
+    }
+
+    /// A move's title, with its members.
+    fn title(self, id: MoveId, running: &Move) -> String {
+        let heir = running.heir().and_then(|heir| self.ring.node_of(heir));
+        match (&running.source, &running.target, heir) {
+            (Some(source), Some(target), _) => format!("move {id} from {source} to {target}"),
+            (Some(node), None, _) | (None, Some(node), _) => format!("move {id} on {node}"),
+            (None, None, Some(heir)) => format!("move {id} to the new owner {heir}"),
+            (None, None, None) => format!("move {id}"),
+        }
+    }
+
+    fn suspected_heirs(self, failing: &Move, failure: &Failure) -> Vec<NodeId> {
+        if !failing.task.precedes_switch() || !matches!(failure.task, Task::CatchUp | Task::Fence) {
+            return Vec::new();
+        }
+        let sets = failing.slots.iter().zip(&failing.other_sets);
+        let heirs: BTreeSet<NodeId> = sets
+            .filter(|(slot, new)| self.ring.slots.list(**slot)[1..].contains(&new[0]))
+            .filter_map(|(_, new)| self.ring.node_of(new[0]))
+            .collect();
+        heirs.into_iter().collect()
     }
 
     fn waiver(self, one: &Move) -> Option<Waiver> {
@@ -278,14 +318,6 @@ pub fn store_notices(ring: &RingState, reports: &Reports) -> Vec<Condition> {
     Vec::from_iter(notices.map(|it| ExternalDetail::Notice(it).at(None)))
 }
 
-fn title(id: MoveId, one: &Move) -> String {
-    match (&one.source, &one.target) {
-        (Some(source), Some(target)) => format!("move {id} from {source} to {target}"),
-        (Some(node), None) | (None, Some(node)) => format!("move {id} on {node}"),
-        (None, None) => format!("move {id}"),
-    }
-}
-
 impl ExternalDetail {
     fn at(self, node: Option<&NodeId>) -> Condition {
         Condition {
@@ -303,7 +335,7 @@ impl ExternalDetail {
     pub(super) fn is_cleanup(&self) -> bool {
         match self {
             Self::NodeDown { is_cleanup } | Self::Failing { is_cleanup, .. } => *is_cleanup,
-            Self::Uneven { .. } | Self::TooFewSlots(_) => true,
+            Self::Uneven { .. } | Self::HeirFailed | Self::TooFewSlots(_) => true,
             _ => false,
         }
     }
@@ -314,7 +346,7 @@ impl ExternalDetail {
             Self::OwnerDown { .. } => Code::OwnerDown,
             Self::OwnerUnreachable { .. } => Code::OwnerUnreachable,
             Self::NoQuorum => Code::NoWriteQuorum,
-            Self::Uneven { .. } => Code::OwnersUneven,
+            Self::Uneven { .. } | Self::HeirFailed => Code::OwnersUneven,
             Self::TooFewSlots(_) => Code::TooFewSlots,
             Self::Unactivated { .. } => Code::MembersUnactivated,
             Self::Running { .. } => Code::MoveRunning,
@@ -354,6 +386,11 @@ impl ExternalDetail {
             Self::Uneven { owned, share } => write!(
                 f,
                 "{node} owns {owned} slot(s), and its share is {share}; run `annulus ring even-owners RING`"
+            ),
+            Self::HeirFailed => write!(
+                f,
+                "{node} owns less than its share, because the handovers to it kept failing; once its store \
+                 can take slots, run `annulus ring even-owners RING`"
             ),
             Self::Unactivated { count } => write!(
                 f,
@@ -400,6 +437,7 @@ impl ExternalDetail {
                 title,
                 failure,
                 waiver,
+                heirs,
                 others,
                 ..
             } => {
@@ -410,6 +448,12 @@ impl ExternalDetail {
                 )?;
                 if *others > 0 {
                     write!(f, "; {others} other move(s) have the same error")?;
+                }
+                for heir in heirs.iter().take(LISTED_NODES) {
+                    write!(
+                        f,
+                        "; if {heir} cannot take over as the owner, repair it or run `annulus node down RING {heir}`"
+                    )?;
                 }
                 let command = match waiver {
                     None => return Ok(()),

@@ -2,6 +2,7 @@
 
 mod gate;
 mod goals;
+pub(crate) mod heirs;
 pub(crate) mod maintenance;
 mod swap;
 

@@ -168,6 +168,9 @@ pub(crate) struct Rules {
     pub(crate) keeps_finished_slots: bool,
     /// Whether the state's hash covers a ring's tables in binary form, instead of as JSON.
     pub(crate) hashes_binary_tables: bool,
+    /// Whether moves outside maintenance pass over a new owner to which they keep failing, and the end of a
+    /// maintenance cancels its handovers.
+    pub(crate) passes_over_heirs: bool,
     /// The stored reason for the pause and the deletion hold of a ring that has just been recovered.
     pub(crate) recovery_reason: fn(&RingState) -> &'static str,
 }
@@ -216,6 +219,7 @@ const LEVEL_1: Rules = Rules {
     unblocks_maintenance: false,
     keeps_finished_slots: false,
     hashes_binary_tables: false,
+    passes_over_heirs: false,
     recovery_reason: recovered,
 };
 /// Released in 0.1.1. Do not edit.
@@ -271,6 +275,7 @@ const LEVEL_7: Rules = Rules {
     spreads_each_move: true,
     interrupts_copies: true,
     unblocks_maintenance: true,
+    passes_over_heirs: true,
     ..LEVEL_6
 };
 

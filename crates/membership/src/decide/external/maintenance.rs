@@ -1,6 +1,6 @@
 //! What a member's maintenance means for the moves.
 
-use annulus_ring::NodeId;
+use annulus_ring::{NodeId, Slot};
 
 use super::outdate;
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
 /// The events that follow from the start or the end of a maintenance.
 pub(super) fn set(state: &State, ring: &RingState, node: &NodeId, begins: bool) -> Vec<Event> {
     if !begins {
-        return vec![ExternalEvent::Evening(true).into()];
+        return end(state, ring, node);
     }
     let (handle, interrupts) = (ring.handle(node), state.rules().interrupts_copies);
     let mut events = outdate(ring, |running| {
@@ -32,6 +32,21 @@ pub(super) fn set(state: &State, ring: &RingState, node: &NodeId, begins: bool) 
             events.push(ExternalEvent::Interrupted(*id).into());
         }
     }
+    events
+}
+
+/// Cancels the handovers that take slots from `node`, and gives it its share again.
+fn end(state: &State, ring: &RingState, node: &NodeId) -> Vec<Event> {
+    let (handle, cancels) = (ring.handle(node), state.rules().passes_over_heirs);
+    let is_owner = |slot: &Slot| Some(ring.slots.list(*slot)[0]) == handle;
+    let mut events = outdate(ring, |running| {
+        cancels
+            && running.is_handover
+            && running.task.precedes_switch()
+            && !running.is_fencing()
+            && running.slots.iter().any(is_owner)
+    });
+    events.push(ExternalEvent::Evening(true).into());
     events
 }
 

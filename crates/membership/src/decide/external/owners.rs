@@ -11,7 +11,7 @@ use crate::{
         Event, Rejection, RingState, State,
         external::{ExternalEvent, MAX_HANDOVERS, MAX_MOVE_SLOTS, Move, MoveId, Origin, Task},
     },
-    rules::external::{is_misdirected, successor, with_owner},
+    rules::external::{heirs::abandoned_heir, is_misdirected, successor, with_owner},
 };
 
 /// Records the store's report that `node` owns `slots`.
@@ -121,6 +121,10 @@ pub(super) fn redirect(
     id: MoveId,
 ) -> Result<Vec<Event>, Rejection> {
     let one = ring.external.moves.get(&id).ok_or(Rejection::StaleTarget)?;
+    if let Some(heir) = abandoned_heir(ring, one).filter(|_| state.rules().passes_over_heirs) {
+        let failed = ExternalEvent::HeirFailed(heir, one.slots.clone());
+        return Ok(vec![ExternalEvent::Outdated(id).into(), failed.into()]);
+    }
     if !is_misdirected(ring, one) {
         return super::maintenance::unblock(state, ring, id, one);
     }

@@ -6,11 +6,15 @@ use crate::{
     model::{
         Event, Rejection, RequestId, RingState, State,
         external::{
-            Claim, ClaimKey, ExternalEvent, LEASE_MS, MAX_TASK_TEXT, MoveId, Task, TaskResult,
-            Token,
+            Claim, ClaimKey, ExternalEvent, LEASE_MS, MAX_TASK_TEXT, Move, MoveId, Task,
+            TaskResult, Token,
         },
     },
-    rules::{external::Gate, preflight::checked_reason, removal::drained},
+    rules::{
+        external::{Gate, heirs::with_other_heirs},
+        preflight::checked_reason,
+        removal::drained,
+    },
 };
 
 pub(super) fn claim(
@@ -67,14 +71,16 @@ pub(super) fn finish(
     let claimed = ring.external.claimed(|claim| claim.token == token);
     let (id, one) = claimed.ok_or(Rejection::StaleToken { token })?;
     let failed = |error, copy_again| {
-        Ok(vec![
-            ExternalEvent::Failed {
-                id,
-                error,
-                copy_again,
-            }
-            .into(),
-        ])
+        let failed = ExternalEvent::Failed {
+            id,
+            error,
+            copy_again,
+        };
+        let mut events = vec![failed.into()];
+        if one.task == Task::CatchUp && one.failure.is_some() {
+            events.extend(change_heirs(state, ring, id, one));
+        }
+        Ok(events)
     };
     let cursor = match result {
         TaskResult::Done { cursor: Some(text) } | TaskResult::Failed { error: text, .. }
@@ -91,6 +97,10 @@ pub(super) fn finish(
     let mut events = vec![ExternalEvent::Done(id, cursor).into()];
     match (one.task, &one.claim, &one.source) {
         (Task::Copy, ..) => events.extend(reach(ring, Step::CatchingUp)),
+        // Only now is no slot fenced for the former heir.
+        (Task::Unfence, ..) if one.keeps_failing() => {
+            events.extend(change_heirs(state, ring, id, one));
+        }
         // The slots are unavailable until the activation, so it does not wait for another commit.
         (Task::Fence, Some(fence), _) => {
             let claim = Claim {
@@ -114,6 +124,12 @@ pub(super) fn finish(
         _ => {}
     }
     Ok(events)
+}
+
+/// Gives the next attempt of a move that keeps failing other new owners. The move keeps its copy.
+fn change_heirs(state: &State, ring: &RingState, id: MoveId, failing: &Move) -> Option<Event> {
+    let sets = with_other_heirs(ring, failing).filter(|_| state.rules().passes_over_heirs)?;
+    Some(ExternalEvent::HeirsChanged(id, sets).into())
 }
 
 fn next_token(ring: &RingState) -> Token {

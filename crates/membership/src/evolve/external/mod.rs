@@ -35,6 +35,7 @@ impl RingState {
             ExternalEvent::Outdated(id) => self.outdate(*id, wall_ms),
             ExternalEvent::Interrupted(id) => self.end_claim(*id),
             ExternalEvent::HeirFailed(heir, slots) => self.record_failed_heir(*heir, slots),
+            ExternalEvent::HeirsChanged(id, sets) => self.change_heirs(*id, sets),
             ExternalEvent::Resumed => {
                 let moves = self.external.moves.values_mut();
                 for one in moves.filter(|one| one.task == Task::Fence && one.claim.is_none()) {
@@ -67,7 +68,7 @@ impl RingState {
             ExternalEvent::Confirmed(epoch, slots) => self.confirm_owners(*epoch, slots),
             ExternalEvent::EpochRenewed => {}
             ExternalEvent::MoveLimitSet(moves) => self.external.move_limit = Some(*moves),
-            ExternalEvent::Evening(is_on) => self.external.evens_owners = *is_on,
+            ExternalEvent::Evening(is_on) => self.set_evening(*is_on),
             ExternalEvent::Detoured(goals) => self.detour(goals),
         }
     }

@@ -224,13 +224,29 @@ impl RingState {
     }
 
     pub(super) fn record_failed_heir(&mut self, heir: Handle, slots: &[Slot]) {
+        let Some(heir) = self.node_of(heir) else {
+            return;
+        };
         for slot in slots {
             let owner = self.node_of(self.slots.list(*slot)[0]);
-            if let (Some(owner), Some(heir)) = (owner, self.node_of(heir))
-                && let Some(maintenance) = self.maintenance.get_mut(&owner)
-            {
-                maintenance.failed_heirs.insert(heir);
+            if let Some(maintenance) = owner.and_then(|owner| self.maintenance.get_mut(&owner)) {
+                maintenance.failed_heirs.insert(heir.clone());
+            } else if self.external.evens_owners {
+                self.external.failed_heirs.insert(heir.clone());
             }
+        }
+    }
+
+    pub(super) fn change_heirs(&mut self, id: MoveId, sets: &[List]) {
+        if let Some(running) = self.external.moves.get_mut(&id) {
+            running.other_sets = sets.to_vec();
+        }
+    }
+
+    pub(super) fn set_evening(&mut self, is_on: bool) {
+        self.external.evens_owners = is_on;
+        if is_on {
+            self.external.failed_heirs.clear();
         }
     }
 

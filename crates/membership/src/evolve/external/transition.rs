@@ -19,6 +19,8 @@ impl RingState {
         self.enter(Step::Switched, now_ms);
         self.settle(now_ms);
         gone.iter().for_each(|node| self.dismiss(node));
+        // The transition has evened out the owners anew.
+        self.external.failed_heirs.clear();
         self.reset_progress();
     }
 

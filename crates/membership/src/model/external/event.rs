@@ -1,6 +1,6 @@
 //! The events that only an external ring has.
 
-use annulus_ring::{Epoch, Handle, NodeId, Slot, SlotChange};
+use annulus_ring::{Epoch, Handle, List, NodeId, Slot, SlotChange};
 
 use super::{Claim, Move, MoveId};
 use crate::model::ChangeId;
@@ -33,6 +33,8 @@ pub enum ExternalEvent {
     Interrupted(MoveId),
     /// The handover of these slots to this follower was given up, because it kept failing.
     HeirFailed(Handle, Vec<Slot>),
+    /// An unswitched move got these new replica sets, which have the same members and other owners.
+    HeirsChanged(MoveId, Vec<List>),
     /// The pause ended, so the moves that wait for their fence catch up again.
     Resumed,
     /// The tasks that concern only this node were dropped, because it has left the ring.
@@ -81,6 +83,7 @@ impl ExternalEvent {
             | Self::Outdated(_)
             | Self::Interrupted(_)
             | Self::HeirFailed(..)
+            | Self::HeirsChanged(..)
             | Self::Resumed
             | Self::AuditsExpected
             | Self::Elected(..)

@@ -18,7 +18,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use annulus_ring::{Epoch, Generation, List, NodeId, SessionId, Slot};
+use annulus_ring::{Epoch, Generation, Handle, List, NodeId, SessionId, Slot};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -78,6 +78,9 @@ pub struct External {
     /// Whether the leader is evening out the owners.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub evens_owners: bool,
+    /// The members to which the handovers of the last evening out kept failing.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub failed_heirs: BTreeSet<NodeId>,
     /// Whether the running transition has given up balance to avoid a member that is away.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub detoured: bool,
@@ -262,6 +265,13 @@ impl Move {
     #[must_use]
     pub fn is_first_activation(&self) -> bool {
         self.origin != Origin::Transition && self.task == Task::Activate
+    }
+
+    /// The new owner, if the move changes nothing else and has not switched.
+    pub(crate) fn heir(&self) -> Option<Handle> {
+        let keeps_members = self.source.is_none() && self.target.is_none();
+        let heir = self.other_sets.first()?.first().copied();
+        heir.filter(|_| keeps_members && self.task.precedes_switch())
     }
 
     /// Whether a mover is performing the fence.

@@ -3,6 +3,7 @@
 mod balance;
 mod detours;
 mod handovers;
+mod heirs;
 mod order;
 
 use super::{Next, start, tidy};
@@ -35,6 +36,12 @@ pub(super) fn next(
                     .rules()
                     .unblocks_maintenance
                     .then(|| handovers::unblock(ring))?
+            })
+            .or_else(|| {
+                state
+                    .rules()
+                    .passes_over_heirs
+                    .then(|| heirs::give_up(ring))?
             })
             .or_else(|| handovers::next(ring, reports));
     }

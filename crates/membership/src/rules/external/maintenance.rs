@@ -30,8 +30,7 @@ pub(crate) fn heirs(ring: &RingState, slot: Slot) -> List {
 pub(crate) fn failed_heir(running: &Move) -> Option<Handle> {
     let has_failed =
         running.is_handover && running.task == Task::CatchUp && running.keeps_failing();
-    let heir = running.other_sets.first()?.first();
-    heir.copied().filter(|_| has_failed)
+    running.heir().filter(|_| has_failed)
 }
 
 /// Whether a move keeps slots on an owner in maintenance that a new handover could take.
@@ -82,7 +81,7 @@ fn without_failed(ring: &RingState, maintenance: &Maintenance, followers: &[Hand
         .collect()
 }
 
-fn is_quorum(ring: &RingState, replicas: &[Handle]) -> bool {
+pub(super) fn is_quorum(ring: &RingState, replicas: &[Handle]) -> bool {
     let replication = ring.config.replication;
     replicas.len() >= usize::from(replication.w.max(replication.r))
 }

@@ -9,6 +9,7 @@ mod checks;
 mod elections;
 mod episode;
 mod failures;
+mod heirs;
 mod invariants;
 mod large_changes;
 mod maintenance;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_membership::{
     Effect, Entry, Outcome, Rejection, RequestId, RingCommand, RingConfig, RingState, Wait,
+    condition::{Code, conditions},
     external::{DEFAULT_LEASE_MS, ExternalCommand, Move, MoveId, Task, TaskResult, Token},
 };
 use annulus_ring::{FeatureLevel, Generation, NodeId, Replication, Slot, Snapshot};
@@ -176,6 +177,15 @@ impl World {
             (0..100).any(|_| self.leader_acts().is_none()),
             "NEVER-STUCK: the leader loops"
         );
+    }
+
+    /// The messages of the conditions with this code, one on each line.
+    pub fn sentences(&mut self, code: Code) -> String {
+        self.lead(0);
+        let found = conditions(&self.state, self.ring(), &self.reports, self.now_ms);
+        let wanted = found.iter().filter(|condition| condition.code() == code);
+        let sentences: Vec<_> = wanted.map(ToString::to_string).collect();
+        sentences.join("\n")
     }
 
     pub fn offer(&self) -> Option<(MoveId, Task)> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Handle, MemberState, Slot};
 
-use super::{is_advancing, slots_per_move, tidy};
+use super::{heirs::without_failed, is_advancing, slots_per_move, tidy};
 use crate::{
     model::{
         RingState,
@@ -32,7 +32,7 @@ pub(super) fn next(ring: &RingState, reports: &mut Reports) -> Option<ExternalCo
     // A transition ends by evening out the owners itself.
     let is_at_rest = wanted.is_empty() && ring.transition.is_none();
     if is_at_rest && external.evens_owners {
-        wanted = tidy::even_owners(ring, &mut reports.preferred_owners);
+        wanted = tidy::even_owners(&without_failed(ring), &mut reports.preferred_owners);
         wanted
             .retain(|(slot, owner)| ring.is_up(ring.slots.list(*slot)[0]) && !ring.is_away(*owner));
         if wanted.is_empty() && running == 0 {
