@@ -43,7 +43,7 @@ export interface Transition {
   /** 1 to 7, or 9: the way back from 7. */
   readonly step: number;
   readonly stepName: string;
-  /** Sorted, each once. */
+  /** Sorted, each once. Unless the replication changes, a slot that has its new list is left out. */
   readonly slots: Uint32Array;
   /** rf handles per changed slot, owner first, padded with 65535. */
   readonly flat: Uint16Array;

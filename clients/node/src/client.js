@@ -540,6 +540,7 @@ export function difference(before, after) {
     table === null ? null : table.nodesOf(Math.floor((slot * table.slotCount) / count)).map((node) => node.nodeId);
   const moved = [];
   for (let slot = 0; slot < count; slot++) {
+    if (before?.slotCount === after.slotCount && before.nodesOf(slot) === after.nodesOf(slot)) continue;
     const were = names(before, slot), are = names(after, slot);
     if (were?.length !== are.length || were.some((name, at) => name !== are[at])) moved.push(slot);
   }

@@ -44,7 +44,7 @@ export class Current {
   /** Checks, compiles, then swaps; throws `Refused`. @param {import('./messages.js').SnapshotBytes} message */
   offer(message) {
     const held = this.#table?.place ?? null;
-    const table = Table.open(message, { clusterId: this.#clusterId, ring: this.#ring, held });
+    const table = Table.open(message, { clusterId: this.#clusterId, ring: this.#ring, held }, this.#table);
     this.#clusterId = table.snapshot.clusterId;
     this.#table = table;
   }

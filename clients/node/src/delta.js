@@ -48,7 +48,7 @@ export function apply(held, delta) {
   if (header.transition === null) {
     need(delta.target === null, 'a target without its transition');
   } else {
-    sections.push(...target(snapshot, delta, header.transition));
+    sections.push(...target(base, snapshot, delta, header.transition));
   }
   return { format: delta.format, checksum: delta.checksum, sections };
 }
@@ -57,6 +57,7 @@ const rises = (names) => names.every((name, at) => at === 0 || names[at - 1] < n
 
 /** The base's without those that are gone, with those that are new or differ, by node id. */
 function members(base, snapshot, delta) {
+  if (delta.members.length + delta.removed.length === 0) return base.sections.slice(1, 1 + snapshot.members.length);
   const fresh = delta.members.map((bytes) => decode(messages.MEMBER_SECTION, bytes, 'a member').nodeId);
   need(rises(fresh) && rises(delta.removed), 'members out of order or twice');
   const merged = new Map(snapshot.members.map(({ nodeId }, at) => [nodeId, base.sections[1 + at]]));
@@ -100,7 +101,7 @@ function slots(base, snapshot, delta) {
   const flat = snapshot.flat.slice(), touched = new Set();
   for (const change of changes) {
     change.slots.forEach((slot, at) => {
-      flat.set(change.flat.subarray(at * rf, (at + 1) * rf), slot * rf);
+      for (let place = 0; place < rf; place++) flat[slot * rf + place] = change.flat[at * rf + place];
       touched.add(Math.floor(slot / SLOTS_PER_SECTION));
     });
   }
@@ -114,16 +115,16 @@ function slots(base, snapshot, delta) {
 }
 
 /** Sections of the running transition's target: the delta's, or the base's where it has none. */
-function target(snapshot, delta, header) {
+function target(base, snapshot, delta, header) {
   const rf = header.replication?.rf ?? snapshot.replication.rf;
   need(rf >= 1 && rf <= MAX_RF, 'an invalid replication factor');
-  let found = snapshot.transition;
-  if (delta.target !== null) {
-    found = pairs(delta.target, rf, 2 ** snapshot.slotBits);
-  } else {
-    need(found !== null, 'a transition without its target');
+  const slotCount = 2 ** snapshot.slotBits;
+  if (delta.target === null) {
+    need(snapshot.transition !== null, 'a transition without its target');
     need(targetRf(snapshot) === rf, 'another rf than its base has, without the lists');
+    return base.sections.slice(1 + snapshot.members.length + Math.ceil(slotCount / SLOTS_PER_SECTION));
   }
+  const found = pairs(delta.target, rf, slotCount);
   const sections = [];
   for (let at = 0; at < found.slots.length; at += SLOTS_PER_SECTION) {
     const chunk = found.slots.subarray(at, at + SLOTS_PER_SECTION);

@@ -54,13 +54,13 @@ export function unpack(bytes, bits, rf, lists) {
  */
 export function pack(flat) {
   let highest = -1;
-  for (const handle of flat) if (handle !== NONE && handle > highest) highest = handle;
+  for (let at = 0; at < flat.length; at++) if (flat[at] !== NONE && flat[at] > highest) highest = flat[at];
   const bits = Math.max(1, 32 - Math.clz32(highest + 1));
   const missing = (1 << bits) - 1;
   const handles = Buffer.alloc(Math.ceil((flat.length * bits) / 8));
   let pending = 0, held = 0, next = 0;
-  for (const handle of flat) {
-    pending = ((pending << bits) | (handle === NONE ? missing : handle)) & 0xffffff;
+  for (let at = 0; at < flat.length; at++) {
+    pending = ((pending << bits) | (flat[at] === NONE ? missing : flat[at])) & 0xffffff;
     held += bits;
     for (; held >= 8; next++) {
       held -= 8;

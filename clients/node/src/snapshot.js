@@ -5,6 +5,9 @@
  * ring, newer than what is held, predecessor; then the rest is decoded; then it is asked whether it makes
  * sense. Before the checksum holds, no byte of a section is interpreted. Bytes are hashed as they were
  * sent, and nobody encodes again to verify.
+ *
+ * A delta passes on the sections that it leaves alone as the same objects. Those keep the digest and the
+ * value that they had in the base, and their lists are checked again only if a handle is gone.
  */
 
 import { createHash } from 'node:crypto';
@@ -13,6 +16,7 @@ import { NAMES } from './hashes/index.js';
 import * as messages from './messages.js';
 import { MAX_MEMBERS, MAX_RF, MAX_SLOT_BITS, SLOTS_PER_SECTION } from './messages.js';
 import { Damage, NONE, unpack } from './packing.js';
+import { isSameRow } from './read-sets.js';
 import { Refused } from './refused.js';
 import { Malformed } from './wire.js';
 
@@ -29,10 +33,18 @@ import { Malformed } from './wire.js';
  * What a receiver expects of the next snapshot. The cluster is known once a first snapshot told it;
  * nothing at or below `held` is taken.
  * @typedef {{ clusterId: string | null, ring: string, held: EpochRef | null }} Expect
+ *
+ * A verified snapshot, with what the next one can reuse. `target` is the transition as it was published,
+ * which may list finished slots. It must never refer to its own base, or every epoch would stay in memory.
+ * @typedef {{
+ *   snapshot: Snapshot, sections: Buffer[], digests: Buffer, strangers: Set<Member>, target: Transition | null,
+ * }} Opened
  */
 
 const FORMAT = 1;
 const MAX_WEIGHT = 1_000_000;
+/** A section's length and SHA-256. */
+const DIGEST_BYTES = 8 + 32;
 const DOMAIN = Buffer.from('annulus snapshot\0');
 const NAME = /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/;
 /** Printable ASCII, no slash in the host; digits as the servers read them, a plus sign included. */
@@ -57,40 +69,69 @@ export function endpointIsGood(endpoint) {
  * @param {number} format @param {Buffer[]} sections
  */
 export function checksum(format, sections) {
+  return checksumOf(format, digestsOf(sections, null, []));
+}
+
+/** @param {number} format @param {Buffer} digests */
+function checksumOf(format, digests) {
   const numbers = Buffer.alloc(8);
   numbers.writeUInt32BE(format, 0);
-  numbers.writeUInt32BE(sections.length, 4);
-  const whole = createHash('sha256').update(DOMAIN).update(numbers);
-  for (const section of sections) {
-    numbers.writeBigUInt64BE(BigInt(section.length));
-    whole.update(numbers).update(createHash('sha256').update(section).digest());
+  numbers.writeUInt32BE(digests.length / DIGEST_BYTES, 4);
+  return createHash('sha256').update(DOMAIN).update(numbers).update(digests).digest();
+}
+
+/** @param {Buffer[]} sections @param {Opened | null} base @param {(number | undefined)[]} sources */
+function digestsOf(sections, base, sources) {
+  const digests = Buffer.alloc(sections.length * DIGEST_BYTES);
+  for (let at = 0, count; at < sections.length; at += count) {
+    const source = sources[at], offset = at * DIGEST_BYTES;
+    count = 1;
+    if (source === undefined) {
+      digests.writeBigUInt64BE(BigInt(sections[at].length), offset);
+      digests.set(createHash('sha256').update(sections[at]).digest(), offset + 8);
+    } else {
+      while (sources[at + count] === source + count) count++;
+      base.digests.copy(digests, offset, source * DIGEST_BYTES, (source + count) * DIGEST_BYTES);
+    }
   }
-  return whole.digest();
+  return digests;
+}
+
+/** Each section's index in the base, if it is there. @param {Buffer[]} sections @param {Opened | null} base */
+function sourcesOf(sections, base) {
+  if (base === null) return [];
+  const indexes = new Map();
+  base.sections.forEach((section, at) => indexes.set(section, at));
+  return sections.map((section) => indexes.get(section));
 }
 
 /**
- * The snapshot in a decoded `SnapshotBytes`; throws `Refused`. O(bytes + slots x rf).
+ * The snapshot in a decoded `SnapshotBytes`; throws `Refused`. O(bytes + slots x rf), but sections of
+ * `base` are only copied. The result is the same with any base.
  *
- * @param {SnapshotBytes} message @param {Expect} expect @returns {Snapshot}
+ * @param {SnapshotBytes} message @param {Expect} expect @param {Opened | null} base @returns {Opened}
  */
-export function openSnapshot(message, expect) {
-  const header = verify(message, expect);
-  const { snapshot, strangers } = decode(message.sections, header);
+export function openSnapshot(message, expect, base) {
+  const { sections } = message;
+  const sources = sourcesOf(sections, base);
+  const { header, digests } = verify(message, expect, base, sources);
+  const { snapshot, strangers, fresh } = decode(sections, header, base, sources);
   strangersServeNothing(snapshot, strangers);
-  check(snapshot);
-  return snapshot;
+  check(snapshot, base, fresh);
+  return { snapshot: withoutFinishedSlots(snapshot), sections, digests, strangers, target: snapshot.transition };
 }
 
 // -- what needs the header alone ------------------------------------------------------------------
 
 /** @param {SnapshotBytes} message @param {Expect} expect */
-function verify(message, expect) {
+function verify(message, expect, base, sources) {
   const { format, sections } = message;
   const size = sections.reduce((sum, section) => sum + section.length, 0);
   if (size === 0 || size > messages.MAX_MESSAGE_BYTES) {
     throw new Refused('length', `${size} bytes in ${sections.length} sections`);
   }
-  const found = checksum(format, sections);
+  const digests = digestsOf(sections, base, sources);
+  const found = checksumOf(format, digests);
   if (!found.equals(message.checksum)) {
     const told = hex(message.checksum) || 'nothing';
     throw new Refused('checksum', `sections hash to ${hex(found)}, the message says ${told}`);
@@ -109,7 +150,7 @@ function verify(message, expect) {
     throw new Refused('ring', `${told}, expected ${JSON.stringify(expect.ring)}`);
   }
   if (expect.held !== null) isNewer(header, hex(found), expect.held);
-  return header;
+  return { header, digests };
 }
 
 function formatIsKnown(found) {
@@ -172,8 +213,13 @@ function replicationOf({ rf, w, r }) {
   return Object.freeze({ rf, w, r });
 }
 
-/** The value, and the members whose state is unknown to this version. @returns {{ snapshot: Snapshot, strangers: Member[] }} */
-function decode(sections, header) {
+/**
+ * The value, the members whose state is unknown to this version, and what was not taken from the base: the
+ * first slot of each such section, and whether the target.
+ *
+ * @returns {{ snapshot: Snapshot, strangers: Set<Member>, fresh: { firstSlots: number[], target: boolean } }}
+ */
+function decode(sections, header, base, sources) {
   const { epoch, slotBits, memberCount } = header;
   const hash = header.hash.replace(/\+tags$/, '');
   if (header.layout !== messages.LAYOUT_SLOTS) {
@@ -189,15 +235,22 @@ function decode(sections, header) {
   need(memberCount <= MAX_MEMBERS && memberCount < sections.length, 0, 'more members than sections');
 
   let at = 1;
-  const members = [], strangers = [];
+  const members = [], strangers = new Set();
   for (; at <= memberCount; at++) {
-    const { member, known } = memberIn(sections, at);
+    const kept = sources[at] === undefined ? undefined : base.snapshot.members[sources[at] - 1];
+    const { member, known } = kept ? { member: kept, known: !base.strangers.has(kept) } : memberIn(sections, at);
     members.push(member);
-    if (!known) strangers.push(member);
+    if (!known) strangers.add(member);
   }
   const slotCount = 2 ** slotBits;
-  const flat = new Uint16Array(slotCount * replication.rf);
+  const sameShape = base?.snapshot.slotBits === slotBits && base.snapshot.replication.rf === replication.rf;
+  // Slot and target sections count only at their own place, behind however many members.
+  const isKept = (at) => sameShape && sources[at] === at - memberCount + base.snapshot.members.length;
+  const flat = sameShape ? base.snapshot.flat.slice() : new Uint16Array(slotCount * replication.rf);
+  const firstSlots = [];
   for (let first = 0; first < slotCount; first += SLOTS_PER_SECTION, at++) {
+    if (isKept(at)) continue;
+    firstSlots.push(first);
     const found = section(messages.SLOT_SECTION, sections, at);
     const count = Math.min(SLOTS_PER_SECTION, slotCount - first);
     need(found.first === first && found.count === count, at, 'not the slots expected here');
@@ -205,7 +258,8 @@ function decode(sections, header) {
   }
   let transition = null;
   if (header.transition !== null) {
-    [transition, at] = transitionIn(sections, at, header.transition, replication, slotCount);
+    const kept = sameShape && sections.slice(at).every((_, index) => isKept(at + index)) ? base.target : null;
+    [transition, at] = transitionIn(sections, at, header.transition, replication, slotCount, kept);
   }
   need(at === sections.length, at, 'nothing belongs here');
   need(nameIsGood(header.ring), 0, 'ring is not a valid name');
@@ -226,7 +280,7 @@ function decode(sections, header) {
     flat,
     transition,
   });
-  return { snapshot, strangers };
+  return { snapshot, strangers, fresh: { firstSlots, target: transition?.flat !== base?.target?.flat } };
 }
 
 function handlesIn(at, found, rf, lists) {
@@ -266,13 +320,22 @@ function memberIn(sections, at) {
   return { member, known: state !== undefined };
 }
 
-/** The transition, and the place behind its sections. @returns {[Transition, number]} */
-function transitionIn(sections, at, header, replication, slotCount) {
+/**
+ * The transition, and the place behind its sections. `kept` is the base's, if all sections from `at` on are.
+ *
+ * @returns {[Transition, number]}
+ */
+function transitionIn(sections, at, header, replication, slotCount, kept) {
   const { id, step, changedSlots } = header;
   need(messages.STEPS.has(step), 0, `step is ${step}`);
   const own = header.replication === null ? null : replicationOf(header.replication);
   const { rf } = own ?? replication;
   need(changedSlots <= slotCount, 0, 'more changed slots than slots');
+  const stepName = messages.STEPS.get(step);
+  const end = at + Math.ceil(changedSlots / SLOTS_PER_SECTION);
+  if (end === sections.length && kept?.slots.length === changedSlots && kept.flat.length === changedSlots * rf) {
+    return [Object.freeze({ id, step, stepName, slots: kept.slots, flat: kept.flat, replication: own }), end];
+  }
   const slots = new Uint32Array(changedSlots), flat = new Uint16Array(changedSlots * rf);
   for (let done = 0; done < changedSlots; done += SLOTS_PER_SECTION, at++) {
     const found = section(messages.TARGET_SECTION, sections, at);
@@ -281,7 +344,6 @@ function transitionIn(sections, at, header, replication, slotCount) {
     slots.set(found.slots, done);
     flat.set(handlesIn(at, found, rf, count), done * rf);
   }
-  const stepName = messages.STEPS.get(step);
   return [Object.freeze({ id, step, stepName, slots, flat, replication: own }), at];
 }
 
@@ -293,60 +355,59 @@ export function targetRf(snapshot) {
 }
 
 /**
- * The lists without their padding. Equal ones are one array, so that tables stay small and each is judged
- * once. O(handles).
+ * Per slot the handles of its read set, owner first: the new list in the step `switched`, else the old one.
  *
- * @param {Uint16Array} flat @param {number} rf @returns {(readonly number[])[]}
+ * @param {Snapshot} snapshot @returns {import('./read-sets.js').ReadTable}
  */
-function listsOf(flat, rf) {
-  // Handles spell a path from the empty list on: from a list, by a handle, to the list with that handle more.
-  const found = [Object.freeze([])];
-  const longer = new Map();
-  const lists = new Array(flat.length / rf);
-  for (let slot = 0; slot < lists.length; slot++) {
-    let at = 0;
-    for (let place = slot * rf; place < (slot + 1) * rf && flat[place] !== NONE; place++) {
-      const path = at * (NONE + 1) + flat[place];
-      let next = longer.get(path);
-      if (next === undefined) {
-        next = found.push(Object.freeze([...found[at], flat[place]])) - 1;
-        longer.set(path, next);
-      }
-      at = next;
-    }
-    lists[slot] = found[at];
-  }
-  return lists;
+export function readTable(snapshot) {
+  const { transition, flat: old } = snapshot, oldRf = snapshot.replication.rf;
+  if (transition?.step !== messages.SWITCHED) return { flat: old, rf: oldRf };
+  const newRf = targetRf(snapshot), rf = Math.max(oldRf, newRf), slotCount = 2 ** snapshot.slotBits;
+  const flat = new Uint16Array(slotCount * rf);
+  const put = (slot, from, row, width) => {
+    for (let at = 0; at < rf; at++) flat[slot * rf + at] = at < width ? from[row * width + at] : NONE;
+  };
+  for (let slot = 0; slot < slotCount; slot++) put(slot, old, slot, oldRf);
+  transition.slots.forEach((slot, row) => put(slot, transition.flat, row, newRf));
+  return { flat, rf };
 }
 
 /**
- * Per slot the handles of its read set, owner first: the new list in the step `switched`, else the old one.
+ * Servers leave finished slots in a large target, so that they need not send it again. Those slots no
+ * longer move. A change of replication concerns every slot, even one that keeps its list.
  *
- * @param {Snapshot} snapshot
+ * @param {Snapshot} snapshot @returns {Snapshot}
  */
-export function readLists(snapshot) {
-  const { transition } = snapshot;
-  const lists = listsOf(snapshot.flat, snapshot.replication.rf);
-  if (transition?.step === messages.SWITCHED) {
-    const to = listsOf(transition.flat, targetRf(snapshot));
-    transition.slots.forEach((slot, at) => (lists[slot] = to[at]));
+function withoutFinishedSlots(snapshot) {
+  const { transition } = snapshot, { rf } = snapshot.replication;
+  if (transition === null || transition.replication !== null) return snapshot;
+  const slots = new Uint32Array(transition.slots.length), flat = new Uint16Array(transition.flat.length);
+  let count = 0;
+  for (let row = 0; row < slots.length; row++) {
+    const slot = transition.slots[row];
+    if (isSameRow(snapshot.flat, slot * rf, transition.flat, row * rf, rf)) continue;
+    for (let at = 0; at < rf; at++) flat[count * rf + at] = transition.flat[row * rf + at];
+    slots[count++] = slot;
   }
-  return lists;
+  if (count === slots.length) return snapshot;
+  const moving = Object.freeze({ ...transition, slots: slots.slice(0, count), flat: flat.slice(0, count * rf) });
+  return Object.freeze({ ...snapshot, transition: moving });
 }
 
 /**
  * A member in a state that is unknown to this version counts as not serving, so no read set may name it: a client
  * must not route around a member by its own opinion.
  *
- * @param {Snapshot} snapshot @param {Member[]} strangers
+ * @param {Snapshot} snapshot @param {Set<Member>} strangers
  */
 function strangersServeNothing(snapshot, strangers) {
+  if (strangers.size === 0) return;
   // A target may name slots out of bounds until `check` has seen it.
   const bound = snapshot.transition?.slots.every((slot) => slot < 2 ** snapshot.slotBits) ?? true;
-  if (strangers.length === 0 || !bound) return;
-  const lists = readLists(snapshot);
+  if (!bound) return;
+  const { flat, rf } = readTable(snapshot);
   for (const { handle, nodeId } of strangers) {
-    const slot = lists.findIndex((list) => list.includes(handle));
+    const slot = handle === NONE ? -1 : Math.floor(flat.indexOf(handle) / rf);
     if (slot !== -1) {
       const told = `epoch ${snapshot.epoch}: slot ${slot} is read at ${nodeId}`;
       throw new Refused('unknown_state', `${told}, whose state is unknown to this version; upgrade this package`);
@@ -358,50 +419,62 @@ function strangersServeNothing(snapshot, strangers) {
  * Whether it makes sense: sorted, unique, known members, within bounds. It does not judge quorums: w and r
  * that may lose a write are the operator's choice.
  *
- * @param {Snapshot} snapshot
+ * @param {Snapshot} snapshot @param {Opened | null} base
+ * @param {{ firstSlots: number[], target: boolean }} fresh what was not taken from the base
  */
-function check(snapshot) {
+function check(snapshot, base, fresh) {
   const { epoch, members, replication, transition } = snapshot;
+  const senseless = (what) => new Refused('sense', `epoch ${epoch}: ${what}`);
   const sense = (holds, what) => {
-    if (!holds) throw new Refused('sense', `epoch ${epoch}: ${what}`);
+    if (!holds) throw senseless(what);
   };
   const quorumsFit = ({ rf, w, r }) => w <= rf && r <= rf;
   sense(epoch > 0n, 'epoch 0 is never published');
   sense(quorumsFit(replication), 'w and r are 1 to rf');
 
-  const known = new Set();
+  const known = new Uint8Array(NONE + 1);
   let before = '';
   for (const { nodeId, handle } of members) {
     // Names are ASCII, so text compares as bytes do.
-    sense(before < nodeId, `member ${nodeId} out of order or twice`);
-    sense(handle !== NONE && !known.has(handle), `member ${nodeId} has a taken or reserved handle`);
+    if (before >= nodeId) throw senseless(`member ${nodeId} out of order or twice`);
+    if (handle === NONE || known[handle]) throw senseless(`member ${nodeId} has a taken or reserved handle`);
     before = nodeId;
-    known.add(handle);
+    known[handle] = 1;
   }
-  const listsMakeSense = (lists, slotOf) => {
-    const good = new Set();
-    lists.forEach((list, at) => {
-      if (good.has(list)) return;
-      const member = list.every((handle) => known.has(handle));
-      sense(member, `slot ${slotOf(at)} names a handle that no member has`);
-      sense(new Set(list).size === list.length, `slot ${slotOf(at)} names a handle twice`);
-      good.add(list);
-    });
+  const listsMakeSense = (flat, rf, from, to, slotOf) => {
+    for (let row = from; row < to; row++) {
+      const fault = faultOf(flat, row * rf, rf, known);
+      if (fault !== null) throw senseless(`slot ${slotOf(row)} names ${fault}`);
+    }
   };
-  listsMakeSense(listsOf(snapshot.flat, replication.rf), (slot) => slot);
+  // Once a handle is gone, even a list that did not change may be wrong.
+  const checkAll = base === null || base.snapshot.members.some(({ handle }) => !known[handle]);
+  const slotCount = 2 ** snapshot.slotBits;
+  const size = checkAll ? slotCount : Math.min(SLOTS_PER_SECTION, slotCount);
+  for (const first of checkAll ? [0] : fresh.firstSlots) {
+    listsMakeSense(snapshot.flat, replication.rf, first, first + size, (slot) => slot);
+  }
   if (transition === null) return;
 
-  const slotCount = 2 ** snapshot.slotBits;
   if (transition.replication !== null) {
     sense(quorumsFit(transition.replication), 'w and r of the new lists are 1 to their rf');
     sense(transition.slots.length === slotCount, 'another replication, and not every slot changes');
   }
-  let previous = -1;
-  for (const slot of transition.slots) {
-    sense(previous < slot && slot < slotCount, `changed slot ${slot} is out of order or bounds`);
-    previous = slot;
+  if (!checkAll && !fresh.target) return;
+  const { slots, flat } = transition, rf = targetRf(snapshot);
+  const misplaced = slots.findIndex((slot, at) => slot >= slotCount || (at > 0 && slots[at - 1] >= slot));
+  sense(misplaced === -1, `changed slot ${slots[misplaced]} is out of order or bounds`);
+  const empty = slots.findIndex((_, at) => flat[at * rf] === NONE);
+  sense(empty === -1, `changed slot ${slots[empty]} has an empty new list`);
+  listsMakeSense(flat, rf, 0, slots.length, (at) => slots[at]);
+}
+
+/** What the list at `start` must not name; null if it is good. @param {Uint8Array} known by handle */
+function faultOf(flat, start, rf, known) {
+  let fault = null;
+  for (let at = start; at < start + rf && flat[at] !== NONE; at++) {
+    if (!known[flat[at]]) return 'a handle that no member has';
+    for (let other = start; other < at; other++) if (flat[other] === flat[at]) fault = 'a handle twice';
   }
-  const lists = listsOf(transition.flat, targetRf(snapshot));
-  lists.forEach((list, at) => sense(list.length, `changed slot ${transition.slots[at]} has an empty new list`));
-  listsMakeSense(lists, (at) => transition.slots[at]);
+  return fault;
 }

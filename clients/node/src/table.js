@@ -4,12 +4,12 @@ import { hashOf } from './hashes/index.js';
 import { U64, toBigInt } from './hashes/u64.js';
 import { hashTag, toBytes } from './keys.js';
 import { decodePlacement, nextToken } from './placement.js';
+import { resolveReadSets } from './read-sets.js';
 import { readRf, writeHandles } from './sets.js';
-import { openSnapshot, readLists } from './snapshot.js';
+import { openSnapshot, readTable } from './snapshot.js';
 
 /**
- * @typedef {import('./snapshot.js').Member} Member
- * @typedef {{ nodes: readonly Member[], toTry: readonly Member[] }} ReadSet
+ * @typedef {import('./read-sets.js').ReadSet} ReadSet
  */
 
 /** The ring has no node for this key: it is not founded yet. */
@@ -71,13 +71,19 @@ export class Table {
   #hash;
   #shift;
   #byHandle;
+  #reads;
+  /** @type {import('./snapshot.js').Opened | null} */
+  #opened = null;
   /** @type {ReadSet[]} */
   #sets;
   /** @type {import('../index.js').Placement | undefined} */
   #placement;
 
-  /** @param {import('./messages.js').SnapshotBytes} message @param {import('./snapshot.js').Snapshot} snapshot */
-  constructor(message, snapshot) {
+  /**
+   * @param {import('./messages.js').SnapshotBytes} message @param {import('./snapshot.js').Snapshot} snapshot
+   * @param {Table | null} previous its read sets are reused; no closure here may capture it
+   */
+  constructor(message, snapshot, previous = null) {
     this.message = message;
     this.snapshot = snapshot;
     const { generation, epoch } = snapshot;
@@ -87,20 +93,22 @@ export class Table {
     // The slot is the top bits of a hash, at most 20, so of its high word.
     this.#shift = 32 - snapshot.slotBits;
     this.#byHandle = new Map(snapshot.members.map((member) => [member.handle, member]));
-    const made = new Map();
-    this.#sets = readLists(snapshot).map((list) => {
-      if (!made.has(list)) made.set(list, readSet(list.map((handle) => this.#byHandle.get(handle))));
-      return made.get(list);
-    });
+    this.#reads = readTable(snapshot);
+    const resolved = previous && { reads: previous.#reads, byHandle: previous.#byHandle, sets: previous.#sets };
+    this.#sets = resolveReadSets(this.#reads, this.#byHandle, resolved);
   }
 
   /**
    * Checks a decoded `SnapshotBytes` and compiles it; throws `Refused`.
    *
    * @param {import('./messages.js').SnapshotBytes} message @param {import('./snapshot.js').Expect} expect
+   * @param {Table | null} previous what it shares with `message` is not hashed, decoded or checked again
    */
-  static open(message, expect) {
-    return new Table(message, openSnapshot(message, expect));
+  static open(message, expect, previous = null) {
+    const opened = openSnapshot(message, expect, previous && previous.#opened);
+    const table = new Table(message, opened.snapshot, previous);
+    table.#opened = opened;
+    return table;
   }
 
   /** This epoch's strategy and tokens, decoded on first use; throws `Refused`. */
@@ -148,11 +156,4 @@ export class Table {
     }
     return new Lookup(set, this, hi, lo, slot);
   }
-}
-
-/** @param {Member[]} nodes @returns {ReadSet} */
-function readSet(nodes) {
-  // Those marked down last. Nobody is left out: only the snapshot says who is asked.
-  const toTry = [...nodes.filter((node) => node.up), ...nodes.filter((node) => !node.up)];
-  return Object.freeze({ nodes: Object.freeze(nodes), toTry: Object.freeze(toTry) });
 }

@@ -158,7 +158,7 @@ function extend(into, field, reader, wire) {
     if (into.length >= field.most) {
       throw new Malformed(`field ${field.name} with more than ${field.most} elements`);
     }
-    into.push(element(field, from, packed ? VARINT : wire));
+    into.push(packed ? number(field, from) : element(field, from, wire));
   } while (packed);
 }
 
@@ -243,9 +243,13 @@ class Writer {
 
   /** @param {number | bigint | boolean} value not negative */
   number(value) {
-    let rest = typeof value === 'bigint' ? value : BigInt(value);
-    for (; rest > 0x7fn; rest >>= 7n) this.#pending.push(Number(rest & 0x7fn) | 0x80);
-    this.#pending.push(Number(rest));
+    let rest = value;
+    // A BigInt for each slot of a target would cost more than the rest of its epoch.
+    if (rest > 0xffffffff) {
+      for (rest = BigInt(rest); rest > 0xffffffffn; rest >>= 7n) this.#pending.push(Number(rest & 0x7fn) | 0x80);
+    }
+    for (rest = Number(rest); rest > 0x7f; rest >>>= 7) this.#pending.push((rest & 0x7f) | 0x80);
+    this.#pending.push(rest);
   }
 
   bytes(raw) {
