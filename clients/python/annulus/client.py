@@ -1,5 +1,7 @@
 """The client: one thread that watches, one reference that lookups read."""
 
+import itertools
+import operator
 import os
 import random
 import threading
@@ -96,6 +98,11 @@ def difference(before: Optional[Table], after: Table) -> Change:
     def names(table: Table, slot: int) -> List[str]:
         return [member.node_id for member in table.lists[slot * len(table.lists) // count]]
 
+    slots: Sequence[int] = range(count)
+    if len(before.lists) == len(after.lists):
+        # A table shares the lists that did not change with the one before it.
+        slots = list(itertools.compress(slots, map(operator.is_not, before.lists, after.lists)))
+
     def altered(node: str) -> bool:
         return new[node] != old[node] or before.services.get(node) != after.services.get(node)
 
@@ -105,7 +112,7 @@ def difference(before: Optional[Table], after: Table) -> Change:
         tuple(node for node in new if node not in old),
         tuple(node for node in old if node not in new),
         tuple(node for node in new if node in old and altered(node)),
-        tuple(slot for slot in range(count) if names(before, slot) != names(after, slot)),
+        tuple(slot for slot in slots if names(before, slot) != names(after, slot)),
     )
 
 
@@ -390,7 +397,8 @@ class Client:
         when it was known to be the newest; ``None`` where the server has not said."""
         held = self._table
         place = None if held is None else held.place
-        table = Table.open(message, Expect(self._cluster_id, self._ring, place))
+        expect = Expect(self._cluster_id, self._ring, place)
+        table = Table.open(message, expect) if held is None else held._next(message, expect)
         with self._changed:
             self._table = table
             self._cluster_id = table.snapshot.cluster_id

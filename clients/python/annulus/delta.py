@@ -45,7 +45,7 @@ def apply(
     if header["transition"] is None:
         _need(delta["target"] is None, "a target without its transition")
     else:
-        sections += _target(snapshot, delta, header["transition"])
+        sections += _target(base["sections"], snapshot, delta, header["transition"])
     return {"format": delta["format"], "checksum": delta["checksum"], "sections": sections}
 
 
@@ -55,6 +55,8 @@ def _rises(names: Sequence[str]) -> bool:
 
 def _members(base: Sequence[bytes], snapshot: Snapshot, delta: Dict[str, Any]) -> List[bytes]:
     """The base's without those that are gone, with those that are new or differ, by node id."""
+    if not delta["members"] and not delta["removed"]:
+        return list(base[1 : 1 + len(snapshot.members)])
     try:
         new = [messages.MEMBER_SECTION.decode(raw)["node_id"] for raw in delta["members"]]
     except Malformed:
@@ -108,18 +110,20 @@ def _slots(base: Sequence[bytes], snapshot: Snapshot, delta: Dict[str, Any]) -> 
     return sections
 
 
-def _target(snapshot: Snapshot, delta: Dict[str, Any], header: Dict[str, Any]) -> List[bytes]:
+def _target(
+    base: Sequence[bytes], snapshot: Snapshot, delta: Dict[str, Any], header: Dict[str, Any]
+) -> List[bytes]:
     new = header["replication"]
     rf = snapshot.replication.rf if new is None else new["rf"]
     _need(1 <= rf <= MAX_RF, "an invalid replication factor")
-    if delta["target"] is not None:
-        slots, flat = _pairs(delta["target"], rf, 1 << snapshot.slot_bits)
-    else:
+    count = 1 << snapshot.slot_bits
+    if delta["target"] is None:
         old = snapshot.transition
         _need(old is not None, "a transition without its target")
         same = (old.replication or snapshot.replication).rf == rf
         _need(same, "another rf than its base has, without the lists")
-        slots, flat = list(old.slots), old.flat
+        return list(base[1 + len(snapshot.members) + -(-count // SLOTS_PER_SECTION) :])
+    slots, flat = _pairs(delta["target"], rf, count)
     sections = []
     for at in range(0, len(slots), SLOTS_PER_SECTION):
         chunk = slots[at : at + SLOTS_PER_SECTION]

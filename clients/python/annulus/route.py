@@ -53,14 +53,24 @@ def key_bytes(key: Key) -> bytes:
     raise TypeError(f"a key is str or bytes, not {type(key).__name__}")
 
 
-def decode_services(members: Sequence[bytes]) -> Mapping[str, str]:
-    """The service addresses in verified member sections; raises ``Refused``."""
+def decode_services(
+    members: Sequence[bytes], known: Mapping[bytes, tuple[str, str]] | None = None
+) -> Mapping[str, str]:
+    """The service addresses in verified member sections; raises ``Refused``.
+
+    ``known`` has the node ID and service, or "", of sections that were checked before.
+    """
     services = {}
-    for at, member in enumerate(map(messages.MEMBER_SECTION.decode, members), 1):
-        if service := member["service"]:
-            if not endpoint_is_good(service):
+    for at, section in enumerate(members, 1):
+        if known and section in known:
+            node_id, service = known[section]
+        else:
+            member = messages.MEMBER_SECTION.decode(section)
+            node_id, service = member["node_id"], member["service"]
+            if service and not endpoint_is_good(service):
                 raise Refused("malformed", f"section {at}: service is not host:port")
-            services[member["node_id"]] = service
+        if service:
+            services[node_id] = service
     return MappingProxyType(services)
 
 

@@ -4,15 +4,18 @@
 cluster, ring, newer than what is held, predecessor; then the rest is decoded; then it is asked
 whether it makes sense. Before the checksum holds, no byte of a section is interpreted. Bytes are
 hashed as they were sent, and nobody encodes again to verify.
+
+A section that the previous snapshot had too keeps the digest and the value that it had there, and its
+lists are checked again only if a handle is gone.
 """
 
 import hashlib
 import re
 import struct
 from array import array
-from typing import Any, Dict, List, NamedTuple, Optional, Sequence, Tuple
+from typing import Any, Dict, List, NamedTuple, Optional, Sequence, Set, Tuple
 
-from . import hashes, messages
+from . import hashes, messages, rows
 from .messages import MAX_MEMBERS, MAX_RF, MAX_SLOT_BITS, SLOTS_PER_SECTION
 from .packing import NONE, Damage, unpack
 from .refused import Refused
@@ -70,7 +73,7 @@ class Transition(NamedTuple):
     id: int
     # A number of `messages.STEPS`.
     step: int
-    # Sorted, each once.
+    # Sorted, each once. Unless the replication changes, a slot that has its new list is left out.
     slots: Sequence[int]
     # replication.rf (or the snapshot's rf) handles per changed slot.
     flat: "array[int]"
@@ -115,32 +118,78 @@ class Expect(NamedTuple):
     held: Optional[EpochRef]
 
 
+class _Opened(NamedTuple):
+    """A verified snapshot, with what the next one can reuse. It must never refer to its own base, or
+    every epoch would stay in memory."""
+
+    snapshot: Snapshot
+    sections: Sequence[bytes]
+    # Each section's length and SHA-256.
+    digests: List[bytes]
+    # By handle, the members whose state is unknown to this version.
+    strangers: Dict[int, Member]
+    handles: Set[int]
+    # The transition as it was published, which may list finished slots.
+    target: Optional[Transition]
+
+
 def checksum(format: int, sections: Sequence[bytes]) -> bytes:
     """SHA-256 over the domain tag, the format, the number of sections, then length and SHA-256 of
     each. Numbers are big-endian: format and count in 4 bytes, lengths in 8."""
-    whole = hashlib.sha256(_DOMAIN)
-    whole.update(struct.pack(">II", format, len(sections)))
-    for section in sections:
-        whole.update(struct.pack(">Q", len(section)))
-        whole.update(hashlib.sha256(section).digest())
-    return whole.digest()
+    return _checksum(format, [_digest(section) for section in sections])
+
+
+def _digest(section: bytes) -> bytes:
+    return struct.pack(">Q", len(section)) + hashlib.sha256(section).digest()
+
+
+def _checksum(format: int, digests: List[bytes]) -> bytes:
+    return hashlib.sha256(_DOMAIN + struct.pack(">II", format, len(digests)) + b"".join(digests)).digest()
 
 
 def open_snapshot(message: Dict[str, Any], expect: Expect) -> Snapshot:
     """The snapshot in a decoded ``SnapshotBytes``; raises ``Refused``. O(bytes + slots x rf)."""
-    header = verify(message, expect)
-    snapshot = _decode(message["sections"], header)
-    _check(snapshot)
-    return snapshot
+    return _open(message, expect, None).snapshot
+
+
+def _open(message: Dict[str, Any], expect: Expect, base: Optional[_Opened]) -> _Opened:
+    """As ``open_snapshot``, but sections of ``base`` are only copied. The result is the same with any."""
+    header, digests = _verify(message, expect, base)
+    published, strangers = _decode(message["sections"], header, base)
+    changed = None
+    if base is not None and _has_shape(base.snapshot, published.slot_bits, published.replication.rf):
+        changed = rows.differing(base.snapshot.flat, published.flat, published.replication.rf)
+    handles = _check(published, base, changed)
+    snapshot = _without_finished_slots(published, base, changed)
+    return _Opened(snapshot, message["sections"], digests, strangers, handles, published.transition)
+
+
+def _has_shape(snapshot: Snapshot, slot_bits: int, rf: int) -> bool:
+    return (snapshot.slot_bits, snapshot.replication.rf) == (slot_bits, rf)
+
+
+def _has_target_of(base: Optional[_Opened], transition: Transition) -> bool:
+    return base is not None and base.target is not None and base.target.flat is transition.flat
 
 
 def verify(message: Dict[str, Any], expect: Expect) -> Dict[str, Any]:
     """The checks that need the header alone; answers it."""
+    return _verify(message, expect, None)[0]
+
+
+def _verify(
+    message: Dict[str, Any], expect: Expect, base: Optional[_Opened]
+) -> Tuple[Dict[str, Any], List[bytes]]:
     sections = message["sections"]
     size = sum(map(len, sections))
     if not size or size > messages.MAX_MESSAGE_BYTES or len(sections) > messages.MAX_SECTIONS:
         raise Refused("length", "%d bytes in %d sections" % (size, len(sections)))
-    found = checksum(message["format"], sections)
+    if base is None:
+        digests = [_digest(section) for section in sections]
+    else:
+        kept = dict(zip(base.sections, base.digests))
+        digests = [kept.get(section) or _digest(section) for section in sections]
+    found = _checksum(message["format"], digests)
     if found != message["checksum"]:
         told = message["checksum"].hex() or "nothing"
         raise Refused("checksum", "sections hash to %s, the message says %s" % (found.hex(), told))
@@ -158,7 +207,7 @@ def verify(message: Dict[str, Any], expect: Expect) -> Dict[str, Any]:
         raise Refused("ring", told % (header["ring"], expect.ring))
     if expect.held is not None:
         _newer(header, found, expect.held)
-    return header
+    return header, digests
 
 
 def _format(found: int) -> None:
@@ -220,7 +269,9 @@ def _replication(message: Dict[str, Any]) -> Replication:
     return Replication(message["rf"], message["w"], message["r"])
 
 
-def _decode(sections: Sequence[bytes], header: Dict[str, Any]) -> Snapshot:
+def _decode(
+    sections: Sequence[bytes], header: Dict[str, Any], base: Optional[_Opened]
+) -> Tuple[Snapshot, Dict[int, Member]]:
     epoch = header["epoch"]
     if header["layout"] != messages.LAYOUT_SLOTS:
         told = "epoch %d: layout %d is unknown to this version; upgrade this package"
@@ -235,21 +286,25 @@ def _decode(sections: Sequence[bytes], header: Dict[str, Any]) -> Snapshot:
     _need(1 <= slot_bits <= MAX_SLOT_BITS, 0, "slot_bits is %d" % slot_bits)
     count = header["member_count"]
     _need(count <= MAX_MEMBERS and count < len(sections), 0, "more members than sections")
-    found = [_member(sections, at) for at in range(1, count + 1)]
-    members = tuple(member for member, _ in found)
-    strangers = {member.handle: member for member, known in found if not known}
+    members, strangers = _members(sections, count, base)
 
-    at, slot_count = count + 1, 1 << slot_bits
-    flat = array("H")
-    for first in range(0, slot_count, SLOTS_PER_SECTION):
-        found = _section(messages.SLOT_SECTION, sections, at)
-        expected = (first, min(SLOTS_PER_SECTION, slot_count - first))
-        _need((found["first"], found["count"]) == expected, at, "not the slots expected here")
-        flat.extend(_unpack(at, found, replication.rf, expected[1]))
+    at, slot_count, rf = count + 1, 1 << slot_bits, replication.rf
+    # The base's slot and target sections, which count only at their own place behind the members.
+    kept: Sequence[bytes] = []
+    if base is not None and _has_shape(base.snapshot, slot_bits, rf):
+        kept = base.sections[1 + len(base.snapshot.members) :]
+    flat = base.snapshot.flat[:] if kept else array("H")
+    for index, first in enumerate(range(0, slot_count, SLOTS_PER_SECTION)):
+        if not kept or at >= len(sections) or sections[at] != kept[index]:
+            found = _section(messages.SLOT_SECTION, sections, at)
+            expected = (first, min(SLOTS_PER_SECTION, slot_count - first))
+            _need((found["first"], found["count"]) == expected, at, "not the slots expected here")
+            flat[first * rf : (first + expected[1]) * rf] = _unpack(at, found, rf, expected[1])
         at += 1
     transition = None
     if header["transition"] is not None:
-        transition, at = _transition(sections, at, header["transition"], replication, slot_count)
+        target = base.target if kept and sections[at:] == kept[at - count - 1 :] else None
+        transition, at = _transition(sections, at, header["transition"], replication, slot_count, target)
     _need(at == len(sections), at, "nothing belongs here")
     _need(name_is_good(header["ring"]), 0, "ring is not a valid name")
     snapshot = Snapshot(
@@ -269,7 +324,29 @@ def _decode(sections: Sequence[bytes], header: Dict[str, Any]) -> Snapshot:
         transition=transition,
     )
     _strangers_serve_nothing(snapshot, strangers)
-    return snapshot
+    return snapshot, strangers
+
+
+def _members(
+    sections: Sequence[bytes], count: int, base: Optional[_Opened]
+) -> Tuple[Tuple[Member, ...], Dict[int, Member]]:
+    """The members, and by handle those whose state is unknown here."""
+    if base is not None:
+        before = base.sections[1 : 1 + len(base.snapshot.members)]
+        if before == sections[1 : 1 + count]:
+            return base.snapshot.members, base.strangers
+        kept = dict(zip(before, base.snapshot.members))
+    members, strangers = [], {}
+    for at in range(1, count + 1):
+        member = None if base is None else kept.get(sections[at])
+        if member is None:
+            member, known = _member(sections, at)
+        else:
+            known = member.handle not in base.strangers
+        members.append(member)
+        if not known:
+            strangers[member.handle] = member
+    return tuple(members), strangers
 
 
 def _unpack(at: int, found: Dict[str, Any], rf: int, lists: int) -> "array[int]":
@@ -311,12 +388,15 @@ def _transition(
     header: Dict[str, Any],
     replication: Replication,
     slot_count: int,
+    kept: Optional[Transition],
 ) -> Tuple[Transition, int]:
-    """The transition, and the place behind its sections."""
+    """The transition, and the place behind its sections. ``kept`` is the base's, if it had the same."""
     _need(header["step"] in messages.STEPS, 0, "step is %d" % header["step"])
     new = None if header["replication"] is None else _replication(header["replication"])
     changed = header["changed_slots"]
     _need(changed <= slot_count, 0, "more changed slots than slots")
+    if kept is not None and (len(kept.slots), len(kept.flat)) == (changed, changed * (new or replication).rf):
+        return Transition(header["id"], header["step"], kept.slots, kept.flat, new), len(sections)
     slots: List[int] = []
     flat = array("H")
     while len(slots) < changed:
@@ -327,6 +407,36 @@ def _transition(
         flat.extend(_unpack(at, found, (new or replication).rf, count))
         at += 1
     return Transition(header["id"], header["step"], slots, flat, new), at
+
+
+def _without_finished_slots(
+    snapshot: Snapshot, base: Optional[_Opened], changed: Optional[List[int]]
+) -> Snapshot:
+    """Servers leave finished slots in a large target, so that they need not send it again. Those slots no
+    longer move. A change of replication concerns every slot, even one that keeps its list."""
+    transition, rf = snapshot.transition, snapshot.replication.rf
+    if transition is None or transition.replication is not None:
+        return snapshot
+    target = (transition.slots, transition.flat)
+    if _has_target_of(base, transition) and base.target.replication is None:
+        earlier = base.snapshot.transition
+        slots, flat = rows.still_unfinished(snapshot.flat, rf, target, (earlier.slots, earlier.flat), changed)
+    else:
+        slots, flat = rows.unfinished(snapshot.flat, rf, *target)
+    return snapshot._replace(transition=transition._replace(slots=slots, flat=flat))
+
+
+def _read_table(snapshot: Snapshot) -> "Tuple[array[int], int]":
+    """``read_lists`` of a checked snapshot as a flat table, and its rf."""
+    transition, rf = snapshot.transition, snapshot.replication.rf
+    if transition is None or transition.step != messages.SWITCHED:
+        return snapshot.flat, rf
+    if transition.replication is not None:
+        return transition.flat, transition.replication.rf
+    flat = snapshot.flat[:]
+    for at, slot in enumerate(transition.slots):
+        flat[slot * rf : slot * rf + rf] = transition.flat[at * rf : at * rf + rf]
+    return flat, rf
 
 
 def read_lists(snapshot: Snapshot) -> Tuple[Tuple[int, ...], ...]:
@@ -357,11 +467,13 @@ def _lists(flat: "array[int]", rf: int) -> List[Tuple[int, ...]]:
 def _strangers_serve_nothing(snapshot: Snapshot, strangers: Dict[int, Member]) -> None:
     """A member in a state that is unknown to this version counts as not serving, so no read set may name
     it: a client must not route around a member by its own opinion."""
+    if not strangers:
+        return
     # A target may name slots out of bounds until `_check` has seen it.
     bound = snapshot.transition is None or all(
         slot < 1 << snapshot.slot_bits for slot in snapshot.transition.slots
     )
-    if not strangers or not bound:
+    if not bound:
         return
     for slot, handles in enumerate(read_lists(snapshot)):
         for handle in handles:
@@ -372,9 +484,10 @@ def _strangers_serve_nothing(snapshot: Snapshot, strangers: Dict[int, Member]) -
                 )
 
 
-def _check(snapshot: Snapshot) -> None:
+def _check(snapshot: Snapshot, base: Optional[_Opened], changed: Optional[List[int]]) -> Set[int]:
     """Whether it makes sense: sorted, unique, known members, within bounds. It does not judge
-    quorums: w and r that may lose a write are the operator's choice."""
+    quorums: w and r that may lose a write are the operator's choice. ``changed``: the slots that differ
+    from the base's, if it has as many. Answers the members' handles."""
 
     def need(holds: bool, what: str) -> None:
         if not holds:
@@ -382,14 +495,19 @@ def _check(snapshot: Snapshot) -> None:
 
     need(snapshot.epoch > 0, "epoch 0 is never published")
     need(_quorums_fit(snapshot.replication), "w and r are 1 to rf")
-    before, known = "", set()
-    for member in snapshot.members:
-        # Names are ASCII, so text compares as bytes do.
-        need(before < member.node_id, "member %s out of order or twice" % member.node_id)
-        before = member.node_id
-        taken = member.handle == NONE or member.handle in known
-        need(not taken, "member %s has a taken or reserved handle" % member.node_id)
-        known.add(member.handle)
+    if base is not None and snapshot.members is base.snapshot.members:
+        known, all_stay = base.handles, True
+    else:
+        before, known = "", set()
+        for member in snapshot.members:
+            # Names are ASCII, so text compares as bytes do.
+            need(before < member.node_id, "member %s out of order or twice" % member.node_id)
+            before = member.node_id
+            taken = member.handle == NONE or member.handle in known
+            need(not taken, "member %s has a taken or reserved handle" % member.node_id)
+            known.add(member.handle)
+        # Once a handle is gone, even a list that did not change may be wrong.
+        all_stay = base is not None and known >= base.handles
 
     def lists_make_sense(slots: Sequence[int], lists: Sequence[Tuple[int, ...]]) -> None:
         good = set()
@@ -401,15 +519,20 @@ def _check(snapshot: Snapshot) -> None:
             need(len(set(handles)) == len(handles), "slot %d names a handle twice" % slot)
             good.add(id(handles))
 
-    slot_count = 1 << snapshot.slot_bits
-    lists_make_sense(range(slot_count), _lists(snapshot.flat, snapshot.replication.rf))
+    slot_count, rf = 1 << snapshot.slot_bits, snapshot.replication.rf
+    if all_stay and changed is not None:
+        lists_make_sense(changed, _lists(rows.pick(snapshot.flat, rf, changed), rf))
+    else:
+        lists_make_sense(range(slot_count), _lists(snapshot.flat, rf))
     transition = snapshot.transition
     if transition is None:
-        return
+        return known
     new = transition.replication
     if new is not None:
         need(_quorums_fit(new), "w and r of the new lists are 1 to their rf")
         need(len(transition.slots) == slot_count, "another replication, and not every slot changes")
+    if all_stay and _has_target_of(base, transition):
+        return known
     previous = -1
     for slot in transition.slots:
         need(previous < slot < slot_count, "changed slot %d is out of order or bounds" % slot)
@@ -418,6 +541,7 @@ def _check(snapshot: Snapshot) -> None:
     for slot, handles in zip(transition.slots, lists):
         need(bool(handles), "changed slot %d has an empty new list" % slot)
     lists_make_sense(transition.slots, lists)
+    return known
 
 
 def _quorums_fit(replication: Replication) -> bool:

@@ -2,10 +2,11 @@
 
 from typing import Any, Dict, NamedTuple, Optional, Tuple
 
-from . import hashes
+from . import hashes, rows
+from .packing import NONE
 from .placement import Placement, Token, decode_placement, next_token
 from .route import Key, Route, decode_services, key_bytes, locate
-from .snapshot import EpochRef, Expect, Member, Snapshot, open_snapshot, read_lists
+from .snapshot import EpochRef, Expect, Member, Snapshot, _open, _Opened, _read_table
 
 _M64 = (1 << 64) - 1
 # Skips the Python-level constructor of a NamedTuple.
@@ -47,24 +48,58 @@ class Table:
     """A verified snapshot, its bytes and its read lists. O(slots x rf) to make."""
 
     def __init__(self, message: Dict[str, Any], snapshot: Snapshot):
+        self._build(message, snapshot, None)
+
+    def _build(self, message: Dict[str, Any], snapshot: Snapshot, previous: Optional["Table"]) -> None:
         self.message = message
         self.snapshot = snapshot
         self.place = EpochRef(snapshot.generation, snapshot.epoch, message["checksum"])
-        # Service addresses by node ID. Members without one are absent.
-        self.services = decode_services(message["sections"][1 : 1 + len(snapshot.members)])
+        if previous is not None and previous.snapshot.members is snapshot.members:
+            self.services, self._by_handle = previous.services, previous._by_handle
+        else:
+            sections = message["sections"][1 : 1 + len(snapshot.members)]
+            # Service addresses by node ID. Members without one are absent.
+            self.services = decode_services(sections, previous and previous._services_by_section())
+            self._by_handle = {member.handle: member for member in snapshot.members}
         self._hash, self._seed = hashes.key_first(snapshot.hash), snapshot.seed
         self._generation, self._epoch = snapshot.generation, snapshot.epoch
         self._slot_bits = snapshot.slot_bits
         self._shift = 64 - snapshot.slot_bits
-        by_handle = self._by_handle = {member.handle: member for member in snapshot.members}
-        made: Dict[Tuple[int, ...], Tuple[Member, ...]] = {}
-        lists = []
-        for handles in read_lists(snapshot):
-            if handles not in made:
-                made[handles] = tuple(by_handle[handle] for handle in handles)
-            lists.append(made[handles])
-        self.lists = tuple(lists)
+        self._reads, self._read_rf = _read_table(snapshot)
+        self.lists = self._resolve(previous)
         self._placement: Optional[Placement] = None
+        self._opened: Optional[_Opened] = None
+
+    def _services_by_section(self) -> Dict[bytes, Tuple[str, str]]:
+        return {
+            section: (member.node_id, self.services.get(member.node_id, ""))
+            for section, member in zip(self.message["sections"][1:], self.snapshot.members)
+        }
+
+    def _resolve(self, previous: Optional["Table"]) -> Tuple[Tuple[Member, ...], ...]:
+        """The read lists. A slot keeps the previous one if it has the same handles and members."""
+        reads, rf, by_handle = self._reads, self._read_rf, self._by_handle
+        if previous is not None and (previous._read_rf, len(previous._reads)) == (rf, len(reads)):
+            outdated = set(rows.differing(previous._reads, reads, rf))
+            if by_handle is not previous._by_handle:
+                before = previous._by_handle
+                altered = {h for h, member in by_handle.items() if before.get(h, member) is not member}
+                outdated |= rows.naming(reads, rf, altered)
+            if not outdated:
+                return previous.lists
+            lists = list(previous.lists)
+        else:
+            outdated = range(len(reads) // rf)
+            lists = [()] * len(outdated)
+        # Equal lists are one object. The index is not kept, because it would grow with each epoch.
+        made: Dict[bytes, Tuple[Member, ...]] = {}
+        for slot in outdated:
+            handles = reads[slot * rf : slot * rf + rf]
+            key = handles.tobytes()
+            if key not in made:
+                made[key] = tuple([by_handle[handle] for handle in handles if handle != NONE])
+            lists[slot] = made[key]
+        return tuple(lists)
 
     def __reduce__(self) -> Tuple[Any, ...]:
         return Table, (self.message, self.snapshot)
@@ -72,7 +107,18 @@ class Table:
     @classmethod
     def open(cls, message: Dict[str, Any], expect: Expect) -> "Table":
         """Checks a decoded ``SnapshotBytes`` and compiles it; raises ``Refused``."""
-        return cls(message, open_snapshot(message, expect))
+        opened = _open(message, expect, None)
+        table = cls(message, opened.snapshot)
+        table._opened = opened
+        return table
+
+    def _next(self, message: Dict[str, Any], expect: Expect) -> "Table":
+        """As ``open``, but what ``message`` shares with this table is not decoded or checked again."""
+        opened = _open(message, expect, self._opened)
+        table = object.__new__(Table)
+        table._build(message, opened.snapshot, self)
+        table._opened = opened
+        return table
 
     @property
     def placement(self) -> Placement:
