@@ -50,7 +50,7 @@ func diff(before, after *Table) Change {
 		}
 	}
 	slots := max(before.Slots(), after.Slots())
-	sameNode := func(a, b *Member) bool { return a.NodeID == b.NodeID }
+	sameNode := func(a, b *Member) bool { return a == b || a.NodeID == b.NodeID }
 	for slot := range slots {
 		from, to := before.ReadSet(slot/(slots/before.Slots())), after.ReadSet(slot/(slots/after.Slots()))
 		if !slices.EqualFunc(from, to, sameNode) {

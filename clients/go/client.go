@@ -247,7 +247,7 @@ func (c *Client) apply(message *annulusv1.SnapshotBytes, source string, confirme
 	if err != nil {
 		return err
 	}
-	table := newTable(s)
+	table := newTable(s, c.table.Load())
 	c.clusterID = s.Header.ClusterId
 	c.mu.Lock()
 	defer c.mu.Unlock()

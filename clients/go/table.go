@@ -83,6 +83,8 @@ type Table struct {
 	// readers holds each slot's read set, padded with nil to stride members.
 	readers []*Member
 	stride  int
+	// readSets holds the handles that readers was resolved from.
+	readSets snapshot.Lists
 
 	members   []*Member
 	byHandle  map[uint16]*Member
@@ -90,30 +92,59 @@ type Table struct {
 	placement func() (*Placement, error)
 }
 
-func newTable(s *snapshot.Snapshot) *Table {
+// newTable reuses the members and read sets of previous, which may be nil.
+func newTable(s *snapshot.Snapshot, previous *Table) *Table {
+	readSets := s.ReadSets()
 	t := &Table{
 		hasher:    s.Hasher,
 		shift:     64 - s.Header.SlotBits,
-		owners:    make([]*Member, s.Slots.Len()),
-		stride:    max(s.Slots.RF, s.Target.RF),
-		byHandle:  make(map[uint16]*Member, len(s.Members)),
+		stride:    readSets.RF,
+		readSets:  readSets,
 		snapshot:  s,
 		placement: sync.OnceValues(func() (*Placement, error) { return newPlacement(s) }),
 	}
-	for _, section := range s.Members {
-		member := newMember(section)
+	if previous == nil || previous.stride != t.stride || previous.Slots() != readSets.Len() {
+		previous = &Table{snapshot: &snapshot.Snapshot{}}
+		t.owners, t.readers = make([]*Member, readSets.Len()), make([]*Member, len(readSets.Handles))
+	} else {
+		t.owners, t.readers = slices.Clone(previous.owners), slices.Clone(previous.readers)
+	}
+	isAltered, before := t.resolveMembers(previous), previous.readSets.Handles
+	for i, handle := range readSets.Handles {
+		if before == nil || handle != before[i] || isAltered[handle] {
+			t.readers[i] = t.byHandle[handle]
+			if i%t.stride == 0 {
+				t.owners[i/t.stride] = t.readers[i]
+			}
+		}
+	}
+	return t
+}
+
+// resolveMembers sets members and byHandle, and returns by handle whether a member is not that of previous.
+func (t *Table) resolveMembers(previous *Table) (isAltered *[snapshot.Missing + 1]bool) {
+	isAltered = new([snapshot.Missing + 1]bool)
+	sections, before := t.snapshot.Members, previous.snapshot.Members
+	if slices.Equal(sections, before) {
+		t.members, t.byHandle = previous.members, previous.byHandle
+		return isAltered
+	}
+	t.byHandle = make(map[uint16]*Member, len(sections))
+	at := 0
+	for _, section := range sections {
+		for at < len(before) && before[at].NodeId < section.NodeId {
+			at++
+		}
+		var member *Member
+		if at < len(before) && before[at] == section {
+			member = previous.members[at]
+		} else {
+			member, isAltered[section.Handle] = newMember(section), true
+		}
 		t.members = append(t.members, member)
 		t.byHandle[uint16(section.Handle)] = member
 	}
-	t.readers = make([]*Member, len(t.owners)*t.stride)
-	for slot := range t.owners {
-		handles, _ := s.ReadSet(slot)
-		for i, handle := range handles {
-			t.readers[slot*t.stride+i] = t.byHandle[handle]
-		}
-		t.owners[slot] = t.readers[slot*t.stride]
-	}
-	return t
+	return isAltered
 }
 
 // Lookup returns the nodes that serve key, or [ErrNoOwner]. It does not allocate.
@@ -196,11 +227,12 @@ func (t *Table) ReadSet(slot int) []*Member {
 // WriteSet returns the nodes that must receive a slot's writes: during a move, the old replicas and then
 // the incoming ones. It allocates only for a moving slot, and is otherwise like [Table.ReadSet].
 func (t *Table) WriteSet(slot int) (set []*Member) {
-	target, moving := t.snapshot.TargetOf(slot)
-	if !moving || t.snapshot.Step() < snapshot.StepWriting {
+	current := t.snapshot.Slots.At(slot)
+	target, listed := t.snapshot.TargetOf(slot)
+	if !listed || t.snapshot.Step() < snapshot.StepWriting || slices.Equal(current, target) {
 		return t.ReadSet(slot)
 	}
-	for _, handle := range slices.Concat(t.snapshot.Slots.At(slot), target) {
+	for _, handle := range slices.Concat(current, target) {
 		if member := t.byHandle[handle]; !slices.Contains(set, member) {
 			set = append(set, member)
 		}

@@ -125,7 +125,7 @@ func snapshotsByName() map[string]vector {
 }
 
 func open(message *annulusv1.SnapshotBytes, ring string) *Table {
-	return newTable(must(snapshot.Open(message, snapshot.Expect{Ring: ring})))
+	return newTable(must(snapshot.Open(message, snapshot.Expect{Ring: ring})), nil)
 }
 
 func applyDelta(base *snapshot.Snapshot, encoded []byte) (*annulusv1.SnapshotBytes, error) {

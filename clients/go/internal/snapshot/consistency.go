@@ -36,14 +36,7 @@ func (s *Snapshot) checkStates() error {
 	return nil
 }
 
-func (s *Snapshot) checkConsistency() error {
-	if err := s.inconsistency(); err != nil {
-		return Sense.Errorf("epoch %d: %v", s.Header.Epoch, err)
-	}
-	return nil
-}
-
-func (s *Snapshot) inconsistency() error {
+func (s *Snapshot) inconsistency(reuse reuse) error {
 	header, next := s.Header, s.Header.Transition.GetReplication()
 	switch {
 	case header.Epoch == 0:
@@ -63,10 +56,22 @@ func (s *Snapshot) inconsistency() error {
 		}
 		isMember[member.Handle] = true
 	}
-	for slot := range s.Slots.Len() {
-		if err := checkSet(s.Slots.At(slot), isMember); err != nil {
-			return fmt.Errorf("slot %d: %w", slot, err)
+	// Once a handle is gone, even a set that did not change may be wrong.
+	isGone := func(member *annulusv1.MemberSection) bool { return !isMember[member.Handle] }
+	allStay := reuse.base != nil && !slices.ContainsFunc(reuse.base.Members, isGone)
+	for section := range sectionCount(s.Slots.Len()) {
+		if allStay && reuse.isInPlace(s, 1+len(s.Members)+section) {
+			continue
 		}
+		first := section * slotsPerSection
+		for slot := first; slot < min(first+slotsPerSection, s.Slots.Len()); slot++ {
+			if err := checkSet(s.Slots.At(slot), isMember); err != nil {
+				return fmt.Errorf("slot %d: %w", slot, err)
+			}
+		}
+	}
+	if allStay && reuse.hasTarget(s) {
+		return nil
 	}
 	for i, slot := range s.Changed {
 		if slot >= uint32(s.Slots.Len()) || i > 0 && s.Changed[i-1] >= slot {

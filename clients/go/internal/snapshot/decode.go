@@ -40,7 +40,7 @@ func unmarshalWithout(data []byte, message proto.Message, skip ...protowire.Numb
 	return proto.Unmarshal(kept, message)
 }
 
-func (s *Snapshot) decode() (err error) {
+func (s *Snapshot) decode(reuse reuse) (err error) {
 	header := s.Header
 	if header.Layout != annulusv1.LayoutKind_LAYOUT_KIND_SLOTS {
 		return UnknownLayout.Errorf("epoch %d has layout %d; upgrade the client", header.Epoch, header.Layout)
@@ -54,15 +54,27 @@ func (s *Snapshot) decode() (err error) {
 
 	s.Slots.RF, s.Target.RF = int(header.Rf), targetRF(header)
 	members, changed := int(header.MemberCount), int(header.Transition.GetChangedSlots())
-	firstTarget := 1 + members + sectionCount(1<<header.SlotBits)
+	firstTarget := s.firstTarget()
 	sections := s.Message.Sections
 	if expected := firstTarget + sectionCount(changed); len(sections) != expected {
 		return Malformed.Errorf("the snapshot has %d sections, expected %d", len(sections), expected)
 	}
-	for i := 1; i < len(sections); i++ {
+	s.Members = slices.Grow(s.Members, members)
+	s.Slots.Handles = make([]uint16, 0, s.Slots.RF<<header.SlotBits)
+	end := len(sections)
+	if reuse.hasTarget(s) {
+		s.Changed, s.Target, end = reuse.base.Changed, reuse.base.Target, firstTarget
+	}
+	for i := 1; i < end; i++ {
 		switch {
+		case i <= members && reuse.member(i) != nil:
+			s.Members = append(s.Members, reuse.member(i))
 		case i <= members:
 			err = s.addMember(sections[i])
+		case i < firstTarget && reuse.isInPlace(s, i):
+			first := s.Slots.Len()
+			kept := reuse.base.Slots.padded(first, min(first+slotsPerSection, 1<<header.SlotBits))
+			s.Slots.Handles = append(s.Slots.Handles, kept...)
 		case i < firstTarget:
 			err = s.addSlots(sections[i])
 		default:
@@ -73,6 +85,11 @@ func (s *Snapshot) decode() (err error) {
 		}
 	}
 	return nil
+}
+
+// firstTarget returns the index of the section that follows the slot table.
+func (s *Snapshot) firstTarget() int {
+	return 1 + int(s.Header.MemberCount) + sectionCount(1<<s.Header.SlotBits)
 }
 
 func sectionCount(slots int) int { return (slots + slotsPerSection - 1) / slotsPerSection }

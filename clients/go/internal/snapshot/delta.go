@@ -49,6 +49,9 @@ func (s *Snapshot) assemble(delta *annulusv1.Delta) ([][]byte, error) {
 }
 
 func (s *Snapshot) mergeMembers(delta *annulusv1.Delta) (sections [][]byte, err error) {
+	if len(delta.Members)+len(delta.Removed) == 0 {
+		return s.Message.Sections[1:][:len(s.Members)], nil
+	}
 	byNode := make(map[string][]byte, len(s.Members))
 	for i, member := range s.Members {
 		byNode[member.NodeId] = s.Message.Sections[1+i]
@@ -80,8 +83,8 @@ func (s *Snapshot) mergeSlots(delta *annulusv1.Delta) ([][]byte, error) {
 	table := Lists{RF: s.Slots.RF, Handles: slices.Clone(s.Slots.Handles)}
 	touched := make([]bool, sectionCount(table.Len()))
 	overlay := func(changed []uint32, sets Lists) {
-		for i, slot := range changed {
-			copy(table.padded(int(slot), int(slot)+1), sets.padded(i, i+1))
+		table.overlay(changed, sets)
+		for _, slot := range changed {
 			touched[slot/slotsPerSection] = true
 		}
 	}
@@ -122,7 +125,7 @@ func (s *Snapshot) mergeTarget(delta *annulusv1.Delta, header *annulusv1.Snapsho
 	case s.Header.Transition == nil || s.Target.RF != rf:
 		return nil, errors.New("a transition has no target")
 	}
-	return targetSections(s.Changed, s.Target), nil
+	return s.Message.Sections[s.firstTarget():], nil
 }
 
 func (s *Snapshot) decodePairs(pairs *annulusv1.SlotPairs, rf int) (changed []uint32, sets Lists, err error) {

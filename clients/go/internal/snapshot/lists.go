@@ -30,6 +30,13 @@ func (l Lists) At(i int) []uint16 {
 
 func (l Lists) padded(from, to int) []uint16 { return l.Handles[from*l.RF : to*l.RF] }
 
+// overlay replaces the sets at these indexes with sets of the same RF.
+func (l Lists) overlay(indexes []uint32, sets Lists) {
+	for i, index := range indexes {
+		copy(l.padded(int(index), int(index)+1), sets.padded(i, i+1))
+	}
+}
+
 // unpack appends count replica sets.
 func (l *Lists) unpack(data []byte, width uint32, count int) error {
 	if width < 1 || width > 16 {

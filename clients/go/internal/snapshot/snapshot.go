@@ -23,6 +23,7 @@ const (
 	slotsPerSection = 1024
 	maxMembers      = 10_000
 	maxWeight       = 1_000_000
+	digestSize      = 8 + sha256.Size
 	maxSections     = 1 + maxMembers + 2*(1<<MaxSlotBits)/slotsPerSection
 )
 
@@ -42,8 +43,12 @@ type Snapshot struct {
 	Hasher  keyhash.Hasher
 	Slots   Lists
 	// Changed holds the slots of the running transition in ascending order, and Target their new sets.
+	// Servers leave finished slots in a large target, so that they need not send it again.
 	Changed []uint32
 	Target  Lists
+
+	// digests holds the length and SHA-256 of each section, for the next snapshot to reuse.
+	digests []byte
 }
 
 // Expect is what a receiver requires of the next snapshot.
@@ -55,17 +60,22 @@ type Expect struct {
 	Held *Snapshot
 }
 
-// Open verifies and decodes a snapshot in O(bytes + slots x rf).
+// Open verifies and decodes a snapshot in O(bytes + slots x rf). It only copies the sections that [Apply]
+// passed on from the held snapshot, and the result is the same as without them.
 func Open(message *annulusv1.SnapshotBytes, expect Expect) (*Snapshot, error) {
-	header, err := verify(message, expect)
-	if err != nil {
+	s := &Snapshot{Message: message}
+	reuse := newReuse(expect.Held, message.GetSections())
+	if err := s.verify(expect, reuse); err != nil {
 		return nil, err
 	}
-	s := &Snapshot{Message: message, Header: header}
-	for _, step := range []func() error{s.decode, s.checkStates, s.checkConsistency} {
-		if err := step(); err != nil {
-			return nil, err
-		}
+	if err := s.decode(reuse); err != nil {
+		return nil, err
+	}
+	if err := s.checkStates(); err != nil {
+		return nil, err
+	}
+	if err := s.inconsistency(reuse); err != nil {
+		return nil, Sense.Errorf("epoch %d: %v", s.Header.Epoch, err)
 	}
 	return s, nil
 }
@@ -81,7 +91,8 @@ func (s *Snapshot) Ref() *annulusv1.EpochRef {
 // Step returns the step of the running transition, or 0.
 func (s *Snapshot) Step() uint32 { return s.Header.Transition.GetStep() }
 
-// TargetOf returns a slot's new replica set, if the running transition changes it.
+// TargetOf returns a slot's new replica set, if the running transition lists it. The slot may
+// have that set already.
 func (s *Snapshot) TargetOf(slot int) ([]uint16, bool) {
 	i, found := slices.BinarySearch(s.Changed, uint32(slot))
 	if !found {
@@ -100,53 +111,75 @@ func (s *Snapshot) ReadSet(slot int) (handles []uint16, rf int) {
 	return s.Slots.At(slot), s.Slots.RF
 }
 
-// Checksum returns the checksum of a snapshot's sections.
-func Checksum(format uint32, sections [][]byte) []byte {
-	input := []byte("annulus snapshot\x00")
-	input = binary.BigEndian.AppendUint32(input, format)
-	input = binary.BigEndian.AppendUint32(input, uint32(len(sections)))
-	for _, section := range sections {
-		digest := sha256.Sum256(section)
-		input = binary.BigEndian.AppendUint64(input, uint64(len(section)))
-		input = append(input, digest[:]...)
+// ReadSets returns the read set of every slot. Do not modify it.
+func (s *Snapshot) ReadSets() Lists {
+	switch {
+	case s.Step() != StepSwitched:
+		return s.Slots
+	case len(s.Changed) == s.Slots.Len():
+		return s.Target
 	}
-	sum := sha256.Sum256(input)
-	return sum[:]
+	sets := Lists{RF: s.Slots.RF, Handles: slices.Clone(s.Slots.Handles)}
+	sets.overlay(s.Changed, s.Target)
+	return sets
 }
 
-// verify runs the checks that need only the header, and returns it.
-func verify(message *annulusv1.SnapshotBytes, expect Expect) (*annulusv1.SnapshotHeader, error) {
+// Checksum returns the checksum of a snapshot's sections.
+func Checksum(format uint32, sections [][]byte) []byte {
+	return checksumOf(format, newReuse(nil, sections).digests(sections))
+}
+
+func checksumOf(format uint32, digests []byte) []byte {
+	prefix := []byte("annulus snapshot\x00")
+	prefix = binary.BigEndian.AppendUint32(prefix, format)
+	prefix = binary.BigEndian.AppendUint32(prefix, uint32(len(digests)/digestSize))
+	hash := sha256.New()
+	hash.Write(prefix)
+	hash.Write(digests)
+	return hash.Sum(nil)
+}
+
+func appendDigest(digests, section []byte) []byte {
+	digest := sha256.Sum256(section)
+	return append(binary.BigEndian.AppendUint64(digests, uint64(len(section))), digest[:]...)
+}
+
+// verify runs the checks that need only the header, and decodes it.
+func (s *Snapshot) verify(expect Expect, reuse reuse) error {
+	message := s.Message
 	sections, size := message.GetSections(), 0
 	for _, section := range sections {
 		size += len(section)
 	}
 	if size == 0 || size > MaxMessageBytes || len(sections) > maxSections {
-		return nil, Length.Errorf("the snapshot has %d bytes in %d sections", size, len(sections))
+		return Length.Errorf("the snapshot has %d bytes in %d sections", size, len(sections))
 	}
-	if sum := Checksum(message.Format, sections); !bytes.Equal(sum, message.Checksum) {
-		return nil, BadChecksum.Errorf("the sections hash to %x, expected %.32x", sum, message.Checksum)
+	s.digests = reuse.digests(sections)
+	if sum := checksumOf(message.Format, s.digests); !bytes.Equal(sum, message.Checksum) {
+		return BadChecksum.Errorf("the sections hash to %x, expected %.32x", sum, message.Checksum)
 	}
 	if err := checkFormat(message.Format); err != nil {
-		return nil, err
+		return err
 	}
 	header, err := decodeHeader(sections[0])
 	if err != nil {
-		return nil, Malformed.Errorf("section 0: %v", err)
+		return Malformed.Errorf("section 0: %v", err)
 	}
 	if err := checkFormat(header.Format); err != nil {
-		return nil, err
+		return err
 	}
+	s.Header = header
 	switch {
 	case len(header.ClusterId) != 16:
-		return nil, Malformed.Errorf("section 0: cluster_id has %d bytes, expected 16", len(header.ClusterId))
+		return Malformed.Errorf("section 0: cluster_id has %d bytes, expected 16", len(header.ClusterId))
 	case len(expect.ClusterID) > 0 && !bytes.Equal(header.ClusterId, expect.ClusterID):
-		return nil, Cluster.Errorf("the snapshot is of cluster %x, expected %x; check the endpoints", header.ClusterId, expect.ClusterID)
+		return Cluster.Errorf("the snapshot is of cluster %x, expected %x; check the endpoints", header.ClusterId, expect.ClusterID)
 	case header.Ring != expect.Ring:
-		return nil, Ring.Errorf("the snapshot is of ring %.64q, expected %q", header.Ring, expect.Ring)
+		return Ring.Errorf("the snapshot is of ring %.64q, expected %q", header.Ring, expect.Ring)
 	case expect.Held != nil:
-		return header, checkNewer(header, message.Checksum, expect.Held.Ref())
+		return checkNewer(header, message.Checksum, expect.Held.Ref())
 	}
-	return header, nil
+	return nil
 }
 
 func checkFormat(format uint32) error {
