@@ -17,11 +17,13 @@ use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use tonic::{Status, TimeoutExpired, body::Body, service::Routes, transport::server::Connected};
 use tower::Service as _;
 
+use crate::silence::{Measured, Silence};
+
 /// The HTTP/2 ping interval on an idle connection. Progress events and `TCP_USER_TIMEOUT` detect dead
 /// watchers sooner. More frequent pings would dominate the load of a server with 10,000 idle readers.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for the response to a ping.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An extension of every request, with which its handler can choose the connection's runtime.
 #[derive(Clone, Debug)]
@@ -51,9 +53,15 @@ pub(crate) fn spawn<IO>(
 {
     let (runtime, mut chosen) = watch::channel(None);
     let (info, runtime) = (io.connect_info(), ConnectionRuntime(runtime));
+    let silence = Silence::default();
+    let io = Measured {
+        io,
+        silence: silence.clone(),
+    };
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
         request.extensions_mut().insert(runtime.clone());
+        request.extensions_mut().insert(silence.clone());
         call(routes.clone(), request)
     });
     let connection = http2::Builder::new(TokioExecutor::new())

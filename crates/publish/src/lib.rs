@@ -30,6 +30,7 @@ mod listener;
 mod lookup;
 mod metrics;
 mod shared_body;
+mod silence;
 mod stream;
 mod watchers;
 

@@ -74,7 +74,7 @@ impl<S: Source> Watch<S> {
             patient: request.get_ref().patient,
             servers: request.get_ref().list_servers,
         };
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let text = watcher_name(request.watcher).map_err(refuse)?;
         self.check_cluster(&request.cluster_id).map_err(refuse)?;
         if request.also.len() >= MAX_RINGS {
@@ -104,7 +104,8 @@ impl<S: Source> Watch<S> {
                 publisher
                     .watchers
                     .enter(&publisher.settings, ring.clone(), text.clone(), remote);
-            let registered = entered.map_err(|error| refuse(error.into()))?;
+            let mut registered = entered.map_err(|error| refuse(error.into()))?;
+            registered.silence = extensions.get().cloned();
             readers.push(self.reader(ring, have, newest, registered, options));
         }
         let frames: Frames = match readers.pop() {
@@ -413,6 +414,7 @@ impl<S: Source> Reader<S> {
             "closing watch stream"
         );
         self.ended = true;
+        self.registered.dismiss();
         let watchers = self.source.publisher().watchers.count();
         let within = (RECONNECT_SPREAD_PER_HUNDRED * watchers / 100).min(MAX_RECONNECT_DELAY);
         let retry_after = within.mul_f64(self.registered.jitter());

@@ -1,7 +1,7 @@
 //! Tracks the open watch streams, and the epoch that each watcher reports as applied.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -11,12 +11,16 @@ use annulus_proto::convert::EpochRef;
 use annulus_ring::{Epoch, RingName};
 use tokio::time::Instant;
 
-use crate::Settings;
+use crate::{Settings, connection::KEEPALIVE_TIMEOUT, silence::Silence};
 
 /// The percentages of a ring's watchers for which the time to adopt an epoch is recorded.
 pub const SHARES: [u8; 3] = [50, 99, 100];
 const MAX_PROBLEM_CHARS: usize = 512;
 const MAX_LISTED_PROBLEMS: usize = 100;
+/// How long a watcher that stopped responding is reported. It may have died with its host, and never return.
+const UNRESPONSIVE_SHOWN: Duration = Duration::from_secs(600);
+/// The most such watchers that are remembered, in all rings.
+const MAX_UNRESPONSIVE: usize = 100;
 
 /// The registry of open streams. It has one entry per stream, so the stream limit bounds its size.
 #[derive(Debug, Default)]
@@ -34,6 +38,8 @@ struct Inner {
     rings: BTreeMap<RingName, RingWatchers>,
     /// The most recent fork detected in each ring.
     forks: BTreeMap<RingName, Fork>,
+    /// The watchers that were disconnected because they stopped responding, and when. The oldest is first.
+    unresponsive: VecDeque<(Instant, Watcher)>,
 }
 
 /// A watcher's snapshot differs from this process's for the same epoch, which must never happen.
@@ -137,6 +143,12 @@ struct Watcher {
 pub(crate) type Readers = Vec<(Epoch, u32)>;
 
 impl Watcher {
+    /// Whether both could be the same program. A watcher has no ID, and gets a new port with each connection.
+    fn resembles(&self, other: &Self) -> bool {
+        let host = |watcher: &Self| watcher.remote.map(|remote| remote.ip());
+        host(self) == host(other) && self.ring == other.ring && self.text == other.text
+    }
+
     /// This watcher's contribution to the counts per epoch: itself and its readers.
     fn counts(&self) -> impl Iterator<Item = (Epoch, u32)> {
         std::iter::once((self.applied, 1)).chain(self.readers.iter().copied())
@@ -148,9 +160,18 @@ impl Watcher {
 pub(crate) struct Registered {
     watchers: Arc<Watchers>,
     id: u64,
+    /// That of the stream's connection.
+    pub silence: Option<Silence>,
 }
 
 impl Registered {
+    /// Records that this process ends the stream, which says nothing about the watcher.
+    pub(crate) fn dismiss(&self) {
+        if let Some(silence) = &self.silence {
+            silence.reset();
+        }
+    }
+
     /// A fixed jitter value from 0 to 1. Consecutive streams get evenly spread values.
     pub(crate) fn jitter(&self) -> f64 {
         const GOLDEN: f64 = 0.618_033_988_749_894_9;
@@ -184,10 +205,28 @@ impl Drop for Registered {
                 open.remove();
             }
         }
+        let silence = self.silence.as_ref().map(Silence::elapsed);
+        if silence >= Some(KEEPALIVE_TIMEOUT) && gone.applied != Epoch(0) {
+            inner.add_unresponsive(gone, remote.ip());
+        }
     }
 }
 
 impl Inner {
+    fn add_unresponsive(&mut self, gone: Watcher, host: IpAddr) {
+        // A watcher that has noticed the failure first is connected again by now.
+        let ports = SocketAddr::new(host, 0)..=SocketAddr::new(host, u16::MAX);
+        let streams = self.by_connection.range(ports).flat_map(|(_, ids)| ids);
+        let mut open = streams.filter_map(|id| self.open.get(id));
+        if open.any(|other| other.since > gone.since && other.resembles(&gone)) {
+            return;
+        }
+        if self.unresponsive.len() == MAX_UNRESPONSIVE {
+            self.unresponsive.pop_front();
+        }
+        self.unresponsive.push_back((Instant::now(), gone));
+    }
+
     fn set_problem(&mut self, ring: &RingName, id: u64, problem: Option<String>) {
         if let Some(RingWatchers { problems, .. }) = self.rings.get_mut(ring) {
             match problem {
@@ -266,10 +305,14 @@ impl Watchers {
             since: Instant::now(),
         };
         inner.moved(&watcher.ring, [], watcher.counts());
+        inner
+            .unresponsive
+            .retain(|(_, gone)| !gone.resembles(&watcher));
         inner.open.insert(id, watcher);
         Ok(Registered {
             watchers: Arc::clone(self),
             id,
+            silence: None,
         })
     }
 
@@ -383,6 +426,27 @@ impl Watchers {
         problems.take(MAX_LISTED_PROBLEMS).cloned().collect()
     }
 
+    /// One line for each watcher of a ring that has recently stopped responding, and lacks the `newest` epoch.
+    #[must_use]
+    pub fn unresponsive(&self, ring: &RingName, newest: Epoch) -> Vec<String> {
+        let inner = self.lock();
+        let recent = inner.unresponsive.iter();
+        let lagging = recent.filter(|(at, gone)| {
+            gone.ring == *ring && gone.applied < newest && at.elapsed() < UNRESPONSIVE_SHOWN
+        });
+        let lines = lagging.filter_map(|(at, gone)| {
+            Some(format!(
+                "{} ({}) stopped responding at epoch {} of {newest}, and was disconnected {} s ago; unless it \
+                 has died or now watches another server, its map is outdated, so check or restart it",
+                gone.text,
+                gone.remote?,
+                gone.applied,
+                at.elapsed().as_secs()
+            ))
+        });
+        lines.collect()
+    }
+
     pub(crate) fn forked(&self, ring: &RingName, fork: Fork) {
         self.lock().forks.insert(ring.clone(), fork);
     }
@@ -418,6 +482,47 @@ fn shown(count: u64) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watcher_that_stopped_responding_is_reported_while_it_may_lag() {
+        let watchers = Arc::new(Watchers::default());
+        let ring: RingName = "r".parse().expect("a name");
+        let limits = Settings {
+            streams: 9,
+            streams_per_address: 0,
+            progress: Duration::ZERO,
+            behind: Duration::ZERO,
+            ahead: Duration::ZERO,
+        };
+        let connect = async |port| {
+            let remote = Some(SocketAddr::from(([127, 0, 0, 1], port)));
+            let entered = watchers.enter(&limits, ring.clone(), "w".to_owned(), remote);
+            let mut registered = entered.expect("there is room");
+            registered.silence = Some(Silence::default());
+            let report = WatcherReport {
+                epoch: Epoch(7),
+                age: None,
+                readers: Readers::new(),
+                problem: None,
+            };
+            watchers.applied(&ring, "w", remote, report, (Epoch(7), Instant::now()));
+            tokio::time::advance(KEEPALIVE_TIMEOUT).await;
+            registered
+        };
+        let reported = |newest| watchers.unresponsive(&ring, Epoch(newest)).len();
+
+        connect(1).await.dismiss();
+        assert_eq!(reported(8), 0, "the server has ended the stream");
+        drop(connect(2).await);
+        assert_eq!((reported(7), reported(8)), (0, 1));
+        let (older, newer) = (connect(3).await, connect(4).await);
+        drop(older);
+        assert_eq!(reported(8), 0, "it has returned");
+        drop(newer);
+        assert_eq!(reported(8), 1);
+        tokio::time::advance(UNRESPONSIVE_SHOWN).await;
+        assert_eq!(reported(8), 0);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn watcher_reports_update_only_the_streams_on_the_same_connection() {

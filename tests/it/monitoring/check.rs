@@ -267,3 +267,31 @@ async fn every_line_of_a_json_log_is_a_structured_record() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits until a server gives up on a connection"]
+async fn a_frozen_watcher_is_reported_after_its_server_has_disconnected_it() {
+    let cluster = Cluster::initialize(Cluster::set_up(crate::BINARY, 1, Setup::default())).await;
+    let change = async |line: &str| drop(run(&cluster, line).await.done());
+    change("ring create r --external").await;
+    change("node add r a --address 127.0.0.1:1 --zone z1").await;
+    change("ring bootstrap r").await;
+    let [mut frozen, mut killed] = ["frozen", "killed"].map(|name| {
+        let args = ["watch", "r"].map(str::to_owned);
+        let mut watcher = Process::new(name, cluster.binary(), cluster.dir(), args.into());
+        watcher.set_option("--endpoints", &cluster.endpoints[0]);
+        watcher.start();
+        watcher
+    });
+    let check = "check --no-probe";
+    shows(&cluster, check, 0, &["2 of 2 at the newest"]).await;
+    frozen.pause();
+    killed.kill().await;
+    change("node down r a").await;
+    change("node up r a").await;
+    let report = shows(&cluster, check, 0, &["watcher_problem"]).await;
+    assert_eq!(report.matches("stopped responding").count(), 1, "{report}");
+    frozen.resume();
+    let report = shows(&cluster, check, 0, &["1 of 1 at the newest"]).await;
+    assert!(!report.contains("watcher_problem"), "{report}");
+}
