@@ -44,6 +44,7 @@ struct Circumstances {
     level: FeatureLevel,
     maintained: Vec<NodeId>,
     dead: BTreeSet<Handle>,
+    failed_heirs: BTreeSet<NodeId>,
     has_chain: bool,
     /// Changes whenever a slot gets a goal, or another one.
     goals: Option<(TransitionId, bool, Epoch)>,
@@ -60,6 +61,7 @@ impl Circumstances {
             level: state.feature_level,
             maintained: ring.maintenance.keys().cloned().collect(),
             dead: ring.dead_handles(),
+            failed_heirs: ring.external.failed_heirs.clone(),
             has_chain: ring.chain.is_some(),
             goals: running.map(|running| (running.id, ring.external.owners_planned, detour_epoch)),
         }
@@ -87,6 +89,8 @@ pub(crate) struct Derived {
     owned: Vec<u64>,
     /// About how many slots each member would own if the owners were even.
     pub shares: Option<BTreeMap<Handle, u64>>,
+    /// The new owners that remain of the last plan to even them out.
+    pub evening: BTreeMap<Slot, Handle>,
     /// Whether every replica set is known to need no repair.
     pub is_complete: bool,
     /// The slots whose goals might avoid a member that is away.
@@ -155,6 +159,9 @@ impl Derived {
         // A member that is down keeps what it owns, so those slots are not shared out.
         if !is_reordered || owners.iter().flatten().any(|owner| !ring.is_up(**owner)) {
             self.shares = None;
+        }
+        if self.evening.remove(&change.slot).as_ref() != owners[1] || !is_reordered {
+            self.evening.clear();
         }
         if ring.transition.is_some() {
             self.detours.add(change.slot);

@@ -28,44 +28,61 @@ pub(super) fn next(ring: &RingState, reports: &mut Reports) -> Option<ExternalCo
     if running >= MAX_HANDOVERS || external.handovers().any(|one| is_advancing(ring, one)) {
         return None;
     }
-    let mut wanted = from_maintained(ring, &reports.movers.derived);
-    // A transition ends by evening out the owners itself.
-    let is_at_rest = wanted.is_empty() && ring.transition.is_none();
-    if is_at_rest && external.evens_owners {
-        wanted = tidy::even_owners(&without_failed(ring), &mut reports.preferred_owners);
-        wanted
-            .retain(|(slot, owner)| ring.is_up(ring.slots.list(*slot)[0]) && !ring.is_away(*owner));
-        if wanted.is_empty() && running == 0 {
+    {
+        let mut maintained = from_maintained(ring, &reports.movers.derived).peekable();
+        // A transition ends by evening out the owners itself.
+        if maintained.peek().is_some() || ring.transition.is_some() {
+            return open(ring, maintained);
+        }
+    }
+    let derived = &mut reports.movers.derived;
+    if external.evens_owners {
+        if derived.evening.is_empty() {
+            let plan = tidy::even_owners(&without_failed(ring), &mut reports.preferred_owners);
+            let is_possible = |(slot, owner): &(Slot, Handle)| {
+                ring.is_up(ring.slots.list(*slot)[0]) && !ring.is_away(*owner)
+            };
+            derived.evening = plan.into_iter().filter(is_possible).collect();
+        }
+        if derived.evening.is_empty() && running == 0 {
             return Some(ExternalCommand::OwnersEven);
         }
-    } else if is_at_rest && ring.maintenance.is_empty() && reports.movers.uneven.0 != ring.epoch {
-        let derived = &mut reports.movers.derived;
+        return open(
+            ring,
+            derived.evening.iter().map(|(slot, owner)| (*slot, *owner)),
+        );
+    }
+    if ring.maintenance.is_empty() && reports.movers.uneven.0 != ring.epoch {
         if derived.shares.is_none() {
             let handovers = tidy::even_owners(ring, &mut reports.preferred_owners);
             derived.shares = Some(shares(ring, derived, &handovers));
         }
         reports.movers.uneven = (ring.epoch, unevenness(ring, derived));
     }
-    let busy = external.busy_slots();
-    wanted.retain(|(slot, _)| !busy.contains(slot));
-    wanted.sort_unstable();
-    let &(_, owner) = wanted.first().filter(|_| ring.paused.is_none())?;
-    let slots = wanted.iter().filter(|one| one.1 == owner).map(|one| one.0);
+    None
+}
+
+/// A handover to the first new owner in `wanted`, which is sorted by slot.
+fn open(ring: &RingState, wanted: impl Iterator<Item = (Slot, Handle)>) -> Option<ExternalCommand> {
+    let busy = ring.external.busy_slots();
+    let mut free = wanted.filter(|(slot, _)| !busy.contains(slot)).peekable();
+    let &(_, owner) = free.peek().filter(|_| ring.paused.is_none())?;
+    let slots = free
+        .filter(|(_, heir)| *heir == owner)
+        .map(|(slot, _)| slot);
     let slots = slots.take(slots_per_move(ring)).collect();
     Some(ExternalCommand::OpenHandover { owner, slots })
 }
 
 /// Gives each slot of a running member in maintenance to the heir that owns the fewest for its weight.
-fn from_maintained(ring: &RingState, derived: &Derived) -> Vec<(Slot, Handle)> {
+fn from_maintained(ring: &RingState, derived: &Derived) -> impl Iterator<Item = (Slot, Handle)> {
     let maintained = ring.maintenance.keys().filter_map(|node| ring.handle(node));
     let owners: Vec<Handle> = maintained
         .filter(|member| ring.is_up(*member) && derived.owned(*member) > 0)
         .collect();
-    if owners.is_empty() {
-        return Vec::new();
-    }
+    let slots = (!owners.is_empty()).then(|| ring.slots.slots());
     let mut given: BTreeMap<Handle, u64> = BTreeMap::new();
-    let hand_over = |slot: Slot| {
+    let hand_over = move |slot: Slot| {
         let taker = heirs(ring, slot)
             .iter()
             .filter_map(|heir| ring.by_handle(*heir))
@@ -79,11 +96,11 @@ fn from_maintained(ring: &RingState, derived: &Derived) -> Vec<(Slot, Handle)> {
         *given.entry(taker.handle).or_default() += 1;
         Some((slot, taker.handle))
     };
-    let slots = ring.slots.slots();
     slots
-        .filter(|slot| owners.contains(&ring.slots.list(*slot)[0]))
+        .into_iter()
+        .flatten()
+        .filter(move |slot| owners.contains(&ring.slots.list(*slot)[0]))
         .filter_map(hand_over)
-        .collect()
 }
 
 /// How many slots each member would own after `handovers`. Those of a member that is down cannot be handed over.
