@@ -107,16 +107,18 @@ fn a_change_that_needs_the_failing_follower_names_it_and_a_way_out() {
         };
         let change = world.change(change).unwrap();
         work_without(&mut world, &heir, Task::CatchUp, 30);
-        let mut moves = world.ring().external.in_transition();
-        let is_held_up = moves.any(|running| pins || running.target.is_some());
+        let is_held_up = world
+            .ring()
+            .external
+            .in_transition()
+            .any(|running| pins || running.target.is_some());
         assert!(is_held_up, "AVAILABLE: level {level}, rf {rf}");
         let failing = world.sentences(Code::MoveFailing);
         assert!(failing.contains("`annulus node down RING n1`"), "{failing}");
 
         world.mark(&heir, Availability::Down).unwrap();
         world.pass_time();
-        let mut moves = world.ring().external.in_transition();
-        assert!(moves.all(|running| running.failure.is_none()));
+        assert_eq!(world.sentences(Code::MoveFailing), "");
         world.mark(&heir, Availability::Up).unwrap();
         world.settle();
         assert_eq!(world.ring().changes[&change].phase, ChangePhase::Done);
