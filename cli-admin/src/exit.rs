@@ -57,6 +57,8 @@ pub struct Failure {
     next: String,
     /// The control plane's name for the rejection, such as `NotMember`.
     pub reason: Option<String>,
+    /// The node that the rejection concerns.
+    pub node: Option<String>,
     /// Whether the control plane says that the opposite of the request has happened.
     pub conflicts: bool,
     /// The error of an admin call that no server answered, kept for diagnosis.
@@ -76,6 +78,7 @@ impl Failure {
             },
             next: redact(&next.to_string()),
             reason: None,
+            node: None,
             conflicts: false,
             unanswered: None,
         }
@@ -190,6 +193,18 @@ impl Failure {
         };
         let earlier = Vec::from_iter(self.earlier().map(str::to_owned));
         Self::rejected(reason, fact, next).with_earlier(&earlier)
+    }
+
+    /// Makes the advice that follows the semicolon in a rejection's message its next step.
+    pub(crate) fn with_own_advice(self) -> Self {
+        let reason = format!(" ({})", self.reason.as_deref().unwrap_or_default());
+        let own = match self.message.split_once(EARLIER) {
+            Some((own, _)) => own,
+            None => self.message.trim_end_matches(reason.as_str()),
+        };
+        let advice = own.split_once("; ").map_or("", |(_, advice)| advice);
+        let advice = advice.to_owned();
+        self.with_advice(&advice)
     }
 
     /// Names the flag `new` instead of `old` in the next step.

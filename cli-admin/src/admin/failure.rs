@@ -60,6 +60,7 @@ impl From<AdminError> for Failure {
                 let metadata = metadata(&error);
                 let mut failure = Self::rejected(name, message, &next_step(name, &metadata));
                 failure.conflicts = metadata.contains_key("conflict");
+                failure.node = metadata.get("node").cloned();
                 return failure;
             }
             AdminError::Invalid { message } => {
@@ -143,6 +144,9 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
              the registered nodes"
         }
         "ShortensLists" | "EmptiesZone" => {
+            let drained_zone = value("zone").map_or_else(String::new, |zone| {
+                format!("; to give up the zone, run `annulus zone drain RING {zone} --accept`")
+            });
             let lost_zone = match reason {
                 "EmptiesZone" => format!(
                     "; if its whole zone is lost, run `annulus node remove RING {node} --dead --accept`"
@@ -152,7 +156,7 @@ fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
             return format!(
                 "start a node in the same zone, then run `annulus node replace RING {node} NEW`, with \
                  --dead if {node} is lost; if it has lost only its disk and rf is above 1, run \
-                 `annulus node rebuild RING {node}`{lost_zone}"
+                 `annulus node rebuild RING {node}`{drained_zone}{lost_zone}"
             );
         }
         "StopUnconfirmed" => "retry with `--stopped \"who checked, and how\"`",
@@ -202,6 +206,11 @@ mod tests {
             ("Survivors", &[], "without `--begin-empty`"),
             ("NodeDown", &[("node", "n3")], "remove RING n3 --dead`"),
             ("ShortensLists", &[("node", "n3")], "rebuild RING n3`"),
+            (
+                "EmptiesZone",
+                &[("zone", "z1")],
+                "zone drain RING z1 --accept`",
+            ),
             (
                 "Replication",
                 &[("cause", cause::NO_MAJORITY)],

@@ -15,7 +15,7 @@ use crate::{
     input::Global,
     output::{
         progress,
-        views::{ChangeView, RingView},
+        views::{ChangeView, NodeView, RingView},
     },
 };
 
@@ -46,50 +46,44 @@ pub async fn advise(global: &Global, ring: Option<&RingName>, failure: Failure) 
     let Some(ring) = ring else {
         return failure;
     };
+    let node = failure.node.as_deref().unwrap_or("NODE");
     let next = match failure.reason.as_deref().unwrap_or_default() {
-        "NotRegistered" | "NoFounders" => {
-            "declare each node with `annulus node add RING NODE --address HOST:PORT --zone ZONE`"
-        }
-        "TooFewNodes" | "TooFewZones" => {
-            "declare more nodes (see `annulus node add --help`), or pass --accept to bootstrap anyway"
-        }
-        "EndpointTaken" => "give each node a store and an address of its own",
-        "NodeDown" => {
-            "once its store serves, run `annulus node up RING NODE`; if it is lost, run \
-             `annulus node replace RING OLD NEW --dead --stopped REASON`"
-        }
-        "NodeUp" => "if it is lost, first run `annulus node down RING NODE`",
-        "EmptiesZone" => {
-            "declare a node in the same zone, then run `annulus node replace RING OLD NEW`; if OLD is \
-             lost, add --dead --stopped REASON; if its whole zone is lost, run \
-             `annulus node remove RING OLD --dead --stopped REASON --accept`"
-        }
-        "ShortensLists" => {
-            "declare a node in the same zone, then run `annulus node replace RING OLD NEW`; if OLD is \
-             lost, add --dead --stopped REASON"
-        }
+        "NotRegistered" | "NoFounders" => Some(format!(
+            "run `annulus node add RING {node} --address HOST:PORT --zone ZONE` for each new node"
+        )),
+        "TooFewNodes" | "TooFewZones" => Some(
+            "declare more nodes (see `annulus node add --help`), or pass --accept to bootstrap anyway".to_owned(),
+        ),
+        "EndpointTaken" => Some("give each node a store and an address of its own".to_owned()),
+        "NodeUp" => Some(format!("if it is lost, first run `annulus node down RING {node}`")),
+        // The server has chosen commands that suit the ring's state.
+        "NodeDown" | "EmptiesZone" | "ShortensLists" => None,
         "AlreadyMember" | "AlreadyDraining" => return advise_rejoin(global, ring, failure).await,
         _ => return failure,
     };
-    if is_external(global, ring).await {
-        failure.with_advice(next)
-    } else {
-        failure
+    match next {
+        _ if !is_external(global, ring).await => failure,
+        Some(next) => failure.with_advice(&next),
+        None => failure.with_own_advice(),
     }
 }
 
 /// A drained member keeps its name until its copies are deleted.
 async fn advise_rejoin(global: &Global, ring: &RingName, failure: Failure) -> Failure {
     let view = external_view(global, ring).await.unwrap_or_default();
-    let mut nodes = view.nodes.iter();
-    if !nodes.any(|one| one.state == NodeState::Draining && one.replica_ranges == 0) {
+    let drained = view.nodes.iter().find(|member| {
+        Some(&member.node) == failure.node.as_ref()
+            && member.state == NodeState::Draining
+            && member.replica_ranges == 0
+    });
+    let Some(NodeView { node, .. }) = drained else {
         return failure;
-    }
-    failure.with_advice(
-        "to bring a drained member back, run `annulus ring discard-retained RING --node NODE`; once a \
+    };
+    failure.with_advice(&format!(
+        "to bring a drained member back, run `annulus ring discard-retained RING --node {node}`; once a \
          mover has deleted its copies, run \
-         `annulus node add RING NODE --address HOST:PORT --zone ZONE` and join it",
-    )
+         `annulus node add RING {node} --address HOST:PORT --zone ZONE` and join it"
+    ))
 }
 
 /// Follows the accepted abort of `changes`, and returns their state in words. An external ring's abort lasts until
@@ -170,6 +164,15 @@ fn check_drained(view: &RingView, join: u64, drain: u64) -> Result {
     } else {
         format!("see `annulus change show {ring} {}`", drain.id)
     };
-    let next = format!("{first}, then run `annulus node drain {ring} {name}`");
+    let remove = format!("run `annulus node remove {ring} {name} --dead --stopped REASON`");
+    let if_lost = match (node.owned_ranges, view.rf) {
+        (0, _) => remove,
+        (_, 1) => "see `annulus node address --help` or `annulus ring recover --help`".to_owned(),
+        _ => format!(
+            "report the new owners of its slots (see `annulus node promote --help`), and {remove}"
+        ),
+    };
+    let next =
+        format!("{first}, then run `annulus node drain {ring} {name}`; if it is lost, {if_lost}");
     Err(Failure::failed(message, next))
 }

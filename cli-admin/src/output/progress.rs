@@ -209,7 +209,7 @@ pub fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
         ))),
         ChangeState::Refused => Some(Err(Failure::refused(
             format!("change {id}, {sentence}: {reason}"),
-            "the ring changed while this change was queued; check `annulus ring show RING`",
+            "the ring changed after this change was accepted; check `annulus ring show RING`",
         ))),
         _ => None,
     }

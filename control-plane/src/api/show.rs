@@ -259,12 +259,15 @@ fn projected(ring: &RingState) -> v1::ProjectedRing {
 
 /// How many of the most lagging watchers to show.
 const MAX_SLOWEST_WATCHERS: usize = 10;
+/// The most problems of watchers in a ring's status.
+const MAX_PROBLEMS: usize = 100;
 
 fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adoption> {
     let watchers = &context.publisher.watchers;
     let fork = watchers.fork(ring);
     let adoption = watchers.adoption(ring, epoch);
-    if adoption.is_none() && fork.is_none() {
+    let unresponsive = watchers.unresponsive(ring, epoch);
+    if adoption.is_none() && fork.is_none() && unresponsive.is_empty() {
         return None;
     }
     let adoption = adoption.unwrap_or_default();
@@ -288,7 +291,12 @@ fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adop
         after_99_ms,
         after_100_ms,
         slowest: shown.collect(),
-        problems: watchers.problems(ring),
+        problems: watchers
+            .problems(ring)
+            .into_iter()
+            .chain(unresponsive)
+            .take(MAX_PROBLEMS)
+            .collect(),
         fork: fork.map(|fork| v1::Fork {
             name: fork.text,
             address: address(fork.remote),
@@ -448,7 +456,10 @@ pub(super) fn change(id: u64, record: &ChangeRecord) -> v1::ChangeStatus {
                 None => cold,
             },
         ),
-        ChangePhase::Refused(rejection) => (v1::ChangeState::Refused, rejection.to_string()),
+        ChangePhase::Refused(rejection) => (
+            v1::ChangeState::Refused,
+            annulus_membership::advice::for_refused(record, rejection),
+        ),
     };
     v1::ChangeStatus {
         id,

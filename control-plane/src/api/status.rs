@@ -380,7 +380,7 @@ impl ApiError {
 fn subjects(rejection: &Rejection, message: &str) -> Vec<(&'static str, String)> {
     let serialized = serde_json::to_value(rejection).unwrap_or_default();
     let fields = &serialized[rejection.name()];
-    let named = ["ring", "node", "change", "plan"]
+    let named = ["ring", "node", "zone", "change", "plan"]
         .into_iter()
         .filter_map(|name| {
             let value = match &fields[name] {

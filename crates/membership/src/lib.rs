@@ -61,6 +61,7 @@ pub use health::{
 pub use model::*;
 pub use plan::plan_command;
 pub use query::{
+    advice,
     external::LONG_FENCE_MS,
     kept::{self, Kept, Lack, why_kept},
     progress::{self, Moved, change_waits, moved},

@@ -223,7 +223,7 @@ async fn an_abort_waits_until_a_partial_joiner_is_drained() {
 
     it.run("node join shards db2")
         .await
-        .refused(&["ring discard-retained shards --node"]);
+        .refused(&["ring discard-retained shards --node db2"]);
     it.ok("ring discard-retained shards --node db2").await;
     let is_gone = until(STARTUP_TIMEOUT, "db2 to leave", || async {
         let nodes = it.ok("node list shards").await;
@@ -274,6 +274,38 @@ async fn an_abort_fails_if_a_down_joiner_keeps_its_slots() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_replacement_whose_new_member_dies_says_how_to_go_on() {
+    for aborts in [true, false] {
+        let operator = Operator::with_ring(2, "db0 db1").await;
+        operator.ok("node replace shards db0 db2 --detach").await;
+        operator.finish(operator.work_until("fence").await).await;
+        operator.ok("node down shards db2").await;
+        let remove = "node remove shards db2 --dead --stopped REASON";
+        let end_and_follow_advice = async {
+            if aborts {
+                let aborted = operator.run("node abort shards 1").await;
+                aborted.ended_with(1, &["db2 still holds", remove]);
+                operator.ok(remove).await;
+                return;
+            }
+            let address = operator.address(3);
+            let add = format!("node add shards db3 --address {address} --zone z1");
+            operator.ok(&add).await;
+            let replace = "node replace shards db2 db3 --dead --stopped gone --detach";
+            let accepted = operator.ok(replace).await;
+            assert!(accepted.contains("node drain shards db0"), "{accepted}");
+            let ended = operator.run("change wait shards 1").await;
+            ended.refused(&["db0 stayed a member"]);
+            operator.ok("node drain shards db0").await;
+        };
+        tokio::select! {
+            () = end_and_follow_advice => {}
+            () = operator.work() => {}
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_joiner_is_aborted_and_forgotten_as_advised() {
     let it = Operator::with_ring(1, "db0 db1").await;
     let join = it.cluster.change("join", "shards", "db2").await;
@@ -319,7 +351,7 @@ async fn a_dead_owner_is_removed_after_its_replicas_are_promoted() {
     ] {
         it.run(line)
             .await
-            .refused(&["node replace shards OLD NEW", "--dead --stopped"]);
+            .refused(&["node replace shards db0 NEW", "--dead --stopped"]);
     }
     it.run(replace).await.refused(&["--stopped"]);
     let outdated = it.work_until("activate").await;

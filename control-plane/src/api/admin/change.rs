@@ -2,16 +2,21 @@
 
 use std::time::Duration;
 
-use annulus_membership::{ChangeId, Rejection, Reports, RequestId, RingCommand, check_abort};
+use annulus_membership::{
+    ChangeId, Rejection, Reports, RequestId, RingCommand, advice, check_abort,
+};
 use annulus_proto::{convert, v1};
 use annulus_ring::RingName;
 use tokio::time::{Instant, sleep};
 
 use super::{Admin, reconnect::await_members, request_id_of, unknown_ring};
-use crate::api::{
-    forwarding::{Call, Place, forward},
-    run_blocking, show,
-    status::ApiError,
+use crate::{
+    api::{
+        forwarding::{Call, Place, forward},
+        run_blocking, show,
+        status::ApiError,
+    },
+    hints,
 };
 
 /// While [`wait`] sees no new log entry, it checks this often that the server still has a leader.
@@ -109,12 +114,17 @@ pub(super) async fn abort(
                 sleep(RECONNECT_GRACE / 20).await;
             }
             Some((risk, _)) if !request.accept => return Err(risk.into()),
-            risk => break risk.and_then(|(risk, _)| abort_warning(&risk)),
+            risk => break risk.map(|(risk, _)| risk),
         }
     };
+    let warnings = context.read_state(|state| {
+        let ring = state.rings.get(&name)?;
+        Some(advice::for_abort(ring, change, accepted_risk.as_ref()))
+    });
+    let warnings = hints::fill_all(&warnings.unwrap_or_default(), name.as_str());
     let command = RingCommand::Abort { change };
     let mut response = admin.propose(call, request_id, name, command).await?;
-    response.notes.extend(accepted_risk);
+    response.notes.extend(warnings);
     Ok(response)
 }
 
@@ -141,16 +151,4 @@ async fn abort_risk(
         run_blocking(move || check_abort(&ring, change, &Reports::default(), now_ms)).await?
     };
     Ok(checked.err().map(|risk| (risk, has_agents)))
-}
-
-fn abort_warning(risk: &Rejection) -> Option<String> {
-    match risk {
-        Rejection::RestoresDeadNode { node, ranges, .. } => Some(format!(
-            "the abort gives {ranges} replica(s) back to {node}, which is down or unresponsive"
-        )),
-        Rejection::RestoresEmptiedNode { node, ranges, .. } => Some(format!(
-            "the abort gives {ranges} slot(s) back to {node}, which has lost their entries"
-        )),
-        _ => None,
-    }
 }

@@ -3,6 +3,7 @@
 use annulus_membership::{
     Command, DEFAULT_WEIGHT, Feature, Mode, Rejection, RingCommand, RingState, Spans, State,
     Support,
+    advice::for_rejection,
     external::{ExternalCommand, MOVE_LIMITS},
 };
 use annulus_proto::{convert, v1};
@@ -274,23 +275,21 @@ async fn propose_derived(
 /// On an external ring, replaces a rejection's advice to start or restart an agent, and texts that later feature
 /// levels have outdated. The log records those, so they cannot change there.
 pub(super) fn reword(context: &Context, call: &Call, error: ApiError) -> ApiError {
-    let is_external = context.read_state(|state| {
-        let name = call.action.as_ref().and_then(|action| action.ring.as_ref());
-        name.is_some_and(|name| ring(state, name).is_ok())
+    let ApiError::Rejected(rejection) = error else {
+        return error;
+    };
+    let name = call.action.as_ref().and_then(|action| action.ring.as_ref());
+    let message = context.read_state(|state| match name.and_then(|name| ring(state, name).ok()) {
+        Some(ring) => for_rejection(ring, &rejection).or_else(|| advice(&rejection)),
+        None if matches!(rejection, Rejection::NotForExternal { .. }) => advice(&rejection),
+        None => None,
     });
-    match error {
-        ApiError::Rejected(rejection)
-            if is_external || matches!(rejection, Rejection::NotForExternal { .. }) =>
-        {
-            match advice(&rejection) {
-                Some(message) => ApiError::Reworded {
-                    rejection: Box::new(rejection),
-                    message,
-                },
-                None => rejection.into(),
-            }
-        }
-        other => other,
+    match message {
+        Some(message) => ApiError::Reworded {
+            rejection: Box::new(rejection),
+            message,
+        },
+        None => rejection.into(),
     }
 }
 
@@ -330,18 +329,6 @@ fn advice(rejection: &Rejection) -> Option<String> {
         }
         Rejection::ReplacementWeight { by } => format!(
             "replacement {by} has weight 0 and cannot hold slots; declare it again with a nonzero weight"
-        ),
-        Rejection::NodeDown { node } => format!(
-            "node {node} is marked down; when its store serves again, run `annulus node up RING {node}`, or if it is \
-             lost, `annulus node replace RING {node} NEW --dead --stopped REASON`"
-        ),
-        Rejection::RestoresDeadNode {
-            node,
-            change,
-            ranges,
-        } => format!(
-            "node {node} is marked down, and aborting change {change} would give {ranges} replica(s) back to it; let \
-             the change finish, or when its store serves again, run `annulus node up RING {node}`"
         ),
         Rejection::TakenForDead { node } => format!(
             "node {node} was declared dead and is being removed; abort the removal, or wait for it and \

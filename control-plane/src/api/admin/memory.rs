@@ -4,7 +4,7 @@
 
 use annulus_membership::{
     RingCommand, RingState,
-    plan::space::{Disk, Disks, Shortage},
+    plan::space::{Disk, Disks, fills_memory},
 };
 use annulus_proto::v1;
 use annulus_ring::{NodeId, RingName};
@@ -20,16 +20,8 @@ pub(super) async fn warnings(
     name: &RingName,
     command: &RingCommand,
 ) -> Option<Vec<String>> {
-    let removal = match command {
-        RingCommand::Change { change, .. } => change.forced_removal().map(|_| change.clone()),
-        RingCommand::ChangeBySteps { .. } | RingCommand::CommitPlan { .. } => None,
-        _ => return None,
-    };
     let context = &admin.context;
-    let copies = |ring: &RingState| {
-        let has_source = removal.is_none() || ring.config.replication.rf > 1;
-        has_source && !ring.config.warm_up.is_none() && ring.capabilities().may_drop_entries
-    };
+    let copies = |ring: &RingState| fills_memory(ring, command);
     if !context.read_state(|state| state.rings.get(name).is_some_and(copies)) {
         return None;
     }
@@ -42,13 +34,9 @@ pub(super) async fn warnings(
     }
     let ring = context.read_state(|state| state.rings.get(name).cloned())?;
     let command = command.clone();
-    let shortages = run_blocking(move || match removal {
-        Some(removal) => memory.removal_shortages(&ring, &removal),
-        None => memory.shortages(ring, &command),
-    })
-    .await
-    .ok()?;
-    Some(shortages.iter().map(Shortage::memory_warning).collect())
+    run_blocking(move || memory.memory_warnings(ring, &command))
+        .await
+        .ok()
 }
 
 fn capacity((node, load): (String, v1::Load)) -> Option<(NodeId, Disk)> {

@@ -151,6 +151,7 @@ impl Admin {
         let warnings = Box::pin(memory::warnings(self, call, &ring, &command)).await;
         let unchecked = Box::pin(space::unchecked(self, call, &ring, &command)).await;
         let skipped = Box::pin(skipped::findings(self, call, &ring, &command)).await;
+        let consequences = skipped::consequences(self, &ring, &command);
         if accept && self.checks_formats(&ring) {
             command = RingCommand::AcceptUnreadable(command.into());
         } else if !accept && foreign_keys::needs_mark(self, &ring, &command) {
@@ -167,7 +168,7 @@ impl Admin {
         };
         earlier.add_to(&mut response, &ring);
         response.notes.extend(
-            [warnings, unchecked, skipped]
+            [consequences, warnings, unchecked, skipped]
                 .into_iter()
                 .flatten()
                 .flatten(),

@@ -1,6 +1,6 @@
-//! Reports what the checks that an urgent forced removal skips would have found.
+//! Reports what follows from a change, and what the checks that an urgent forced removal skips would have found.
 
-use annulus_membership::{RingCommand, plan::space::Shortage, skipped_checks};
+use annulus_membership::{RingCommand, advice, plan::space::Shortage, skipped_checks};
 use annulus_ring::RingName;
 
 use super::{Admin, space};
@@ -8,6 +8,21 @@ use crate::{
     api::{forwarding::Call, run_blocking},
     hints,
 };
+
+/// What follows from `command`, which must not have been proposed yet. `None` unless it is a single change.
+pub(super) fn consequences(
+    admin: &Admin,
+    name: &RingName,
+    command: &RingCommand,
+) -> Option<Vec<String>> {
+    let RingCommand::Change { change, .. } = command else {
+        return None;
+    };
+    let notes = admin
+        .context
+        .read_state(|state| Some(advice::for_change(state.rings.get(name)?, change)))?;
+    Some(hints::fill_all(&notes, name.as_str()))
+}
 
 /// The findings for `command`, which must not have been proposed yet. `None` unless it is a forced removal.
 pub(super) async fn findings(

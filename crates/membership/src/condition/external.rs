@@ -1,6 +1,7 @@
 //! The conditions of an external ring. They come from its moves, its movers' reports and what operators have declared.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     fmt::{self, Formatter},
 };
@@ -13,9 +14,11 @@ use crate::{
         ChangeId, RingState, State,
         external::{Failure, Move, MoveId, Origin, Task},
     },
+    query::advice::{LISTED_NODES, if_lost},
     reports::{MOVER_TIMEOUT_MS, Reports, Unevenness},
     rules::{
         external::{Wait, too_few_slots},
+        fold,
         removal::drained,
         view::weighted,
     },
@@ -23,8 +26,6 @@ use crate::{
 
 /// How many different failures a status names. One stopped store can fail hundreds of deletions.
 const LISTED_FAILURES: usize = 5;
-/// How many members one sentence gives a command for.
-const LISTED_NODES: usize = 3;
 /// An audit is overdue after this long, in ms.
 const AUDIT_TIMEOUT_MS: u64 = 60_000;
 
@@ -39,7 +40,8 @@ pub(super) enum ExternalDetail {
         address: Endpoint,
         error: String,
     },
-    NoQuorum,
+    /// Names some of the members that are down and may return.
+    NoQuorum(Vec<NodeId>),
     Uneven {
         owned: u64,
         share: u64,
@@ -64,6 +66,8 @@ pub(super) enum ExternalDetail {
     /// Tasks need the condition's node.
     NodeDown {
         is_cleanup: bool,
+        /// What to do if the node will not return.
+        lost: Option<String>,
     },
     Fenced {
         title: String,
@@ -153,7 +157,9 @@ impl Observed<'_> {
             let outage = outage.with_slots(ring.owned_by(member.handle));
             found.extend((outage.slot_count > 0).then_some(outage));
         }
-        let outage = ExternalDetail::NoQuorum
+        let members = ring.members.keys();
+        let down = members.filter(|node| ring.is_down(node) && !ring.is_force_removed(node));
+        let outage = ExternalDetail::NoQuorum(down.take(LISTED_NODES).cloned().collect())
             .at(None)
             .with_slots(ring.slots_without_quorum());
         // With one replica, `owner_down` says the same.
@@ -233,9 +239,14 @@ impl Observed<'_> {
                 _ => {}
             }
         }
+        let expected = LazyCell::new(|| fold::after_queue(self.ring));
         for ((node, is_cleanup), slots) in blocked {
-            let detail = match node {
-                Some(_) => ExternalDetail::NodeDown { is_cleanup },
+            let detail = match &node {
+                Some(node) => ExternalDetail::NodeDown {
+                    is_cleanup,
+                    // Deletions can wait for any number of members, and hold up no change.
+                    lost: (!is_cleanup).then(|| if_lost(self.ring, &expected, node)),
+                },
                 None => ExternalDetail::Held,
             };
             found.push(detail.at(node.as_ref()).with_slots(slots));
@@ -334,7 +345,7 @@ impl ExternalDetail {
 
     pub(super) fn is_cleanup(&self) -> bool {
         match self {
-            Self::NodeDown { is_cleanup } | Self::Failing { is_cleanup, .. } => *is_cleanup,
+            Self::NodeDown { is_cleanup, .. } | Self::Failing { is_cleanup, .. } => *is_cleanup,
             Self::Uneven { .. } | Self::HeirFailed | Self::TooFewSlots(_) => true,
             _ => false,
         }
@@ -345,7 +356,7 @@ impl ExternalDetail {
             Self::DeclaredDead => Code::NodeDeclaredDead,
             Self::OwnerDown { .. } => Code::OwnerDown,
             Self::OwnerUnreachable { .. } => Code::OwnerUnreachable,
-            Self::NoQuorum => Code::NoWriteQuorum,
+            Self::NoQuorum(_) => Code::NoWriteQuorum,
             Self::Uneven { .. } | Self::HeirFailed => Code::OwnersUneven,
             Self::TooFewSlots(_) => Code::TooFewSlots,
             Self::Unactivated { .. } => Code::MembersUnactivated,
@@ -378,11 +389,15 @@ impl ExternalDetail {
                 f,
                 "no mover can connect to {node} at {address}: {error}; it owns {slots} slot(s)"
             ),
-            Self::NoQuorum => write!(
-                f,
-                "{slots} slot(s) have fewer replicas up than the write quorum; start the stores that are down, and \
-                 run `annulus node up RING NODE` for each"
-            ),
+            Self::NoQuorum(down) => {
+                write!(
+                    f,
+                    "{slots} slot(s) have fewer replicas up than the write quorum"
+                )?;
+                down.iter().try_for_each(|node| {
+                    write!(f, "; once {node} serves, run `annulus node up RING {node}`")
+                })
+            }
             Self::Uneven { owned, share } => write!(
                 f,
                 "{node} owns {owned} slot(s), and its share is {share}; run `annulus ring even-owners RING`"
@@ -419,16 +434,19 @@ impl ExternalDetail {
                 f,
                 "change {change} is being aborted; a mover must first end its running moves"
             ),
-            Self::NodeDown { is_cleanup } => write!(
-                f,
-                "{} {slots} slot(s) need {node}, which is marked down; once it serves, run \
-                 `annulus node up RING {node}`",
-                if *is_cleanup {
+            Self::NodeDown { is_cleanup, lost } => {
+                let tasks = if *is_cleanup {
                     "deletions of"
                 } else {
                     "tasks for"
-                }
-            ),
+                };
+                write!(
+                    f,
+                    "{tasks} {slots} slot(s) need {node}, which is marked down; once it serves, run \
+                     `annulus node up RING {node}`"
+                )?;
+                lost.iter().try_for_each(|lost| write!(f, "; {lost}"))
+            }
             Self::Fenced { title, task } => write!(
                 f,
                 "{title}: {slots} slot(s) are fenced, and the current task is {task}"

@@ -18,7 +18,10 @@ pub(super) fn check(ring: &RingState, change: ChangeId) -> Result<(), Rejection>
         return Ok(());
     }
     let mut replicas = kept_by_leavers(ring, change);
-    for node in drained_onto(ring, change).unwrap_or_default() {
+    let receivers = drained_onto(ring, change).unwrap_or_default();
+    // A forced removal can be withdrawn, as long as no replica moves back to its member.
+    replicas.retain(|node, _| !ring.is_force_removed(node) || receivers.contains(node));
+    for node in receivers {
         *replicas.entry(node).or_default() += 1;
     }
     match replicas.into_iter().find(|(node, _)| ring.is_down(node)) {
@@ -31,8 +34,7 @@ pub(super) fn check(ring: &RingState, change: ChangeId) -> Result<(), Rejection>
     }
 }
 
-/// How many replicas the members that `change` empties have yet to give up. A member that was declared dead does not
-/// count, so that its removal can be withdrawn.
+/// How many replicas the members that `change` empties have yet to give up.
 fn kept_by_leavers(ring: &RingState, change: ChangeId) -> BTreeMap<NodeId, usize> {
     let mut kept = BTreeMap::new();
     let (Some(record), Some(transition)) = (ring.changes.get(&change), &ring.transition) else {
@@ -51,7 +53,6 @@ fn kept_by_leavers(ring: &RingState, change: ChangeId) -> BTreeMap<NodeId, usize
             *kept.entry(node).or_default() += 1;
         }
     }
-    kept.retain(|node, _| !ring.is_force_removed(node));
     kept
 }
 

@@ -85,6 +85,19 @@ impl fmt::Display for Size {
     }
 }
 
+/// Whether `command` copies keys to the nodes of a cache, which may lack the memory for them.
+#[must_use]
+pub fn fills_memory(ring: &RingState, command: &RingCommand) -> bool {
+    let has_source = match command {
+        RingCommand::Change { change, .. } => {
+            change.forced_removal().is_none() || ring.config.replication.rf > 1
+        }
+        RingCommand::ChangeBySteps { .. } | RingCommand::CommitPlan { .. } => true,
+        _ => false,
+    };
+    has_source && !ring.config.warm_up.is_none() && ring.capabilities().may_drop_entries
+}
+
 /// The bytes that each node receives.
 pub type Incoming = BTreeMap<NodeId, u64>;
 
@@ -143,6 +156,18 @@ impl Disks {
     #[must_use]
     pub fn shortages(&self, ring: RingState, command: &RingCommand) -> Vec<Shortage> {
         self.lacks(self.incoming(ring, command, &[]))
+    }
+
+    /// The warnings about a command that [`fills_memory`], if each node's room is its free memory.
+    #[must_use]
+    pub fn memory_warnings(&self, ring: RingState, command: &RingCommand) -> Vec<String> {
+        let shortages = match command {
+            RingCommand::Change { change, .. } if change.forced_removal().is_some() => {
+                self.removal_shortages(&ring, change)
+            }
+            _ => self.shortages(ring, command),
+        };
+        shortages.iter().map(Shortage::memory_warning).collect()
     }
 
     /// The bytes that `command` brings to each node, as in [`Self::shortages`]. `slot_bytes` has each slot's size,

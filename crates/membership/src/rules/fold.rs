@@ -10,8 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot, Weight};
 
-use self::projection::apply;
-pub(crate) use self::{checks::check_active, projection::queued};
+pub(crate) use self::{
+    checks::{check_active, check_vacate},
+    projection::{apply, queued},
+};
 pub use self::{
     checks::{preflight, price},
     projection::{after_queue, current},

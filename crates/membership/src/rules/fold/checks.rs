@@ -259,7 +259,7 @@ pub(crate) fn check_active(
 }
 
 /// Checks that moving all slots off `node` neither shrinks replica sets nor reduces their zone spread.
-fn check_vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
+pub(crate) fn check_vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
     let members = &expected.members;
     let (zone, weight) = &members[node];
     if weight.get() == 0 {

@@ -84,7 +84,7 @@ pub fn after_queue(ring: &RingState) -> Expected {
 }
 
 /// Applies `change` to the projected ring, without checking it.
-pub(super) fn apply(ring: &RingState, expected: &mut Expected, change: &Change) {
+pub(crate) fn apply(ring: &RingState, expected: &mut Expected, change: &Change) {
     match change {
         Change::Join { node, .. } => {
             if let Some(registered) = ring.registered(node) {

@@ -2,12 +2,13 @@
 
 use annulus_membership::{
     Birth, Change, ChangeId, Effect, Entry, ForcedRemoval, Founder, PinKind, Registration,
-    Rejection, RingCommand, RingConfig, RingState, Spans, bootstrap_command, check_abort,
+    Rejection, RingCommand, RingConfig, RingState, Spans, WarmUp, advice, bootstrap_command,
+    check_abort,
     external::Task,
-    plan::space::{Disk, Disks},
+    plan::space::{Disk, Disks, fills_memory},
     skipped_checks, starting,
 };
-use annulus_ring::{Availability, FeatureLevel, NodeId, Slot, Weight};
+use annulus_ring::{Availability, FeatureLevel, NodeId, RingKind, Slot, Weight};
 
 use super::{
     operator::{self, confirmed, declare, drain},
@@ -17,7 +18,7 @@ use crate::world::{Suite, World};
 
 /// The members and their zones are `a1 a2 b1 b2 c1`. Each row has operations, the verdict on the last of them with
 /// agents, and the verdict on an external ring if that differs. A verdict is a rejection, `ok`, or `ok:` and words
-/// from the findings of the checks that an urgent change has skipped.
+/// from the notes, such as the findings of a skipped check. With `evicting`, the ring with agents is a cache.
 #[rustfmt::skip]
 const CHECKS: &[(&str, &str, Option<&str>)] = &[
     ("join a1", "AlreadyMember", None),
@@ -51,7 +52,7 @@ const CHECKS: &[(&str, &str, Option<&str>)] = &[
     // Forced removals.
     ("down a1, remove a1", "ok", None),
     ("down c1, remove c1", "EmptiesZone", None),
-    ("down c1, remove-accepting c1", "ok", None),
+    ("down c1, remove-accepting c1", "ok: each slot keeps 3 replicas", None),
     ("drain a1, drain b1, down c1, remove-accepting c1", "ShortensLists", None),
     ("pin a1, down a1, remove a1", "Pinned", None),
     ("down a1, replace-dead a1 d1", "ReplacementZone", None),
@@ -62,6 +63,13 @@ const CHECKS: &[(&str, &str, Option<&str>)] = &[
     ("down a1, down b1, down c1, remove a1", "NoSurvivor", Some("ok: no replica marked up")),
     ("full a2, down a1, remove a1", "ok: a2 lacks room", None),
     ("full a3, down a1, replace-dead a1 a3", "ok: a3 lacks room", None),
+    ("pin a1, unpin a1, drain a1, abort 2, down b1, remove b1", "ok: goes ahead despite the pins", None),
+    ("down a1, down a2, remove a1", "ok", Some("ok: a2 is marked down too")),
+    // An external ring is never a cache.
+    ("evicting a2, drain a1", "ok: a2 has 0 B of memory left", Some("ok")),
+    ("evicting a2, down a1, remove a1", "ok: a2 has 0 B of memory left", Some("ok")),
+    ("evicting a3, down a1, replace-dead a1 a3", "ok: a3 has 0 B of memory left", Some("ok")),
+    ("evicting b1, down a1, remove a1", "ok", None),
     // Aborts.
     ("drain a1, start, abort", "ok", None),
     ("drain a1, start, down a1, abort", "RestoresDeadNode", None),
@@ -69,7 +77,9 @@ const CHECKS: &[(&str, &str, Option<&str>)] = &[
     ("replace a1 a3, start, down a1, abort", "RestoresDeadNode", None),
     ("join d1, drain-zone c, start, down c1, abort 2", "RestoresDeadNode", None),
     ("join a3, start, down a1, abort", "ok", None),
-    ("down a1, remove a1, start, abort", "ok", None),
+    ("down a1, remove a1, start, abort", "ok", Some("ok: a1 stays a member")),
+    ("drain a1, start, down a1, abort-accepting", "ok: back to a1, which is down", None),
+    ("replace a1 a3, start, down a1, abort-accepting", "ok: back to a1, which is down", None),
 ];
 
 /// Checks no invariant, because it has neither agents nor stores.
@@ -85,15 +95,19 @@ impl Suite for Bare {
 struct Fixture {
     world: World<Bare>,
     disks: Disks,
+    memory: Disks,
 }
 
 impl Fixture {
-    fn new(external: bool) -> Self {
+    fn new(external: bool, is_cache: bool) -> Self {
         let (mut world, mut disks) = (World::cluster(Bare, FeatureLevel::NEWEST), Disks::default());
-        let config = RingConfig {
+        let mut config = RingConfig {
             external,
             ..config(3)
         };
+        if is_cache {
+            (config.kind, config.warm_up) = (RingKind::Cache, WarmUp::Time { time_ms: 60_000 });
+        }
         world
             .propose(RingCommand::Create {
                 config,
@@ -129,7 +143,12 @@ impl Fixture {
         };
         let found = bootstrap_command(ring, names[..5].iter().map(founder).collect(), true);
         world.propose(found.unwrap()).unwrap();
-        Self { world, disks }
+        let memory = disks.clone();
+        Self {
+            world,
+            disks,
+            memory,
+        }
     }
 
     fn ring(&self) -> &RingState {
@@ -144,6 +163,10 @@ impl Fixture {
                 self.disks.0.get_mut(&id(node)).unwrap().room = Some(0);
                 Ok(())
             }
+            ["evicting", node] => {
+                self.memory.0.get_mut(&id(node)).unwrap().room = Some(0);
+                Ok(())
+            }
             ["down", node] => self.world.propose(RingCommand::Availability {
                 node: id(node),
                 incarnation: self.ring().members[&id(node)].incarnation,
@@ -156,13 +179,31 @@ impl Fixture {
                 accept: false,
             }),
             ["start"] => self.world.propose(starting(self.ring()).unwrap()),
-            ["abort", ref change @ ..] => {
+            [verb @ ("abort" | "abort-accepting"), ref change @ ..] => {
                 let change = ChangeId(change.first().map_or(1, |id| id.parse().unwrap()));
-                check_abort(self.ring(), change, &self.world.reports, 0)
+                return self.abort(change, verb != "abort");
             }
             _ => return self.request(change(&words)),
         };
         result.map_or_else(|rejection| rejection.name(), |()| "ok".to_owned())
+    }
+
+    fn abort(&mut self, change: ChangeId, accept: bool) -> String {
+        match check_abort(self.ring(), change, &self.world.reports, 0).err() {
+            Some(risk) if !accept => risk.name(),
+            risk => {
+                let notes = advice::for_abort(self.ring(), change, risk.as_ref());
+                self.propose(RingCommand::Abort { change }, &notes)
+            }
+        }
+    }
+
+    fn propose(&mut self, command: RingCommand, notes: &[String]) -> String {
+        match self.world.propose(command) {
+            Err(rejection) => rejection.name(),
+            Ok(()) if notes.is_empty() => "ok".to_owned(),
+            Ok(()) => format!("ok: {}", notes.join("; ")),
+        }
     }
 
     /// Makes the checks of the admin service, and proposes `change`.
@@ -171,6 +212,7 @@ impl Fixture {
             self.elect_successors(dead);
         }
         let mut findings = skipped_checks(self.ring(), &change);
+        findings.extend(advice::for_change(self.ring(), &change));
         let waived = self.disks.waived_shortages(self.ring(), &change);
         findings.extend(
             waived
@@ -188,11 +230,10 @@ impl Fixture {
         {
             return "NotEnoughSpace".to_owned();
         }
-        match self.world.propose(command) {
-            Err(rejection) => rejection.name(),
-            Ok(()) if findings.is_empty() => "ok".to_owned(),
-            Ok(()) => format!("ok: {}", findings.join("; ")),
+        if fills_memory(self.ring(), &command) {
+            findings.extend(self.memory.memory_warnings(self.ring().clone(), &command));
         }
+        self.propose(command, &findings)
     }
 
     /// Gives the slots of `dead` to followers, as an external store has done before a forced removal.
@@ -245,6 +286,7 @@ fn change(words: &[&str]) -> Change {
             removal: (verb == "replace-dead").then(confirmed),
             accept: false,
         },
+        ["unpin", _] => Change::Unpin { node, slots: None },
         ["remove", _] => operator::remove(&node),
         ["remove-accepting", _] => operator::remove_accepting(&node),
         ["remove-unconfirmed", _] => Change::Remove {
@@ -263,7 +305,7 @@ fn every_check_of_a_ring_with_agents_holds_on_an_external_ring() {
             (false, with_agents),
             (true, on_external.unwrap_or(with_agents)),
         ] {
-            let mut fixture = Fixture::new(external);
+            let mut fixture = Fixture::new(external, !external && operations.contains("evicting"));
             let verdicts: Vec<_> = operations
                 .split(", ")
                 .map(|operation| fixture.run(operation))
@@ -273,7 +315,7 @@ fn every_check_of_a_ring_with_agents_holds_on_an_external_ring() {
                 Some(finding) => last.starts_with("ok: ") && last.contains(finding),
                 None => last == expected,
             };
-            if !fits || earlier.iter().any(|verdict| verdict != "ok") {
+            if !fits || earlier.iter().any(|verdict| !verdict.starts_with("ok")) {
                 wrong.push(format!("{operations} (external: {external}): {verdicts:?}"));
             }
         }

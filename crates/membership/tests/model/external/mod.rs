@@ -3,6 +3,7 @@
 //! [`episode`] draws operations and faults at random. The other tests are scenarios on the same world, so the
 //! [`invariants`] are checked after each of their entries too.
 
+mod advice;
 mod balance;
 mod changes;
 mod checks;
