@@ -139,6 +139,7 @@ async fn resolve_unboxed(global: &Global, matches: &ArgMatches, failure: Failure
         let message = format!("{what} ({reason}){}", earlier.unwrap_or_default());
         let mut reworded = Failure::refused(message, next);
         reworded.reason = Some(reason.to_owned());
+        reworded.node.clone_from(&failure.node);
         reworded
     };
     let (what, change) = match compare::compare(&command, reason, &view) {
