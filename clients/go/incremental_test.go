@@ -216,6 +216,7 @@ func BenchmarkEpoch(b *testing.B) {
 		ring := randomRing(random, size.members, size.slotBits)
 		moving := ring.withTarget(random, 2, 0)
 		down := func(member *annulusv1.MemberSection) { member.Availability = annulusv1.Availability_AVAILABILITY_DOWN }
+		left := randomRing(random, size.members-1, size.slotBits)
 		prefix := fmt.Sprintf("%d members, 2^%d slots/", size.members, size.slotBits)
 		b.Run(prefix+"a full snapshot", func(b *testing.B) {
 			encoded := must(proto.Marshal(ring.publish(published{}).message))
@@ -231,7 +232,7 @@ func BenchmarkEpoch(b *testing.B) {
 			{"one slot", ring, ring.withSet(1, moving.target[1]...)},
 			{"one slot, half of all moving", moving, moving.withSet(1, moving.target[1]...)},
 			{"a member is down", ring, ring.withAltered(0, down)},
-			{"a member leaves", ring.withMember(modelMember("spare", size.members)), ring},
+			{"a member leaves", left.withMember(modelMember("drained", size.members-1)), left},
 		} {
 			b.Run(prefix+epoch.name, func(b *testing.B) {
 				held := epoch.from.publish(published{})

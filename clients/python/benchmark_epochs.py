@@ -6,7 +6,6 @@ from random import Random
 
 from annulus import messages
 from tests.history import (
-    Entry,
     Follower,
     Move,
     Published,
@@ -27,12 +26,13 @@ def epochs_of(ring: Ring, random: Random) -> dict[str, tuple[Ring, Ring]]:
     moving = ring._replace(move=Move(target))
     one_slot = [sets[0], target[1], *sets[2:]]
     down = [members[0]._replace(availability=2), *members[1:]]
-    joined = [*members, Entry("spare", len(members))]
+    others = members[1:]
+    drained = [random_set(random, others, 3) if 0 in row else row for row in sets]
     return {
         "one slot": (ring, ring._replace(sets=one_slot)),
         "one slot, half of all moving": (moving, moving._replace(sets=one_slot)),
         "a member is down": (ring, ring._replace(members=down)),
-        "a member leaves": (ring._replace(members=joined), ring),
+        "a member leaves": (Ring(members, drained), Ring(others, drained)),
     }
 
 

@@ -6,7 +6,7 @@ import { Current } from '../src/current.js';
 import { NAMES } from '../src/hashes/index.js';
 import * as messages from '../src/messages.js';
 import { Table } from '../src/table.js';
-import { deltaOf, memberOf, publish, randomRing, randomSet, seeded } from '../test/history.js';
+import { deltaOf, publish, randomRing, randomSet, seeded } from '../test/history.js';
 
 const KEYS = 2_000;
 const ROUNDS = 20;
@@ -47,11 +47,13 @@ function epochsOf(ring) {
   const target = new Map(half.map((slot) => [slot, randomSet(random, members, 3)]));
   const moving = { ...ring, move: { step: messages.WRITING, rf: null, target } };
   const oneSlot = { sets: sets.with(1, target.get(1)) };
+  const others = members.slice(1);
+  const drained = { ...ring, sets: sets.map((set) => (set.includes(0) ? randomSet(random, others, 3) : set)) };
   return {
     'one slot': [ring, { ...ring, ...oneSlot }],
     'one slot, half of all moving': [moving, { ...moving, ...oneSlot }],
     'a member is down': [ring, { ...ring, members: members.with(0, { ...members[0], availability: 2 }) }],
-    'a member leaves': [{ ...ring, members: [...members, memberOf(members.length)] }, ring],
+    'a member leaves': [drained, { ...drained, members: others }],
     'half of all begin to move': [ring, moving],
     'half of all have moved': [moving, { ...ring, sets: sets.map((set, slot) => target.get(slot) ?? set) }],
   };
