@@ -21,6 +21,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// What ClusterStatus.rings holds.
+type RingDetail int32
+
+const (
+	// Every ring in full.
+	RingDetail_RING_DETAIL_UNSPECIFIED RingDetail = 0
+	// No ring, so the call costs the same in a cluster of any size.
+	RingDetail_RING_DETAIL_OMITTED RingDetail = 1
+	// Every ring, without ExternalStatus.slot_bytes, and with about 1,024 spans for all of a ring's moves.
+	RingDetail_RING_DETAIL_SUMMARY RingDetail = 2
+)
+
+// Enum value maps for RingDetail.
+var (
+	RingDetail_name = map[int32]string{
+		0: "RING_DETAIL_UNSPECIFIED",
+		1: "RING_DETAIL_OMITTED",
+		2: "RING_DETAIL_SUMMARY",
+	}
+	RingDetail_value = map[string]int32{
+		"RING_DETAIL_UNSPECIFIED": 0,
+		"RING_DETAIL_OMITTED":     1,
+		"RING_DETAIL_SUMMARY":     2,
+	}
+)
+
+func (x RingDetail) Enum() *RingDetail {
+	p := new(RingDetail)
+	*p = x
+	return p
+}
+
+func (x RingDetail) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (RingDetail) Descriptor() protoreflect.EnumDescriptor {
+	return file_annulus_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (RingDetail) Type() protoreflect.EnumType {
+	return &file_annulus_v1_admin_proto_enumTypes[0]
+}
+
+func (x RingDetail) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use RingDetail.Descriptor instead.
+func (RingDetail) EnumDescriptor() ([]byte, []int) {
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{0}
+}
+
 type Severity int32
 
 const (
@@ -60,11 +113,11 @@ func (x Severity) String() string {
 }
 
 func (Severity) Descriptor() protoreflect.EnumDescriptor {
-	return file_annulus_v1_admin_proto_enumTypes[0].Descriptor()
+	return file_annulus_v1_admin_proto_enumTypes[1].Descriptor()
 }
 
 func (Severity) Type() protoreflect.EnumType {
-	return &file_annulus_v1_admin_proto_enumTypes[0]
+	return &file_annulus_v1_admin_proto_enumTypes[1]
 }
 
 func (x Severity) Number() protoreflect.EnumNumber {
@@ -73,7 +126,7 @@ func (x Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Severity.Descriptor instead.
 func (Severity) EnumDescriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{0}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{1}
 }
 
 type Health int32
@@ -113,11 +166,11 @@ func (x Health) String() string {
 }
 
 func (Health) Descriptor() protoreflect.EnumDescriptor {
-	return file_annulus_v1_admin_proto_enumTypes[1].Descriptor()
+	return file_annulus_v1_admin_proto_enumTypes[2].Descriptor()
 }
 
 func (Health) Type() protoreflect.EnumType {
-	return &file_annulus_v1_admin_proto_enumTypes[1]
+	return &file_annulus_v1_admin_proto_enumTypes[2]
 }
 
 func (x Health) Number() protoreflect.EnumNumber {
@@ -126,7 +179,7 @@ func (x Health) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Health.Descriptor instead.
 func (Health) EnumDescriptor() ([]byte, []int) {
-	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{1}
+	return file_annulus_v1_admin_proto_rawDescGZIP(), []int{2}
 }
 
 type InitClusterRequest struct {
@@ -236,8 +289,10 @@ func (x *InitClusterResponse) GetFeatureLevel() uint32 {
 }
 
 type ClusterStatusRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Mode          ReadMode               `protobuf:"varint,1,opt,name=mode,proto3,enum=annulus.v1.ReadMode" json:"mode,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Mode  ReadMode               `protobuf:"varint,1,opt,name=mode,proto3,enum=annulus.v1.ReadMode" json:"mode,omitempty"`
+	// Servers before version 0.6.0 ignore it, and return every ring in full. GetRing returns a single ring.
+	Rings         RingDetail `protobuf:"varint,2,opt,name=rings,proto3,enum=annulus.v1.RingDetail" json:"rings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -277,6 +332,13 @@ func (x *ClusterStatusRequest) GetMode() ReadMode {
 		return x.Mode
 	}
 	return ReadMode_READ_MODE_UNSPECIFIED
+}
+
+func (x *ClusterStatusRequest) GetRings() RingDetail {
+	if x != nil {
+		return x.Rings
+	}
+	return RingDetail_RING_DETAIL_UNSPECIFIED
 }
 
 type ClusterStatus struct {
@@ -5266,9 +5328,10 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\x13InitClusterResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12#\n" +
-	"\rfeature_level\x18\x02 \x01(\rR\ffeatureLevel\"@\n" +
+	"\rfeature_level\x18\x02 \x01(\rR\ffeatureLevel\"n\n" +
 	"\x14ClusterStatusRequest\x12(\n" +
-	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\"\xa5\x06\n" +
+	"\x04mode\x18\x01 \x01(\x0e2\x14.annulus.v1.ReadModeR\x04mode\x12,\n" +
+	"\x05rings\x18\x02 \x01(\x0e2\x16.annulus.v1.RingDetailR\x05rings\"\xa5\x06\n" +
 	"\rClusterStatus\x123\n" +
 	"\tfreshness\x18\x01 \x01(\v2\x15.annulus.v1.FreshnessR\tfreshness\x12\x1d\n" +
 	"\n" +
@@ -5797,7 +5860,12 @@ const file_annulus_v1_admin_proto_rawDesc = "" +
 	"\adown_ms\x18\x04 \x01(\x04H\x01R\x06downMs\x88\x01\x01B\r\n" +
 	"\v_suspect_msB\n" +
 	"\n" +
-	"\b_down_ms*f\n" +
+	"\b_down_ms*[\n" +
+	"\n" +
+	"RingDetail\x12\x1b\n" +
+	"\x17RING_DETAIL_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13RING_DETAIL_OMITTED\x10\x01\x12\x17\n" +
+	"\x13RING_DETAIL_SUMMARY\x10\x02*f\n" +
 	"\bSeverity\x12\x18\n" +
 	"\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fSEVERITY_NOTICE\x10\x01\x12\x14\n" +
@@ -5907,352 +5975,354 @@ func file_annulus_v1_admin_proto_rawDescGZIP() []byte {
 	return file_annulus_v1_admin_proto_rawDescData
 }
 
-var file_annulus_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_annulus_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_annulus_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_annulus_v1_admin_proto_goTypes = []any{
-	(Severity)(0),                           // 0: annulus.v1.Severity
-	(Health)(0),                             // 1: annulus.v1.Health
-	(*InitClusterRequest)(nil),              // 2: annulus.v1.InitClusterRequest
-	(*InitClusterResponse)(nil),             // 3: annulus.v1.InitClusterResponse
-	(*ClusterStatusRequest)(nil),            // 4: annulus.v1.ClusterStatusRequest
-	(*ClusterStatus)(nil),                   // 5: annulus.v1.ClusterStatus
-	(*CreateRingRequest)(nil),               // 6: annulus.v1.CreateRingRequest
-	(*WarmUp)(nil),                          // 7: annulus.v1.WarmUp
-	(*SetWarmUpRequest)(nil),                // 8: annulus.v1.SetWarmUpRequest
-	(*FoundRingRequest)(nil),                // 9: annulus.v1.FoundRingRequest
-	(*JoinNodeRequest)(nil),                 // 10: annulus.v1.JoinNodeRequest
-	(*DrainNodeRequest)(nil),                // 11: annulus.v1.DrainNodeRequest
-	(*ReplaceNodeRequest)(nil),              // 12: annulus.v1.ReplaceNodeRequest
-	(*RemoveNodeRequest)(nil),               // 13: annulus.v1.RemoveNodeRequest
-	(*SetWeightRequest)(nil),                // 14: annulus.v1.SetWeightRequest
-	(*SetZoneRequest)(nil),                  // 15: annulus.v1.SetZoneRequest
-	(*DrainZoneRequest)(nil),                // 16: annulus.v1.DrainZoneRequest
-	(*SetReplicationRequest)(nil),           // 17: annulus.v1.SetReplicationRequest
-	(*ConvertRequest)(nil),                  // 18: annulus.v1.ConvertRequest
-	(*PinRequest)(nil),                      // 19: annulus.v1.PinRequest
-	(*UnpinRequest)(nil),                    // 20: annulus.v1.UnpinRequest
-	(*MaintainRequest)(nil),                 // 21: annulus.v1.MaintainRequest
-	(*OkToRestartRequest)(nil),              // 22: annulus.v1.OkToRestartRequest
-	(*OkToRestartResponse)(nil),             // 23: annulus.v1.OkToRestartResponse
-	(*AbortChangeRequest)(nil),              // 24: annulus.v1.AbortChangeRequest
-	(*ListChangesRequest)(nil),              // 25: annulus.v1.ListChangesRequest
-	(*ListChangesResponse)(nil),             // 26: annulus.v1.ListChangesResponse
-	(*WaitChangeRequest)(nil),               // 27: annulus.v1.WaitChangeRequest
-	(*SlotsAtRiskRequest)(nil),              // 28: annulus.v1.SlotsAtRiskRequest
-	(*SlotsAtRisk)(nil),                     // 29: annulus.v1.SlotsAtRisk
-	(*SettleRequest)(nil),                   // 30: annulus.v1.SettleRequest
-	(*AutoRemoveRequest)(nil),               // 31: annulus.v1.AutoRemoveRequest
-	(*SetSelfServiceRequest)(nil),           // 32: annulus.v1.SetSelfServiceRequest
-	(*StateLoss)(nil),                       // 33: annulus.v1.StateLoss
-	(*GetBalanceRequest)(nil),               // 34: annulus.v1.GetBalanceRequest
-	(*DiscardRetainedRequest)(nil),          // 35: annulus.v1.DiscardRetainedRequest
-	(*BrakeRequest)(nil),                    // 36: annulus.v1.BrakeRequest
-	(*MutationResponse)(nil),                // 37: annulus.v1.MutationResponse
-	(*ListRingsRequest)(nil),                // 38: annulus.v1.ListRingsRequest
-	(*ListRingsResponse)(nil),               // 39: annulus.v1.ListRingsResponse
-	(*GetRingRequest)(nil),                  // 40: annulus.v1.GetRingRequest
-	(*RingStatus)(nil),                      // 41: annulus.v1.RingStatus
-	(*ProjectedRing)(nil),                   // 42: annulus.v1.ProjectedRing
-	(*ProjectedMember)(nil),                 // 43: annulus.v1.ProjectedMember
-	(*Condition)(nil),                       // 44: annulus.v1.Condition
-	(*Adoption)(nil),                        // 45: annulus.v1.Adoption
-	(*Fork)(nil),                            // 46: annulus.v1.Fork
-	(*Watcher)(nil),                         // 47: annulus.v1.Watcher
-	(*PinStatus)(nil),                       // 48: annulus.v1.PinStatus
-	(*NodeStatus)(nil),                      // 49: annulus.v1.NodeStatus
-	(*WaveStatus)(nil),                      // 50: annulus.v1.WaveStatus
-	(*GetSnapshotRequest)(nil),              // 51: annulus.v1.GetSnapshotRequest
-	(*GetSnapshotResponse)(nil),             // 52: annulus.v1.GetSnapshotResponse
-	(*ListEpochsRequest)(nil),               // 53: annulus.v1.ListEpochsRequest
-	(*ListEpochsResponse)(nil),              // 54: annulus.v1.ListEpochsResponse
-	(*SetLivenessRequest)(nil),              // 55: annulus.v1.SetLivenessRequest
-	(*InitClusterRequest_Server)(nil),       // 56: annulus.v1.InitClusterRequest.Server
-	(*ClusterStatus_Server)(nil),            // 57: annulus.v1.ClusterStatus.Server
-	(*OkToRestartResponse_Batch)(nil),       // 58: annulus.v1.OkToRestartResponse.Batch
-	(*OkToRestartResponse_Blocked)(nil),     // 59: annulus.v1.OkToRestartResponse.Blocked
-	(*OkToRestartResponse_HandingOver)(nil), // 60: annulus.v1.OkToRestartResponse.HandingOver
-	(*OkToRestartResponse_KeysAtRisk)(nil),  // 61: annulus.v1.OkToRestartResponse.KeysAtRisk
-	nil,                                     // 62: annulus.v1.RingStatus.NodeLoadEntry
-	(ReadMode)(0),                           // 63: annulus.v1.ReadMode
-	(*Freshness)(nil),                       // 64: annulus.v1.Freshness
-	(*SlotMap)(nil),                         // 65: annulus.v1.SlotMap
-	(*Burial)(nil),                          // 66: annulus.v1.Burial
-	(*SlotSpan)(nil),                        // 67: annulus.v1.SlotSpan
-	(*ChangeStatus)(nil),                    // 68: annulus.v1.ChangeStatus
-	(*TransitionStatus)(nil),                // 69: annulus.v1.TransitionStatus
-	(*EpochCount)(nil),                      // 70: annulus.v1.EpochCount
-	(*Skew)(nil),                            // 71: annulus.v1.Skew
-	(*RepartitionStatus)(nil),               // 72: annulus.v1.RepartitionStatus
-	(*BalanceStatus)(nil),                   // 73: annulus.v1.BalanceStatus
-	(*ExternalStatus)(nil),                  // 74: annulus.v1.ExternalStatus
-	(*EpochRef)(nil),                        // 75: annulus.v1.EpochRef
-	(MemberState)(0),                        // 76: annulus.v1.MemberState
-	(Availability)(0),                       // 77: annulus.v1.Availability
-	(*TlsStatus)(nil),                       // 78: annulus.v1.TlsStatus
-	(*SnapshotBytes)(nil),                   // 79: annulus.v1.SnapshotBytes
-	(*Load)(nil),                            // 80: annulus.v1.Load
-	(*UpgradeStatusRequest)(nil),            // 81: annulus.v1.UpgradeStatusRequest
-	(*FinalizeUpgradeRequest)(nil),          // 82: annulus.v1.FinalizeUpgradeRequest
-	(*VerifyStateRequest)(nil),              // 83: annulus.v1.VerifyStateRequest
-	(*AddServerRequest)(nil),                // 84: annulus.v1.AddServerRequest
-	(*RemoveServerRequest)(nil),             // 85: annulus.v1.RemoveServerRequest
-	(*ReplaceServerRequest)(nil),            // 86: annulus.v1.ReplaceServerRequest
-	(*SetServerAddressRequest)(nil),         // 87: annulus.v1.SetServerAddressRequest
-	(*TransferLeadershipRequest)(nil),       // 88: annulus.v1.TransferLeadershipRequest
-	(*SaveBackupRequest)(nil),               // 89: annulus.v1.SaveBackupRequest
-	(*IdentityRequest)(nil),                 // 90: annulus.v1.IdentityRequest
-	(*ListRevokedRequest)(nil),              // 91: annulus.v1.ListRevokedRequest
-	(*ListAuditRequest)(nil),                // 92: annulus.v1.ListAuditRequest
-	(*PlanRepartitionRequest)(nil),          // 93: annulus.v1.PlanRepartitionRequest
-	(*AbortRepartitionRequest)(nil),         // 94: annulus.v1.AbortRepartitionRequest
-	(*NodeTaskRequest)(nil),                 // 95: annulus.v1.NodeTaskRequest
-	(*SetBalanceRequest)(nil),               // 96: annulus.v1.SetBalanceRequest
-	(*DeleteRingRequest)(nil),               // 97: annulus.v1.DeleteRingRequest
-	(*ForgetNodeRequest)(nil),               // 98: annulus.v1.ForgetNodeRequest
-	(*SetRetentionRequest)(nil),             // 99: annulus.v1.SetRetentionRequest
-	(*MakePlanRequest)(nil),                 // 100: annulus.v1.MakePlanRequest
-	(*ListPlansRequest)(nil),                // 101: annulus.v1.ListPlansRequest
-	(*GetPlanRequest)(nil),                  // 102: annulus.v1.GetPlanRequest
-	(*PlanRequest)(nil),                     // 103: annulus.v1.PlanRequest
-	(*ExplainRangeRequest)(nil),             // 104: annulus.v1.ExplainRangeRequest
-	(*ExplainChangeRequest)(nil),            // 105: annulus.v1.ExplainChangeRequest
-	(*WhyKeptRequest)(nil),                  // 106: annulus.v1.WhyKeptRequest
-	(*GetRecoveryRequest)(nil),              // 107: annulus.v1.GetRecoveryRequest
-	(*AdoptRingRequest)(nil),                // 108: annulus.v1.AdoptRingRequest
-	(*DeclareNodeRequest)(nil),              // 109: annulus.v1.DeclareNodeRequest
-	(*SetAvailabilityRequest)(nil),          // 110: annulus.v1.SetAvailabilityRequest
-	(*SetOwnerRequest)(nil),                 // 111: annulus.v1.SetOwnerRequest
-	(*BeginRecoveryRequest)(nil),            // 112: annulus.v1.BeginRecoveryRequest
-	(*SetMoveLimitRequest)(nil),             // 113: annulus.v1.SetMoveLimitRequest
-	(*EvenOwnersRequest)(nil),               // 114: annulus.v1.EvenOwnersRequest
-	(*UpgradeStatus)(nil),                   // 115: annulus.v1.UpgradeStatus
-	(*FinalizeUpgradeResponse)(nil),         // 116: annulus.v1.FinalizeUpgradeResponse
-	(*VerifyStateResponse)(nil),             // 117: annulus.v1.VerifyStateResponse
-	(*ServerChangeResponse)(nil),            // 118: annulus.v1.ServerChangeResponse
-	(*BackupChunk)(nil),                     // 119: annulus.v1.BackupChunk
-	(*ListRevokedResponse)(nil),             // 120: annulus.v1.ListRevokedResponse
-	(*ListAuditResponse)(nil),               // 121: annulus.v1.ListAuditResponse
-	(*RepartitionPlan)(nil),                 // 122: annulus.v1.RepartitionPlan
-	(*NodeTaskResponse)(nil),                // 123: annulus.v1.NodeTaskResponse
-	(*ListPlansResponse)(nil),               // 124: annulus.v1.ListPlansResponse
-	(*GetPlanResponse)(nil),                 // 125: annulus.v1.GetPlanResponse
-	(*ExplainRangeResponse)(nil),            // 126: annulus.v1.ExplainRangeResponse
-	(*ExplainChangeResponse)(nil),           // 127: annulus.v1.ExplainChangeResponse
-	(*WhyKeptResponse)(nil),                 // 128: annulus.v1.WhyKeptResponse
-	(*RecoveryStatus)(nil),                  // 129: annulus.v1.RecoveryStatus
+	(RingDetail)(0),                         // 0: annulus.v1.RingDetail
+	(Severity)(0),                           // 1: annulus.v1.Severity
+	(Health)(0),                             // 2: annulus.v1.Health
+	(*InitClusterRequest)(nil),              // 3: annulus.v1.InitClusterRequest
+	(*InitClusterResponse)(nil),             // 4: annulus.v1.InitClusterResponse
+	(*ClusterStatusRequest)(nil),            // 5: annulus.v1.ClusterStatusRequest
+	(*ClusterStatus)(nil),                   // 6: annulus.v1.ClusterStatus
+	(*CreateRingRequest)(nil),               // 7: annulus.v1.CreateRingRequest
+	(*WarmUp)(nil),                          // 8: annulus.v1.WarmUp
+	(*SetWarmUpRequest)(nil),                // 9: annulus.v1.SetWarmUpRequest
+	(*FoundRingRequest)(nil),                // 10: annulus.v1.FoundRingRequest
+	(*JoinNodeRequest)(nil),                 // 11: annulus.v1.JoinNodeRequest
+	(*DrainNodeRequest)(nil),                // 12: annulus.v1.DrainNodeRequest
+	(*ReplaceNodeRequest)(nil),              // 13: annulus.v1.ReplaceNodeRequest
+	(*RemoveNodeRequest)(nil),               // 14: annulus.v1.RemoveNodeRequest
+	(*SetWeightRequest)(nil),                // 15: annulus.v1.SetWeightRequest
+	(*SetZoneRequest)(nil),                  // 16: annulus.v1.SetZoneRequest
+	(*DrainZoneRequest)(nil),                // 17: annulus.v1.DrainZoneRequest
+	(*SetReplicationRequest)(nil),           // 18: annulus.v1.SetReplicationRequest
+	(*ConvertRequest)(nil),                  // 19: annulus.v1.ConvertRequest
+	(*PinRequest)(nil),                      // 20: annulus.v1.PinRequest
+	(*UnpinRequest)(nil),                    // 21: annulus.v1.UnpinRequest
+	(*MaintainRequest)(nil),                 // 22: annulus.v1.MaintainRequest
+	(*OkToRestartRequest)(nil),              // 23: annulus.v1.OkToRestartRequest
+	(*OkToRestartResponse)(nil),             // 24: annulus.v1.OkToRestartResponse
+	(*AbortChangeRequest)(nil),              // 25: annulus.v1.AbortChangeRequest
+	(*ListChangesRequest)(nil),              // 26: annulus.v1.ListChangesRequest
+	(*ListChangesResponse)(nil),             // 27: annulus.v1.ListChangesResponse
+	(*WaitChangeRequest)(nil),               // 28: annulus.v1.WaitChangeRequest
+	(*SlotsAtRiskRequest)(nil),              // 29: annulus.v1.SlotsAtRiskRequest
+	(*SlotsAtRisk)(nil),                     // 30: annulus.v1.SlotsAtRisk
+	(*SettleRequest)(nil),                   // 31: annulus.v1.SettleRequest
+	(*AutoRemoveRequest)(nil),               // 32: annulus.v1.AutoRemoveRequest
+	(*SetSelfServiceRequest)(nil),           // 33: annulus.v1.SetSelfServiceRequest
+	(*StateLoss)(nil),                       // 34: annulus.v1.StateLoss
+	(*GetBalanceRequest)(nil),               // 35: annulus.v1.GetBalanceRequest
+	(*DiscardRetainedRequest)(nil),          // 36: annulus.v1.DiscardRetainedRequest
+	(*BrakeRequest)(nil),                    // 37: annulus.v1.BrakeRequest
+	(*MutationResponse)(nil),                // 38: annulus.v1.MutationResponse
+	(*ListRingsRequest)(nil),                // 39: annulus.v1.ListRingsRequest
+	(*ListRingsResponse)(nil),               // 40: annulus.v1.ListRingsResponse
+	(*GetRingRequest)(nil),                  // 41: annulus.v1.GetRingRequest
+	(*RingStatus)(nil),                      // 42: annulus.v1.RingStatus
+	(*ProjectedRing)(nil),                   // 43: annulus.v1.ProjectedRing
+	(*ProjectedMember)(nil),                 // 44: annulus.v1.ProjectedMember
+	(*Condition)(nil),                       // 45: annulus.v1.Condition
+	(*Adoption)(nil),                        // 46: annulus.v1.Adoption
+	(*Fork)(nil),                            // 47: annulus.v1.Fork
+	(*Watcher)(nil),                         // 48: annulus.v1.Watcher
+	(*PinStatus)(nil),                       // 49: annulus.v1.PinStatus
+	(*NodeStatus)(nil),                      // 50: annulus.v1.NodeStatus
+	(*WaveStatus)(nil),                      // 51: annulus.v1.WaveStatus
+	(*GetSnapshotRequest)(nil),              // 52: annulus.v1.GetSnapshotRequest
+	(*GetSnapshotResponse)(nil),             // 53: annulus.v1.GetSnapshotResponse
+	(*ListEpochsRequest)(nil),               // 54: annulus.v1.ListEpochsRequest
+	(*ListEpochsResponse)(nil),              // 55: annulus.v1.ListEpochsResponse
+	(*SetLivenessRequest)(nil),              // 56: annulus.v1.SetLivenessRequest
+	(*InitClusterRequest_Server)(nil),       // 57: annulus.v1.InitClusterRequest.Server
+	(*ClusterStatus_Server)(nil),            // 58: annulus.v1.ClusterStatus.Server
+	(*OkToRestartResponse_Batch)(nil),       // 59: annulus.v1.OkToRestartResponse.Batch
+	(*OkToRestartResponse_Blocked)(nil),     // 60: annulus.v1.OkToRestartResponse.Blocked
+	(*OkToRestartResponse_HandingOver)(nil), // 61: annulus.v1.OkToRestartResponse.HandingOver
+	(*OkToRestartResponse_KeysAtRisk)(nil),  // 62: annulus.v1.OkToRestartResponse.KeysAtRisk
+	nil,                                     // 63: annulus.v1.RingStatus.NodeLoadEntry
+	(ReadMode)(0),                           // 64: annulus.v1.ReadMode
+	(*Freshness)(nil),                       // 65: annulus.v1.Freshness
+	(*SlotMap)(nil),                         // 66: annulus.v1.SlotMap
+	(*Burial)(nil),                          // 67: annulus.v1.Burial
+	(*SlotSpan)(nil),                        // 68: annulus.v1.SlotSpan
+	(*ChangeStatus)(nil),                    // 69: annulus.v1.ChangeStatus
+	(*TransitionStatus)(nil),                // 70: annulus.v1.TransitionStatus
+	(*EpochCount)(nil),                      // 71: annulus.v1.EpochCount
+	(*Skew)(nil),                            // 72: annulus.v1.Skew
+	(*RepartitionStatus)(nil),               // 73: annulus.v1.RepartitionStatus
+	(*BalanceStatus)(nil),                   // 74: annulus.v1.BalanceStatus
+	(*ExternalStatus)(nil),                  // 75: annulus.v1.ExternalStatus
+	(*EpochRef)(nil),                        // 76: annulus.v1.EpochRef
+	(MemberState)(0),                        // 77: annulus.v1.MemberState
+	(Availability)(0),                       // 78: annulus.v1.Availability
+	(*TlsStatus)(nil),                       // 79: annulus.v1.TlsStatus
+	(*SnapshotBytes)(nil),                   // 80: annulus.v1.SnapshotBytes
+	(*Load)(nil),                            // 81: annulus.v1.Load
+	(*UpgradeStatusRequest)(nil),            // 82: annulus.v1.UpgradeStatusRequest
+	(*FinalizeUpgradeRequest)(nil),          // 83: annulus.v1.FinalizeUpgradeRequest
+	(*VerifyStateRequest)(nil),              // 84: annulus.v1.VerifyStateRequest
+	(*AddServerRequest)(nil),                // 85: annulus.v1.AddServerRequest
+	(*RemoveServerRequest)(nil),             // 86: annulus.v1.RemoveServerRequest
+	(*ReplaceServerRequest)(nil),            // 87: annulus.v1.ReplaceServerRequest
+	(*SetServerAddressRequest)(nil),         // 88: annulus.v1.SetServerAddressRequest
+	(*TransferLeadershipRequest)(nil),       // 89: annulus.v1.TransferLeadershipRequest
+	(*SaveBackupRequest)(nil),               // 90: annulus.v1.SaveBackupRequest
+	(*IdentityRequest)(nil),                 // 91: annulus.v1.IdentityRequest
+	(*ListRevokedRequest)(nil),              // 92: annulus.v1.ListRevokedRequest
+	(*ListAuditRequest)(nil),                // 93: annulus.v1.ListAuditRequest
+	(*PlanRepartitionRequest)(nil),          // 94: annulus.v1.PlanRepartitionRequest
+	(*AbortRepartitionRequest)(nil),         // 95: annulus.v1.AbortRepartitionRequest
+	(*NodeTaskRequest)(nil),                 // 96: annulus.v1.NodeTaskRequest
+	(*SetBalanceRequest)(nil),               // 97: annulus.v1.SetBalanceRequest
+	(*DeleteRingRequest)(nil),               // 98: annulus.v1.DeleteRingRequest
+	(*ForgetNodeRequest)(nil),               // 99: annulus.v1.ForgetNodeRequest
+	(*SetRetentionRequest)(nil),             // 100: annulus.v1.SetRetentionRequest
+	(*MakePlanRequest)(nil),                 // 101: annulus.v1.MakePlanRequest
+	(*ListPlansRequest)(nil),                // 102: annulus.v1.ListPlansRequest
+	(*GetPlanRequest)(nil),                  // 103: annulus.v1.GetPlanRequest
+	(*PlanRequest)(nil),                     // 104: annulus.v1.PlanRequest
+	(*ExplainRangeRequest)(nil),             // 105: annulus.v1.ExplainRangeRequest
+	(*ExplainChangeRequest)(nil),            // 106: annulus.v1.ExplainChangeRequest
+	(*WhyKeptRequest)(nil),                  // 107: annulus.v1.WhyKeptRequest
+	(*GetRecoveryRequest)(nil),              // 108: annulus.v1.GetRecoveryRequest
+	(*AdoptRingRequest)(nil),                // 109: annulus.v1.AdoptRingRequest
+	(*DeclareNodeRequest)(nil),              // 110: annulus.v1.DeclareNodeRequest
+	(*SetAvailabilityRequest)(nil),          // 111: annulus.v1.SetAvailabilityRequest
+	(*SetOwnerRequest)(nil),                 // 112: annulus.v1.SetOwnerRequest
+	(*BeginRecoveryRequest)(nil),            // 113: annulus.v1.BeginRecoveryRequest
+	(*SetMoveLimitRequest)(nil),             // 114: annulus.v1.SetMoveLimitRequest
+	(*EvenOwnersRequest)(nil),               // 115: annulus.v1.EvenOwnersRequest
+	(*UpgradeStatus)(nil),                   // 116: annulus.v1.UpgradeStatus
+	(*FinalizeUpgradeResponse)(nil),         // 117: annulus.v1.FinalizeUpgradeResponse
+	(*VerifyStateResponse)(nil),             // 118: annulus.v1.VerifyStateResponse
+	(*ServerChangeResponse)(nil),            // 119: annulus.v1.ServerChangeResponse
+	(*BackupChunk)(nil),                     // 120: annulus.v1.BackupChunk
+	(*ListRevokedResponse)(nil),             // 121: annulus.v1.ListRevokedResponse
+	(*ListAuditResponse)(nil),               // 122: annulus.v1.ListAuditResponse
+	(*RepartitionPlan)(nil),                 // 123: annulus.v1.RepartitionPlan
+	(*NodeTaskResponse)(nil),                // 124: annulus.v1.NodeTaskResponse
+	(*ListPlansResponse)(nil),               // 125: annulus.v1.ListPlansResponse
+	(*GetPlanResponse)(nil),                 // 126: annulus.v1.GetPlanResponse
+	(*ExplainRangeResponse)(nil),            // 127: annulus.v1.ExplainRangeResponse
+	(*ExplainChangeResponse)(nil),           // 128: annulus.v1.ExplainChangeResponse
+	(*WhyKeptResponse)(nil),                 // 129: annulus.v1.WhyKeptResponse
+	(*RecoveryStatus)(nil),                  // 130: annulus.v1.RecoveryStatus
 }
 var file_annulus_v1_admin_proto_depIdxs = []int32{
-	56,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
-	63,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
-	64,  // 2: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
-	57,  // 3: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
-	41,  // 4: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
-	7,   // 5: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
-	7,   // 6: annulus.v1.SetWarmUpRequest.warm_up:type_name -> annulus.v1.WarmUp
-	65,  // 7: annulus.v1.FoundRingRequest.map:type_name -> annulus.v1.SlotMap
-	66,  // 8: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
-	66,  // 9: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
-	67,  // 10: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
-	67,  // 11: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
-	64,  // 12: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
-	58,  // 13: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
-	59,  // 14: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
-	60,  // 15: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	61,  // 16: annulus.v1.OkToRestartResponse.keys_at_risk:type_name -> annulus.v1.OkToRestartResponse.KeysAtRisk
-	60,  // 17: annulus.v1.OkToRestartResponse.moving:type_name -> annulus.v1.OkToRestartResponse.HandingOver
-	63,  // 18: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
-	64,  // 19: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
-	68,  // 20: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
-	67,  // 21: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
-	67,  // 22: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
-	63,  // 23: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
-	64,  // 24: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
-	41,  // 25: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
-	63,  // 26: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
-	49,  // 27: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
-	68,  // 28: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
-	69,  // 29: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
-	50,  // 30: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
-	64,  // 31: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
-	70,  // 32: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
-	70,  // 33: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
-	48,  // 34: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
-	7,   // 35: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
-	45,  // 36: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
-	62,  // 37: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
-	71,  // 38: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
-	71,  // 39: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
-	71,  // 40: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
-	72,  // 41: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
-	44,  // 42: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
-	42,  // 43: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
-	73,  // 44: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
-	33,  // 45: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
-	74,  // 46: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
-	1,   // 47: annulus.v1.RingStatus.health:type_name -> annulus.v1.Health
-	43,  // 48: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
-	67,  // 49: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
-	0,   // 50: annulus.v1.Condition.severity:type_name -> annulus.v1.Severity
-	47,  // 51: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
-	46,  // 52: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
-	75,  // 53: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
-	67,  // 54: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
-	76,  // 55: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
-	77,  // 56: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
-	78,  // 57: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
-	63,  // 58: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
-	64,  // 59: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
-	79,  // 60: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
-	63,  // 61: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
-	64,  // 62: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
-	75,  // 63: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
-	78,  // 64: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
-	80,  // 65: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
-	2,   // 66: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
-	4,   // 67: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
-	81,  // 68: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
-	82,  // 69: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
-	83,  // 70: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
-	84,  // 71: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
-	85,  // 72: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
-	86,  // 73: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
-	87,  // 74: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
-	88,  // 75: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
-	89,  // 76: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
-	90,  // 77: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
-	90,  // 78: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
-	91,  // 79: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
-	92,  // 80: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
-	6,   // 81: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
-	9,   // 82: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
-	38,  // 83: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
-	40,  // 84: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
-	10,  // 85: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
-	11,  // 86: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
-	12,  // 87: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
-	13,  // 88: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
-	14,  // 89: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
-	15,  // 90: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
-	16,  // 91: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
-	17,  // 92: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
-	18,  // 93: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
-	93,  // 94: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
-	94,  // 95: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
-	19,  // 96: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
-	20,  // 97: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
-	21,  // 98: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
-	22,  // 99: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
-	28,  // 100: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
-	95,  // 101: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
-	25,  // 102: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
-	27,  // 103: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
-	24,  // 104: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
-	30,  // 105: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
-	36,  // 106: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
-	36,  // 107: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
-	35,  // 108: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
-	31,  // 109: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
-	32,  // 110: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
-	96,  // 111: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
-	34,  // 112: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
-	55,  // 113: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
-	97,  // 114: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
-	98,  // 115: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
-	99,  // 116: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
-	8,   // 117: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
-	100, // 118: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
-	101, // 119: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
-	102, // 120: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
-	103, // 121: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
-	103, // 122: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
-	104, // 123: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
-	105, // 124: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
-	106, // 125: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
-	51,  // 126: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
-	53,  // 127: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
-	107, // 128: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
-	108, // 129: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
-	109, // 130: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
-	110, // 131: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
-	111, // 132: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
-	112, // 133: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
-	113, // 134: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
-	114, // 135: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
-	3,   // 136: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
-	5,   // 137: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
-	115, // 138: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
-	116, // 139: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
-	117, // 140: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
-	118, // 141: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
-	118, // 142: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
-	118, // 143: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
-	118, // 144: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
-	118, // 145: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
-	119, // 146: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
-	37,  // 147: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
-	37,  // 148: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
-	120, // 149: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
-	121, // 150: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
-	37,  // 151: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
-	37,  // 152: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
-	39,  // 153: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
-	41,  // 154: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
-	37,  // 155: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
-	37,  // 156: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
-	37,  // 157: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
-	37,  // 158: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
-	37,  // 159: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
-	37,  // 160: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
-	37,  // 161: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
-	37,  // 162: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
-	37,  // 163: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
-	122, // 164: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
-	37,  // 165: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
-	37,  // 166: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
-	37,  // 167: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
-	37,  // 168: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
-	23,  // 169: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
-	29,  // 170: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
-	123, // 171: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
-	26,  // 172: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
-	68,  // 173: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
-	37,  // 174: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
-	37,  // 175: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
-	37,  // 176: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
-	37,  // 177: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
-	37,  // 178: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
-	37,  // 179: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
-	37,  // 180: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
-	37,  // 181: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
-	73,  // 182: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
-	37,  // 183: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
-	37,  // 184: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
-	37,  // 185: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
-	37,  // 186: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
-	37,  // 187: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
-	37,  // 188: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
-	124, // 189: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
-	125, // 190: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
-	37,  // 191: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
-	37,  // 192: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
-	126, // 193: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
-	127, // 194: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
-	128, // 195: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
-	52,  // 196: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
-	54,  // 197: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
-	129, // 198: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
-	37,  // 199: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
-	37,  // 200: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
-	37,  // 201: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
-	37,  // 202: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
-	37,  // 203: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
-	37,  // 204: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
-	37,  // 205: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
-	136, // [136:206] is the sub-list for method output_type
-	66,  // [66:136] is the sub-list for method input_type
-	66,  // [66:66] is the sub-list for extension type_name
-	66,  // [66:66] is the sub-list for extension extendee
-	0,   // [0:66] is the sub-list for field type_name
+	57,  // 0: annulus.v1.InitClusterRequest.servers:type_name -> annulus.v1.InitClusterRequest.Server
+	64,  // 1: annulus.v1.ClusterStatusRequest.mode:type_name -> annulus.v1.ReadMode
+	0,   // 2: annulus.v1.ClusterStatusRequest.rings:type_name -> annulus.v1.RingDetail
+	65,  // 3: annulus.v1.ClusterStatus.freshness:type_name -> annulus.v1.Freshness
+	58,  // 4: annulus.v1.ClusterStatus.servers:type_name -> annulus.v1.ClusterStatus.Server
+	42,  // 5: annulus.v1.ClusterStatus.rings:type_name -> annulus.v1.RingStatus
+	8,   // 6: annulus.v1.CreateRingRequest.warm_up:type_name -> annulus.v1.WarmUp
+	8,   // 7: annulus.v1.SetWarmUpRequest.warm_up:type_name -> annulus.v1.WarmUp
+	66,  // 8: annulus.v1.FoundRingRequest.map:type_name -> annulus.v1.SlotMap
+	67,  // 9: annulus.v1.ReplaceNodeRequest.burial:type_name -> annulus.v1.Burial
+	67,  // 10: annulus.v1.RemoveNodeRequest.burial:type_name -> annulus.v1.Burial
+	68,  // 11: annulus.v1.PinRequest.slots:type_name -> annulus.v1.SlotSpan
+	68,  // 12: annulus.v1.UnpinRequest.slots:type_name -> annulus.v1.SlotSpan
+	65,  // 13: annulus.v1.OkToRestartResponse.freshness:type_name -> annulus.v1.Freshness
+	59,  // 14: annulus.v1.OkToRestartResponse.batches:type_name -> annulus.v1.OkToRestartResponse.Batch
+	60,  // 15: annulus.v1.OkToRestartResponse.blocked:type_name -> annulus.v1.OkToRestartResponse.Blocked
+	61,  // 16: annulus.v1.OkToRestartResponse.handing_over:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	62,  // 17: annulus.v1.OkToRestartResponse.keys_at_risk:type_name -> annulus.v1.OkToRestartResponse.KeysAtRisk
+	61,  // 18: annulus.v1.OkToRestartResponse.moving:type_name -> annulus.v1.OkToRestartResponse.HandingOver
+	64,  // 19: annulus.v1.ListChangesRequest.mode:type_name -> annulus.v1.ReadMode
+	65,  // 20: annulus.v1.ListChangesResponse.freshness:type_name -> annulus.v1.Freshness
+	69,  // 21: annulus.v1.ListChangesResponse.changes:type_name -> annulus.v1.ChangeStatus
+	68,  // 22: annulus.v1.SlotsAtRisk.lost:type_name -> annulus.v1.SlotSpan
+	68,  // 23: annulus.v1.SlotsAtRisk.empty:type_name -> annulus.v1.SlotSpan
+	64,  // 24: annulus.v1.ListRingsRequest.mode:type_name -> annulus.v1.ReadMode
+	65,  // 25: annulus.v1.ListRingsResponse.freshness:type_name -> annulus.v1.Freshness
+	42,  // 26: annulus.v1.ListRingsResponse.rings:type_name -> annulus.v1.RingStatus
+	64,  // 27: annulus.v1.GetRingRequest.mode:type_name -> annulus.v1.ReadMode
+	50,  // 28: annulus.v1.RingStatus.nodes:type_name -> annulus.v1.NodeStatus
+	69,  // 29: annulus.v1.RingStatus.changes:type_name -> annulus.v1.ChangeStatus
+	70,  // 30: annulus.v1.RingStatus.transition:type_name -> annulus.v1.TransitionStatus
+	51,  // 31: annulus.v1.RingStatus.wave:type_name -> annulus.v1.WaveStatus
+	65,  // 32: annulus.v1.RingStatus.freshness:type_name -> annulus.v1.Freshness
+	71,  // 33: annulus.v1.RingStatus.watchers_at:type_name -> annulus.v1.EpochCount
+	71,  // 34: annulus.v1.RingStatus.nodes_at:type_name -> annulus.v1.EpochCount
+	49,  // 35: annulus.v1.RingStatus.pins:type_name -> annulus.v1.PinStatus
+	8,   // 36: annulus.v1.RingStatus.warm_up:type_name -> annulus.v1.WarmUp
+	46,  // 37: annulus.v1.RingStatus.adoption:type_name -> annulus.v1.Adoption
+	63,  // 38: annulus.v1.RingStatus.node_load:type_name -> annulus.v1.RingStatus.NodeLoadEntry
+	72,  // 39: annulus.v1.RingStatus.keys_skew:type_name -> annulus.v1.Skew
+	72,  // 40: annulus.v1.RingStatus.bytes_skew:type_name -> annulus.v1.Skew
+	72,  // 41: annulus.v1.RingStatus.requests_skew:type_name -> annulus.v1.Skew
+	73,  // 42: annulus.v1.RingStatus.repartition:type_name -> annulus.v1.RepartitionStatus
+	45,  // 43: annulus.v1.RingStatus.conditions:type_name -> annulus.v1.Condition
+	43,  // 44: annulus.v1.RingStatus.projected:type_name -> annulus.v1.ProjectedRing
+	74,  // 45: annulus.v1.RingStatus.balance:type_name -> annulus.v1.BalanceStatus
+	34,  // 46: annulus.v1.RingStatus.state_losses:type_name -> annulus.v1.StateLoss
+	75,  // 47: annulus.v1.RingStatus.external:type_name -> annulus.v1.ExternalStatus
+	2,   // 48: annulus.v1.RingStatus.health:type_name -> annulus.v1.Health
+	44,  // 49: annulus.v1.ProjectedRing.members:type_name -> annulus.v1.ProjectedMember
+	68,  // 50: annulus.v1.Condition.slots:type_name -> annulus.v1.SlotSpan
+	1,   // 51: annulus.v1.Condition.severity:type_name -> annulus.v1.Severity
+	48,  // 52: annulus.v1.Adoption.slowest:type_name -> annulus.v1.Watcher
+	47,  // 53: annulus.v1.Adoption.fork:type_name -> annulus.v1.Fork
+	76,  // 54: annulus.v1.Fork.held:type_name -> annulus.v1.EpochRef
+	68,  // 55: annulus.v1.PinStatus.slots:type_name -> annulus.v1.SlotSpan
+	77,  // 56: annulus.v1.NodeStatus.state:type_name -> annulus.v1.MemberState
+	78,  // 57: annulus.v1.NodeStatus.availability:type_name -> annulus.v1.Availability
+	79,  // 58: annulus.v1.NodeStatus.tls:type_name -> annulus.v1.TlsStatus
+	64,  // 59: annulus.v1.GetSnapshotRequest.mode:type_name -> annulus.v1.ReadMode
+	65,  // 60: annulus.v1.GetSnapshotResponse.freshness:type_name -> annulus.v1.Freshness
+	80,  // 61: annulus.v1.GetSnapshotResponse.snapshot:type_name -> annulus.v1.SnapshotBytes
+	64,  // 62: annulus.v1.ListEpochsRequest.mode:type_name -> annulus.v1.ReadMode
+	65,  // 63: annulus.v1.ListEpochsResponse.freshness:type_name -> annulus.v1.Freshness
+	76,  // 64: annulus.v1.ListEpochsResponse.epochs:type_name -> annulus.v1.EpochRef
+	79,  // 65: annulus.v1.ClusterStatus.Server.tls:type_name -> annulus.v1.TlsStatus
+	81,  // 66: annulus.v1.RingStatus.NodeLoadEntry.value:type_name -> annulus.v1.Load
+	3,   // 67: annulus.v1.Admin.InitCluster:input_type -> annulus.v1.InitClusterRequest
+	5,   // 68: annulus.v1.Admin.GetClusterStatus:input_type -> annulus.v1.ClusterStatusRequest
+	82,  // 69: annulus.v1.Admin.GetUpgradeStatus:input_type -> annulus.v1.UpgradeStatusRequest
+	83,  // 70: annulus.v1.Admin.FinalizeUpgrade:input_type -> annulus.v1.FinalizeUpgradeRequest
+	84,  // 71: annulus.v1.Admin.VerifyState:input_type -> annulus.v1.VerifyStateRequest
+	85,  // 72: annulus.v1.Admin.AddServer:input_type -> annulus.v1.AddServerRequest
+	86,  // 73: annulus.v1.Admin.RemoveServer:input_type -> annulus.v1.RemoveServerRequest
+	87,  // 74: annulus.v1.Admin.ReplaceServer:input_type -> annulus.v1.ReplaceServerRequest
+	88,  // 75: annulus.v1.Admin.SetServerAddress:input_type -> annulus.v1.SetServerAddressRequest
+	89,  // 76: annulus.v1.Admin.TransferLeadership:input_type -> annulus.v1.TransferLeadershipRequest
+	90,  // 77: annulus.v1.Admin.SaveBackup:input_type -> annulus.v1.SaveBackupRequest
+	91,  // 78: annulus.v1.Admin.RevokeIdentity:input_type -> annulus.v1.IdentityRequest
+	91,  // 79: annulus.v1.Admin.RestoreIdentity:input_type -> annulus.v1.IdentityRequest
+	92,  // 80: annulus.v1.Admin.ListRevoked:input_type -> annulus.v1.ListRevokedRequest
+	93,  // 81: annulus.v1.Admin.ListAudit:input_type -> annulus.v1.ListAuditRequest
+	7,   // 82: annulus.v1.Admin.CreateRing:input_type -> annulus.v1.CreateRingRequest
+	10,  // 83: annulus.v1.Admin.FoundRing:input_type -> annulus.v1.FoundRingRequest
+	39,  // 84: annulus.v1.Admin.ListRings:input_type -> annulus.v1.ListRingsRequest
+	41,  // 85: annulus.v1.Admin.GetRing:input_type -> annulus.v1.GetRingRequest
+	11,  // 86: annulus.v1.Admin.JoinNode:input_type -> annulus.v1.JoinNodeRequest
+	12,  // 87: annulus.v1.Admin.DrainNode:input_type -> annulus.v1.DrainNodeRequest
+	13,  // 88: annulus.v1.Admin.ReplaceNode:input_type -> annulus.v1.ReplaceNodeRequest
+	14,  // 89: annulus.v1.Admin.RemoveNode:input_type -> annulus.v1.RemoveNodeRequest
+	15,  // 90: annulus.v1.Admin.SetWeight:input_type -> annulus.v1.SetWeightRequest
+	16,  // 91: annulus.v1.Admin.SetZone:input_type -> annulus.v1.SetZoneRequest
+	17,  // 92: annulus.v1.Admin.DrainZone:input_type -> annulus.v1.DrainZoneRequest
+	18,  // 93: annulus.v1.Admin.SetReplication:input_type -> annulus.v1.SetReplicationRequest
+	19,  // 94: annulus.v1.Admin.ConvertRing:input_type -> annulus.v1.ConvertRequest
+	94,  // 95: annulus.v1.Admin.PlanRepartition:input_type -> annulus.v1.PlanRepartitionRequest
+	95,  // 96: annulus.v1.Admin.AbortRepartition:input_type -> annulus.v1.AbortRepartitionRequest
+	20,  // 97: annulus.v1.Admin.PinRanges:input_type -> annulus.v1.PinRequest
+	21,  // 98: annulus.v1.Admin.UnpinRanges:input_type -> annulus.v1.UnpinRequest
+	22,  // 99: annulus.v1.Admin.MaintainNode:input_type -> annulus.v1.MaintainRequest
+	23,  // 100: annulus.v1.Admin.OkToRestart:input_type -> annulus.v1.OkToRestartRequest
+	29,  // 101: annulus.v1.Admin.GetSlotsAtRisk:input_type -> annulus.v1.SlotsAtRiskRequest
+	96,  // 102: annulus.v1.Admin.RunNodeTask:input_type -> annulus.v1.NodeTaskRequest
+	26,  // 103: annulus.v1.Admin.ListChanges:input_type -> annulus.v1.ListChangesRequest
+	28,  // 104: annulus.v1.Admin.WaitChange:input_type -> annulus.v1.WaitChangeRequest
+	25,  // 105: annulus.v1.Admin.AbortChange:input_type -> annulus.v1.AbortChangeRequest
+	31,  // 106: annulus.v1.Admin.SettleTransition:input_type -> annulus.v1.SettleRequest
+	37,  // 107: annulus.v1.Admin.PauseRing:input_type -> annulus.v1.BrakeRequest
+	37,  // 108: annulus.v1.Admin.HoldRing:input_type -> annulus.v1.BrakeRequest
+	36,  // 109: annulus.v1.Admin.DiscardRetained:input_type -> annulus.v1.DiscardRetainedRequest
+	32,  // 110: annulus.v1.Admin.SetAutoRemove:input_type -> annulus.v1.AutoRemoveRequest
+	33,  // 111: annulus.v1.Admin.SetSelfService:input_type -> annulus.v1.SetSelfServiceRequest
+	97,  // 112: annulus.v1.Admin.SetBalance:input_type -> annulus.v1.SetBalanceRequest
+	35,  // 113: annulus.v1.Admin.GetBalance:input_type -> annulus.v1.GetBalanceRequest
+	56,  // 114: annulus.v1.Admin.SetLiveness:input_type -> annulus.v1.SetLivenessRequest
+	98,  // 115: annulus.v1.Admin.DeleteRing:input_type -> annulus.v1.DeleteRingRequest
+	99,  // 116: annulus.v1.Admin.ForgetNode:input_type -> annulus.v1.ForgetNodeRequest
+	100, // 117: annulus.v1.Admin.SetRetention:input_type -> annulus.v1.SetRetentionRequest
+	9,   // 118: annulus.v1.Admin.SetWarmUp:input_type -> annulus.v1.SetWarmUpRequest
+	101, // 119: annulus.v1.Admin.MakePlan:input_type -> annulus.v1.MakePlanRequest
+	102, // 120: annulus.v1.Admin.ListPlans:input_type -> annulus.v1.ListPlansRequest
+	103, // 121: annulus.v1.Admin.GetPlan:input_type -> annulus.v1.GetPlanRequest
+	104, // 122: annulus.v1.Admin.CommitPlan:input_type -> annulus.v1.PlanRequest
+	104, // 123: annulus.v1.Admin.DropPlan:input_type -> annulus.v1.PlanRequest
+	105, // 124: annulus.v1.Admin.ExplainRange:input_type -> annulus.v1.ExplainRangeRequest
+	106, // 125: annulus.v1.Admin.ExplainChange:input_type -> annulus.v1.ExplainChangeRequest
+	107, // 126: annulus.v1.Admin.WhyKept:input_type -> annulus.v1.WhyKeptRequest
+	52,  // 127: annulus.v1.Admin.GetSnapshot:input_type -> annulus.v1.GetSnapshotRequest
+	54,  // 128: annulus.v1.Admin.ListEpochs:input_type -> annulus.v1.ListEpochsRequest
+	108, // 129: annulus.v1.Admin.GetRecovery:input_type -> annulus.v1.GetRecoveryRequest
+	109, // 130: annulus.v1.Admin.AdoptRing:input_type -> annulus.v1.AdoptRingRequest
+	110, // 131: annulus.v1.Admin.DeclareNode:input_type -> annulus.v1.DeclareNodeRequest
+	111, // 132: annulus.v1.Admin.SetAvailability:input_type -> annulus.v1.SetAvailabilityRequest
+	112, // 133: annulus.v1.Admin.SetOwner:input_type -> annulus.v1.SetOwnerRequest
+	113, // 134: annulus.v1.Admin.BeginRecovery:input_type -> annulus.v1.BeginRecoveryRequest
+	114, // 135: annulus.v1.Admin.SetMoveLimit:input_type -> annulus.v1.SetMoveLimitRequest
+	115, // 136: annulus.v1.Admin.EvenOwners:input_type -> annulus.v1.EvenOwnersRequest
+	4,   // 137: annulus.v1.Admin.InitCluster:output_type -> annulus.v1.InitClusterResponse
+	6,   // 138: annulus.v1.Admin.GetClusterStatus:output_type -> annulus.v1.ClusterStatus
+	116, // 139: annulus.v1.Admin.GetUpgradeStatus:output_type -> annulus.v1.UpgradeStatus
+	117, // 140: annulus.v1.Admin.FinalizeUpgrade:output_type -> annulus.v1.FinalizeUpgradeResponse
+	118, // 141: annulus.v1.Admin.VerifyState:output_type -> annulus.v1.VerifyStateResponse
+	119, // 142: annulus.v1.Admin.AddServer:output_type -> annulus.v1.ServerChangeResponse
+	119, // 143: annulus.v1.Admin.RemoveServer:output_type -> annulus.v1.ServerChangeResponse
+	119, // 144: annulus.v1.Admin.ReplaceServer:output_type -> annulus.v1.ServerChangeResponse
+	119, // 145: annulus.v1.Admin.SetServerAddress:output_type -> annulus.v1.ServerChangeResponse
+	119, // 146: annulus.v1.Admin.TransferLeadership:output_type -> annulus.v1.ServerChangeResponse
+	120, // 147: annulus.v1.Admin.SaveBackup:output_type -> annulus.v1.BackupChunk
+	38,  // 148: annulus.v1.Admin.RevokeIdentity:output_type -> annulus.v1.MutationResponse
+	38,  // 149: annulus.v1.Admin.RestoreIdentity:output_type -> annulus.v1.MutationResponse
+	121, // 150: annulus.v1.Admin.ListRevoked:output_type -> annulus.v1.ListRevokedResponse
+	122, // 151: annulus.v1.Admin.ListAudit:output_type -> annulus.v1.ListAuditResponse
+	38,  // 152: annulus.v1.Admin.CreateRing:output_type -> annulus.v1.MutationResponse
+	38,  // 153: annulus.v1.Admin.FoundRing:output_type -> annulus.v1.MutationResponse
+	40,  // 154: annulus.v1.Admin.ListRings:output_type -> annulus.v1.ListRingsResponse
+	42,  // 155: annulus.v1.Admin.GetRing:output_type -> annulus.v1.RingStatus
+	38,  // 156: annulus.v1.Admin.JoinNode:output_type -> annulus.v1.MutationResponse
+	38,  // 157: annulus.v1.Admin.DrainNode:output_type -> annulus.v1.MutationResponse
+	38,  // 158: annulus.v1.Admin.ReplaceNode:output_type -> annulus.v1.MutationResponse
+	38,  // 159: annulus.v1.Admin.RemoveNode:output_type -> annulus.v1.MutationResponse
+	38,  // 160: annulus.v1.Admin.SetWeight:output_type -> annulus.v1.MutationResponse
+	38,  // 161: annulus.v1.Admin.SetZone:output_type -> annulus.v1.MutationResponse
+	38,  // 162: annulus.v1.Admin.DrainZone:output_type -> annulus.v1.MutationResponse
+	38,  // 163: annulus.v1.Admin.SetReplication:output_type -> annulus.v1.MutationResponse
+	38,  // 164: annulus.v1.Admin.ConvertRing:output_type -> annulus.v1.MutationResponse
+	123, // 165: annulus.v1.Admin.PlanRepartition:output_type -> annulus.v1.RepartitionPlan
+	38,  // 166: annulus.v1.Admin.AbortRepartition:output_type -> annulus.v1.MutationResponse
+	38,  // 167: annulus.v1.Admin.PinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 168: annulus.v1.Admin.UnpinRanges:output_type -> annulus.v1.MutationResponse
+	38,  // 169: annulus.v1.Admin.MaintainNode:output_type -> annulus.v1.MutationResponse
+	24,  // 170: annulus.v1.Admin.OkToRestart:output_type -> annulus.v1.OkToRestartResponse
+	30,  // 171: annulus.v1.Admin.GetSlotsAtRisk:output_type -> annulus.v1.SlotsAtRisk
+	124, // 172: annulus.v1.Admin.RunNodeTask:output_type -> annulus.v1.NodeTaskResponse
+	27,  // 173: annulus.v1.Admin.ListChanges:output_type -> annulus.v1.ListChangesResponse
+	69,  // 174: annulus.v1.Admin.WaitChange:output_type -> annulus.v1.ChangeStatus
+	38,  // 175: annulus.v1.Admin.AbortChange:output_type -> annulus.v1.MutationResponse
+	38,  // 176: annulus.v1.Admin.SettleTransition:output_type -> annulus.v1.MutationResponse
+	38,  // 177: annulus.v1.Admin.PauseRing:output_type -> annulus.v1.MutationResponse
+	38,  // 178: annulus.v1.Admin.HoldRing:output_type -> annulus.v1.MutationResponse
+	38,  // 179: annulus.v1.Admin.DiscardRetained:output_type -> annulus.v1.MutationResponse
+	38,  // 180: annulus.v1.Admin.SetAutoRemove:output_type -> annulus.v1.MutationResponse
+	38,  // 181: annulus.v1.Admin.SetSelfService:output_type -> annulus.v1.MutationResponse
+	38,  // 182: annulus.v1.Admin.SetBalance:output_type -> annulus.v1.MutationResponse
+	74,  // 183: annulus.v1.Admin.GetBalance:output_type -> annulus.v1.BalanceStatus
+	38,  // 184: annulus.v1.Admin.SetLiveness:output_type -> annulus.v1.MutationResponse
+	38,  // 185: annulus.v1.Admin.DeleteRing:output_type -> annulus.v1.MutationResponse
+	38,  // 186: annulus.v1.Admin.ForgetNode:output_type -> annulus.v1.MutationResponse
+	38,  // 187: annulus.v1.Admin.SetRetention:output_type -> annulus.v1.MutationResponse
+	38,  // 188: annulus.v1.Admin.SetWarmUp:output_type -> annulus.v1.MutationResponse
+	38,  // 189: annulus.v1.Admin.MakePlan:output_type -> annulus.v1.MutationResponse
+	125, // 190: annulus.v1.Admin.ListPlans:output_type -> annulus.v1.ListPlansResponse
+	126, // 191: annulus.v1.Admin.GetPlan:output_type -> annulus.v1.GetPlanResponse
+	38,  // 192: annulus.v1.Admin.CommitPlan:output_type -> annulus.v1.MutationResponse
+	38,  // 193: annulus.v1.Admin.DropPlan:output_type -> annulus.v1.MutationResponse
+	127, // 194: annulus.v1.Admin.ExplainRange:output_type -> annulus.v1.ExplainRangeResponse
+	128, // 195: annulus.v1.Admin.ExplainChange:output_type -> annulus.v1.ExplainChangeResponse
+	129, // 196: annulus.v1.Admin.WhyKept:output_type -> annulus.v1.WhyKeptResponse
+	53,  // 197: annulus.v1.Admin.GetSnapshot:output_type -> annulus.v1.GetSnapshotResponse
+	55,  // 198: annulus.v1.Admin.ListEpochs:output_type -> annulus.v1.ListEpochsResponse
+	130, // 199: annulus.v1.Admin.GetRecovery:output_type -> annulus.v1.RecoveryStatus
+	38,  // 200: annulus.v1.Admin.AdoptRing:output_type -> annulus.v1.MutationResponse
+	38,  // 201: annulus.v1.Admin.DeclareNode:output_type -> annulus.v1.MutationResponse
+	38,  // 202: annulus.v1.Admin.SetAvailability:output_type -> annulus.v1.MutationResponse
+	38,  // 203: annulus.v1.Admin.SetOwner:output_type -> annulus.v1.MutationResponse
+	38,  // 204: annulus.v1.Admin.BeginRecovery:output_type -> annulus.v1.MutationResponse
+	38,  // 205: annulus.v1.Admin.SetMoveLimit:output_type -> annulus.v1.MutationResponse
+	38,  // 206: annulus.v1.Admin.EvenOwners:output_type -> annulus.v1.MutationResponse
+	137, // [137:207] is the sub-list for method output_type
+	67,  // [67:137] is the sub-list for method input_type
+	67,  // [67:67] is the sub-list for extension type_name
+	67,  // [67:67] is the sub-list for extension extendee
+	0,   // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_annulus_v1_admin_proto_init() }
@@ -6305,7 +6375,7 @@ func file_annulus_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_annulus_v1_admin_proto_rawDesc), len(file_annulus_v1_admin_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   1,

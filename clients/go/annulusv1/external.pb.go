@@ -449,7 +449,9 @@ type MoveStatus struct {
 	// Present while the slots may be fenced: for how long.
 	FencedMs *uint64 `protobuf:"varint,16,opt,name=fenced_ms,json=fencedMs,proto3,oneof" json:"fenced_ms,omitempty"`
 	// How far the current task has come, as its mover last said. Leader only.
-	Progress      string `protobuf:"bytes,17,opt,name=progress,proto3" json:"progress,omitempty"`
+	Progress string `protobuf:"bytes,17,opt,name=progress,proto3" json:"progress,omitempty"`
+	// How many slots follow those in `slots`. Only a status shortens the list; Mover.ListMoves never does.
+	OmittedSlots  uint32 `protobuf:"varint,18,opt,name=omitted_slots,json=omittedSlots,proto3" json:"omitted_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -603,6 +605,13 @@ func (x *MoveStatus) GetProgress() string {
 	return ""
 }
 
+func (x *MoveStatus) GetOmittedSlots() uint32 {
+	if x != nil {
+		return x.OmittedSlots
+	}
+	return 0
+}
+
 // The part of RingStatus that only an external ring has.
 type ExternalStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -620,9 +629,11 @@ type ExternalStatus struct {
 	// Whether the leader is evening out the owners.
 	EvensOwners bool `protobuf:"varint,8,opt,name=evens_owners,json=evensOwners,proto3" json:"evens_owners,omitempty"`
 	// Each slot's estimated bytes. Empty unless a mover has reported them to the leader in the last minute.
-	SlotBytes     []uint64 `protobuf:"varint,9,rep,packed,name=slot_bytes,json=slotBytes,proto3" json:"slot_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SlotBytes []uint64 `protobuf:"varint,9,rep,packed,name=slot_bytes,json=slotBytes,proto3" json:"slot_bytes,omitempty"`
+	// The leader has those estimates, but left them out of this response. GetRing always returns them.
+	OmitsSlotBytes bool `protobuf:"varint,10,opt,name=omits_slot_bytes,json=omitsSlotBytes,proto3" json:"omits_slot_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ExternalStatus) Reset() {
@@ -716,6 +727,13 @@ func (x *ExternalStatus) GetSlotBytes() []uint64 {
 		return x.SlotBytes
 	}
 	return nil
+}
+
+func (x *ExternalStatus) GetOmitsSlotBytes() bool {
+	if x != nil {
+		return x.OmitsSlotBytes
+	}
+	return false
 }
 
 type ClaimTaskRequest struct {
@@ -2451,7 +2469,7 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x04ring\x18\x01 \x01(\tR\x04ring\"Y\n" +
 	"\x11ListMovesResponse\x12,\n" +
 	"\x05moves\x18\x01 \x03(\v2\x16.annulus.v1.MoveStatusR\x05moves\x12\x16\n" +
-	"\x06movers\x18\x02 \x03(\tR\x06movers\"\x93\x04\n" +
+	"\x06movers\x18\x02 \x03(\tR\x06movers\"\xb8\x04\n" +
 	"\n" +
 	"MoveStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
@@ -2473,10 +2491,11 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x05error\x18\x0e \x01(\tR\x05error\x12\x19\n" +
 	"\bsince_ms\x18\x0f \x01(\x04R\asinceMs\x12 \n" +
 	"\tfenced_ms\x18\x10 \x01(\x04H\x01R\bfencedMs\x88\x01\x01\x12\x1a\n" +
-	"\bprogress\x18\x11 \x01(\tR\bprogressB\x10\n" +
+	"\bprogress\x18\x11 \x01(\tR\bprogress\x12#\n" +
+	"\romitted_slots\x18\x12 \x01(\rR\fomittedSlotsB\x10\n" +
 	"\x0e_lease_left_msB\f\n" +
 	"\n" +
-	"_fenced_ms\"\xd5\x02\n" +
+	"_fenced_ms\"\xff\x02\n" +
 	"\x0eExternalStatus\x12,\n" +
 	"\x05moves\x18\x01 \x03(\v2\x16.annulus.v1.MoveStatusR\x05moves\x12\x1d\n" +
 	"\n" +
@@ -2488,7 +2507,9 @@ const file_annulus_v1_external_proto_rawDesc = "" +
 	"\x10concurrent_moves\x18\a \x01(\rR\x0fconcurrentMoves\x12!\n" +
 	"\fevens_owners\x18\b \x01(\bR\vevensOwners\x12\x1d\n" +
 	"\n" +
-	"slot_bytes\x18\t \x03(\x04R\tslotBytes\"\x82\x02\n" +
+	"slot_bytes\x18\t \x03(\x04R\tslotBytes\x12(\n" +
+	"\x10omits_slot_bytes\x18\n" +
+	" \x01(\bR\x0eomitsSlotBytes\"\x82\x02\n" +
 	"\x10ClaimTaskRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +

@@ -1365,6 +1365,9 @@ pub struct MoveStatus {
     /// How far the current task has come, as its mover last said. Leader only.
     #[prost(string, tag = "17")]
     pub progress: ::prost::alloc::string::String,
+    /// How many slots follow those in `slots`. Only a status shortens the list; Mover.ListMoves never does.
+    #[prost(uint32, tag = "18")]
+    pub omitted_slots: u32,
 }
 /// The part of RingStatus that only an external ring has.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1393,6 +1396,9 @@ pub struct ExternalStatus {
     /// Each slot's estimated bytes. Empty unless a mover has reported them to the leader in the last minute.
     #[prost(uint64, repeated, tag = "9")]
     pub slot_bytes: ::prost::alloc::vec::Vec<u64>,
+    /// The leader has those estimates, but left them out of this response. GetRing always returns them.
+    #[prost(bool, tag = "10")]
+    pub omits_slot_bytes: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClaimTaskRequest {
@@ -3204,6 +3210,9 @@ pub struct InitClusterResponse {
 pub struct ClusterStatusRequest {
     #[prost(enumeration = "ReadMode", tag = "1")]
     pub mode: i32,
+    /// Servers before version 0.6.0 ignore it, and return every ring in full. GetRing returns a single ring.
+    #[prost(enumeration = "RingDetail", tag = "2")]
+    pub rings: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterStatus {
@@ -4243,6 +4252,39 @@ pub struct SetLivenessRequest {
     /// Time without a heartbeat until a member is down and its slots fail over.
     #[prost(uint64, optional, tag = "4")]
     pub down_ms: ::core::option::Option<u64>,
+}
+/// What ClusterStatus.rings holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RingDetail {
+    /// Every ring in full.
+    Unspecified = 0,
+    /// No ring, so the call costs the same in a cluster of any size.
+    Omitted = 1,
+    /// Every ring, without ExternalStatus.slot_bytes, and with about 1,024 spans for all of a ring's moves.
+    Summary = 2,
+}
+impl RingDetail {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RING_DETAIL_UNSPECIFIED",
+            Self::Omitted => "RING_DETAIL_OMITTED",
+            Self::Summary => "RING_DETAIL_SUMMARY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RING_DETAIL_UNSPECIFIED" => Some(Self::Unspecified),
+            "RING_DETAIL_OMITTED" => Some(Self::Omitted),
+            "RING_DETAIL_SUMMARY" => Some(Self::Summary),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
