@@ -284,7 +284,24 @@ impl AdminClient {
     /// # Errors
     /// [`AdminError::Unavailable`] when no server answers; a linearizable read needs a majority.
     pub async fn cluster_status(&self, read: Read) -> Result<v1::ClusterStatus, AdminError> {
-        let request = v1::ClusterStatusRequest { mode: read.into() };
+        self.cluster_status_with(read, v1::RingDetail::Unspecified)
+            .await
+    }
+
+    /// Like [`Self::cluster_status`], but returns a summary of each ring, or no ring. A server before version 0.6.0
+    /// returns every ring in full.
+    ///
+    /// # Errors
+    /// As [`Self::cluster_status`].
+    pub async fn cluster_status_with(
+        &self,
+        read: Read,
+        rings: v1::RingDetail,
+    ) -> Result<v1::ClusterStatus, AdminError> {
+        let request = v1::ClusterStatusRequest {
+            mode: read.into(),
+            rings: rings.into(),
+        };
         self.read(request, wire::get_cluster_status).await
     }
 

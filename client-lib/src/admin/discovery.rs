@@ -2,7 +2,7 @@
 
 use std::sync::PoisonError;
 
-use annulus_proto::convert;
+use annulus_proto::{convert, v1::RingDetail};
 
 use super::{AdminClient, AdminError, CallMode, Read};
 use crate::deadline::Deadline;
@@ -21,7 +21,9 @@ impl AdminClient {
             expected,
             ..self.clone().with_deadline(deadline.left())
         };
-        let status = bound.cluster_status(Read::Linearizable).await?;
+        let status = bound
+            .cluster_status_with(Read::Linearizable, RingDetail::Omitted)
+            .await?;
         let servers = status.servers.iter().map(|server| server.endpoint.as_str());
         self.learn_servers(&status.cluster_id, servers);
         Ok(())

@@ -79,7 +79,10 @@ async fn request_cluster_id(channel: Channel) -> Result<Identity, Status> {
     let mut client = wire::admin(channel);
     // A server without an ID either gets it from its leader or explains why it cannot.
     for read in [Read::Local, Read::Linearizable] {
-        let mut request = Request::new(v1::ClusterStatusRequest { mode: read.into() });
+        let mut request = Request::new(v1::ClusterStatusRequest {
+            mode: read.into(),
+            rings: v1::RingDetail::Omitted.into(),
+        });
         request
             .metadata_mut()
             .insert(STANDARD_ERRORS, MetadataValue::from_static("1"));

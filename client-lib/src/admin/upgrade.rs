@@ -33,7 +33,12 @@ impl AdminClient {
         // The feature level never falls, so a local read can confirm support. Ask the leader only before
         // refusing.
         for read in [Read::Local, Read::Linearizable] {
-            if self.cluster_status(read).await?.feature_level >= level.0 {
+            if self
+                .cluster_status_with(read, v1::RingDetail::Omitted)
+                .await?
+                .feature_level
+                >= level.0
+            {
                 return Ok(());
             }
         }

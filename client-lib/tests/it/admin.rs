@@ -52,6 +52,8 @@ struct Admin {
     cluster: Arc<Mutex<Option<ClusterId>>>,
     /// The endpoints in a linearizable status. Without any, that read fails.
     servers: Arc<Mutex<Vec<String>>>,
+    /// What each status read has asked to learn about the rings.
+    details: Arc<Mutex<Vec<v1::RingDetail>>>,
 }
 
 impl Admin {
@@ -63,6 +65,7 @@ impl Admin {
             snapshots,
             cluster: Arc::new(Mutex::new(Some(OURS))),
             servers: Arc::default(),
+            details: Arc::default(),
         }
     }
 
@@ -115,6 +118,7 @@ impl v1::admin_server::Admin for Admin {
         &self,
         request: Request<v1::ClusterStatusRequest>,
     ) -> Answer<v1::ClusterStatus> {
+        self.details.lock().unwrap().push(request.get_ref().rings());
         let cluster = *self.cluster.lock().unwrap();
         let servers = self.servers.lock().unwrap().clone();
         if request.into_inner().mode() != v1::ReadMode::Local && servers.is_empty() {

@@ -175,7 +175,8 @@ func (c *Client) SyncServers(ctx context.Context) error {
 	if err := c.identify(ctx); err != nil {
 		return err
 	}
-	cluster, err := read(ctx, c, annulusv1.AdminClient.GetClusterStatus, &annulusv1.ClusterStatusRequest{})
+	request := &annulusv1.ClusterStatusRequest{Rings: annulusv1.RingDetail_RING_DETAIL_OMITTED}
+	cluster, err := read(ctx, c, annulusv1.AdminClient.GetClusterStatus, request)
 	if err != nil {
 		return err
 	}

@@ -64,7 +64,11 @@ func (s *fakeServer) JoinNode(ctx context.Context, request *annulusv1.JoinNodeRe
 	return &annulusv1.MutationResponse{ChangeId: 7}, nil
 }
 
-func (s *fakeServer) GetClusterStatus(context.Context, *annulusv1.ClusterStatusRequest) (*annulusv1.ClusterStatus, error) {
+// GetClusterStatus acts as a cluster whose rings do not fit in one response.
+func (s *fakeServer) GetClusterStatus(_ context.Context, request *annulusv1.ClusterStatusRequest) (*annulusv1.ClusterStatus, error) {
+	if request.Rings != annulusv1.RingDetail_RING_DETAIL_OMITTED {
+		return nil, status.Error(codes.OutOfRange, "message too large")
+	}
 	return &annulusv1.ClusterStatus{ClusterId: bytes.Repeat([]byte{1 + s.cluster}, 16)}, nil
 }
 

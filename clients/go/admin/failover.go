@@ -149,7 +149,10 @@ func (c *Client) identify(ctx context.Context) error {
 	}
 	endpoints := c.order()
 	statuses := make([]*annulusv1.ClusterStatus, len(endpoints))
-	request := &annulusv1.ClusterStatusRequest{Mode: annulusv1.ReadMode_READ_MODE_LOCAL}
+	request := &annulusv1.ClusterStatusRequest{
+		Mode:  annulusv1.ReadMode_READ_MODE_LOCAL,
+		Rings: annulusv1.RingDetail_RING_DETAIL_OMITTED,
+	}
 	var group sync.WaitGroup
 	for i, endpoint := range endpoints {
 		group.Go(func() {

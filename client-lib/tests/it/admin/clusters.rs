@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use annulus_client::{AdminError, admin::Read};
+use annulus_client::{AdminError, admin::Read, v1::RingDetail};
 use annulus_ring::ClusterId;
 use tokio::task::JoinHandle;
 use tonic::Status;
@@ -80,6 +80,18 @@ async fn a_mutation_that_no_server_was_verified_for_is_unavailable_not_unknown()
     let client = client(&[&hole, CLOSED_ENDPOINT], 0);
     let error = client.join_node(join()).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
+}
+
+#[tokio::test]
+async fn finding_the_cluster_and_its_servers_asks_for_no_ring() {
+    let (admin, address, _server) = server_of(Some(OURS)).await;
+    *admin.servers.lock().unwrap() = vec![address.clone()];
+    let client = client(&[&address], 0).with_cluster_id(OURS);
+    client.sync_servers().await.unwrap();
+    client.join_node(join()).await.unwrap();
+    let mut details = admin.details.lock().unwrap().clone();
+    details.dedup();
+    assert_eq!(details, [RingDetail::Omitted]);
 }
 
 #[tokio::test]
