@@ -67,6 +67,7 @@ pub use query::{
     progress::{self, Moved, change_waits, moved},
     removal::{join_and_remove, skipped_checks},
     restart::{self, Blocked, Restart},
+    totals::{OwnedSlots, SlotTotals},
 };
 pub use reconcile::{
     directives::{self, BatchOrder, Directive, directive},

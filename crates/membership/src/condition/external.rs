@@ -154,14 +154,14 @@ impl Observed<'_> {
             }
             let has_replicas = ring.config.replication.rf > 1;
             let outage = ExternalDetail::OwnerDown { has_replicas }.at(Some(node));
-            let outage = outage.with_slots(ring.owned_by(member.handle));
+            let outage = outage.with_spans(self.totals.owned(ring, member.handle).spans.clone());
             found.extend((outage.slot_count > 0).then_some(outage));
         }
         let members = ring.members.keys();
         let down = members.filter(|node| ring.is_down(node) && !ring.is_force_removed(node));
         let outage = ExternalDetail::NoQuorum(down.take(LISTED_NODES).cloned().collect())
             .at(None)
-            .with_slots(ring.slots_without_quorum());
+            .with_spans(self.totals.without_quorum(ring).clone());
         // With one replica, `owner_down` says the same.
         let is_shown = outage.slot_count > 0 && ring.config.replication.rf > 1;
         found.extend(is_shown.then_some(outage));
@@ -181,13 +181,13 @@ impl Observed<'_> {
 
     fn probed_stores(self, found: &mut Vec<Condition>) {
         let probes = &self.reports.movers.probes;
-        for owner in probes.unreachable_owners(self.ring, self.now_ms) {
+        for owner in probes.unreachable_owners(self.ring, self.totals, self.now_ms) {
             let detail = ExternalDetail::OwnerUnreachable {
                 address: owner.member.endpoint.clone(),
                 error: owner.error.to_owned(),
             };
             let outage = detail.at(Some(&owner.member.node_id));
-            found.push(outage.with_slots(owner.slots));
+            found.push(outage.with_spans(owner.slots.spans.clone()));
         }
     }
 

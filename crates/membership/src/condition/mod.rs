@@ -26,6 +26,7 @@ pub use self::{
 use crate::{
     health::{Fault, Health, Purpose},
     model::{REMOVAL_NOTICE_MS, RingState, Spans, State},
+    query::totals::SlotTotals,
     reports::Reports,
 };
 
@@ -110,7 +111,10 @@ impl Condition {
     }
 
     fn with_slots(self, slots: impl IntoIterator<Item = Slot>) -> Self {
-        let slots = Spans::of(slots);
+        self.with_spans(Spans::of(slots))
+    }
+
+    fn with_spans(self, slots: Spans) -> Self {
         Self {
             slot_count: slots.count(),
             slots,
@@ -136,6 +140,19 @@ pub fn conditions(
     reports: &Reports,
     now_ms: u64,
 ) -> Vec<Condition> {
+    conditions_with(state, ring, &SlotTotals::new(ring), reports, now_ms)
+}
+
+/// [`conditions`], from totals that the caller keeps. It then walks the slots only for what agents report, such as a
+/// fault or the progress of a transition.
+#[must_use]
+pub fn conditions_with(
+    state: &State,
+    ring: &RingState,
+    totals: &SlotTotals,
+    reports: &Reports,
+    now_ms: u64,
+) -> Vec<Condition> {
     if let Some(recovery) = &ring.recovery {
         let reason = recovery.reason.clone();
         let since = Some(Since::WallMs(recovery.since_ms));
@@ -143,6 +160,7 @@ pub fn conditions(
     }
     let observed = Observed {
         ring,
+        totals,
         reports,
         now_ms,
     };
@@ -215,6 +233,7 @@ pub fn running_but_down(
 ) -> Vec<NodeId> {
     let observed = Observed {
         ring,
+        totals: &SlotTotals::new(ring),
         reports,
         now_ms,
     };
@@ -227,6 +246,7 @@ pub fn running_but_down(
 #[derive(Clone, Copy)]
 struct Observed<'a> {
     ring: &'a RingState,
+    totals: &'a SlotTotals,
     reports: &'a Reports,
     now_ms: u64,
 }

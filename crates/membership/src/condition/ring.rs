@@ -1,7 +1,5 @@
 //! Conditions of the whole ring: operations, batches and forced removals.
 
-use annulus_ring::Slot;
-
 use super::{Condition, Detail, Observed, Since};
 use crate::{
     health::Purpose,
@@ -55,10 +53,10 @@ impl Observed<'_> {
         for (node, maintenance) in &ring.maintenance {
             let left_ms = maintenance.until_ms.saturating_sub(state.ring_time_ms);
             let (handle, by_node) = (ring.handle(node), maintenance.by_node);
-            let owns = |slot: &Slot| handle.is_some() && ring.sets(*slot).owner() == handle;
+            let owned = handle.map(|handle| self.totals.served(ring, handle));
             found.push(
                 Condition::at(node, Detail::NodeMaintenance { left_ms, by_node })
-                    .with_slots(ring.slots.slots().filter(owns))
+                    .with_spans(owned.unwrap_or_default())
                     .with_since(Some(Since::WallMs(maintenance.since_ms))),
             );
         }

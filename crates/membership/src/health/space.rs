@@ -9,6 +9,7 @@ use annulus_ring::{Handle, Member, MemberState, NodeId, Slot, SlotChange, Step};
 
 use crate::{
     model::{Change, ChangeId, ForcedRemoval, RingCommand, RingState, SLOT_BITS, plan::Holder},
+    query::totals::SlotTotals,
     reports::Reports,
     rules::{chain::without, fold, planning::holders},
 };
@@ -119,18 +120,22 @@ impl Disks {
     /// The stores of an external ring that movers have measured lately. Empty unless each slot's size is known.
     #[must_use]
     pub fn of_stores(ring: &RingState, reports: &Reports, now_ms: u64) -> Self {
+        Self::of_stores_with(ring, &SlotTotals::new(ring), reports, now_ms)
+    }
+
+    /// [`Self::of_stores`], from totals that the caller keeps.
+    #[must_use]
+    pub fn of_stores_with(
+        ring: &RingState,
+        totals: &SlotTotals,
+        reports: &Reports,
+        now_ms: u64,
+    ) -> Self {
         let sizes = &reports.movers.sizes;
-        let mut held = Incoming::new();
-        for (slot, bytes) in ring.slots.slots().zip(sizes.slot_bytes(now_ms)) {
-            for member in ring
-                .slots
-                .list(slot)
-                .iter()
-                .filter_map(|it| ring.by_handle(*it))
-            {
-                add(&mut held, &member.node_id, *bytes);
-            }
-        }
+        let held = sizes
+            .known(now_ms)
+            .map(|bytes| totals.stored_bytes(ring, bytes));
+        let held = held.unwrap_or_default();
         let disks = sizes
             .rooms(now_ms)
             .filter(|_| !held.is_empty())

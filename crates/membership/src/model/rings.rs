@@ -59,6 +59,16 @@ impl Rings {
         self.0.values().map(|ring| &**ring)
     }
 
+    /// A map that shares the ring with this name, and has no other.
+    pub(crate) fn only(&self, name: &RingName) -> Self {
+        let found = self.0.get_key_value(name).into_iter();
+        Self(
+            found
+                .map(|(name, ring)| (name.clone(), ring.clone()))
+                .collect(),
+        )
+    }
+
     /// Mutable access to a ring. O(ring) if a copy shares it.
     pub fn get_mut(&mut self, name: &RingName) -> Option<&mut RingState> {
         self.0.get_mut(name).map(Part::edit)

@@ -29,11 +29,12 @@ impl RingState {
     /// The slots of an external ring that have fewer replicas marked up than the write quorum. A store with two replicas
     /// can only fail over by serving from one, so such slots need just that.
     pub fn slots_without_quorum(&self) -> impl Iterator<Item = Slot> {
+        let is_up = self.marked_up();
         let w = usize::from(self.config.replication.w);
         self.slots.slots().filter(move |slot| {
             let set = self.slots.list(*slot);
             let needed = if set.len() > 2 { w } else { 1 };
-            set.iter().filter(|one| self.is_up(**one)).count() < needed.min(set.len())
+            set.iter().filter(|replica| is_up(replica)).count() < needed.min(set.len())
         })
     }
 }

@@ -6,3 +6,4 @@ pub mod kept;
 pub mod progress;
 pub mod removal;
 pub mod restart;
+pub mod totals;

@@ -1,10 +1,13 @@
 //! Which stores of an external ring its movers can connect to.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use annulus_ring::{Endpoint, Member, NodeId, Slot};
+use annulus_ring::{Endpoint, Member, NodeId};
 
-use crate::model::RingState;
+use crate::{
+    model::RingState,
+    query::totals::{OwnedSlots, SlotTotals},
+};
 
 /// A mover's results count for this long, in ms. It renews them every 15 s.
 pub const STORE_PROBE_TTL_MS: u64 = 60_000;
@@ -26,7 +29,7 @@ pub struct UnreachableOwner<'a> {
     /// The owner.
     pub member: &'a Member,
     /// Its slots.
-    pub slots: Vec<Slot>,
+    pub slots: Arc<OwnedSlots>,
     /// The error of one of the movers.
     pub error: &'a str,
 }
@@ -59,10 +62,11 @@ impl StoreProbes {
         }
     }
 
-    /// The owners for which there are current results, all of them failures. O(slots) for each such owner.
+    /// The owners for which there are current results, all of them failures.
     pub fn unreachable_owners<'a>(
         &'a self,
         ring: &'a RingState,
+        totals: &'a SlotTotals,
         now_ms: u64,
     ) -> impl Iterator<Item = UnreachableOwner<'a>> {
         let members = ring.members.values();
@@ -70,8 +74,8 @@ impl StoreProbes {
             .filter(|member| !ring.is_down(&member.node_id))
             .filter_map(move |member| {
                 let error = self.error(member, now_ms)?;
-                let slots: Vec<Slot> = ring.owned_by(member.handle).collect();
-                (!slots.is_empty()).then_some(UnreachableOwner {
+                let slots = totals.owned(ring, member.handle);
+                (!slots.spans.is_empty()).then_some(UnreachableOwner {
                     member,
                     slots,
                     error,

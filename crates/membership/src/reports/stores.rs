@@ -1,6 +1,9 @@
 //! The sizes of an external ring's slots and stores, as movers estimate them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use annulus_ring::{Epoch, NodeId, Slot};
 
@@ -32,7 +35,8 @@ pub(crate) struct LastSize {
 /// The latest estimates. A slot keeps its size when it moves.
 #[derive(Clone, Debug, Default)]
 pub struct StoreSizes {
-    slots: Vec<u64>,
+    /// Shared with the sums that were computed from it, which stay valid until a size changes.
+    slots: Arc<Vec<u64>>,
     /// The slots that no estimate has covered yet.
     unmeasured: BTreeSet<Slot>,
     nodes: BTreeMap<NodeId, LastSize>,
@@ -48,15 +52,19 @@ impl StoreSizes {
         }
         if self.slots.len() != ring.slots.slot_count() {
             (self.slots, self.unmeasured) = (
-                vec![0; ring.slots.slot_count()],
+                Arc::new(vec![0; ring.slots.slot_count()]),
                 ring.slots.slots().collect(),
             );
         }
         for (slot, bytes) in &size.slots {
-            if let Some(known) = self.slots.get_mut(slot.index()) {
-                *known = *bytes;
-                self.unmeasured.remove(slot);
+            if self
+                .slots
+                .get(slot.index())
+                .is_some_and(|known| known != bytes)
+            {
+                Arc::make_mut(&mut self.slots)[slot.index()] = *bytes;
             }
+            self.unmeasured.remove(slot);
         }
         let last = LastSize {
             epoch: size.epoch,
@@ -78,12 +86,13 @@ impl StoreSizes {
     /// Each slot's bytes. Empty without a recent estimate, and until every slot has had one.
     #[must_use]
     pub fn slot_bytes(&self, now_ms: u64) -> &[u64] {
+        self.known(now_ms).map_or(&[], |bytes| bytes.as_slice())
+    }
+
+    /// [`Self::slot_bytes`], unless that is empty.
+    pub(crate) fn known(&self, now_ms: u64) -> Option<&Arc<Vec<u64>>> {
         let is_known = |node| self.within(node, KNOWN_MS, now_ms).is_some();
-        if self.unmeasured.is_empty() && self.nodes.keys().any(is_known) {
-            &self.slots
-        } else {
-            &[]
-        }
+        (self.unmeasured.is_empty() && self.nodes.keys().any(is_known)).then_some(&self.slots)
     }
 
     /// The room of each node that has a recent estimate.

@@ -3,17 +3,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{
-    Availability, Candidate, Handle, Layout, List, Member, MemberState, NodeId, Replication,
-    RingName, Slot, SlotChange, Snapshot, Transition, Weight,
+    Availability, Candidate, Layout, List, Member, MemberState, NodeId, Replication, RingName,
+    Slot, SlotChange, Snapshot, Transition, Weight,
     place::{self, Shortfall},
 };
 
 use crate::{
     model::{QuorumChange, RingState, State},
+    query::totals::SlotTotals,
     rules::{cache::warm_up_left_ms, strategy, transition::soak_left_ms},
 };
 
 impl State {
+    /// A copy for reading one ring, which it shares. It lacks the other rings, the outcomes, the audit records and
+    /// the other lists of the cluster, so its cost does not depend on them.
+    #[must_use]
+    pub fn with_only(&self, ring: &RingName) -> Self {
+        Self {
+            cluster_id: self.cluster_id,
+            wall_ms: self.wall_ms,
+            ring_time_ms: self.ring_time_ms,
+            rings: self.rings.only(ring),
+            feature_level: self.feature_level,
+            generation_floor: self.generation_floor,
+            ..Self::default()
+        }
+    }
+
     /// The newest snapshot of a ring; none before the cluster and the ring exist. O(slots x rf).
     #[must_use]
     pub fn snapshot(&self, name: &RingName) -> Option<Snapshot> {
@@ -136,15 +152,16 @@ impl RingState {
     /// sets.
     #[must_use]
     pub fn shares(&self) -> BTreeMap<NodeId, (u32, u32)> {
-        let mut by_handle: BTreeMap<_, (u32, u32)> = BTreeMap::new();
+        let mut by_handle = vec![(0_u32, 0_u32); self.handle_limit()];
         for slot in self.slots.slots() {
             for (at, handle) in self.sets(slot).read_set().iter().enumerate() {
-                let share = by_handle.entry(*handle).or_default();
-                share.0 += 1;
-                share.1 += u32::from(at == 0);
+                if let Some(share) = by_handle.get_mut(handle.index()) {
+                    share.0 += 1;
+                    share.1 += u32::from(at == 0);
+                }
             }
         }
-        let share = |member: &Member| by_handle.get(&member.handle).copied().unwrap_or_default();
+        let share = |member: &Member| by_handle[member.handle.index()];
         self.members
             .values()
             .map(|member| (member.node_id.clone(), share(member)))
@@ -190,6 +207,12 @@ impl RingState {
     /// Warnings for operators about balance, zone spread and replication, one sentence each.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
+        self.warnings_with(&SlotTotals::new(self))
+    }
+
+    /// [`Self::warnings`], from totals that the caller keeps.
+    #[must_use]
+    pub fn warnings_with(&self, totals: &SlotTotals) -> Vec<String> {
         if !self.founded {
             return Vec::new();
         }
@@ -218,7 +241,7 @@ impl RingState {
                 config.strategy.name()
             ));
         }
-        let Shortfall { short, unspread } = self.shortfall();
+        let Shortfall { short, unspread } = totals.shortfall(self);
         if short > 0 {
             warnings.push(format!("{short} slot(s) are under-replicated"));
         }
@@ -231,12 +254,8 @@ impl RingState {
             .filter(|member| member.availability == Availability::Down)
             .collect();
         if !down.is_empty() {
-            let handles: BTreeSet<Handle> = down.iter().map(|member| member.handle).collect();
-            let is_down = |handle: &Handle| handles.contains(handle);
-            let slots = self.slots.slots();
-            let degraded = slots.filter(|slot| self.sets(*slot).read_set().iter().any(is_down));
             let names: Vec<_> = down.iter().map(|member| member.node_id.as_str()).collect();
-            let (count, names) = (degraded.count(), names.join(", "));
+            let (count, names) = (totals.degraded(self), names.join(", "));
             if count > 0 {
                 warnings.push(format!(
                     "{count} slot(s) have a replica on a node that is down ({names})"
@@ -286,9 +305,9 @@ impl RingState {
             ));
         }
         let total = u32::try_from(self.slots.slot_count()).unwrap_or(u32::MAX);
-        let full: Vec<_> = self
-            .shares()
-            .into_iter()
+        let full: Vec<_> = totals
+            .shares(self)
+            .iter()
             .filter(|(_, (replicas, _))| *replicas == total)
             .map(|(node, _)| node.to_string())
             .collect();

@@ -90,6 +90,24 @@ impl RingState {
         member.is_some_and(|member| member.availability == Availability::Up)
     }
 
+    /// [`Self::is_up`] in O(1) per call, for a walk over the slots.
+    pub(crate) fn marked_up(&self) -> impl Fn(&Handle) -> bool + use<> {
+        let mut is_up = vec![false; self.handle_limit()];
+        for member in self.members.values() {
+            is_up[member.handle.index()] = member.availability == Availability::Up;
+        }
+        move |handle| is_up.get(handle.index()) == Some(&true)
+    }
+
+    /// The length of a table that is indexed by the members' handles.
+    pub(crate) fn handle_limit(&self) -> usize {
+        let ends = self
+            .members
+            .values()
+            .map(|member| member.handle.index() + 1);
+        ends.max().unwrap_or(0)
+    }
+
     /// Whether the member is up, and can be counted on to hold the writes that it acknowledged.
     pub(crate) fn is_intact(&self, handle: Handle) -> bool {
         let registered = (self.by_handle(handle)).and_then(|one| self.registered(&one.node_id));

@@ -83,9 +83,8 @@ fn begin(ring: &RingState, movers: &mut Movers, may_detour: bool) -> Option<Next
     if !ring.founded || ring.paused.is_some() {
         return None;
     }
-    let waiting = start::waiting(ring);
     let realigns = ring.chain.is_some() && chain::blocker(ring).is_none();
-    if realigns || !waiting.accepted.is_empty() || !waiting.refused.is_empty() {
+    if realigns || start::has_waiting(ring) {
         return Some(Next::Plan);
     }
     if movers.derived.is_complete {

@@ -7,7 +7,7 @@ use annulus_ring::{Handle, List, SessionId, SlotChange, place};
 use super::current;
 use crate::{
     decide::check_target,
-    model::{Change, ChangeId, NodeEvidence, RingCommand, RingState},
+    model::{Change, ChangeId, ChangePhase, NodeEvidence, RingCommand, RingState},
     reports::Reports,
     rules::{chain, fold, removal},
 };
@@ -24,6 +24,15 @@ pub(super) fn waiting(ring: &RingState) -> fold::Fold {
         fold.accepted.clear();
     }
     fold
+}
+
+/// Whether [`waiting`] accepts or refuses any change. Every pass asks this, so an idle ring skips the projection.
+pub(super) fn has_waiting(ring: &RingState) -> bool {
+    let mut changes = ring.changes.values();
+    changes.any(|record| record.phase == ChangePhase::Queued) && {
+        let fold = waiting(ring);
+        !fold.accepted.is_empty() || !fold.refused.is_empty()
+    }
 }
 
 /// The command that starts as many queued changes as can run together, if any can. It reads only the
