@@ -30,6 +30,7 @@ pub mod hints;
 mod leader;
 pub mod names;
 pub mod raft;
+mod ring_signals;
 mod server;
 
 pub use annulus_membership::{DEFAULT_WEIGHT, SLOT_BITS};

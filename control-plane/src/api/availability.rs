@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use annulus_membership::{LONG_FENCE_MS, Reports, RingState, outages};
-use annulus_ring::{Availability, Handle};
+use annulus_membership::{LONG_FENCE_MS, outages};
+use annulus_ring::{Availability, Handle, Slot};
+
+use crate::context::view::RingView;
 
 #[derive(Debug, Default)]
 pub(crate) struct AffectedSlots {
@@ -14,68 +16,52 @@ pub(crate) struct AffectedSlots {
 }
 
 impl AffectedSlots {
-    /// Counts in O(slots x rf). `reports` is `None` on a follower, which can only estimate.
-    pub(crate) fn of(
-        ring: &RingState,
-        reports: Option<&Reports>,
-        now_ms: u64,
-        wall_ms: u64,
-    ) -> Self {
-        let mut affected = Self::by_committed_liveness(ring);
-        if ring.capabilities().has_movers {
-            affected.unavailable = external_outage(ring, reports, now_ms, wall_ms);
-        } else if let Some(reports) = reports.filter(|_| ring.founded) {
-            let outages = outages(ring, reports, now_ms);
-            let slots: usize = outages.iter().map(|outage| outage.slots.len()).sum();
-            affected.unavailable = u32::try_from(slots).unwrap_or(u32::MAX);
-        }
-        affected
-    }
-
-    fn by_committed_liveness(ring: &RingState) -> Self {
-        let mut affected = Self::default();
+    /// A follower has no reports, so it can only estimate. Once the view's totals are known, this walks the slots only
+    /// while an agent has a fault.
+    pub(crate) fn of(view: &RingView, now_ms: u64, wall_ms: u64) -> Self {
+        let ring = view.ring();
         if !ring.founded {
-            return affected;
+            return Self::default();
         }
-        let down = marked_down(ring);
-        let live = |replicas: &[Handle]| replicas.iter().filter(|one| !down.contains(one)).count();
-        let quorums = ring.quorums();
-        for slot in ring.slots.slots() {
-            let sets = ring.sets(slot);
-            let has_owner = sets.owner().is_some_and(|owner| !down.contains(&owner));
-            let has_quorum = sets
-                .groups(quorums)
-                .iter()
-                .all(|group| live(group.list) >= group.need);
-            affected.degraded += u32::from(live(sets.read_set()) < sets.read_set().len());
-            affected.unavailable += u32::from(!(has_owner && has_quorum));
+        let unavailable = match view.reports() {
+            _ if ring.capabilities().has_movers => external_outage(view, now_ms, wall_ms),
+            Some(reports) => {
+                let outages = outages(ring, reports, now_ms);
+                super::count(outages.iter().map(|outage| outage.slots.len()).sum())
+            }
+            None => view.totals.unwritable(ring),
+        };
+        Self {
+            degraded: view.totals.degraded(ring),
+            unavailable,
         }
-        affected
     }
-}
-
-fn marked_down(ring: &RingState) -> BTreeSet<Handle> {
-    ring.members
-        .values()
-        .filter(|member| member.availability == Availability::Down)
-        .map(|member| member.handle)
-        .collect()
 }
 
 /// Counts the slots that stay fenced, whose owner is down or unreachable, or that lack a write quorum.
-fn external_outage(ring: &RingState, reports: Option<&Reports>, now_ms: u64, wall_ms: u64) -> u32 {
-    let moves = ring.external.moves.values();
-    let fenced = moves.filter(|one| one.fenced_ms(wall_ms) >= Some(LONG_FENCE_MS));
-    let mut slots = BTreeSet::from_iter(fenced.flat_map(|one| &one.slots).copied());
-    slots.extend(ring.slots_without_quorum());
-    if let Some(reports) = reports {
-        let unreachable = reports.movers.probes.unreachable_owners(ring, now_ms);
-        slots.extend(unreachable.flat_map(|owner| owner.slots));
+fn external_outage(view: &RingView, now_ms: u64, wall_ms: u64) -> u32 {
+    let (ring, totals) = (view.ring(), &*view.totals);
+    let members = ring.members.values();
+    let down = members.filter(|member| member.availability == Availability::Down);
+    let mut absent: BTreeSet<Handle> = down.map(|member| member.handle).collect();
+    if let Some(reports) = view.reports() {
+        let probes = &reports.movers.probes;
+        let unreachable = probes.unreachable_owners(ring, totals, now_ms);
+        absent.extend(unreachable.map(|owner| owner.member.handle));
     }
-    let down = marked_down(ring);
-    slots.extend(ring.slots.slots().filter(|slot| {
-        let owner = ring.slots.list(*slot).first();
-        owner.is_some_and(|owner| down.contains(owner))
-    }));
-    super::count(slots.len())
+    let without_quorum = totals.without_quorum(ring);
+    let ownerless = absent
+        .iter()
+        .map(|owner| totals.owned(ring, *owner).with_quorum);
+    let is_counted = |slot: Slot| {
+        let owner = ring.slots.list(slot).first();
+        without_quorum.contains(slot) || owner.is_some_and(|owner| absent.contains(owner))
+    };
+    let moves = ring.external.moves.values();
+    let fenced = moves.filter(|running| running.fenced_ms(wall_ms) >= Some(LONG_FENCE_MS));
+    let fenced: BTreeSet<&Slot> = fenced
+        .flat_map(|running| &running.slots)
+        .filter(|slot| !is_counted(**slot))
+        .collect();
+    super::count(without_quorum.count() + ownerless.sum::<usize>() + fenced.len())
 }

@@ -3,7 +3,6 @@
 use annulus_membership::{
     Spans,
     condition::{Condition, Since},
-    spans::MAX_SPANS,
 };
 use annulus_proto::v1;
 use annulus_ring::RingName;
@@ -12,8 +11,13 @@ use super::changes::span_messages;
 use crate::hints;
 
 /// Encodes a condition. `wall_ms` is the current time in ms since the Unix epoch.
-pub(super) fn message(condition: &Condition, ring: &RingName, wall_ms: u64) -> v1::Condition {
-    let listed = condition.slots.0.iter().take(MAX_SPANS).copied();
+pub(super) fn message(
+    condition: &Condition,
+    ring: &RingName,
+    wall_ms: u64,
+    max_spans: usize,
+) -> v1::Condition {
+    let listed = condition.slots.0.iter().take(max_spans).copied();
     v1::Condition {
         code: condition.code().as_str().to_owned(),
         node: (condition.node.as_ref()).map_or_else(String::new, ToString::to_string),

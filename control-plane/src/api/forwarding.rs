@@ -89,7 +89,7 @@ impl Call {
             cluster_id: context.node.cluster_id(),
             probe: probe_timeout(context),
             election: context.node.timing().leader_wait(),
-            standings: context.node.standings(),
+            standings: context.node.roles(),
         }
     }
 
@@ -431,7 +431,7 @@ fn probe_timeout(context: &Context) -> Duration {
     context.gate.tls().map_or(plaintext, |_| plaintext * 3 / 2)
 }
 
-/// Asks the server at `endpoint` for its local status.
+/// Asks the server at `endpoint` for its local status, without rings.
 pub(crate) async fn probe(
     context: &Context,
     endpoint: &str,
@@ -440,6 +440,7 @@ pub(crate) async fn probe(
         admin_of(context, endpoint).map_err(|error| ProbeError::Unreachable(error.to_string()))?;
     let mut request = Request::new(v1::ClusterStatusRequest {
         mode: v1::ReadMode::Local.into(),
+        rings: v1::RingDetail::Omitted.into(),
     });
     let limit = probe_timeout(context);
     request.set_timeout(limit);

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use annulus_membership::{Reports, RingState, plan::space::Disks};
+use annulus_membership::plan::space::Disks;
 use annulus_proto::v1;
-use annulus_ring::{MemberState, NodeId, RingName};
+use annulus_ring::{MemberState, NodeId};
 
-use crate::context::Context;
+use crate::context::{Context, view::RingView};
 
 const MAX_HOT_RANGES: usize = 8;
 /// Far above any real request rate, and low enough that sums of squares stay finite.
@@ -41,25 +41,22 @@ pub(crate) struct RingLoad {
 }
 
 impl RingLoad {
-    pub(crate) fn of(context: &Context, name: &RingName, ring: &RingState) -> Self {
-        let heard_since_ms = context
-            .clock
-            .now_ms()
-            .saturating_sub(ring.config.liveness.down_ms);
-        let mut nodes = context.streams.loads(name, heard_since_ms);
-        context.streams.while_leading(name, |reports| {
-            for (node, report) in reports.into_iter().flat_map(Reports::nodes) {
+    pub(crate) fn of(context: &Context, view: &RingView) -> Self {
+        let (ring, now_ms) = (view.ring(), context.clock.now_ms());
+        let heard_since_ms = now_ms.saturating_sub(ring.config.liveness.down_ms);
+        let mut nodes = context.streams.loads(&view.name, heard_since_ms);
+        if let Some(reports) = view.reports() {
+            for (node, report) in reports.nodes() {
                 if report.linked && report.heard_ms >= heard_since_ms && report.free().is_some() {
                     let load = nodes.entry(node.clone()).or_default();
                     (load.free_bytes, load.room_bytes) = (report.free(), report.room());
                 }
             }
-            let stores = reports.map(|it| Disks::of_stores(ring, it, context.clock.now_ms()).0);
-            for (node, disk) in stores.unwrap_or_default() {
+            for (node, disk) in Disks::of_stores_with(ring, &view.totals, reports, now_ms).0 {
                 let load = nodes.entry(node).or_default();
                 (load.bytes, load.room_bytes) = (disk.held, disk.room);
             }
-        });
+        }
         nodes.retain(|node, _| ring.registered(node).is_some());
         for load in nodes.values_mut() {
             load.hot_ranges

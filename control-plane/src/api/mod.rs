@@ -13,6 +13,7 @@ mod conditions;
 pub(crate) mod forwarding;
 mod layout;
 mod lineage;
+mod list_limits;
 mod load;
 mod move_task;
 mod moves;
@@ -24,6 +25,7 @@ mod show;
 pub(crate) mod status;
 
 pub(crate) use availability::AffectedSlots;
+pub(crate) use list_limits::ListLimits;
 pub(crate) use load::RingLoad;
 pub(crate) use show::{
     Progress, adopted, liveness, progress, retained_copies, ring as ring_status, shortfall,

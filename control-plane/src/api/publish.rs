@@ -1,6 +1,6 @@
 //! Feeds applied snapshots to the `Watch` service and to control streams. Runs on every server.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 use annulus_membership::Rejection;
 use annulus_proto::{convert::EpochRef, v1};
@@ -16,15 +16,25 @@ use crate::{context::Context, raft};
 pub(crate) async fn run(context: Arc<Context>) {
     let mut applied = context.node.shared().applied();
     let mut standings = context.node.standings();
+    let mut offered = Arc::new(BTreeMap::new());
     loop {
         let standing = standings.borrow_and_update().clone();
         announce(&context, &standing);
         let epochs = Arc::clone(&applied.borrow_and_update().epochs);
         security::apply_revocations(&context);
         withdraw(&context);
-        for ring in epochs.keys() {
-            refresh(&context, ring);
+        if !Arc::ptr_eq(&epochs, &offered) {
+            for (ring, place) in &*epochs {
+                if offered.get(ring) != Some(place) {
+                    refresh(&context, ring);
+                }
+            }
         }
+        // A diverged server has offered nothing.
+        offered = match context.node.shared().divergence() {
+            Some(_) => Arc::default(),
+            None => epochs,
+        };
         tokio::select! {
             biased;
             () = context.stop.cancelled() => return,

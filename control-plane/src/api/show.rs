@@ -4,193 +4,190 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use annulus_membership::{
     Change, ChangePhase, ChangeRecord, Feature, Mode, NodeReport, PinKind, Reports, RingState,
-    Spans, State, TransitionState, condition, external::Task, fold,
+    Spans, TransitionState, condition, external::Task, fold,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Availability, Epoch, Member, NodeId, RingName, Slot, Step, place::Shortfall};
 
 use super::{
-    AffectedSlots, RingLoad, changes::span_messages, conditions, count, forwarding::Trouble,
-    layout, moves,
+    AffectedSlots, ListLimits, RingLoad, changes::span_messages, conditions, count,
+    forwarding::Trouble, layout, moves,
 };
 use crate::{
-    context::{Context, clock::whole_ms},
+    context::{Context, clock::whole_ms, view::RingView},
     health, hints,
 };
 
 /// The status of one ring. A follower omits the fields that only the leader knows.
 pub(crate) fn ring(
     context: &Context,
-    state: &State,
-    name: &RingName,
-    ring: &RingState,
+    view: &RingView,
+    limits: ListLimits,
     freshness: v1::Freshness,
 ) -> v1::RingStatus {
+    let (state, name, ring, reports) = (&view.state, &view.name, view.ring(), view.reports());
     let now_ms = context.clock.now_ms();
     let recovery = context.recoveries.reason(state, name);
-    let load = RingLoad::of(context, name, ring);
+    let load = RingLoad::of(context, view);
     let wall_ms = context.node.wall_ms();
     let has_agents = ring.capabilities().has_agents;
-    let mut status = context.streams.while_leading(name, |reports| {
-        let shortfall = shortfall(ring);
-        let replication = ring.config.replication;
-        let affected = AffectedSlots::of(ring, reports, now_ms, wall_ms);
-        let found = reports.map(|reports| condition::conditions(state, ring, reports, now_ms));
-        // The deletion of old copies blocks no change, so its problems are only warnings.
-        let (cleanup, blockers): (Vec<_>, Vec<_>) =
-            (found.iter().flatten().cloned()).partition(|one| {
-                one.is_reset()
-                    || one.is_cleanup()
-                    || one.is_missing_keys()
-                    || one.code() == condition::Code::DrainedNodeDown
-            });
-        let waiting = hints::fill_all(&condition::sentences(&blockers), name.as_str());
-        let removals = condition::removal_notices(ring, wall_ms);
-        let notices = reports.map_or_else(Vec::new, |it| condition::store_notices(ring, it));
-        let mut warnings = condition::sentences(&removals);
-        warnings.extend(hints::fill_all(&ring.warnings(), name.as_str()));
-        warnings.extend(hints::fill_all(
-            &condition::sentences(&cleanup),
-            name.as_str(),
-        ));
-        warnings.extend(
-            ring.roster.keys().filter_map(|node| {
-                Some(format!("node {node}: {}", reports?.problem(node)?.message))
-            }),
-        );
-        if ring.transition.is_none() && recovery.is_none() {
-            // Primary rebalancing runs without a transition, so its wait reasons are shown as warnings.
-            warnings.extend(waiting.clone());
-            let computed = ring.founded && ring.chain.is_none() && !ring.config.strategy.is_slots();
-            if computed
-                && ring.capabilities().has_agents
-                && reports.is_some_and(|reports| !reports.is_tidy(ring))
-            {
-                warnings.push("handovers to the layout's owners are still pending".to_owned());
-            }
+    let shortfall = shortfall(view);
+    let replication = ring.config.replication;
+    let affected = AffectedSlots::of(view, now_ms, wall_ms);
+    let found = reports
+        .map(|reports| condition::conditions_with(state, ring, &view.totals, reports, now_ms));
+    // The deletion of old copies blocks no change, so its problems are only warnings.
+    let (cleanup, blockers): (Vec<_>, Vec<_>) =
+        (found.iter().flatten().cloned()).partition(|one| {
+            one.is_reset()
+                || one.is_cleanup()
+                || one.is_missing_keys()
+                || one.code() == condition::Code::DrainedNodeDown
+        });
+    let waiting = hints::fill_all(&condition::sentences(&blockers), name.as_str());
+    let removals = condition::removal_notices(ring, wall_ms);
+    let notices = reports.map_or_else(Vec::new, |it| condition::store_notices(ring, it));
+    let mut warnings = condition::sentences(&removals);
+    warnings.extend(hints::fill_all(
+        &ring.warnings_with(&view.totals),
+        name.as_str(),
+    ));
+    warnings.extend(hints::fill_all(
+        &condition::sentences(&cleanup),
+        name.as_str(),
+    ));
+    warnings.extend(
+        ring.roster
+            .keys()
+            .filter_map(|node| Some(format!("node {node}: {}", reports?.problem(node)?.message))),
+    );
+    if ring.transition.is_none() && recovery.is_none() {
+        // Primary rebalancing runs without a transition, so its wait reasons are shown as warnings.
+        warnings.extend(waiting.clone());
+        let computed = ring.founded && ring.chain.is_none() && !ring.config.strategy.is_slots();
+        if computed
+            && ring.capabilities().has_agents
+            && reports.is_some_and(|reports| !reports.is_tidy(ring))
+        {
+            warnings.push("handovers to the layout's owners are still pending".to_owned());
         }
-        v1::RingStatus {
-            ring: name.to_string(),
-            generation: ring.generation.0,
-            epoch: ring.epoch.0,
-            layout_epoch: ring.layout_epoch.0,
-            checksum: convert::checksum_bytes(ring.checksum),
-            slot_bits: ring.config.slot_bits.into(),
-            hash: ring.config.hash.to_string(),
-            hash_tags: ring.config.hash_tags,
-            seed: ring.config.seed,
-            rf: replication.rf.into(),
-            w: replication.w.into(),
-            r: replication.r.into(),
-            founded: ring.founded,
-            nodes: nodes(
-                ring,
-                state.ring_time_ms,
-                reports.filter(|_| has_agents),
-                now_ms,
-            ),
-            changes: ring
-                .changes
-                .iter()
-                .map(|(id, record)| change(id.0, record))
-                .collect(),
-            transition: ring
-                .transition
-                .as_ref()
-                .map(|running| transition(ring, running, reports, waiting)),
-            wave: ring.batches.first().map(|batch| v1::WaveStatus {
-                id: batch.id.0,
-                owner: batch.owner.to_string(),
-                successor: batch.successor.to_string(),
-                ranges: count(batch.slots.len()),
-            }),
-            short_ranges: shortfall.short,
-            unspread_ranges: shortfall.unspread,
-            warnings,
-            freshness: Some(freshness),
-            retained_copies: retained_copies(ring),
-            watchers_at: context
-                .publisher
-                .watchers
-                .by_epoch(name)
-                .into_iter()
-                .map(|(epoch, count)| v1::EpochCount {
-                    epoch: epoch.0,
-                    count,
-                })
-                .collect(),
-            nodes_at: nodes_at(ring, reports),
-            soak_ms: ring.config.soak_ms,
-            grace_ms: ring.config.grace_ms,
-            paused: ring.paused.as_ref().map(|control| control.reason.clone()),
-            held: ring.held.as_ref().map(|control| control.reason.clone()),
-            recovery,
-            pins: pins(ring),
-            kind: ring.mode().kind().to_string(),
-            warm_up: (!ring.config.warm_up.is_none()).then(|| v1::WarmUp {
-                limit_ms: ring.config.warm_up.limit_ms(),
-                hit_ratio_permille: ring
-                    .config
-                    .warm_up
-                    .hit_ratio_permille()
-                    .map_or(0, u32::from),
-            }),
-            serve_when_isolated: ring.config.serve_when_isolated,
-            safety_window_ms: ring.config.safety_window_ms,
-            exclusive: ring.mode() == Mode::Exclusive,
-            suspect_ms: has_agents.then_some(ring.config.liveness.suspect_ms),
-            down_ms: has_agents.then_some(ring.config.liveness.down_ms),
-            auto_remove_ms: has_agents.then_some(ring.auto_remove_ms.unwrap_or(0)),
-            self_service: (has_agents && Feature::SelfService.is_in(state.feature_level))
-                .then_some(ring.sidecars.self_service),
-            state_losses: (ring.sidecars.losses.iter())
-                .filter(|(_, loss)| loss.is_recent(wall_ms))
-                .map(|(node, loss)| v1::StateLoss {
-                    node: node.to_string(),
-                    slots: loss.slots,
-                    removed: loss.is_removal,
-                    at_ms: loss.at_ms,
-                })
-                .collect(),
-            open_hooks: connected(ring, reports, |one| one.service.has_open_hooks),
-            unchecked_websockets: connected(ring, reports, |one| {
-                one.service.has_unchecked_websockets
-            }),
-            projected: Some(projected(ring)),
-            external: (!has_agents).then(|| moves::status(state, ring, reports, now_ms, wall_ms)),
-            balance: (has_agents || ring.balance.settings.by.is_some())
-                .then(|| super::balance::status(name, ring, reports, now_ms, false)),
-            batches: count(ring.batches.len()),
-            // Use the starting epoch, which stays the same while a client waits for its conversion to
-            // end.
-            converting_since_epoch: (ring.repartition.as_ref().map(|one| one.begun))
-                .or(ring.conversion.as_ref().map(|one| one.begun))
-                .map_or(0, |begun| begun.0),
-            repartition: super::repartition::status(name.as_str(), ring, reports, now_ms),
-            converted_epoch: ring.converted.0,
-            adoption: adoption(context, name, ring.epoch),
-            layout: ring.config.strategy.name().to_owned(),
-            tokens: layout::tokens(ring.config.strategy),
-            transitions_left: layout::transitions_left(ring),
-            node_load: load
-                .nodes
-                .into_iter()
-                .map(|(node, load)| (node.into(), load))
-                .collect(),
-            keys_skew: load.keys,
-            bytes_skew: load.bytes,
-            requests_skew: load.requests,
-            unavailable_ranges: Some(affected.unavailable),
-            degraded_ranges: Some(affected.degraded),
-            health: v1::Health::Unspecified.into(),
-            conditions_known: found.is_some(),
-            conditions: (found
-                .iter()
-                .flat_map(|found| removals.iter().chain(&notices).chain(found)))
-            .map(|one| conditions::message(one, name, wall_ms))
+    }
+    let listed = found
+        .iter()
+        .flat_map(|found| removals.iter().chain(&notices).chain(found));
+    let max_spans = limits.spans_per_condition(listed.clone().count());
+    let mut status = v1::RingStatus {
+        ring: name.to_string(),
+        generation: ring.generation.0,
+        epoch: ring.epoch.0,
+        layout_epoch: ring.layout_epoch.0,
+        checksum: convert::checksum_bytes(ring.checksum),
+        slot_bits: ring.config.slot_bits.into(),
+        hash: ring.config.hash.to_string(),
+        hash_tags: ring.config.hash_tags,
+        seed: ring.config.seed,
+        rf: replication.rf.into(),
+        w: replication.w.into(),
+        r: replication.r.into(),
+        founded: ring.founded,
+        nodes: nodes(view, reports.filter(|_| has_agents), now_ms),
+        changes: ring
+            .changes
+            .iter()
+            .map(|(id, record)| change(id.0, record))
             .collect(),
-        }
-    });
+        transition: ring
+            .transition
+            .as_ref()
+            .map(|running| transition(ring, running, reports, waiting)),
+        wave: ring.batches.first().map(|batch| v1::WaveStatus {
+            id: batch.id.0,
+            owner: batch.owner.to_string(),
+            successor: batch.successor.to_string(),
+            ranges: count(batch.slots.len()),
+        }),
+        short_ranges: shortfall.short,
+        unspread_ranges: shortfall.unspread,
+        warnings,
+        freshness: Some(freshness),
+        retained_copies: retained_copies(ring),
+        watchers_at: context
+            .publisher
+            .watchers
+            .by_epoch(name)
+            .into_iter()
+            .map(|(epoch, count)| v1::EpochCount {
+                epoch: epoch.0,
+                count,
+            })
+            .collect(),
+        nodes_at: nodes_at(ring, reports),
+        soak_ms: ring.config.soak_ms,
+        grace_ms: ring.config.grace_ms,
+        paused: ring.paused.as_ref().map(|control| control.reason.clone()),
+        held: ring.held.as_ref().map(|control| control.reason.clone()),
+        recovery,
+        pins: pins(ring),
+        kind: ring.mode().kind().to_string(),
+        warm_up: (!ring.config.warm_up.is_none()).then(|| v1::WarmUp {
+            limit_ms: ring.config.warm_up.limit_ms(),
+            hit_ratio_permille: ring
+                .config
+                .warm_up
+                .hit_ratio_permille()
+                .map_or(0, u32::from),
+        }),
+        serve_when_isolated: ring.config.serve_when_isolated,
+        safety_window_ms: ring.config.safety_window_ms,
+        exclusive: ring.mode() == Mode::Exclusive,
+        suspect_ms: has_agents.then_some(ring.config.liveness.suspect_ms),
+        down_ms: has_agents.then_some(ring.config.liveness.down_ms),
+        auto_remove_ms: has_agents.then_some(ring.auto_remove_ms.unwrap_or(0)),
+        self_service: (has_agents && Feature::SelfService.is_in(state.feature_level))
+            .then_some(ring.sidecars.self_service),
+        state_losses: (ring.sidecars.losses.iter())
+            .filter(|(_, loss)| loss.is_recent(wall_ms))
+            .map(|(node, loss)| v1::StateLoss {
+                node: node.to_string(),
+                slots: loss.slots,
+                removed: loss.is_removal,
+                at_ms: loss.at_ms,
+            })
+            .collect(),
+        open_hooks: connected(ring, reports, |one| one.service.has_open_hooks),
+        unchecked_websockets: connected(ring, reports, |one| one.service.has_unchecked_websockets),
+        projected: Some(projected(ring)),
+        external: (!has_agents).then(|| moves::status(view, limits, now_ms, wall_ms)),
+        balance: (has_agents || ring.balance.settings.by.is_some())
+            .then(|| super::balance::status(name, ring, reports, now_ms, false)),
+        batches: count(ring.batches.len()),
+        // Use the starting epoch, which stays the same while a client waits for its conversion to
+        // end.
+        converting_since_epoch: (ring.repartition.as_ref().map(|one| one.begun))
+            .or(ring.conversion.as_ref().map(|one| one.begun))
+            .map_or(0, |begun| begun.0),
+        repartition: super::repartition::status(name.as_str(), ring, reports, now_ms),
+        converted_epoch: ring.converted.0,
+        adoption: adoption(context, name, ring.epoch),
+        layout: ring.config.strategy.name().to_owned(),
+        tokens: layout::tokens(ring.config.strategy),
+        transitions_left: layout::transitions_left(ring),
+        node_load: load
+            .nodes
+            .into_iter()
+            .map(|(node, load)| (node.into(), load))
+            .collect(),
+        keys_skew: load.keys,
+        bytes_skew: load.bytes,
+        requests_skew: load.requests,
+        unavailable_ranges: Some(affected.unavailable),
+        degraded_ranges: Some(affected.degraded),
+        health: v1::Health::Unspecified.into(),
+        conditions_known: found.is_some(),
+        conditions: listed
+            .map(|condition| conditions::message(condition, name, wall_ms, max_spans))
+            .collect(),
+    };
     if let Some(running) = &mut status.transition
         && let Some(activity) = context.streams.migration(name, now_ms)
     {
@@ -216,9 +213,10 @@ pub(crate) fn ring(
 }
 
 /// The slots that lack replicas or zones. A ring that is not bootstrapped has no replica sets, and so has none.
-pub(crate) fn shortfall(ring: &RingState) -> Shortfall {
+pub(crate) fn shortfall(view: &RingView) -> Shortfall {
+    let ring = view.ring();
     if ring.founded {
-        ring.shortfall()
+        view.totals.shortfall(ring)
     } else {
         Shortfall::default()
     }
@@ -342,12 +340,8 @@ fn nodes_at(ring: &RingState, reports: Option<&Reports>) -> Vec<v1::EpochCount> 
 }
 
 /// The status of all registered nodes and members, sorted by ID.
-fn nodes(
-    ring: &RingState,
-    ring_time_ms: u64,
-    reports: Option<&Reports>,
-    now_ms: u64,
-) -> Vec<v1::NodeStatus> {
+fn nodes(view: &RingView, reports: Option<&Reports>, now_ms: u64) -> Vec<v1::NodeStatus> {
+    let (ring, ring_time_ms) = (view.ring(), view.state.ring_time_ms);
     let left_ms = |node: &NodeId| {
         let maintenance = ring.maintenance.get(node)?;
         Some(maintenance.until_ms.saturating_sub(ring_time_ms))
@@ -357,7 +351,7 @@ fn nodes(
         let longest = graces.entry(&copies.node).or_default();
         *longest = (copies.grace_left_ms(ring.config.grace_ms, ring_time_ms)).max(*longest);
     }
-    let shares = ring.shares();
+    let shares = view.totals.shares(ring);
     let service = |node: &NodeId| Some(ring.registered(node)?.service.as_ref()?.to_string());
     let problem = |node: &NodeId| Some(reports?.problem(node)?.message.clone());
     let data_loss = |node: &NodeId| reports?.problem(node)?.data_loss.clone();

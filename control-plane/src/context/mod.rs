@@ -11,6 +11,7 @@ pub(crate) mod recovery;
 pub(crate) mod streams;
 pub(crate) mod task_requests;
 pub(crate) mod tasks;
+pub(crate) mod view;
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,6 +28,7 @@ use self::{
     manifests::Manifests,
     recovery::Recoveries,
     streams::ControlStreams,
+    view::TotalsCache,
 };
 use crate::{
     config::Config,
@@ -46,6 +48,7 @@ pub(crate) struct Context {
     pub(crate) publisher: Publisher,
     pub(crate) streams: Arc<ControlStreams>,
     pub(crate) manifests: Manifests,
+    pub(crate) totals: TotalsCache,
     pub(crate) recoveries: Recoveries,
     pub(crate) confirmer: Confirmer,
     pub(crate) counters: Counters,
@@ -55,6 +58,7 @@ pub(crate) struct Context {
 
 impl Context {
     /// Runs `reader` on the replicated state. No entry is applied meanwhile, so `reader` must be quick.
+    /// A read that walks a ring's slots uses [`Self::view`] instead.
     pub(crate) fn read_state<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
         self.node.shared().read(|state, _| reader(state))
     }

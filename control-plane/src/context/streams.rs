@@ -4,7 +4,7 @@
 //! begins its stream with a full report.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -12,10 +12,7 @@ use std::{
 use annulus_membership::{Boot, Report, Reports, RingState, reports::Problem};
 use annulus_proto::v1::{Build, Load, TaskOrder, TaskResult, TlsStatus};
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
-use tokio::{
-    sync::{Notify, watch},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -23,16 +20,17 @@ use super::{
     task_requests::TaskRequests,
     tasks::Tasks,
 };
+use crate::ring_signals::RingSignals;
 
 /// This server's control streams. Empty unless it is the leader.
 #[derive(Debug)]
 pub(crate) struct ControlStreams {
     inner: Mutex<Inner>,
     pub(crate) task_requests: TaskRequests,
-    /// Wakes the reconciler when a node connects, reports or disconnects.
-    pub(crate) wake_reconciler: Notify,
-    /// Counts reconcile passes, after which each stream checks whether its directive changed.
-    pass_count: watch::Sender<u64>,
+    /// See [`Self::wake_reconciler`].
+    pub(crate) reconciler_woken: Notify,
+    /// Signals the end of a reconcile pass, after which each of the ring's streams checks whether its directive changed.
+    pub(crate) passes: RingSignals,
     /// A stream that had a heartbeat within this many ms cannot be replaced by another process.
     fresh_ms: u64,
 }
@@ -45,16 +43,23 @@ struct Inner {
     since: Option<Instant>,
     next: u64,
     rings: BTreeMap<RingName, RingStreams>,
+    /// The rings that have woken the reconciler since its last pass.
+    woken_by: BTreeSet<RingName>,
 }
 
 #[derive(Debug, Default)]
 struct RingStreams {
-    reports: Reports,
+    /// Copied on write while a view shares it.
+    reports: Arc<Reports>,
     migration: Migration,
     streams: BTreeMap<NodeId, Entry>,
 }
 
 impl RingStreams {
+    fn reports_mut(&mut self) -> &mut Reports {
+        Arc::make_mut(&mut self.reports)
+    }
+
     fn close(self) {
         self.streams
             .values()
@@ -117,8 +122,8 @@ impl ControlStreams {
         Self {
             inner: Mutex::default(),
             task_requests: TaskRequests::default(),
-            wake_reconciler: Notify::new(),
-            pass_count: watch::Sender::default(),
+            reconciler_woken: Notify::new(),
+            passes: RingSignals::default(),
             fresh_ms,
         }
     }
@@ -156,14 +161,15 @@ impl ControlStreams {
         }
     }
 
-    /// Notifies the streams that a reconcile pass has finished.
-    pub(crate) fn finish_pass(&self) {
-        self.pass_count.send_modify(|count| *count += 1);
+    /// Wakes the reconciler, because a node of `ring` has connected, reported or disconnected.
+    pub(crate) fn wake_reconciler(&self, ring: &RingName) {
+        self.lock().woken_by.insert(ring.clone());
+        self.reconciler_woken.notify_one();
     }
 
-    /// A receiver that is notified by [`Self::finish_pass`].
-    pub(crate) fn passes(&self) -> watch::Receiver<u64> {
-        self.pass_count.subscribe()
+    /// The rings that were passed to [`Self::wake_reconciler`] since the last call.
+    pub(crate) fn take_woken_by(&self) -> BTreeSet<RingName> {
+        std::mem::take(&mut self.lock().woken_by)
     }
 
     /// Registers a node's stream in `term`, replacing any earlier one. A different process with the same
@@ -231,7 +237,7 @@ impl ControlStreams {
         if inner.term.is_none() {
             return work(&mut Reports::default());
         }
-        work(&mut inner.rings.entry(ring.clone()).or_default().reports)
+        work(inner.rings.entry(ring.clone()).or_default().reports_mut())
     }
 
     /// Runs a closure on a ring's node reports, or on `None` if this server is not the leader.
@@ -246,8 +252,18 @@ impl ControlStreams {
         let reports = inner
             .rings
             .get(ring)
-            .map_or(&empty, |streams| &streams.reports);
+            .map_or(&empty, |streams| &*streams.reports);
         read(leading.then_some(reports))
+    }
+
+    /// A ring's node reports as they are now, or `None` if this server is not the leader. O(1).
+    pub(super) fn share_reports(&self, ring: &RingName) -> Option<Arc<Reports>> {
+        let inner = self.lock();
+        let reports = inner
+            .rings
+            .get(ring)
+            .map(|streams| Arc::clone(&streams.reports));
+        inner.term.map(|_| reports.unwrap_or_default())
     }
 
     /// The build of a connected agent.
@@ -331,7 +347,7 @@ impl ControlStream {
         let mut inner = self.streams.lock();
         let ring = inner.rings.get_mut(&self.ring)?;
         let is_current = ring.streams.get(&self.node)?.serial == self.serial;
-        is_current.then(|| work(&mut ring.reports))
+        is_current.then(|| work(ring.reports_mut()))
     }
 
     /// Records that a message arrived and runs `work` on the reports. Returns false if the stream has
@@ -345,7 +361,7 @@ impl ControlStream {
             Some(entry) if entry.serial == self.serial => entry.heard_ms = now_ms,
             _ => return false,
         }
-        work(&mut ring.reports);
+        work(ring.reports_mut());
         true
     }
 
@@ -363,7 +379,7 @@ impl ControlStream {
         let done = self.on_message(now_ms, |reports| {
             reports.hello(node, incarnation, empty, adopted, now_ms);
         });
-        self.streams.wake_reconciler.notify_one();
+        self.streams.wake_reconciler(&self.ring);
         done
     }
 
@@ -441,7 +457,7 @@ impl ControlStream {
     pub(crate) fn report(&self, report: Report, now_ms: u64) -> bool {
         self.count_copied(report.copied_bytes, now_ms);
         let done = self.on_message(now_ms, |reports| reports.take(&self.node, report, now_ms));
-        self.streams.wake_reconciler.notify_one();
+        self.streams.wake_reconciler(&self.ring);
         done
     }
 }
@@ -455,10 +471,10 @@ impl Drop for ControlStream {
         let entry = ring.streams.get(&self.node);
         if entry.is_some_and(|entry| entry.serial == self.serial) {
             ring.streams.remove(&self.node);
-            ring.reports.unlink(&self.node);
+            ring.reports_mut().unlink(&self.node);
         }
         drop(inner);
-        self.streams.wake_reconciler.notify_one();
+        self.streams.wake_reconciler(&self.ring);
     }
 }
 

@@ -15,7 +15,11 @@ use annulus_membership::{
     tick_due,
 };
 use annulus_ring::{Epoch, Generation, NodeId, RingName, Step};
-use tokio::{sync::Mutex, task::JoinSet, time::Instant};
+use tokio::{
+    sync::{Mutex, watch},
+    task::JoinSet,
+    time::Instant,
+};
 
 use super::{STALL_THRESHOLD, audit};
 use crate::{
@@ -40,6 +44,9 @@ const MIN_SLEEP: Duration = Duration::from_millis(1);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a ring waits after a proposal fails or is rejected, or planning yields no command.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long after a ring's last entry or report every pass still wakes its streams. An entry causes several passes,
+/// and any of them may change a directive.
+const ACTIVE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A change of an exclusive ring may publish epochs this many times as often, to fit in a grace period.
 const BRISK_FACTOR: u32 = 5;
@@ -77,6 +84,8 @@ struct Schedule {
     /// The result of planning, kept until it is proposed or the layout changes.
     planned: Option<Planned>,
     not_before: Instant,
+    /// Changes when an entry that concerns the ring is applied.
+    entries: watch::Receiver<()>,
 }
 
 struct Reconciler {
@@ -85,6 +94,8 @@ struct Reconciler {
     term: Option<u64>,
     ready: bool,
     rings: BTreeMap<RingName, Schedule>,
+    /// The rings whose streams a pass wakes, each with the time of its last entry, report or finished task.
+    last_inputs: BTreeMap<RingName, Instant>,
     /// The instant up to which elapsed time has been added to ring time.
     counted: Instant,
     ticking: bool,
@@ -106,6 +117,7 @@ pub(crate) async fn run(context: Arc<Context>) {
         term: None,
         ready: false,
         rings: BTreeMap::new(),
+        last_inputs: BTreeMap::new(),
         counted: Instant::now(),
         ticking: false,
         reconciled_ms: None,
@@ -148,13 +160,13 @@ pub(crate) async fn run(context: Arc<Context>) {
                 Ok(()) => true,
                 Err(_) => break,
             },
-            () = context.streams.wake_reconciler.notified() => true,
+            () = context.streams.reconciler_woken.notified() => true,
             // A timer can make a step ready, but never changes a directive, so streams need no wakeup.
             () = tokio::time::sleep(next_pass_delay) => false,
         };
     }
     context.streams.lead(None);
-    context.streams.finish_pass();
+    context.streams.passes.notify_all();
 }
 
 impl Reconciler {
@@ -172,7 +184,7 @@ impl Reconciler {
     }
 
     /// Runs one reconcile pass. If `changed_input` is true, a report or log entry arrived, so the control streams
-    /// are woken to rebuild their directives.
+    /// of the rings that it concerns are woken to rebuild their directives.
     fn run_pass(&mut self, changed_input: bool) {
         let standing = self.context.node.standing();
         let leads = standing.is_leader() && self.context.node.shared().divergence().is_none();
@@ -181,6 +193,9 @@ impl Reconciler {
         if changed {
             self.change_term(term);
         }
+        let now = Instant::now();
+        let reported = self.context.streams.take_woken_by().into_iter();
+        self.last_inputs.extend(reported.map(|ring| (ring, now)));
         let now_ms = self.context.clock.now_ms();
         self.context
             .read_state(|state| self.context.recoveries.prune(state, now_ms));
@@ -188,8 +203,15 @@ impl Reconciler {
             self.propose_next_steps();
             self.tick();
         }
-        if changed_input || changed {
-            self.context.streams.finish_pass();
+        let passes = &self.context.streams.passes;
+        if changed || (changed_input && !self.ready) {
+            passes.notify_all();
+            self.last_inputs.clear();
+        } else if changed_input {
+            self.last_inputs.retain(|ring, at| {
+                passes.notify(ring);
+                now < *at + ACTIVE_PERIOD
+            });
         }
     }
 
@@ -253,6 +275,7 @@ impl Reconciler {
                 .is_some_and(|(generation, _)| *generation == schedule.generation);
             if !same {
                 context.streams.forget(name);
+                context.streams.passes.notify(name);
             }
             same
         });
@@ -265,16 +288,24 @@ impl Reconciler {
         self.discount_stall(now_ms);
         let interval = ms(self.context.config.limits.epoch_interval_ms);
         for (name, (generation, epoch)) in self.active_rings() {
-            let schedule = self.rings.entry(name.clone()).or_insert_with(|| Schedule {
-                generation,
-                epoch,
-                since: now - interval,
-                in_flight: false,
-                planning: false,
-                batches: 0,
-                planned: None,
-                not_before: now,
+            let schedule = self.rings.entry(name.clone()).or_insert_with(|| {
+                let mut entries = self.context.node.shared().entries.subscribe(&name);
+                entries.mark_changed();
+                Schedule {
+                    generation,
+                    epoch,
+                    since: now - interval,
+                    in_flight: false,
+                    planning: false,
+                    batches: 0,
+                    planned: None,
+                    not_before: now,
+                    entries,
+                }
             });
+            if schedule.entries.borrow_and_update().has_changed() {
+                self.last_inputs.insert(name.clone(), now);
+            }
             if schedule.epoch != epoch {
                 schedule.epoch = epoch;
                 schedule.since = now;
@@ -420,6 +451,9 @@ impl Reconciler {
     }
 
     fn done(&mut self, done: Result<Done, tokio::task::JoinError>) {
+        if let Ok(Done::Ring(ring, ..) | Done::Planned(ring, _)) = &done {
+            self.last_inputs.insert(ring.clone(), Instant::now());
+        }
         match done {
             Ok(Done::Ready(term, answer)) => match answer {
                 Ok(_) => self.ready = self.term == Some(term),

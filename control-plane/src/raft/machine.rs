@@ -84,6 +84,10 @@ impl Machine {
             Arc::make_mut(&mut self.epochs).insert(ring.clone(), epoch);
             new_epochs.entry(ring).or_default().add(epoch.1);
         }
+        match entry.command.inner() {
+            Command::Ring { ring, .. } => self.shared.entries.notify(ring),
+            _ => self.shared.entries.notify_all(),
+        }
         outcome
     }
 
@@ -333,6 +337,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             };
         });
         self.publish();
+        self.shared.entries.notify_all();
         Ok(())
     }
 

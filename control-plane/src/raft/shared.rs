@@ -9,6 +9,7 @@ use annulus_ring::{Epoch, FeatureLevel, Generation, RingName, Snapshot};
 use tokio::sync::watch;
 
 use super::{Divergence, newest::Newest, state_hash::StateHashes};
+use crate::ring_signals::RingSignals;
 
 /// How far this server has applied the log, and the epochs published up to there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,6 +28,8 @@ pub struct Applied {
 pub struct Shared {
     inner: RwLock<Inner>,
     applied: watch::Sender<Applied>,
+    /// Signals a ring when an entry for it or for the whole cluster is applied, before [`Self::applied`] changes.
+    pub(crate) entries: RingSignals,
     divergence: watch::Sender<Option<Divergence>>,
     pub(super) hashes: StateHashes,
 }
@@ -47,6 +50,7 @@ impl Shared {
         Self {
             inner: RwLock::new(Inner::default()),
             applied: watch::Sender::default(),
+            entries: RingSignals::default(),
             divergence: watch::Sender::default(),
             hashes: StateHashes::default(),
         }

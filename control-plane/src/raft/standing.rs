@@ -86,6 +86,16 @@ impl Standing {
         self.role == Role::Leader
     }
 
+    /// Whether the two differ at most in their log indexes.
+    pub(super) fn has_same_roles(&self, other: &Self) -> bool {
+        fn servers(standing: &Standing) -> impl Iterator<Item = (u64, &str, bool)> {
+            let servers = standing.servers.iter();
+            servers.map(|(id, server)| (*id, server.endpoint.as_str(), server.voter))
+        }
+        (self.role, self.term, &self.leader) == (other.role, other.term, &other.leader)
+            && servers(self).eq(servers(other))
+    }
+
     /// Whether server `id` is a voter.
     pub(super) fn is_voter(&self, id: u64) -> bool {
         self.servers.get(&id).is_some_and(|server| server.voter)

@@ -200,58 +200,55 @@ impl Gauges {
             self.recovering.get_or_create(&RingLabel { ring }).set(1);
         }
         self.initialized.clear();
-        context.read_state(|state| {
-            let id = state.cluster_id.map(|id| id.to_string());
-            self.initialized
-                .get_or_create(&[("cluster_id", id.unwrap_or_default())])
-                .set(state.cluster_id.is_some().into());
-            context
-                .publisher
-                .metrics
-                .retain(|ring| state.rings.contains_key(ring));
-            for (name, ring) in &state.rings {
-                let ring_label = RingLabel {
-                    ring: name.to_string(),
-                };
-                let set = |family: &Numbers<RingLabel>, value: u64| {
-                    family.get_or_create(&ring_label).set(value);
-                };
-                let at = |family: &Numbers<EpochLabel>, epoch: u64, count: u32| {
-                    let label = EpochLabel {
-                        ring: name.to_string(),
-                        epoch,
-                    };
-                    family.get_or_create(&label).set(count.into());
-                };
-                set(&self.epoch, ring.epoch.0);
-                let recovery = context.recoveries.reason(state, name);
-                set(&self.recovering, recovery.is_some().into());
-                set(&self.short, api::shortfall(ring).short.into());
-                set(&self.retained, api::retained_copies(ring).into());
-                for (epoch, count) in context.publisher.watchers.by_epoch(name) {
-                    at(&self.watchers, epoch.0, count);
-                }
-                let progress = context.streams.while_leading(name, |reports| {
-                    let adopted = reports.map(|reports| api::adopted(ring, reports));
-                    for (epoch, count) in adopted.unwrap_or_default() {
-                        at(&self.nodes, epoch, count);
-                    }
-                    ring.transition
-                        .as_ref()
-                        .map(|running| api::progress(ring, running, reports))
-                });
-                let step = ring
-                    .transition
-                    .as_ref()
-                    .map_or(0, |running| running.step.number());
-                set(&self.step, step.into());
-                let progress = progress.unwrap_or_default();
-                set(&self.to_copy, progress.copies.into());
-                set(&self.copied, progress.copied.into());
-                set(&self.verified, progress.verified.into());
-                set(&self.moved_bytes, progress.copied_bytes);
-                self.rings.add(context, state, name, ring, progress);
-            }
+        let cluster_id = context.read_state(|state| {
+            let metrics = &context.publisher.metrics;
+            metrics.retain(|ring| state.rings.contains_key(ring));
+            state.cluster_id
         });
+        let id = cluster_id.map(|id| id.to_string());
+        self.initialized
+            .get_or_create(&[("cluster_id", id.unwrap_or_default())])
+            .set(cluster_id.is_some().into());
+        for view in context.views() {
+            let (name, ring, reports) = (&view.name, view.ring(), view.reports());
+            let ring_label = RingLabel {
+                ring: name.to_string(),
+            };
+            let set = |family: &Numbers<RingLabel>, value: u64| {
+                family.get_or_create(&ring_label).set(value);
+            };
+            let at = |family: &Numbers<EpochLabel>, epoch: u64, count: u32| {
+                let label = EpochLabel {
+                    ring: name.to_string(),
+                    epoch,
+                };
+                family.get_or_create(&label).set(count.into());
+            };
+            set(&self.epoch, ring.epoch.0);
+            let recovery = context.recoveries.reason(&view.state, name);
+            set(&self.recovering, recovery.is_some().into());
+            set(&self.short, api::shortfall(&view).short.into());
+            set(&self.retained, api::retained_copies(ring).into());
+            for (epoch, count) in context.publisher.watchers.by_epoch(name) {
+                at(&self.watchers, epoch.0, count);
+            }
+            let adopted = reports.map(|reports| api::adopted(ring, reports));
+            for (epoch, count) in adopted.unwrap_or_default() {
+                at(&self.nodes, epoch, count);
+            }
+            let running = ring.transition.as_ref();
+            let progress = running.map(|running| api::progress(ring, running, reports));
+            let step = ring
+                .transition
+                .as_ref()
+                .map_or(0, |running| running.step.number());
+            set(&self.step, step.into());
+            let progress = progress.unwrap_or_default();
+            set(&self.to_copy, progress.copies.into());
+            set(&self.copied, progress.copied.into());
+            set(&self.verified, progress.verified.into());
+            set(&self.moved_bytes, progress.copied_bytes);
+            self.rings.add(context, &view, progress);
+        }
     }
 }

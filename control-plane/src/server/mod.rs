@@ -38,7 +38,7 @@ use crate::{
     config::{Config, ConfigError},
     context::{
         Context, clock::Clock, confirmer::Confirmer, counters::Counters, manifests::Manifests,
-        recovery::Recoveries, streams::ControlStreams,
+        recovery::Recoveries, streams::ControlStreams, view::TotalsCache,
     },
     leader::{confirm, reconcile},
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
@@ -230,6 +230,7 @@ impl Server {
             clock: Clock::start(),
             streams: Arc::new(ControlStreams::new(config.link.fresh_ms.get().into())),
             manifests: Manifests::default(),
+            totals: TotalsCache::default(),
             recoveries: Recoveries::default(),
             confirmer: Confirmer::default(),
             counters: Counters::default(),

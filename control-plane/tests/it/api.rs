@@ -180,7 +180,10 @@ async fn show_list_and_status_on_a_follower(
             .collect::<Vec<_>>(),
         ["r"]
     );
-    let status = v1::ClusterStatusRequest { mode: LINEARIZABLE };
+    let status = v1::ClusterStatusRequest {
+        mode: LINEARIZABLE,
+        ..Default::default()
+    };
     let status = within("status", admin.get_cluster_status(status)).await;
     let status = status.expect("status").into_inner();
     assert_eq!(
@@ -803,7 +806,10 @@ async fn without_a_quorum_calls_fail_in_time_and_name_the_unresponsive_servers()
     let joined = within("join", admin.join_node(join("x")))
         .await
         .unwrap_err();
-    let status = v1::ClusterStatusRequest { mode: LINEARIZABLE };
+    let status = v1::ClusterStatusRequest {
+        mode: LINEARIZABLE,
+        ..Default::default()
+    };
     let status = within("status", admin.get_cluster_status(status))
         .await
         .unwrap_err();

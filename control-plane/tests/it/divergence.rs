@@ -70,6 +70,7 @@ async fn a_leader_with_a_different_state_steps_down_and_recovers_by_replay() {
     let status = until("status from another leader", || async {
         let request = v1::ClusterStatusRequest {
             mode: v1::ReadMode::Linearizable.into(),
+            ..Default::default()
         };
         let status = cluster
             .admin(id)

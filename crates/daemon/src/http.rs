@@ -34,8 +34,12 @@ fn serve_erased(
     metrics: Arc<dyn Fn() -> String + Send + Sync>,
 ) -> JoinHandle<()> {
     let page = move |request: HeaderMap| async move {
-        let (format, body) = exposition::negotiate(&request, metrics());
-        ([(CONTENT_TYPE, format)], body)
+        // The page of a large cluster takes too long to build on a thread that serves requests.
+        let built = tokio::task::spawn_blocking(move || exposition::negotiate(&request, metrics()));
+        match built.await {
+            Ok((format, body)) => Ok(([(CONTENT_TYPE, format)], body)),
+            Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR),
+        }
     };
     let route = |probe: Probe| {
         let state = health.state.subscribe();

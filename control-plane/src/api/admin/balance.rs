@@ -6,7 +6,7 @@ use annulus_membership::{
 };
 use annulus_proto::{convert, v1};
 
-use super::{Admin, request_id_of, unknown_ring};
+use super::{Admin, request_id_of};
 use crate::api::{
     balance, check_not_recovering,
     forwarding::{Call, Place, forward},
@@ -73,14 +73,11 @@ pub(super) async fn get(
     }
     check_not_recovering(&admin.context, &name)?;
     let now_ms = admin.context.clock.now_ms();
-    admin.context.read_state(|state| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        if !ring.may_balance_stores(state) {
-            let refusal = ring.capabilities().balancing.err().unwrap_or_default();
-            super::external::require_agents(ring, refusal)?;
-        }
-        Ok((admin.context.streams).while_leading(&name, |reports| {
-            balance::status(&name, ring, reports, now_ms, true)
-        }))
-    })
+    let view = admin.view(&name)?;
+    let ring = view.ring();
+    if !ring.may_balance_stores(&view.state) {
+        let refusal = ring.capabilities().balancing.err().unwrap_or_default();
+        super::external::require_agents(ring, refusal)?;
+    }
+    Ok(balance::status(&name, ring, view.reports(), now_ms, true))
 }

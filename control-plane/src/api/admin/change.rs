@@ -19,7 +19,7 @@ use crate::{
     hints,
 };
 
-/// While [`wait`] sees no new log entry, it checks this often that the server still has a leader.
+/// While [`wait`] sees no new log entry for its ring, it checks this often that the server still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long [`abort`] waits for a node that seems dead, but may only be reconnecting.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ pub(super) async fn wait(
     // Catch up with the leader first: the change may have been accepted a moment ago, through another
     // server.
     admin.freshness(call, linearizable).await?;
-    let mut applied = context.node.applied();
+    let mut applied = context.node.shared().entries.subscribe(&name);
     loop {
         let left = limit.saturating_sub(start.elapsed());
         let status = context.read_state(|state| {
@@ -137,18 +137,23 @@ async fn abort_risk(
     change: ChangeId,
 ) -> Result<Option<(Rejection, bool)>, ApiError> {
     let context = &admin.context;
-    let ring = context.read_state(|state| {
-        let ring = state.rings.get(name);
-        ring.filter(|_| state.answer(request_id).is_none()).cloned()
-    });
-    let Some(ring) = ring else { return Ok(None) };
-    let (now_ms, has_agents) = (context.clock.now_ms(), ring.capabilities().has_agents);
+    let Some(view) = context.view_for(request_id, name) else {
+        return Ok(None);
+    };
+    let (now_ms, has_agents) = (
+        context.clock.now_ms(),
+        view.ring().capabilities().has_agents,
+    );
+    let check = move || {
+        let no_reports = Reports::default();
+        let reports = view.reports().filter(|_| has_agents);
+        check_abort(view.ring(), change, reports.unwrap_or(&no_reports), now_ms)
+    };
+    // The check of an external ring reads no report, and may compute a placement.
     let checked = if has_agents {
-        let check = |reports: &mut Reports| check_abort(&ring, change, reports, now_ms);
-        context.streams.with_reports(name, check)
+        check()
     } else {
-        // This check reads no report, and may compute a placement.
-        run_blocking(move || check_abort(&ring, change, &Reports::default(), now_ms)).await?
+        run_blocking(check).await?
     };
     Ok(checked.err().map(|risk| (risk, has_agents)))
 }

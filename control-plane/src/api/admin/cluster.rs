@@ -149,7 +149,7 @@ pub(super) async fn status(
     mut request: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatus, ApiError> {
     let mut status = match admin.place(call, &mut request.mode).await? {
-        (Place::Here, freshness) => status_here(admin, freshness).await,
+        (Place::Here, freshness) => status_here(admin, call, request.rings(), freshness).await?,
         (Place::Leader(leader), _) => {
             forward!(admin, call, leader.get_cluster_status(request), Read)?
         }
@@ -177,7 +177,12 @@ pub(super) fn tls_by_server(admin: &Admin, probes: &Probes) -> BTreeMap<u64, v1:
     tls
 }
 
-async fn status_here(admin: &Admin, freshness: v1::Freshness) -> v1::ClusterStatus {
+async fn status_here(
+    admin: &Admin,
+    call: &Call,
+    detail: v1::RingDetail,
+    freshness: v1::Freshness,
+) -> Result<v1::ClusterStatus, ApiError> {
     let context = &admin.context;
     // Servers probe each other with a local status read, so only a linearizable one may probe. Otherwise
     // probes would recurse.
@@ -187,10 +192,10 @@ async fn status_here(admin: &Admin, freshness: v1::Freshness) -> v1::ClusterStat
         Probes::new()
     };
     let mut tls = tls_by_server(admin, &probes);
-    let rings = show_rings(admin, freshness);
+    let rings = show_rings(admin, call, detail, freshness).await?;
     let mut status = show::cluster(context, rings, freshness, troubles(context, probes));
     for server in &mut status.servers {
         server.tls = tls.remove(&server.id);
     }
-    status
+    Ok(status)
 }

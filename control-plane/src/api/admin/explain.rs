@@ -32,8 +32,11 @@ pub(super) async fn range(
     let freshness = admin.freshness(call, request.mode).await?;
     check_not_recovering(&admin.context, &name)?;
     let (now_ms, wall_ms) = (admin.context.clock.now_ms(), admin.context.node.wall_ms());
-    admin.context.node.shared().read(|state, snapshot_store| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+    let shared = admin.context.node.shared();
+    let (view, hash, slot, lists, oldest) = shared.read(|state, snapshot_store| {
+        let view = admin.context.view_in(state, &name);
+        let view = view.ok_or_else(|| unknown_ring(&name))?;
+        let ring = view.ring();
         let (hash, slot) = match &what {
             What::Key(key) => {
                 let hashed = if ring.config.hash_tags {
@@ -51,42 +54,39 @@ pub(super) async fn range(
             .epochs(&name)
             .first()
             .map_or(0, |kept| kept.1.0);
-        let sets = ring.sets(slot);
-        let running = ring.transition.as_ref().filter(|_| sets.step.is_some());
-        let list = |list: &[Handle]| {
-            if running.is_some() {
-                names(ring, list)
-            } else {
-                Vec::new()
-            }
-        };
-        let placement = ring.placement();
-        let token = placement.token_of(slot, ring.config.slot_bits);
-        let mut moves = admin.context.streams.while_leading(&name, |reports| {
-            moves::list(state, ring, reports, now_ms, wall_ms).moves
-        });
-        let has_slot = |span: &v1::SlotSpan| (span.first..=span.last).contains(&slot.0);
-        moves.retain(|one| one.slots.iter().any(has_slot));
-        Ok(v1::ExplainRangeResponse {
-            external: ring.capabilities().has_movers,
-            moves,
-            freshness: Some(freshness),
-            epoch: ring.epoch.0,
-            hash,
-            slot: slot.0,
-            slot_bits: ring.config.slot_bits.into(),
-            replicas: names(ring, sets.read_set()),
-            reign: ring.reigns[slot.index()].0,
-            last_change: ring.last_changes[slot.index()].0,
-            transition: running.map(|running| running.id.0),
-            step: sets.step.map_or(0, |step| step.number().into()),
-            old_list: list(sets.old),
-            new_list: list(sets.new),
-            history: history(ring, slot, &lists),
-            oldest_epoch: oldest,
-            token: token.map(|(token, _)| token.0),
-            token_node: token.map_or_else(String::new, |(_, node)| node.to_string()),
-        })
+        Ok::<_, ApiError>((view, hash, slot, lists, oldest))
+    })?;
+    let ring = view.ring();
+    let sets = ring.sets(slot);
+    let running = ring.transition.as_ref().filter(|_| sets.step.is_some());
+    let list = |list: &[Handle]| {
+        if running.is_some() {
+            names(ring, list)
+        } else {
+            Vec::new()
+        }
+    };
+    let placement = ring.placement();
+    let token = placement.token_of(slot, ring.config.slot_bits);
+    Ok(v1::ExplainRangeResponse {
+        external: ring.capabilities().has_movers,
+        moves: moves::of_slot(&view, slot, now_ms, wall_ms),
+        freshness: Some(freshness),
+        epoch: ring.epoch.0,
+        hash,
+        slot: slot.0,
+        slot_bits: ring.config.slot_bits.into(),
+        replicas: names(ring, sets.read_set()),
+        reign: ring.reigns[slot.index()].0,
+        last_change: ring.last_changes[slot.index()].0,
+        transition: running.map(|running| running.id.0),
+        step: sets.step.map_or(0, |step| step.number().into()),
+        old_list: list(sets.old),
+        new_list: list(sets.new),
+        history: history(ring, slot, &lists),
+        oldest_epoch: oldest,
+        token: token.map(|(token, _)| token.0),
+        token_node: token.map_or_else(String::new, |(_, node)| node.to_string()),
     })
 }
 
@@ -102,44 +102,39 @@ pub(super) async fn change(
     }
     let id = ChangeId(request.change_id);
     let now_ms = admin.context.clock.now_ms();
-    let (mut answer, nodes, began) =
-        admin.context.node.shared().read(|state, snapshot_store| {
-            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-            let record = ring
-                .changes
-                .get(&id)
-                .ok_or(Rejection::UnknownChange { change: id })?;
-            let runs = matches!(record.phase, ChangePhase::Running(_));
-            let running = ring.transition.as_ref().filter(|_| runs);
-            let streams = &admin.context.streams;
-            let (waiting_for, running) = streams.while_leading(&name, |reports| {
-                let waits = reports.map(|reports| change_waits(state, ring, reports, id, now_ms));
-                let waits = hints::fill_all(&waits.unwrap_or_default(), name.as_str());
-                // The response lists the wait reasons once, under the change, so omit them from the
-                // transition.
-                let running =
-                    running.map(|running| show::transition(ring, running, reports, Vec::new()));
-                (waits, running)
-            });
-            let (first, end) = match record.transition {
-                Some(transition) => snapshot_store.transition(&name, transition),
-                None => (None, None),
-            };
-            let answer = v1::ExplainChangeResponse {
-                freshness: Some(freshness),
-                change: Some(show::change(id.0, record)),
-                transition: record.transition.map(|transition| transition.0),
-                together_with: together(ring, record.transition, id),
-                running,
-                moves: Vec::new(),
-                first_epoch: first.map(|epoch| epoch.0),
-                end_epoch: end.map(|epoch| epoch.0),
-                behind: behind(ring, id, &record.phase),
-                waiting_for,
-            };
-            let began = first.and_then(|epoch| snapshot_store.get(&name, epoch));
-            Ok::<_, ApiError>((answer, nodes_of(&record.change), began))
-        })?;
+    let shared = admin.context.node.shared();
+    let (view, first, end, began) = shared.read(|state, snapshot_store| {
+        let view = admin.context.view_in(state, &name);
+        let view = view.ok_or_else(|| unknown_ring(&name))?;
+        let record = view.ring().changes.get(&id);
+        let record = record.ok_or(Rejection::UnknownChange { change: id })?;
+        let (first, end) = match record.transition {
+            Some(transition) => snapshot_store.transition(&name, transition),
+            None => (None, None),
+        };
+        let began = first.and_then(|epoch| snapshot_store.get(&name, epoch));
+        Ok::<_, ApiError>((view, first, end, began))
+    })?;
+    let (ring, reports) = (view.ring(), view.reports());
+    let record = &ring.changes[&id];
+    let runs = matches!(record.phase, ChangePhase::Running(_));
+    let running = ring.transition.as_ref().filter(|_| runs);
+    let waits = reports.map(|reports| change_waits(&view.state, ring, reports, id, now_ms));
+    let mut answer = v1::ExplainChangeResponse {
+        freshness: Some(freshness),
+        change: Some(show::change(id.0, record)),
+        transition: record.transition.map(|transition| transition.0),
+        together_with: together(ring, record.transition, id),
+        // The response lists the wait reasons once, under the change, so omit them from the transition.
+        running: running.map(|running| show::transition(ring, running, reports, Vec::new())),
+        moves: Vec::new(),
+        first_epoch: first.map(|epoch| epoch.0),
+        end_epoch: end.map(|epoch| epoch.0),
+        behind: behind(ring, id, &record.phase),
+        waiting_for: hints::fill_all(&waits.unwrap_or_default(), name.as_str()),
+    };
+    let nodes = nodes_of(&record.change);
+    drop(view);
     // The transition's first snapshot holds both the old and the new replica sets.
     if let Some(bytes) = began {
         answer.moves = moves(&name, &bytes, &nodes);
@@ -161,20 +156,17 @@ pub(super) async fn retained(
     if let Place::Leader(leader) = place {
         return forward!(admin, call, leader.why_kept(request), Read);
     }
-    let (copies, external) = admin.context.read_state(|state| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        let slot = request
-            .slot
-            .map(|slot| known_slot(ring, "slot", slot))
-            .transpose()?;
-        // A follower has no reports, so a local read shows every member as disconnected.
-        let no_reports = annulus_membership::Reports::default();
-        Ok::<_, ApiError>(admin.context.streams.while_leading(&name, |reports| {
-            let reports = reports.unwrap_or(&no_reports);
-            let copies = why_kept(state, ring, reports, node.as_ref(), slot);
-            (copies, ring.capabilities().has_movers)
-        }))
-    })?;
+    let view = admin.view(&name)?;
+    let ring = view.ring();
+    let slot = request
+        .slot
+        .map(|slot| known_slot(ring, "slot", slot))
+        .transpose()?;
+    // A follower has no reports, so a local read shows every member as disconnected.
+    let no_reports = annulus_membership::Reports::default();
+    let reports = view.reports().unwrap_or(&no_reports);
+    let copies = why_kept(&view.state, ring, reports, node.as_ref(), slot);
+    let external = ring.capabilities().has_movers;
     Ok(v1::WhyKeptResponse {
         freshness: Some(freshness),
         copies: copies

@@ -32,7 +32,7 @@ pub(super) async fn warnings(
     if memory.fit_anything() {
         return None;
     }
-    let ring = context.read_state(|state| state.rings.get(name).cloned())?;
+    let ring = context.view(name)?.ring().clone();
     let command = command.clone();
     run_blocking(move || memory.memory_warnings(ring, &command))
         .await

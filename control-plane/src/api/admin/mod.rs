@@ -52,7 +52,7 @@ use super::{
     status::ApiError,
 };
 use crate::{
-    context::{Context, counters},
+    context::{Context, counters, view::RingView},
     hints,
 };
 
@@ -112,6 +112,11 @@ impl Admin {
     ) -> Result<v1::MutationResponse, ApiError> {
         self.propose_change(call, request_id, ring, command, false)
             .await
+    }
+
+    /// The view of a ring, or the error for an unknown one.
+    fn view(&self, name: &RingName) -> Result<RingView, ApiError> {
+        self.context.view(name).ok_or_else(|| unknown_ring(name))
     }
 
     /// Whether an unreadable key can abort a change of `ring`.

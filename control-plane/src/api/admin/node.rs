@@ -4,15 +4,13 @@ use annulus_membership::Feature;
 use std::collections::BTreeSet;
 
 use annulus_membership::{
-    Blocked, Change, ForcedRemoval, Rejection, Restart, RingCommand, join_and_remove, restart,
+    Blocked, Change, ForcedRemoval, Rejection, Reports, Restart, RingCommand, join_and_remove,
+    restart,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{FeatureLevel, NodeId, RingName};
 
-use super::{
-    Admin, Decoded, change_command, hold_down, reconnect::await_members, request_id_of,
-    unknown_ring,
-};
+use super::{Admin, Decoded, change_command, hold_down, reconnect::await_members, request_id_of};
 use crate::{
     api::{
         changes, count,
@@ -121,10 +119,11 @@ fn advise_other_zone(admin: &Admin, request: &v1::ReplaceNodeRequest, error: Api
     else {
         return error;
     };
-    let steps = admin.context.read_state(|state| {
-        let ring = state.rings.get(&RingName::new(&request.ring).ok()?)?;
+    let name = RingName::new(&request.ring).ok();
+    let steps = name.and_then(|name| {
+        let view = admin.context.view(&name)?;
         let removal = changes::forced_removal(request.burial.clone()?);
-        Some(join_and_remove(ring, node, by, &removal))
+        Some(join_and_remove(view.ring(), node, by, &removal))
     });
     let Some(steps) = steps else {
         return error;
@@ -230,17 +229,14 @@ pub(super) async fn ok_to_restart(
     await_members(&admin.context, call, |ring, _| *ring == name).await?;
     let unchecked = super::store_checks::run(&admin.context, call, &name).await;
     let now_ms = admin.context.clock.now_ms();
-    let answer = admin.context.read_state(|state| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        if ring.config.replication.rf == 1 {
-            let what = "restart checks with one replica, because every restart stops some slots";
-            super::external::require_agents(ring, what)?;
-        }
-        admin.context.streams.with_reports(&name, |reports| {
-            restart::assess_without(ring, reports, &requested, &unchecked, now_ms)
-                .map_err(ApiError::from)
-        })
-    })?;
+    let view = admin.view(&name)?;
+    let (ring, no_reports) = (view.ring(), Reports::default());
+    if ring.config.replication.rf == 1 {
+        let what = "restart checks with one replica, because every restart stops some slots";
+        super::external::require_agents(ring, what)?;
+    }
+    let reports = view.reports().unwrap_or(&no_reports);
+    let answer = restart::assess_without(ring, reports, &requested, &unchecked, now_ms)?;
     Ok(restart_response(answer, admin.freshness_now(true)))
 }
 

@@ -49,7 +49,10 @@ pub(super) async fn make(
         }
         // Computing the new replica sets is slow, so it runs on a copy of the ring. The state machine
         // rejects the plan if the layout changes meanwhile.
-        let base = state.rings.get(&ring).cloned();
+        let base = state
+            .rings
+            .contains_key(&ring)
+            .then(|| state.with_only(&ring));
         base.ok_or_else(|| Err(unknown_ring(&ring)))
     });
     let base = match base {
@@ -57,7 +60,7 @@ pub(super) async fn make(
         Err(answer) => return answer,
     };
     let name = ring.clone();
-    match run_blocking(move || plan_command(&name, &base, &planned)).await? {
+    match run_blocking(move || plan_command(&name, &base.rings[&name], &planned)).await? {
         Ok(command) => {
             super::risk::check(admin, call, request_id, &ring, &command).await?;
             admin.propose(call, request_id, ring, command).await
@@ -121,8 +124,10 @@ pub(super) async fn get(
         return forward!(admin, call, leader.get_plan(request), Read);
     }
     let id = PlanId(request.plan_id);
-    let (ring, kept) = admin.context.node.shared().read(|state, snapshot_store| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+    let (view, kept) = admin.context.node.shared().read(|state, snapshot_store| {
+        let view = admin.context.view_in(state, &name);
+        let view = view.ok_or_else(|| unknown_ring(&name))?;
+        let ring = view.ring();
         let plan = ring
             .plans
             .get(&id)
@@ -131,18 +136,14 @@ pub(super) async fn get(
         // store.
         let outdated = plan.base_layout_epoch != ring.layout_epoch;
         let kept = outdated.then(|| snapshot_store.get(&name, plan.base_layout_epoch));
-        Ok::<_, ApiError>((ring.clone(), kept))
+        Ok::<_, ApiError>((view, kept))
     })?;
-    let mut facts = admin.context.streams.while_leading(&name, |reports| {
-        match ring.capabilities().has_movers {
-            true => Some(Facts::of_stores(
-                &ring,
-                reports?,
-                admin.context.clock.now_ms(),
-            )),
-            false => reports.map(Facts::of),
-        }
-    });
+    let mut facts = view
+        .reports()
+        .map(|reports| match view.ring().capabilities().has_movers {
+            true => Facts::of_stores(view.ring(), reports, admin.context.clock.now_ms()),
+            false => Facts::of(reports),
+        });
     if let Some(facts) = &mut facts {
         for (node, load) in admin.context.streams.loads(&name, 0) {
             facts.add_usage(&node, load.keys, load.bytes, load.foreign_keys);
@@ -152,7 +153,7 @@ pub(super) async fn get(
     let warnings = super::memory::warnings(admin, call, &name, &commit).await;
     let mut plan = run_blocking(move || {
         let base = kept.map(|bytes| decode_stored(&name, &bytes?));
-        status(&ring, id, base.as_ref(), facts.as_ref(), &request)
+        status(view.ring(), id, base.as_ref(), facts.as_ref(), &request)
     })
     .await?;
     let uncommitted = plan.as_mut().filter(|plan| plan.committed.is_empty());

@@ -45,7 +45,8 @@ async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Find
     }
     let (context, ring) = (Arc::clone(context), ring.clone());
     run_blocking(move || {
-        context.read_state(|state| match context.recoveries.reason(state, &ring) {
+        let state = &context.read_state(State::clone);
+        match context.recoveries.reason(state, &ring) {
             Some(reason) => {
                 let (assessment, nodes) = context.recoveries.assess(state, &ring)?;
                 Ok(Some(Findings {
@@ -60,7 +61,7 @@ async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Find
             }
             None if state.rings.contains_key(&ring) => Ok(None),
             None => Err(unknown_ring(&ring)),
-        })
+        }
     })
     .await?
 }
@@ -75,7 +76,10 @@ pub(super) async fn status(
     if let Place::Leader(leader) = call.place(context).await? {
         return forward!(admin, call, leader.get_recovery(request), Read);
     }
-    if let Some(status) = context.read_state(|state| surveys::status(state, &ring)) {
+    if let Some(status) = context
+        .view(&ring)
+        .and_then(|view| surveys::status(&view.state, &ring))
+    {
         return Ok(status);
     }
     let Some(found) = findings(context, &ring).await? else {

@@ -1,14 +1,14 @@
 //! Planning, starting and aborting a change of a durable ring's hash or seed.
 
 use annulus_membership::{
-    Command, Rejection, Request, RequestId, RingCommand,
+    Command, Rejection, Reports, Request, RequestId, RingCommand,
     plan::repartition::{NodeCost, capable, costs},
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{HashName, RingName};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Admin, Decoded, reconnect::await_members, unknown_ring};
+use super::{Admin, Decoded, reconnect::await_members};
 use crate::api::{
     forwarding::{Call, Place, forward},
     status::ApiError,
@@ -42,7 +42,7 @@ impl Preview {
     ) -> Result<Self, ApiError> {
         let deadline = Instant::now() + call.leader_timeout() / 2;
         await_members(&admin.context, call, |ring, _| ring == name).await?;
-        let mut passes = admin.context.streams.passes();
+        let mut passes = admin.context.streams.passes.subscribe(name);
         loop {
             passes.mark_unchanged();
             let preview = Self::now(admin, name, hash, seed)?;
@@ -62,37 +62,37 @@ impl Preview {
         hash: Option<HashName>,
         seed: Option<u64>,
     ) -> Result<Self, ApiError> {
-        admin.context.read_state(|state| {
-            let ring = state.rings.get(name).ok_or_else(|| unknown_ring(name))?;
-            let (capable, costs, is_complete) =
-                admin.context.streams.with_reports(name, |reports| {
-                    let reported =
-                        |node| reports.node(node).is_some_and(|one| one.retained.is_some());
-                    let is_complete = ring.members.keys().all(reported);
-                    (capable(ring, reports), costs(ring, reports), is_complete)
-                });
-            let command = RingCommand::Repartition {
-                hash,
-                seed,
-                capable,
-            };
-            let verdict = state.check(&Request {
-                request_id: None,
-                command: Command::Ring {
-                    ring: name.clone(),
-                    command: command.clone(),
-                },
-            });
-            Ok(Self {
-                command,
-                verdict,
-                target: (
-                    hash.unwrap_or(ring.config.hash),
-                    seed.unwrap_or(ring.config.seed),
-                ),
-                costs,
-                is_complete,
-            })
+        let view = admin.view(name)?;
+        let (ring, no_reports) = (view.ring(), Reports::default());
+        let reports = view.reports().unwrap_or(&no_reports);
+        let reported = |node| {
+            reports
+                .node(node)
+                .is_some_and(|report| report.retained.is_some())
+        };
+        let is_complete = ring.members.keys().all(reported);
+        let (capable, costs) = (capable(ring, reports), costs(ring, reports));
+        let command = RingCommand::Repartition {
+            hash,
+            seed,
+            capable,
+        };
+        let verdict = view.state.check(&Request {
+            request_id: None,
+            command: Command::Ring {
+                ring: name.clone(),
+                command: command.clone(),
+            },
+        });
+        Ok(Self {
+            command,
+            verdict,
+            target: (
+                hash.unwrap_or(ring.config.hash),
+                seed.unwrap_or(ring.config.seed),
+            ),
+            costs,
+            is_complete,
         })
     }
 

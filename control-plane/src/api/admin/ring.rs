@@ -1,5 +1,7 @@
 //! Calls about a ring as a whole.
 
+use std::sync::Arc;
+
 use annulus_membership::{Feature, Mode};
 use annulus_membership::{
     MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, bootstrap_command,
@@ -12,15 +14,23 @@ use annulus_proto::{
 use annulus_ring::{
     Epoch, HashName, NodeId, Replication, RingKind, RingName, Strategy, UnknownKind,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
 
 use super::{Admin, Decoded, change_command, foreign_keys, request_id_of, respond, unknown_ring};
-use crate::api::{
-    changes::checked,
-    check_not_recovering,
-    forwarding::{Call, Place, forward},
-    layout, run_blocking, show,
-    status::ApiError,
+use crate::{
+    api::{
+        ListLimits,
+        changes::checked,
+        check_not_recovering,
+        forwarding::{Call, Place, forward},
+        layout, run_blocking, show,
+        status::ApiError,
+    },
+    context::view::RingView,
+    raft,
 };
 
 pub(super) fn create(request: &v1::CreateRingRequest) -> Decoded {
@@ -192,7 +202,7 @@ pub(super) async fn bootstrap(
     }
     // A new leader has no reports yet, so give the agents time to connect to it.
     let deadline = Instant::now() + call.leader_timeout();
-    let mut passes = admin.context.streams.passes();
+    let mut passes = admin.context.streams.passes.subscribe(&ring);
     let (state, founders) = loop {
         passes.mark_unchanged();
         let found = admin.context.read_state(|state| {
@@ -204,7 +214,7 @@ pub(super) async fn bootstrap(
                 founders(state, &ring, &nodes, reports, now_ms)
             };
             let founders = admin.context.streams.with_reports(&ring, found)?;
-            Ok(Ok((state.rings[&ring].clone(), founders)))
+            Ok(Ok((state.with_only(&ring), founders)))
         });
         match found {
             Ok(Ok((state, founders))) => {
@@ -227,9 +237,17 @@ pub(super) async fn bootstrap(
             Err(rejection) => return Err(rejection.into()),
         }
     };
-    let notes = foreign_keys::check_bootstrap(admin, &ring, &state, &founders, request.accept)?;
+    let notes = foreign_keys::check_bootstrap(
+        admin,
+        &ring,
+        &state.rings[&ring],
+        &founders,
+        request.accept,
+    )?;
+    let name = ring.clone();
     let command =
-        run_blocking(move || bootstrap_command(&state, founders, request.accept)).await??;
+        run_blocking(move || bootstrap_command(&state.rings[&name], founders, request.accept))
+            .await??;
     let mut response = admin.propose(call, request_id, ring, command).await?;
     response.notes.extend(notes);
     Ok(response)
@@ -242,7 +260,7 @@ pub(super) async fn list(
 ) -> Result<v1::ListRingsResponse, ApiError> {
     let mut list = match admin.place(call, &mut request.mode).await? {
         (Place::Here, freshness) => v1::ListRingsResponse {
-            rings: show_rings(admin, freshness),
+            rings: show_rings(admin, call, v1::RingDetail::Unspecified, freshness).await?,
             freshness: Some(freshness),
         },
         (Place::Leader(leader), _) => forward!(admin, call, leader.list_rings(request), Read)?,
@@ -259,7 +277,7 @@ pub(super) async fn get(
     super::self_service::check_read(admin, call, &request.ring).await?;
     let ring = convert::ring_name("ring", &request.ring)?;
     match admin.place(call, &mut request.mode).await? {
-        (Place::Here, freshness) => show_ring(admin, &ring, freshness),
+        (Place::Here, freshness) => show_ring(admin, &ring, freshness).await,
         (Place::Leader(leader), _) => {
             forward!(admin, call, leader.get_ring(request), Read)
         }
@@ -324,27 +342,62 @@ pub(super) async fn epochs(
     })
 }
 
-fn show_ring(
+async fn show_ring(
     admin: &Admin,
     name: &RingName,
     freshness: v1::Freshness,
 ) -> Result<v1::RingStatus, ApiError> {
-    let context = &admin.context;
-    context.read_state(|state| {
-        let ring = state.rings.get(name);
-        ring.map(|ring| show::ring(context, state, name, ring, freshness))
-            .ok_or_else(|| unknown_ring(name))
-    })
+    let views: Vec<_> = admin.context.view(name).into_iter().collect();
+    let limits = ListLimits::shared_by(&views);
+    let mut rings = show_views(admin, views, limits, freshness).await?;
+    rings.pop().ok_or_else(|| unknown_ring(name))
 }
 
-pub(super) fn show_rings(admin: &Admin, freshness: v1::Freshness) -> Vec<v1::RingStatus> {
-    let context = &admin.context;
-    context.read_state(|state| {
-        let rings = state.rings.iter();
-        rings
-            .map(|(name, ring)| show::ring(context, state, name, ring, freshness))
+/// The status of each ring that the caller may see.
+pub(super) async fn show_rings(
+    admin: &Admin,
+    call: &Call,
+    detail: v1::RingDetail,
+    freshness: v1::Freshness,
+) -> Result<Vec<v1::RingStatus>, ApiError> {
+    if detail == v1::RingDetail::Omitted {
+        return Ok(Vec::new());
+    }
+    let mut views = admin.context.views();
+    views.retain(|view| call.caller.covers(view.name.as_str()));
+    let mut limits = ListLimits::shared_by(&views);
+    if detail == v1::RingDetail::Summary {
+        limits = limits.summarized();
+    }
+    show_views(admin, views, limits, freshness).await
+}
+
+/// The first status of an epoch walks the ring's slots, so a large one runs on a blocking thread. It does not share
+/// the limit of [`run_blocking`], or it would wait for placements.
+async fn show_views(
+    admin: &Admin,
+    views: Vec<RingView>,
+    limits: ListLimits,
+    freshness: v1::Freshness,
+) -> Result<Vec<v1::RingStatus>, ApiError> {
+    const MAX_INLINE_SLOTS: usize = 1 << 12;
+    static LIMIT: Semaphore = Semaphore::const_new(8);
+    let slots: usize = views
+        .iter()
+        .map(|view| view.ring().slots.slot_count())
+        .sum();
+    let context = Arc::clone(&admin.context);
+    let work = move || -> Vec<v1::RingStatus> {
+        let views = views.into_iter();
+        views
+            .map(|view| show::ring(&context, &view, limits, freshness))
             .collect()
-    })
+    };
+    if slots <= MAX_INLINE_SLOTS {
+        return Ok(work());
+    }
+    let done = raft::run_limited(&LIMIT, work).await;
+    done.map_err(|error| ApiError::Stopping(error.to_string()))
 }
 
 /// The settings of a new ring. Fields that are 0 or empty get their defaults.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use annulus_membership::{
-    Change, Command, Rejection, Request, RequestId, RingCommand, RingState, Spans, State,
+    Change, Command, Rejection, Reports, Request, RequestId, RingCommand, RingState, Spans, State,
     at_risk_from_old_replicas, check_rebuild_sources, condition::running_but_down,
 };
 use annulus_proto::{convert, grpc, v1};
@@ -11,7 +11,7 @@ use annulus_ring::{NodeId, RingName};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::{Admin, reconnect::await_members, unknown_ring};
+use super::{Admin, reconnect::await_members};
 use crate::api::{
     changes,
     forwarding::{Access, Call, Place, admin_of, await_leader, forward},
@@ -60,29 +60,20 @@ async fn await_peers(
 
 /// The risk according to this server's state and reports.
 fn assess(admin: &Admin, name: &RingName, node: &NodeId) -> Result<v1::SlotsAtRisk, ApiError> {
-    let context = &admin.context;
-    let now_ms = context.clock.now_ms();
-    context.read_state(|state| {
-        let ring = state.rings.get(name).ok_or_else(|| unknown_ring(name))?;
-        super::external::require_agents(
-            ring,
-            "finding slots at risk, which only the store can tell",
-        )?;
-        let (lost, empty) = annulus_membership::slots_at_risk(ring, node)?;
-        let (lost, running) = context.streams.with_reports(name, |reports| {
-            let old = at_risk_from_old_replicas(ring, reports, &ring.members[node]);
-            let lost = Spans::of(lost.slots().chain(old));
-            let running =
-                running_but_down(ring, reports, lost.slots().chain(empty.slots()), now_ms);
-            (lost, running)
-        });
-        Ok(v1::SlotsAtRisk {
-            lost: changes::span_messages(&lost),
-            empty: changes::span_messages(&empty),
-            lost_digest: grpc::slots_digest(&lost.quote()),
-            empty_digest: grpc::slots_digest(&empty.quote()),
-            running: running.iter().map(ToString::to_string).collect(),
-        })
+    let (view, now_ms) = (admin.view(name)?, admin.context.clock.now_ms());
+    let (ring, no_reports) = (view.ring(), Reports::default());
+    let reports = view.reports().unwrap_or(&no_reports);
+    super::external::require_agents(ring, "finding slots at risk, which only the store can tell")?;
+    let (lost, empty) = annulus_membership::slots_at_risk(ring, node)?;
+    let old = at_risk_from_old_replicas(ring, reports, &ring.members[node]);
+    let lost = Spans::of(lost.slots().chain(old));
+    let running = running_but_down(ring, reports, lost.slots().chain(empty.slots()), now_ms);
+    Ok(v1::SlotsAtRisk {
+        lost: changes::span_messages(&lost),
+        empty: changes::span_messages(&empty),
+        lost_digest: grpc::slots_digest(&lost.quote()),
+        empty_digest: grpc::slots_digest(&empty.quote()),
+        running: running.iter().map(ToString::to_string).collect(),
     })
 }
 
@@ -113,13 +104,10 @@ pub(super) async fn check(
     call.linearize(context).await?;
     let changes = context.read_state(|state| changes_of(state, name, command));
     for (node, removal) in changes.iter().filter_map(Change::forced_removal) {
-        let recorded = context.read_state(|state| {
-            let ring = state
-                .rings
-                .get(name)
-                .filter(|ring| ring.capabilities().has_agents)?;
-            annulus_membership::slots_at_risk(ring, node).ok()
-        });
+        let recorded = context
+            .view(name)
+            .filter(|view| view.ring().capabilities().has_agents)
+            .and_then(|view| annulus_membership::slots_at_risk(view.ring(), node).ok());
         // The proposal gives the reason why the node cannot be removed. An external ring has no reports.
         let Some((recorded, _)) = recorded else {
             continue;

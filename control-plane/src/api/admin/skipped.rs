@@ -36,9 +36,7 @@ pub(super) async fn findings(
         _ => return None,
     };
     let (disks, _) = space::disks(admin, call, name).await;
-    let ring = admin
-        .context
-        .read_state(|state| state.rings.get(name).cloned())?;
+    let ring = admin.context.view(name)?.ring().clone();
     let find = move || {
         let sentence: fn(&Shortage) -> String = match ring.capabilities().has_movers {
             true => Shortage::beyond_capacity,

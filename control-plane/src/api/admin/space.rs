@@ -48,10 +48,9 @@ pub(super) async fn check(
     }
     // A follower may lack the node's registration, or the answer to an earlier try.
     call.linearize(context).await?;
-    let ring = context.read_state(|state| {
-        let ring = state.rings.get(name);
-        ring.filter(|_| state.answer(request_id).is_none()).cloned()
-    });
+    let ring = context
+        .view_for(request_id, name)
+        .map(|view| view.ring().clone());
     let Some(ring) = ring else { return Ok(()) };
     let (planned, is_external) = (command.clone(), ring.capabilities().has_movers);
     let shortages =
@@ -122,17 +121,17 @@ pub(super) async fn unchecked(
     command: &RingCommand,
 ) -> Option<Vec<String>> {
     use RingCommand::{Change, ChangeBySteps, CommitPlan};
-    let ring = admin.context.read_state(|state| {
-        let is_change = matches!(
-            command,
-            Change { .. } | ChangeBySteps { .. } | CommitPlan { .. }
-        );
-        state
-            .rings
-            .get(name)
-            .filter(|ring| is_change && ring.capabilities().has_movers)
-            .cloned()
-    })?;
+    if !matches!(
+        command,
+        Change { .. } | ChangeBySteps { .. } | CommitPlan { .. }
+    ) {
+        return None;
+    }
+    let ring = admin
+        .context
+        .view(name)
+        .filter(|view| view.ring().capabilities().has_movers)
+        .map(|view| view.ring().clone())?;
     let (disks, slot_bytes) = disks(admin, call, name).await;
     if slot_bytes.is_empty() {
         let note =
@@ -157,17 +156,14 @@ pub(super) async fn disks(admin: &Admin, call: &Call, name: &RingName) -> (Disks
     let context = &admin.context;
     let standing = context.node.standing();
     let Some(leader) = standing.leader.as_ref().filter(|_| !standing.is_leader()) else {
-        let own = context.read_state(|state| {
-            let ring = state.rings.get(name)?;
-            (context.streams).while_leading(name, |reports| {
-                let (sizes, now_ms) = (&reports?.movers.sizes, context.clock.now_ms());
-                Some(match ring.capabilities().has_movers {
-                    true => (
-                        Disks::of_stores(ring, reports?, now_ms),
-                        sizes.slot_bytes(now_ms).to_vec(),
-                    ),
-                    false => (Disks::of(ring, reports?), Vec::new()),
-                })
+        let own = context.view(name).and_then(|view| {
+            let (ring, reports, now_ms) = (view.ring(), view.reports()?, context.clock.now_ms());
+            Some(match ring.capabilities().has_movers {
+                true => (
+                    Disks::of_stores_with(ring, &view.totals, reports, now_ms),
+                    reports.movers.sizes.slot_bytes(now_ms).to_vec(),
+                ),
+                false => (Disks::of(ring, reports), Vec::new()),
             })
         });
         return own.unwrap_or_default();

@@ -299,7 +299,7 @@ async fn open_stream(context: &Arc<Context>, hello: &Hello) -> Result<(ControlSt
         return Err(End::refused(status, false));
     }
     let deadline = Instant::now() + NEW_TERM_TIMEOUT;
-    let mut passes = context.streams.passes();
+    let mut passes = context.streams.passes.subscribe(ring);
     loop {
         let standing = context.node.standing();
         if !standing.is_leader() {

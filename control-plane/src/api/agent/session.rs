@@ -73,7 +73,7 @@ impl Session {
         mut snapshots: Receiver<Arc<Published>>,
     ) -> End {
         let idle_timeout = ms(self.context.config.link.silent_ms);
-        let mut passes = self.context.streams.passes();
+        let mut passes = self.context.streams.passes.subscribe(&self.hello.ring);
         let mut rounds = self.context.confirmer.rounds();
         let stop = self.context.stop.clone();
         let closed = self.stream.closed.clone();
@@ -282,7 +282,7 @@ impl Session {
                     reports.probes().record(witness, &target, result, now_ms)
                 });
                 if verified == Some(true) {
-                    self.context.streams.wake_reconciler.notify_one();
+                    self.context.streams.wake_reconciler(&self.hello.ring);
                 }
                 verified.is_some()
             }

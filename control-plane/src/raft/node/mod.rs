@@ -61,6 +61,7 @@ struct Inner {
     /// Held while this server joins a cluster or changes its servers.
     reconfiguring: tokio::sync::Mutex<()>,
     standing: watch::Sender<Standing>,
+    roles: watch::Sender<Standing>,
     fatal_signal: FatalSignal,
     stopping: AtomicBool,
     /// Ends the streams of appends that this server receives.
@@ -282,6 +283,12 @@ impl Node {
     #[must_use]
     pub fn standings(&self) -> watch::Receiver<Standing> {
         self.inner.standing.subscribe()
+    }
+
+    /// Like [`Self::standings`], but log progress is no change, so its indexes are outdated. A call that waits for
+    /// long uses this, or every commit would wake it.
+    pub(crate) fn roles(&self) -> watch::Receiver<Standing> {
+        self.inner.roles.subscribe()
     }
 
     /// The time since this server last had contact with the leader or, as leader, with a majority. `None`

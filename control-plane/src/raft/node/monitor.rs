@@ -75,6 +75,9 @@ async fn observe(node: Weak<Inner>) {
             elections.observe(&standing, &inner.metrics);
             inner.peers.set_addresses(&standing.servers);
             has_leader = standing.leader.is_some();
+            if !inner.roles.borrow().has_same_roles(&standing) {
+                inner.roles.send_replace(standing.clone());
+            }
             inner
                 .standing
                 .send_if_modified(|known| std::mem::replace(known, standing) != *known);

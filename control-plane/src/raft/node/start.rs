@@ -62,6 +62,7 @@ impl Node {
                 lost: Mutex::new(None),
                 reconfiguring: tokio::sync::Mutex::new(()),
                 standing: watch::Sender::new(Standing::default()),
+                roles: watch::Sender::new(Standing::default()),
                 fatal_signal,
                 stopping: AtomicBool::new(false),
                 close_streams: CancellationToken::new(),
@@ -75,6 +76,7 @@ impl Node {
             return Err(StartError::Raft { reason });
         }
         node.inner.standing.send_replace(node.standing());
+        node.inner.roles.send_replace(node.standing());
         monitor::spawn(&node, is_in_memory);
         let compacting = compaction::run(Arc::downgrade(&node.inner), config.max_log_bytes);
         node.runtimes().raft.spawn(compacting);

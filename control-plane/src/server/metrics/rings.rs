@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 
-use annulus_membership::{ChangePhase, Reports, RingState, State};
+use annulus_membership::{ChangePhase, Reports, RingState};
 use annulus_proto::v1;
 use annulus_ring::{Availability, Member, RingName};
 use prometheus_client::{
@@ -11,8 +11,8 @@ use prometheus_client::{
 };
 
 use crate::{
-    api::{self, AffectedSlots, Progress, RingLoad},
-    context::Context,
+    api::{self, AffectedSlots, ListLimits, Progress, RingLoad},
+    context::{Context, view::RingView},
     health,
 };
 
@@ -94,20 +94,12 @@ fn member_labels(ring: &RingName, member: &Member) -> Labels {
 }
 
 impl RingGauges {
-    pub(super) fn add(
-        &self,
-        context: &Context,
-        state: &State,
-        name: &RingName,
-        ring: &RingState,
-        progress: Progress,
-    ) {
+    pub(super) fn add(&self, context: &Context, view: &RingView, progress: Progress) {
+        let (name, ring) = (&view.name, view.ring());
         let labels = &labels(name, &[]);
         let now_ms = context.clock.now_ms();
         let wall_ms = context.node.wall_ms();
-        let affected = (context.streams).while_leading(name, |reports| {
-            AffectedSlots::of(ring, reports, now_ms, wall_ms)
-        });
+        let affected = AffectedSlots::of(view, now_ms, wall_ms);
         set(&self.ranges, labels, ring.slots.slot_count() as f64);
         set(&self.unavailable_ranges, labels, affected.unavailable);
         set(&self.degraded_ranges, labels, affected.degraded);
@@ -120,40 +112,38 @@ impl RingGauges {
         let lagging: u64 = lagging.map(|(_, count)| u64::from(count)).sum();
         set(&self.lagging_watchers, labels, lagging as f64);
 
-        self.add_load(name, ring, RingLoad::of(context, name, ring));
+        self.add_load(name, ring, RingLoad::of(context, view));
         (self.balance_moves.get_or_create(labels)).inc_by(ring.balance.moved);
-        if (context.streams).while_leading(name, |reports| reports.is_some()) {
-            let status = api::ring_status(context, state, name, ring, v1::Freshness::default());
-            self.add_conditions(name, &status);
-        }
+        let Some(reports) = view.reports() else {
+            return;
+        };
+        let status = api::ring_status(context, view, ListLimits::MINIMAL, v1::Freshness::default());
+        self.add_conditions(name, &status);
         let activity = context.streams.migration(name, now_ms).unwrap_or_default();
-        context.streams.while_leading(name, |reports| {
-            let Some(reports) = reports else { return };
-            self.add_members(name, ring, reports, now_ms);
-            self.add_moves(labels, ring, wall_ms);
-            let waiting = reports.movers.waiting_tasks(state, ring, now_ms);
-            set(&self.waiting_tasks, labels, waiting as f64);
+        self.add_members(name, ring, reports, now_ms);
+        self.add_moves(labels, ring, wall_ms);
+        let waiting = reports.movers.waiting_tasks(&view.state, ring, now_ms);
+        set(&self.waiting_tasks, labels, waiting as f64);
+        set(
+            &self.movers,
+            labels,
+            reports.movers.connected().count() as f64,
+        );
+        if let Some(plan) = reports.loads().plan() {
+            let ratio = api::balance::from_thousandths;
+            set(&self.balance_skew, labels, ratio(plan.before_permille));
             set(
-                &self.movers,
+                &self.balance_expected_skew,
                 labels,
-                reports.movers.connected().count() as f64,
+                ratio(plan.after_permille),
             );
-            if let Some(plan) = reports.loads().plan() {
-                let ratio = api::balance::from_thousandths;
-                set(&self.balance_skew, labels, ratio(plan.before_permille));
-                set(
-                    &self.balance_expected_skew,
-                    labels,
-                    ratio(plan.after_permille),
-                );
-            }
-            let backlog = progress.copies - progress.copied;
-            let rate = activity.bytes_per_second as f64;
-            let idle_seconds = activity.idle_ms as f64 / 1e3;
-            set(&self.migration_backlog_ranges, labels, backlog);
-            set(&self.migration_bytes_per_second, labels, rate);
-            set(&self.migration_idle_seconds, labels, idle_seconds);
-        });
+        }
+        let backlog = progress.copies - progress.copied;
+        let rate = activity.bytes_per_second as f64;
+        let idle_seconds = activity.idle_ms as f64 / 1e3;
+        set(&self.migration_backlog_ranges, labels, backlog);
+        set(&self.migration_bytes_per_second, labels, rate);
+        set(&self.migration_idle_seconds, labels, idle_seconds);
     }
 
     fn add_conditions(&self, name: &RingName, status: &v1::RingStatus) {

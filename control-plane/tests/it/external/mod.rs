@@ -3,6 +3,7 @@
 mod access;
 mod members;
 mod reports;
+mod status_cost;
 mod tasks;
 
 use std::fmt::Debug;

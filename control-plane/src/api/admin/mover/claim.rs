@@ -36,7 +36,9 @@ pub(super) struct Locks(Mutex<BTreeMap<RingName, Arc<AsyncMutex<()>>>>);
 impl Locks {
     fn of(&self, ring: &RingName) -> Arc<AsyncMutex<()>> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        if !locks.contains_key(ring) {
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        }
         Arc::clone(locks.entry(ring.clone()).or_default())
     }
 }
@@ -52,7 +54,7 @@ struct Claimant {
 
 enum Offer {
     Ready(MoveId, Task),
-    /// No task becomes ready for this long, unless an entry is applied.
+    /// No task becomes ready for this long, unless an entry for the ring is applied.
     NoneFor(Duration),
 }
 
@@ -74,7 +76,8 @@ pub(super) async fn claim(
     let wait = Duration::from_millis(request.wait_ms.min(MAX_CLAIM_WAIT_MS));
     let deadline = Instant::now() + wait.min(call.work_timeout() / 2);
     let lock = service.claim_locks.of(name);
-    let (mut applied, mut standings) = (context.node.applied(), context.node.standings());
+    let mut applied = context.node.shared().entries.subscribe(name);
+    let (mut standings, mut servers) = (context.node.roles(), context.node.roles());
     let mut has_claimed = false;
     loop {
         let turn = lock.lock().await;
@@ -115,6 +118,7 @@ pub(super) async fn claim(
                 return Err(ApiError::LeaderMoved);
             }
             Ok(()) = applied.changed() => {}
+            Ok(()) = servers.changed() => {}
             () = sleep(delay.min(left)) => {}
         }
     }

@@ -15,14 +15,14 @@ use annulus_proto::{
 use annulus_ring::RingName;
 use tonic::{Request, Response, Status, transport::Channel};
 
-use super::{audit, external, request_id_of, respond};
+use super::{audit, external, request_id_of, respond, unknown_ring};
 use crate::{
     api::{
         forwarding::{Access, Call, Place, await_leader, channel_to},
         move_task, moves,
         status::ApiError,
     },
-    context::Context,
+    context::{Context, view::RingView},
     raft::Leader,
 };
 
@@ -93,12 +93,7 @@ async fn list(
         return await_leader(call, &leader, Access::Read, response).await;
     }
     let (now_ms, wall_ms) = (context.clock.now_ms(), context.node.wall_ms());
-    context.read_state(|state| {
-        let ring = running_ring(state, name)?;
-        Ok(context.streams.while_leading(name, |reports| {
-            moves::list(state, ring, reports, now_ms, wall_ms)
-        }))
-    })
+    Ok(moves::list(&running_view(context, name)?, now_ms, wall_ms))
 }
 
 async fn renew(
@@ -144,17 +139,26 @@ fn running_ring<'a>(state: &'a State, name: &RingName) -> Result<&'a RingState, 
     }
 }
 
+/// The view of a ring that [`running_ring`] accepts.
+fn running_view(context: &Context, name: &RingName) -> Result<RingView, ApiError> {
+    let view = context.view(name).ok_or_else(|| unknown_ring(name))?;
+    running_ring(&view.state, name)?;
+    Ok(view)
+}
+
 /// The task that the call with `key` has claimed. Its lease starts again, because the call may be a late retry.
 fn hand_out(context: &Context, name: &RingName, key: ClaimKey) -> Option<v1::MoveTask> {
-    context.read_state(|state| {
+    let state = context.read_state(|state| {
         let ring = running_ring(state, name).ok()?;
-        let task = move_task::claimed(state, name, ring, key)?;
-        let (token, now_ms) = (move_task::token_of(task.token?), context.clock.now_ms());
+        let (_, claimed) = ring.external.claimed(|claim| claim.key == key)?;
+        let (token, now_ms) = (claimed.claim.as_ref()?.token, context.clock.now_ms());
         context
             .streams
             .with_reports(name, |reports| reports.movers.renew(ring, token, now_ms));
-        Some(task)
-    })
+        Some(state.with_only(name))
+    })?;
+    // A first activation lists all of a member's slots.
+    move_task::claimed(&state, name, &state.rings[name], key)
 }
 
 /// Begins a recovery and fails if `holder` has a token that these servers never gave out. The caller must have

@@ -10,7 +10,7 @@ use annulus_membership::{
 use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, NodeId, RingName, Slot};
 
-use super::{Mover, running_ring};
+use super::{Mover, running_ring, running_view};
 use crate::{
     api::{
         forwarding::{Access, Call, Place, await_leader, explain},
@@ -42,8 +42,8 @@ pub(super) async fn audit(
         if request.probes.is_some() {
             return Ok(v1::AuditStoresResponse::default());
         }
-        return context
-            .read_state(|state| Ok(move_task::audit(state, name, running_ring(state, name)?)));
+        let view = running_view(context, name)?;
+        return Ok(move_task::audit(&view.state, name, view.ring()));
     };
     let is_expected = context.read_state(|state| {
         let (ring, now_ms) = (running_ring(state, name)?, context.clock.now_ms());
