@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
-use annulus_ring::{ClusterId, Endpoint};
+use annulus_proto::v1::RingDetail;
+use annulus_ring::{ClusterId, Endpoint, RingName};
 use futures::future::join_all;
 
 use crate::{
@@ -72,12 +73,17 @@ pub async fn warn_of_mixed_clusters(admin: &AdminClient) {
 
 /// Probes each server separately to find out which are reachable.
 pub async fn survey(global: &Global) -> Survey {
+    with_rings(global, RingDetail::Omitted, None).await
+}
+
+/// A [`survey`] whose stale state has the rings in this `detail`. It has the ring `only` instead, if that is given.
+pub async fn with_rings(global: &Global, detail: RingDetail, only: Option<&RingName>) -> Survey {
     let endpoints: Vec<Endpoint> = global
         .endpoints
         .iter()
         .filter_map(|text| text.trim().parse().ok())
         .collect();
-    let first = probe(global, &endpoints).await;
+    let first = probe(global, &endpoints, detail, only).await;
     // Use the best-informed response. A server that lost its data directory lists no servers.
     let known = first.iter().filter_map(|(_, view)| view.as_ref());
     let known = known.max_by_key(|view| (view.servers.len(), view.freshness.applied_index));
@@ -88,7 +94,7 @@ pub async fn survey(global: &Global) -> Survey {
         .filter_map(|server| server.endpoint.parse().ok())
         .filter(|endpoint| !endpoints.contains(endpoint))
         .collect();
-    let second = probe(global, &others).await;
+    let second = probe(global, &others, detail, only).await;
     let answers: Vec<_> = first.into_iter().chain(second).collect();
     let newest = answers
         .iter()
@@ -111,7 +117,24 @@ pub async fn survey(global: &Global) -> Survey {
     }
 }
 
-async fn probe(global: &Global, endpoints: &[Endpoint]) -> Vec<(Endpoint, Option<ClusterView>)> {
+async fn local_view(
+    admin: &AdminClient,
+    detail: RingDetail,
+    only: Option<&RingName>,
+) -> Option<ClusterView> {
+    let mut status = admin.cluster_status_with(Read::Local, detail).await.ok()?;
+    if let Some(ring) = only {
+        status.rings = admin.ring(ring, Read::Local).await.into_iter().collect();
+    }
+    Some(status.into())
+}
+
+async fn probe(
+    global: &Global,
+    endpoints: &[Endpoint],
+    detail: RingDetail,
+    only: Option<&RingName>,
+) -> Vec<(Endpoint, Option<ClusterView>)> {
     join_all(endpoints.iter().map(|endpoint| async move {
         // A client with a cluster ID would hide uninitialized servers too.
         let server = Global {
@@ -119,10 +142,10 @@ async fn probe(global: &Global, endpoints: &[Endpoint]) -> Vec<(Endpoint, Option
             ..global.at(vec![endpoint.to_string()], PROBE_LIMIT)
         };
         let view = match server.admin() {
-            Ok(client) => client.cluster_status(Read::Local).await.ok(),
+            Ok(client) => local_view(&client, detail, only).await,
             Err(_) => None,
         };
-        let view = view.map(ClusterView::from).filter(|view| {
+        let view = view.filter(|view| {
             let is_expected = |id: ClusterId| id.to_string() == view.cluster_id;
             view.cluster_id.is_empty() || global.cluster_id.is_none_or(is_expected)
         });
@@ -135,7 +158,10 @@ async fn probe(global: &Global, endpoints: &[Endpoint]) -> Vec<(Endpoint, Option
 pub async fn failed_handshakes(global: &Global, endpoints: Vec<String>) -> Vec<String> {
     let probes = endpoints.into_iter().map(|endpoint| async move {
         let admin = global.at(vec![endpoint], PROBE_LIMIT).admin().ok()?;
-        let error = admin.cluster_status(Read::Local).await.err()?;
+        let error = admin
+            .cluster_status_with(Read::Local, RingDetail::Omitted)
+            .await
+            .err()?;
         is_handshake(&error).then(|| server_errors(&error))
     });
     join_all(probes).await.into_iter().flatten().collect()

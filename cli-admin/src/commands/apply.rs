@@ -117,7 +117,9 @@ async fn reconcile(
     file: &RingFile,
 ) -> Result<Report> {
     let name = &file.ring;
-    let cluster = once_initialized(|| admin.cluster_status(Read::Linearizable)).await?;
+    let cluster =
+        once_initialized(|| admin.cluster_status_with(Read::Linearizable, v1::RingDetail::Omitted))
+            .await?;
     check_cluster(file, &hex::encode(&cluster.cluster_id))?;
     let level = FeatureLevel::from_wire(cluster.feature_level);
     let check = |difference: &Difference| {
@@ -126,9 +128,9 @@ async fn reconcile(
     };
     let (mut lines, mut notes) = (Vec::new(), Vec::new());
 
-    if !cluster.rings.iter().any(|ring| ring.ring == name.as_str()) {
+    if let Some(rings) = rings_unless_found(admin, name).await? {
         check_not_lost(name, &cluster.unknown_rings)?;
-        if let Some(doubt) = misspelling(file, &cluster.rings) {
+        if let Some(doubt) = misspelling(file, &rings) {
             if !args.create {
                 return Err(unknown_ring(name, &doubt));
             }
@@ -343,6 +345,22 @@ fn preview(
         repartitioning,
         notes: difference.risks,
     }
+}
+
+/// `None` if the ring exists. Otherwise returns all rings, one of which the file may mean.
+async fn rings_unless_found(
+    admin: &AdminClient,
+    name: &RingName,
+) -> Result<Option<Vec<v1::RingStatus>>> {
+    match admin.ring(name, Read::Linearizable).await {
+        Ok(_) => return Ok(None),
+        Err(AdminError::Refused { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let cluster = admin.cluster_status_with(Read::Linearizable, v1::RingDetail::Summary);
+    let rings = cluster.await?.rings;
+    let is_missing = rings.iter().all(|ring| ring.ring != name.as_str());
+    Ok(is_missing.then_some(rings))
 }
 
 fn check_cluster(file: &RingFile, found: &str) -> Result {

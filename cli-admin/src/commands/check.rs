@@ -24,6 +24,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_membership::condition::Code;
+use annulus_proto::v1::RingDetail;
 use annulus_ring::{Epoch, RingName};
 use clap::Args;
 use futures::future::BoxFuture;
@@ -111,10 +112,11 @@ async fn examine_unboxed(
     let mixed = survey::mixed_clusters(admin).await;
     // The cluster that answers is then a matter of chance.
     let ambiguous = mixed.is_some() && global.cluster_id.is_none();
-    let (mut cluster, outage) = match admin.cluster_status(Read::Linearizable).await {
+    let detail = only.map_or(RingDetail::Summary, |_| RingDetail::Omitted);
+    let (mut cluster, outage) = match admin.cluster_status_with(Read::Linearizable, detail).await {
         Ok(status) => (ClusterView::from(status), None),
         Err(error) if quorum::is_outage(&error) => {
-            let survey = survey::survey(global).await;
+            let survey = survey::with_rings(global, detail, only).await;
             let outage = quorum::outage(&survey, &error);
             (survey.stale.unwrap_or_default(), Some(outage))
         }
@@ -123,13 +125,14 @@ async fn examine_unboxed(
     if let Some(ring) = only {
         cluster.rings.retain(|view| view.ring == ring.as_str());
         cluster.unknown_rings.retain(|name| name == ring.as_str());
-        if outage.is_none()
-            && !ambiguous
-            && cluster.rings.is_empty()
-            && cluster.unknown_rings.is_empty()
-        {
-            // The server explains whether the ring is unknown or the caller may not see it.
-            cluster.rings.push(ring_view(admin, ring).await?);
+        if outage.is_none() && cluster.rings.is_empty() {
+            let may_be_absent = ambiguous || !cluster.unknown_rings.is_empty();
+            match ring_view(admin, ring).await {
+                Ok(view) => cluster.rings.push(view),
+                Err(AdminError::Refused { .. }) if may_be_absent => {}
+                // The server explains whether the ring is unknown or the caller may not see it.
+                Err(error) => return Err(error.into()),
+            }
         }
     }
     // A server whose certificate has expired cannot report that, so only a handshake shows it.
@@ -164,7 +167,7 @@ async fn examine_unboxed(
         admin.upgrade_status(),
         reachability,
         changes::check(admin, &cluster, options.stuck_after),
-        watchers::check(global, admin, &cluster, lag_after),
+        watchers::check(global, admin, &cluster, only, lag_after),
         replicas::snapshots(admin, &cluster),
     );
     let mut replication = replication::check(&cluster, &snapshots);

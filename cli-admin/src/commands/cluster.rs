@@ -7,6 +7,7 @@ mod verify;
 use std::io::{self, Write};
 
 use annulus_client::AdminError;
+use annulus_proto::v1::RingDetail;
 use annulus_ring::FeatureLevel;
 use clap::Subcommand;
 use serde::Serialize;
@@ -78,7 +79,12 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result {
         ClusterCommand::Status { local } => {
             let admin = global.admin()?;
             survey::warn_of_mixed_clusters(&admin).await;
-            let cluster = admin.cluster_status(read_mode(local)).await?;
+            // Only the JSON has the rings.
+            let rings = match global.output {
+                render::Output::Table => RingDetail::Omitted,
+                _ => RingDetail::Unspecified,
+            };
+            let cluster = admin.cluster_status_with(read_mode(local), rings).await?;
             render::print(global.output, &Servers(cluster.into()))
         }
     }

@@ -1,5 +1,6 @@
 //! `annulus status`: a one-screen summary of cluster health and running changes.
 
+use annulus_proto::v1::RingDetail;
 use annulus_ring::RingName;
 use clap::Args;
 
@@ -39,7 +40,12 @@ pub async fn run(global: &Global, args: &StatusArgs) -> Result {
         }
         render::print(global.output, &cluster)
     };
-    let failure = match admin.cluster_status(read).await {
+    let detail = match &args.ring {
+        Some(_) => RingDetail::Omitted,
+        None if global.output == render::Output::Table => RingDetail::Summary,
+        None => RingDetail::Unspecified,
+    };
+    let failure = match admin.cluster_status_with(read, detail).await {
         Ok(mut cluster) => {
             if let Some(ring) = &args.ring {
                 // The server rejects an unknown ring, as in every other command.
@@ -51,7 +57,9 @@ pub async fn run(global: &Global, args: &StatusArgs) -> Result {
     };
     if !args.local
         && failure.kind() == Kind::Unavailable
-        && let Some(stale) = survey::survey(global).await.stale
+        && let Some(stale) = survey::with_rings(global, detail, args.ring.as_ref())
+            .await
+            .stale
     {
         print(stale)?;
     }

@@ -41,7 +41,10 @@ async fn adoption(
     let admin = global.admin()?;
     // Fail with a clear error if no server responds or the ring does not exist.
     admin.ring(ring, Read::Linearizable).await?;
-    let servers = admin.cluster_status(Read::Linearizable).await?.servers;
+    let servers = admin
+        .cluster_status_with(Read::Linearizable, v1::RingDetail::Omitted)
+        .await?
+        .servers;
     let ask = async |endpoint: String| {
         let one = global
             .at(vec![endpoint], global.timeout.min(PROBE_LIMIT))

@@ -192,7 +192,11 @@ impl Cluster {
 
     /// Returns the leader's ID, or `None` if no leader responds.
     pub async fn leader(&self) -> Option<u64> {
-        let status = self.admin.cluster_status(Read::Linearizable).await.ok()?;
+        let status = self
+            .admin
+            .cluster_status_with(Read::Linearizable, v1::RingDetail::Omitted)
+            .await
+            .ok()?;
         (status.leader_id != 0).then_some(status.leader_id)
     }
 

@@ -128,7 +128,10 @@ impl Source {
     }
 
     async fn cluster(&self, read: Read) -> Result<String> {
-        let status = self.admin.cluster_status(read).await?;
+        let status = self
+            .admin
+            .cluster_status_with(read, v1::RingDetail::Summary)
+            .await?;
         let progress: Vec<_> = status.rings.iter().map(Progress::of).collect();
         let mut view = json!(ClusterView::from(status));
         for (index, progress) in progress.iter().enumerate() {
@@ -197,7 +200,10 @@ impl Source {
                 encode(BalanceView::new(name.as_str(), status))
             }
             RingQuery::Watchers => {
-                let servers = admin.cluster_status(read).await?.servers;
+                let servers = admin
+                    .cluster_status_with(read, v1::RingDetail::Omitted)
+                    .await?
+                    .servers;
                 let each = servers.into_iter().map(|server| async move {
                     let adoption = self.adoption(name, &server.endpoint).await;
                     let adoption = adoption.map_err(|failure| failure.to_string());

@@ -5,7 +5,8 @@ use crate::output::views::NodeState;
 use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
-use annulus_proto::v1::RingStatus;
+use annulus_proto::v1::{RingDetail, RingStatus};
+use annulus_ring::RingName;
 use futures::future::join_all;
 
 use super::{
@@ -33,12 +34,13 @@ pub async fn check(
     global: &Global,
     admin: &AdminClient,
     cluster: &ClusterView,
+    only: Option<&RingName>,
     limit: Duration,
 ) -> Check {
     let mut check = Check::new(NAME, "");
     let mut calls = Vec::new();
     for server in cluster.servers.iter().filter(|it| it.trouble.is_none()) {
-        calls.push(async move { (server, local_rings(global, &server.endpoint).await) });
+        calls.push(async move { (server, local_rings(global, &server.endpoint, only).await) });
     }
     let mut statuses = Vec::new();
     for (server, rings) in join_all(calls).await {
@@ -102,10 +104,22 @@ fn first_missed(kept: &[u64], held: u64) -> u64 {
     newer.filter(|_| reaches_back).unwrap_or(held + 1)
 }
 
-async fn local_rings(global: &Global, endpoint: &str) -> Result<Vec<RingStatus>> {
+async fn local_rings(
+    global: &Global,
+    endpoint: &str,
+    only: Option<&RingName>,
+) -> Result<Vec<RingStatus>> {
     let timeout = global.timeout.min(SERVER_TIMEOUT);
     let admin = global.at(vec![endpoint.to_owned()], timeout).admin()?;
-    Ok(admin.rings(Read::Local).await?.rings)
+    let Some(ring) = only else {
+        let cluster = admin.cluster_status_with(Read::Local, RingDetail::Summary);
+        return Ok(cluster.await?.rings);
+    };
+    match admin.ring(ring, Read::Local).await {
+        // A follower may not have applied the ring's creation yet.
+        Err(AdminError::Refused { name, .. }) if name == "UnknownRing" => Ok(Vec::new()),
+        status => Ok(vec![status?]),
+    }
 }
 
 /// The watchers or nodes at the oldest epoch in use.

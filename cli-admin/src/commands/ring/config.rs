@@ -2,6 +2,7 @@
 
 use annulus_client::{AdminClient, admin::Read};
 use annulus_membership::Mode;
+use annulus_proto::v1::RingDetail;
 use annulus_ring::RingName;
 
 use crate::{
@@ -13,7 +14,9 @@ use crate::{
 
 pub(super) async fn print(global: &Global, admin: &AdminClient, name: &RingName) -> Result {
     let ring = Projection::read(admin, name).await?;
-    let cluster = admin.cluster_status(Read::Linearizable).await?;
+    let cluster = admin
+        .cluster_status_with(Read::Linearizable, RingDetail::Omitted)
+        .await?;
     let mut file = RingFile::of(name, &ring);
     file.cluster_id = Some(hex::encode(&cluster.cluster_id));
     // Omit the settings of other kinds of ring.

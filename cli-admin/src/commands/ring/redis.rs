@@ -15,7 +15,9 @@ pub const AUTO_REMOVE_MS: u64 = 5_000;
 
 /// Refuses a cluster that would create the ring and then reject its automatic removal.
 pub(super) async fn check_level(admin: &AdminClient) -> Result {
-    let cluster = once_initialized(|| admin.cluster_status(Read::Linearizable)).await?;
+    let cluster =
+        once_initialized(|| admin.cluster_status_with(Read::Linearizable, v1::RingDetail::Omitted))
+            .await?;
     let (level, needed) = (
         FeatureLevel::from_wire(cluster.feature_level),
         Feature::QuickRemoval.level(),

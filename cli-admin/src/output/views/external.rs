@@ -35,6 +35,9 @@ pub struct ExternalView {
     /// Each slot's estimated bytes, if a mover reports them. Leader only.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub slot_bytes: Vec<Wide>,
+    /// Whether the server left those estimates out of a status of many rings.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub omits_slot_bytes: bool,
 }
 
 /// A move that has a task left.
@@ -54,6 +57,9 @@ pub struct MoveView {
     pub slots: String,
     /// The number of slots.
     pub slot_count: usize,
+    /// How many of them follow those in `slots`, if a status has shortened that list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub omitted_slots: Option<u32>,
     /// "ready", "claimed", or a word for what the task waits for.
     pub state: String,
     /// What the task waits for, as a sentence.
@@ -93,6 +99,7 @@ impl From<v1::ExternalStatus> for ExternalView {
             },
             evens_owners: status.evens_owners,
             slot_bytes: status.slot_bytes.into_iter().map(Wide).collect(),
+            omits_slot_bytes: status.omits_slot_bytes,
         }
     }
 }
@@ -107,7 +114,8 @@ impl From<v1::MoveStatus> for MoveView {
             source: given(one.source),
             target: given(one.target),
             slots: slots::to_text(&one.slots),
-            slot_count: slots::count(&one.slots),
+            slot_count: slots::count(&one.slots) + one.omitted_slots as usize,
+            omitted_slots: Some(one.omitted_slots).filter(|count| *count > 0),
             state: one.state,
             waiting_for: given(one.waiting_for),
             mover: given(one.mover),

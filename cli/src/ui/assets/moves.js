@@ -27,7 +27,11 @@ export function moveCards(view, ring) {
     { title: 'Task', cell: (move) => move.task },
     { title: 'Source', cell: (move) => move.source ?? UNKNOWN },
     { title: 'Target', cell: (move) => move.target ?? UNKNOWN },
-    { title: 'Slots', numeric: true, cell: (move) => h('span', { title: move.slots }, count(move.slot_count)) },
+    {
+      title: 'Slots',
+      numeric: true,
+      cell: (move) => h('span', { title: move.slots + (move.omitted_slots ? ',..' : '') }, count(move.slot_count)),
+    },
     { title: 'State', cell: stateCell },
     { title: 'Mover', cell: (move) => h('bdi', {}, move.mover ?? UNKNOWN) },
     { title: 'Last error', cell: errorCell },

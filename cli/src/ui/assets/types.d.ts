@@ -68,6 +68,7 @@ export interface Move {
   target: string | null;
   slots: string;
   slot_count: number;
+  omitted_slots?: number;
   state: string;
   waiting_for: string | null;
   mover: string | null;
