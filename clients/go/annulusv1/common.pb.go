@@ -459,7 +459,10 @@ type TransitionHeader struct {
 	ChangedSlots uint32 `protobuf:"varint,3,opt,name=changed_slots,json=changedSlots,proto3" json:"changed_slots,omitempty"`
 	// Set only while the replication changes: rf, w and r of the new replica sets. Every slot then counts
 	// as changed, and the target is packed with this rf.
-	Replication   *ReplicationHeader `protobuf:"bytes,4,opt,name=replication,proto3,oneof" json:"replication,omitempty"`
+	Replication *ReplicationHeader `protobuf:"bytes,4,opt,name=replication,proto3,oneof" json:"replication,omitempty"`
+	// How many of the changed slots already have the members of their new replica set. An external ring keeps
+	// such slots in a large target, so that deltas need not repeat it. They have no effect on routing.
+	FinishedSlots uint32 `protobuf:"varint,5,opt,name=finished_slots,json=finishedSlots,proto3" json:"finished_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -520,6 +523,13 @@ func (x *TransitionHeader) GetReplication() *ReplicationHeader {
 		return x.Replication
 	}
 	return nil
+}
+
+func (x *TransitionHeader) GetFinishedSlots() uint32 {
+	if x != nil {
+		return x.FinishedSlots
+	}
+	return 0
 }
 
 type ReplicationHeader struct {
@@ -1104,12 +1114,13 @@ const file_annulus_v1_common_proto_rawDesc = "" +
 	"\bstrategy\x18\x13 \x01(\tR\bstrategy\x12\x1f\n" +
 	"\vtoken_count\x18\x14 \x01(\rR\n" +
 	"tokenCountB\r\n" +
-	"\v_transition\"\xb1\x01\n" +
+	"\v_transition\"\xd8\x01\n" +
 	"\x10TransitionHeader\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04step\x18\x02 \x01(\rR\x04step\x12#\n" +
 	"\rchanged_slots\x18\x03 \x01(\rR\fchangedSlots\x12D\n" +
-	"\vreplication\x18\x04 \x01(\v2\x1d.annulus.v1.ReplicationHeaderH\x00R\vreplication\x88\x01\x01B\x0e\n" +
+	"\vreplication\x18\x04 \x01(\v2\x1d.annulus.v1.ReplicationHeaderH\x00R\vreplication\x88\x01\x01\x12%\n" +
+	"\x0efinished_slots\x18\x05 \x01(\rR\rfinishedSlotsB\x0e\n" +
 	"\f_replication\"?\n" +
 	"\x11ReplicationHeader\x12\x0e\n" +
 	"\x02rf\x18\x01 \x01(\rR\x02rf\x12\f\n" +
