@@ -12,7 +12,13 @@ SELECT json_build_object(
         SELECT json_build_object('parent', coalesce(pg_partition_root(confrelid)::oid, confrelid)::bigint, 'columns', ARRAY(
             SELECT json_build_array(a.attname, b.attname) FROM unnest(conkey, confkey) u(child, parent)
             JOIN pg_attribute a ON (a.attrelid, a.attnum) = (conrelid, u.child)
-            JOIN pg_attribute b ON (b.attrelid, b.attnum) = (confrelid, u.parent)))
+            JOIN pg_attribute b ON (b.attrelid, b.attnum) = (confrelid, u.parent)),
+            'is_unique', EXISTS (
+                SELECT FROM pg_index
+                WHERE indrelid = ANY (ARRAY(SELECT conrelid UNION SELECT relid::oid FROM pg_partition_tree(conrelid))) AND indisunique
+                  AND ARRAY(SELECT attname FROM generate_series(0, indnkeyatts - 1) place
+                            LEFT JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[place]))
+                   <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = conrelid AND attnum = ANY (conkey))))
         FROM pg_constraint
         WHERE contype = 'f' AND conparentid = 0
           AND conrelid = ANY (ARRAY(SELECT c.oid UNION SELECT relid::oid FROM pg_partition_tree(c.oid)))

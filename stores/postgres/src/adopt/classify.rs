@@ -1,6 +1,10 @@
 //! Guesses from foreign keys and names whether each table is sharded, shared or local.
 
-use std::{cmp::Reverse, collections::BTreeMap, fmt};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde::Deserialize;
 
@@ -46,6 +50,8 @@ struct Key {
     parent: u32,
     /// Each of its columns, and the parent's.
     columns: Vec<(String, String)>,
+    /// Whether a unique index keeps two rows from pointing to the same parent.
+    is_unique: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,6 +136,7 @@ pub(super) fn classify(tables: &[Table], root: &Table, tenant: &Column) -> Vec<V
         Schema::by_shared_parents,
     ];
     while rules.into_iter().any(|rule| schema.apply(rule)) {}
+    schema.doubt_owned_tables();
     let verdict = |table: &Table| schema.verdicts.get(&table.id).cloned();
     Vec::from_iter(
         tables
@@ -164,6 +171,34 @@ impl<'a> Schema<'a> {
         let has_found = !found.is_empty();
         self.verdicts.extend(found);
         has_found
+    }
+
+    /// A table whose rows each have their own sharded row may hold tenants' data, and so may those that it owns in turn.
+    fn doubt_owned_tables(&mut self) {
+        let mut owners: Vec<&Table> = self
+            .tables
+            .iter()
+            .filter(|table| self.tenant_of(table.id).is_some())
+            .collect();
+        let mut seen = BTreeSet::new();
+        while let Some(owner) = owners.pop() {
+            for key in &owner.keys {
+                if key.is_unique
+                    && owner.requires(key)
+                    && let Some(verdict) = self.verdicts.get_mut(&key.parent)
+                    && verdict.class == Class::Shared
+                    && seen.insert(key.parent)
+                {
+                    let reason = format!(
+                        "{}. But each row of {owner} has one of its own, so they may belong to tenants. \
+                         If so, add a tenant column, fill it, and make this a [[table]]",
+                        verdict.reason
+                    );
+                    *verdict = doubtful(Class::Shared, reason);
+                    owners.extend(self.table(key.parent));
+                }
+            }
+        }
     }
 
     fn table(&self, id: u32) -> Option<&'a Table> {
