@@ -307,6 +307,13 @@ class PostgresCase(ControlCase):
         ):
             shards[address].psql(fix)
 
+    def accept_effects(self, output: str) -> None:
+        """Runs the SQL of each decision that only needs the user's consent."""
+        for shard in self.shards.values():
+            fix = r"fix: .*If you accept the effect, run `(.*)`$"
+            pattern = rf"{shard.address}: .*\n +{fix}"
+            shard.psql("\n".join(re.findall(pattern, output, re.MULTILINE)))
+
     def finish_deletions(self) -> None:
         self.annulus(f"ring set {RING} --grace 0s")
         wait_until("the deletions", lambda: not self.moves())

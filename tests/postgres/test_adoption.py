@@ -3,8 +3,10 @@
 import re
 import subprocess
 
-from harness.pg_case import NOT_ENTERED, TABLES, rows
-from harness.pg_server import APP, MOVER, NEWEST
+import fix_cases
+import psycopg
+from harness.pg_case import NOT_ENTERED, TABLES
+from harness.pg_server import APP, MOVER, NEWEST, OLDEST, Connection, Postgres
 from owned_case import FIXES, REFUSED, OwnedCase
 
 BASE = """
@@ -47,6 +49,21 @@ COUNTS = """SELECT sum((xpath('//n/text()', query_to_xml(
 
 def groups(count: int) -> str:
     return "".join(re.sub(r"(?<=[_ ])N(?![A-Z])", str(n), GROUP) for n in range(count))
+
+
+def outcome(db: Connection, schema: str, statements: str) -> object:
+    """The last statement's rows, or the error as text. Changes nothing."""
+    try:
+        with db.transaction(force_rollback=True):
+            db.execute(f"SET LOCAL ROLE {APP}; SET LOCAL search_path = {schema}")
+            cursor = db.execute(statements)
+            while cursor.nextset():
+                pass
+            found = cursor.fetchall() if cursor.description else []
+            db.execute("SET CONSTRAINTS ALL IMMEDIATE")
+            return found
+    except psycopg.Error as error:
+        return str(error)
 
 
 class Adoption(OwnedCase):
@@ -115,57 +132,64 @@ class Adoption(OwnedCase):
         self.assertEqual(shard.sql(COUNTS), before)
 
     def test_a_fix_that_would_change_what_a_statement_does_is_a_decision(self) -> None:
-        # Each table's schema, and a statement that the script must not affect.
-        cases = {
-            "spelled": (
-                """CREATE COLLATION caseless (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
-                CREATE TABLE spelled (id int PRIMARY KEY, org text COLLATE caseless NOT NULL);
-                INSERT INTO spelled VALUES (1, 'acme'), (2, 'Acme')""",
-                "SELECT count(*) FROM spelled WHERE org = 'acme'",
-            ),
-            "orphans": (
-                """CREATE TABLE firms (org int PRIMARY KEY); INSERT INTO firms VALUES (1);
-                CREATE TABLE orphans (id int PRIMARY KEY, org int REFERENCES firms ON DELETE SET NULL);
-                INSERT INTO orphans VALUES (1, 1)""",
-                "DELETE FROM firms RETURNING org",
-            ),
-            "filed": (
-                """CREATE TABLE folders (id int PRIMARY KEY, org int NOT NULL); INSERT INTO folders VALUES (0, 0), (1, 1);
-                CREATE TABLE filed (id int PRIMARY KEY, org int NOT NULL,
-                    folder int DEFAULT 0 REFERENCES folders ON DELETE SET DEFAULT);
-                INSERT INTO filed VALUES (1, 1, 1)""",
-                "DELETE FROM folders WHERE id = 1 RETURNING id",
-            ),
-            # Its fix has no such effect.
-            "loose": (
-                """CREATE TABLE loose (id int PRIMARY KEY, org int NOT NULL, folder int REFERENCES folders ON DELETE SET NULL);
-                INSERT INTO folders VALUES (2, 2); INSERT INTO loose VALUES (1, 2, 2)""",
-                "DELETE FROM folders WHERE id = 2 RETURNING id",
-            ),
-        }
-        schema = ";".join(tables for tables, _ in cases.values())
-        shard = self.database_with(schema, NEWEST)
+        cases = fix_cases.FIXES
+        for version in OLDEST, NEWEST:
+            shard = self.database_with(on=Postgres(self.processes, version))
+            schema = fix_cases.COLLATION[version] + fix_cases.SCHEMA
+            shard.sql(f"CREATE ROLE {fix_cases.CLERK}; {schema}")
+        shards = list(self.shards.values())
 
-        def results() -> list[object]:
-            with shard.connect(APP) as db, db.transaction(force_rollback=True):
-                found: list[object] = [rows(db, query) for _, query in cases.values()]
-                db.execute("SET CONSTRAINTS ALL IMMEDIATE")
-                return found
+        def results(kind: str = "statement") -> dict[str, list[object]]:
+            """Each case's outcome on each shard."""
+            with shards[0].connect() as first, shards[1].connect() as second:
+                return {
+                    name: [outcome(db, name, sql) for db in (first, second)]
+                    for name, fix in cases.items()
+                    if (sql := getattr(fix, kind))
+                }
 
         before = results()
-        self.write_tables([*cases, "firms", "folders"], tenant="org")
+        for name, found in [*before.items(), *results("refused").items()]:
+            self.assertEqual(list(map(type, found)), [list, list], (name, found))
+        self.write_tables([], fix_cases.LISTING)
         self.grant()
-        report = self.postgres("install", shard, code=REFUSED)
-        self.run_fixes(shard)
-        self.assertEqual(results(), before)
-        self.assertIn("need your decision (3)", report)
+        report = self.postgres("install", *shards, code=REFUSED)
+        script = (self.directory / FIXES).read_text()
+        self.assertIn("may refuse a statement that writes a row with no tenant", script)
+        fixed, _, decisions = report.partition("need your decision")
+        for name, fix in cases.items():
+            with self.subTest(name):
+                if fix.decision:
+                    self.assertRegex(
+                        decisions, rf" {name}\..*\n +fix: .*{fix.decision}"
+                    )
+                else:
+                    self.assertIn(f" {name}.", fixed)
+                    self.assertNotIn(f" {name}.", decisions)
 
-        with shard.sibling(f"test_{self.database}", f"OWNER {APP}") as tests:
-            tests.psql(schema, user=APP)
+        # The owner may not skip triggers, so the script stops before a backfill fires one.
+        with self.assertRaises(subprocess.CalledProcessError):
+            self.run_fixes(shards[0])
+        self.postgres("install", *shards, code=REFUSED)
+        self.run_fixes(shards[0], user=MOVER)
+        self.assertEqual(results(), before)
+        for name, found in results("refused").items():
+            self.assertEqual(list(map(type, found)), [str, str], name)
+
+        # A fix that waits for a decision appears once that is made.
+        for _ in range(2):
+            self.accept_effects(self.postgres("install", *shards, code=REFUSED))
+        self.run_fixes(shards[0], user=MOVER)
+        for name, found in results().items():
+            changed = [new != old for new, old in zip(found, before[name])]
+            if "caseless" in cases[name].schema:
+                changed = changed[1:]
+            self.assertEqual(set(changed), {bool(cases[name].decision)}, (name, found))
+        for shard in shards:
+            self.postgres("install --dry-run", shard)
+        with shards[1].sibling(f"test_{self.database}", f"OWNER {APP}") as tests:
+            tests.sql(schema)
             self.postgres(f"prepare-test --database {tests.name}", tests)
-        for fix in re.findall(r"accept the effect, run `(.*)`$", report, re.MULTILINE):
-            shard.psql(fix, user=APP)
-        self.postgres("install", shard)
 
     def test_one_script_settles_tables_whose_names_are_long_in_bytes(self) -> None:
         # The names differ only after their 40th character.

@@ -3,7 +3,6 @@
 import itertools
 import json
 import random
-import re
 import sys
 import threading
 import tomllib
@@ -154,10 +153,9 @@ class GrowthTest(DjangoCase):
         self.annulus(f"ring discard-retained {RING}")
         wait_until("the deletions", lambda: not self.moves())
         line = f"migrate --ring {RING} -- {sys.executable} {newer}/manage.py migrate"
-        # Both shards number the new table's rows from 1, and a printed fix renumbers them.
-        for fix in re.findall("run `(psql .*?)`", self.admin(line, code=3)):
-            self.run_in(self.directory, *fix.split())
-        self.admin(line)
+        # Both shards number the new table's rows from 1, and only the user may have them renumbered.
+        self.assertIn("--renumber", self.admin(line, code=3))
+        self.admin(line.replace("migrate", "migrate --renumber", 1))
         self.deploy(newer)
 
     def test_one_shard_grows_to_three_under_traffic(self) -> None:

@@ -8,7 +8,7 @@ from harness.external_ring import RING
 from harness.pg_case import NOT_ENTERED, TABLES
 from harness.pg_server import APP, MOVER, NEWEST, OLDEST, Postgres
 from harness.processes import wait_until
-from owned_case import REFUSED, OwnedCase
+from owned_case import FIXES, REFUSED, OwnedCase
 
 SCHEMA = """
 CREATE TABLE plans (id serial PRIMARY KEY, added timestamptz DEFAULT now());
@@ -134,9 +134,11 @@ class Migrate(ShardsCase):
             self.assertEqual(shard.sql("SELECT to_regclass('boards')"), [(None,)])
 
         report = self.on_ring("migrate", *PSQL, MIGRATION, code=REFUSED)
-        self.assertIn("boards.id has values that", report)
+        self.assertRegex(report, r"(?s)your decision \(1\).*boards.id has values that")
+        self.assertFalse((self.directory / FIXES).exists())
         self.assertTrue(self.paused())
-        self.run_fixes(self.first)
+        [renumbering] = re.findall(r"you can run `(DO .*?;)`", report)
+        self.second.psql(renumbering, user=APP)
         skips = [f"--skip={it.address}" for it in self.shards.values()]
         self.on_ring("migrate", *skips, *PSQL, MIGRATION)
         self.assertFalse(self.paused())
@@ -147,7 +149,8 @@ class Migrate(ShardsCase):
             self.change("drain", shard)
             self.settle()
         before = third.sql("SELECT * FROM boards ORDER BY id")
-        self.run_fixes(self.first)
+        self.second.psql(renumbering, user=APP)
+        third.psql(renumbering, user=APP)
         self.assertEqual(third.sql("SELECT * FROM boards ORDER BY id"), before)
         linked = "SELECT count(*) FROM posts p JOIN boards b ON (b.id, b.org_id) = (board_id, p.org_id)"
         self.assertEqual(third.sql(linked), [(20,)])

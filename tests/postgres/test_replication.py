@@ -75,7 +75,9 @@ class Replication(PostgresCase):
         options = "SELECT to_jsonb(p) - 'oid' - 'puballtables' FROM pg_publication p"
         before = self.source.sql(options)
         self.grant()
-        self.apply_fixes(self.postgres("install", self.source, code=3))
+        report = self.postgres("install", self.source, code=3)
+        self.assertFalse((self.directory / "tables.fixes.sql").exists())
+        self.accept_effects(report)
         self.assertEqual(self.source.sql(options), before)
         self.assertIn("new moves wait", self.postgres("install", self.source))
         self.source.sql("UPDATE notes SET body = 'new'")

@@ -98,8 +98,9 @@ class Requirements(PostgresCase):
     def test_the_printed_sql_fixes_a_schema_and_keeps_its_cascades(self) -> None:
         [shard] = self.prepare([FIXABLE], "My Posts", "replies", "cache")
         expected = ["allows NULL", "nondeterministic", "unlogged", "trigger quiet"]
-        self.apply_fixes(self.refusal(*expected, "rule keep", "replies_post_fkey"))
-        shard.sql('ALTER TABLE cache ALTER tenant_id TYPE text COLLATE "default"')
+        report = self.refusal(*expected, "rule keep", "replies_post_fkey")
+        self.apply_fixes(report)
+        self.accept_effects(report)
         self.install(enforce=False)
         with self.refused("23503"):
             shard.sql("INSERT INTO replies VALUES (2, 2, 1)")
@@ -162,7 +163,9 @@ class Requirements(PostgresCase):
         schema = f"""CREATE SEQUENCE s INCREMENT -1 CYCLE; CREATE TABLE t ({COLUMNS},
             a int DEFAULT nextval('s'), b bigint DEFAULT nextval('s'))"""
         shards = self.prepare([schema] * 3, "t")
-        self.apply_fixes(self.refusal("public.s cycles", "public.s overlaps"))
+        report = self.refusal("public.s cycles", "public.s overlaps")
+        self.apply_fixes(report)
+        self.accept_effects(report)
         self.postgres("install --dry-run", *shards)
         values = {shard.sql("SELECT nextval('s')::int")[0] for shard in shards}
         self.assertEqual(len(values), 3)

@@ -100,6 +100,12 @@ impl Problem {
         self.fix.ends_with(';')
     }
 
+    /// Turns a fix that is SQL into a decision, because it has this effect on the application.
+    pub(crate) fn with_side_effect(self, effect: &str) -> Self {
+        let fix = format!("{effect}. If you accept the effect, run `{}`", self.fix);
+        Self { fix, ..self }
+    }
+
     /// The message and the fix on one line.
     pub(crate) fn sentence(&self) -> String {
         format!("{} (fix: {})", self.message, self.fix)

@@ -12,6 +12,15 @@ use crate::{
 const UNLISTED: &str = include_str!("../sql/catalog/unlisted.sql");
 const ORPHANED_KEYS: &str = include_str!("../sql/catalog/orphaned_keys.sql");
 const READERS: &str = include_str!("../sql/catalog/readers.sql");
+const SHARED_KEYS: &str = include_str!("../sql/catalog/shared_keys.sql");
+const LOCAL_UNIQUES: &str = concat!(
+    include_str!("../sql/catalog/filled.sql"),
+    include_str!("../sql/catalog/local_uniques.sql")
+);
+const NARROW_COLUMNS: &str = concat!(
+    include_str!("../sql/catalog/filled.sql"),
+    include_str!("../sql/catalog/narrow_columns.sql")
+);
 const STOPPED_SUBSCRIPTIONS: &str = "
     SELECT subname::text, subpublications FROM pg_subscription s
     WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -44,7 +53,52 @@ pub(crate) async fn about_tables(
             .iter()
             .map(Problem::sentence),
     );
+    notices.extend(shared_keys(db, config).await?);
     Ok(notices)
+}
+
+/// The foreign keys whose `ON UPDATE` action runs only on the writer of the shared tables.
+pub(crate) async fn shared_keys(
+    db: &Connection,
+    config: &TablesFile,
+) -> Result<Vec<String>, Error> {
+    let mut keys = catalog::query_afresh(db, config, SHARED_KEYS).await?;
+    keys.retain(|row| {
+        let (is_subscribed, publications): (bool, Vec<String>) = (row.get(1), row.get(2));
+        let shared = config.shared.as_ref();
+        is_subscribed || shared.is_some_and(|shared| publications.contains(&shared.publication))
+    });
+    Ok(listing(
+        "a replicated update runs no ON UPDATE action, so changing a shared row's key leaves rows on the other shards \
+         that point to nothing, through the foreign key(s) ",
+        &keys,
+        ". See docs/postgres/shared.md#change-a-shared-key",
+    ))
+}
+
+/// The constraints that two shards can violate together.
+pub(crate) async fn local_uniques(
+    db: &Connection,
+    config: &TablesFile,
+) -> Result<Vec<String>, Error> {
+    Ok(listing(
+        "each shard checks only its own rows for ",
+        &catalog::query(db, config, LOCAL_UNIQUES).await?,
+        ". Two shards can accept conflicting rows, and a move that brings them together fails. \
+         See docs/postgres/shared.md#keep-a-value-unique-across-shards",
+    ))
+}
+
+/// The columns that may refuse or change a value from another shard's range of a sequence.
+pub(crate) async fn narrow_columns(
+    db: &Connection,
+    config: &TablesFile,
+) -> Result<Vec<String>, Error> {
+    Ok(listing(
+        "a new shard's range of a sequence has much larger values, which may not fit unchanged in ",
+        &catalog::query(db, config, NARROW_COLUMNS).await?,
+        ". Widen each column before a tenant moves. See docs/postgres/reference.md#sequences",
+    ))
 }
 
 /// What harms the database's moves, backups or subscribers, or is out of date.

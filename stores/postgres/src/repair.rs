@@ -44,6 +44,8 @@ pub(crate) enum Kind {
     Scan,
     /// An UPDATE of the alias `c`, which runs in batches.
     Backfill,
+    /// The same for a table with the user's triggers or rules. It fails unless the role may skip them.
+    QuietBackfill,
 }
 
 impl Repair {
@@ -81,7 +83,17 @@ impl Statement {
         let code = match kind {
             Kind::Plain | Kind::Once | Kind::Brief => return sql.clone(),
             Kind::Scan => format!("BEGIN {} {sql} END", see_all_rows()),
-            Kind::Backfill => backfill(table, sql),
+            Kind::Backfill => backfill(table, sql, "NULL"),
+            Kind::QuietBackfill => {
+                let message = format!(
+                    "filling {table} would fire its triggers or rules: run this as the mover's role, which may skip them"
+                );
+                backfill(
+                    table,
+                    sql,
+                    &format!("RAISE USING MESSAGE = {}", literal(&message)),
+                )
+            }
         };
         format!("DO {};", dollar_quoted(&code))
     }
@@ -96,7 +108,7 @@ impl Statement {
                 dollar_quoted(sql)
             ),
             Kind::Scan => format!("CALL pg_temp.on_all_rows({});", dollar_quoted(sql)),
-            Kind::Plain | Kind::Once | Kind::Backfill => self.sql(),
+            Kind::Plain | Kind::Once | Kind::Backfill | Kind::QuietBackfill => self.sql(),
         }
     }
 }
@@ -110,15 +122,15 @@ fn see_all_rows() -> String {
 }
 
 /// Each batch gives way to a row lock, so that it cannot make the application a deadlock's victim. It skips the user's
-/// triggers if the role may.
-fn backfill(table: &str, update: &str) -> String {
+/// triggers if the role may, and otherwise runs `if_denied` first. Only an attempt shows that on a hosted server.
+fn backfill(table: &str, update: &str, if_denied: &str) -> String {
     let table = literal(table);
     format!(
         "DECLARE annulus_page bigint := 0; \
          annulus_pages bigint := greatest(pg_relation_size({table}), \
              (SELECT max(pg_relation_size(relid)) FROM pg_partition_tree({table}))) / current_setting('block_size')::integer; \
-         BEGIN WHILE annulus_page <= annulus_pages LOOP BEGIN {} SET LOCAL lock_timeout = '100ms'; \
-         IF has_parameter_privilege('session_replication_role', 'SET') THEN SET LOCAL session_replication_role = replica; END IF; \
+         BEGIN WHILE annulus_page < annulus_pages LOOP BEGIN {} SET LOCAL lock_timeout = '100ms'; \
+         BEGIN SET LOCAL session_replication_role = replica; EXCEPTION WHEN insufficient_privilege THEN {if_denied}; END; \
          {update} AND c.ctid >= format('(%s,0)', annulus_page)::tid AND c.ctid < format('(%s,0)', annulus_page + {PAGES_PER_BACKFILL})::tid; \
          annulus_page := annulus_page + {PAGES_PER_BACKFILL}; \
          EXCEPTION WHEN lock_not_available THEN PERFORM pg_sleep(0.1); END; COMMIT; END LOOP; END",

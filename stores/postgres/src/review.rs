@@ -1,6 +1,6 @@
 //! Everything that keeps databases from being shards, as a report and as a script.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
 use crate::{
     Error, Problem,
@@ -10,6 +10,19 @@ use crate::{
 const SCRIPT_START: &str = "\
 -- Written by Annulus. Review it, and run it with `psql -f` as the mover's role or the tables' owner, not through a
 -- pooler. It deletes no row. If it stops, repeat the command that wrote it, which writes a script for the rest.
+--
+-- It may add columns, indexes and ranges of sequences, and make an unlogged table logged. An added column appears in
+-- SELECT *, and a logical subscriber needs it first.
+--
+-- Afterward, the database may refuse a statement that writes a row with no tenant, or with a parent in another tenant.
+-- That includes a statement in a trigger, a child that is inserted before the parent that its tenant comes from, and a
+-- parent that is given to another tenant without its children.
+--
+-- An added foreign key is checked at the commit, so a transaction that writes to its tables needs SET CONSTRAINTS ALL
+-- IMMEDIATE before it alters or truncates them. While the key is immediate, it can refuse a change to a parent before
+-- your own key's action has run.
+--
+-- A fix with any other effect on your statements is not in this script, but left to your decision.
 \\set ON_ERROR_STOP on
 ";
 const ONLINE: &str = "Fixes that run under traffic";
@@ -23,6 +36,8 @@ pub struct Review {
     pub(crate) repairs: Vec<Repair>,
     /// Each has an instruction as its fix.
     pub(crate) decisions: Vec<Problem>,
+    /// What the operator should know before running the script.
+    pub(crate) notes: BTreeSet<String>,
 }
 
 /// Why databases were not set up.
@@ -105,6 +120,9 @@ impl Review {
     /// A script for psql that connects to `database` on each server, and runs every fix that is SQL. `None` if there is none.
     pub fn script(&self, database: &str) -> Option<String> {
         let mut script = SCRIPT_START.to_owned();
+        for note in &self.notes {
+            script += &format!("\n{}", comment(&format!("Note: {note}")));
+        }
         if self.needs_decisions() {
             script += &format!("\n-- {DECISIONS}, which this script leaves open:\n");
             for problem in &self.decisions {

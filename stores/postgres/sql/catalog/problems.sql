@@ -23,19 +23,6 @@ FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid
 WHERE NOT c.relispartition AND ARRAY[inhrelid, inhparent] && ARRAY(SELECT oid FROM moving)
 
 UNION
-SELECT format('trigger %I on %s is enabled ALWAYS or REPLICA, so it would fire for moved rows', tgname, tgrelid::regclass),
-       format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
-FROM moving m JOIN pg_trigger ON tgrelid = m.oid
-WHERE tgenabled IN ('A', 'R')
-  AND (SELECT pronamespace FROM pg_proc WHERE oid = tgfoid) IS DISTINCT FROM to_regnamespace('annulus')
-
-UNION
-SELECT format('rule %I on %s is enabled ALWAYS or REPLICA, so it would rewrite the mover''s statements',
-              rulename, ev_class::regclass),
-       format('ALTER TABLE %s ENABLE RULE %I;', ev_class::regclass, rulename)
-FROM moving m JOIN pg_rewrite ON ev_class = m.oid WHERE ev_enabled IN ('A', 'R')
-
-UNION
 SELECT format('a logical replication subscription writes to %s, and a fence cannot stop it', srrelid::regclass),
        'remove the table from the subscription'
 FROM moving m JOIN pg_subscription_rel ON srrelid = m.oid

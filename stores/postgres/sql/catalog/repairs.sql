@@ -1,7 +1,7 @@
 -- The unmet requirements that SQL can correct, in the order in which it must run. Each has the fields of `Repair`.
 -- `obstacle` selects the rows that would make its statements fail, and `advice` says what to do about them.
 -- A repair cannot run until the tables in `needs` have the tenant column that another repair `provides`.
--- One with a `side_effect` changes what the application's statements do, so it is left to the operator.
+-- One with a `side_effect` changes more than `SCRIPT_START` in review.rs announces, so it is left to the operator.
 -- PostgreSQL cuts a name at 63 bytes, which would remove its hash. Casting a padded stem to `name` makes room for that.
 , tables AS (
     SELECT DISTINCT ON (c.oid) c.oid, c.oid::regclass AS name, c.tenant, c.attnum, c.attnotnull, c.is_derived, c.mark,
@@ -16,11 +16,11 @@
 -- A validated check spares SET NOT NULL its scan under an exclusive lock.
 not_null AS (
     SELECT oid, jsonb_build_array(
-        ARRAY['brief', name::text, format('ALTER TABLE %s DROP CONSTRAINT IF EXISTS tenant_not_null, '
-            'ADD CONSTRAINT tenant_not_null CHECK (%I IS NOT NULL) NOT VALID;', name, tenant)],
-        ARRAY['plain', '', format('ALTER TABLE %s VALIDATE CONSTRAINT tenant_not_null;', name)],
+        ARRAY['brief', name::text, format('ALTER TABLE %s DROP CONSTRAINT IF EXISTS annulus_not_null, '
+            'ADD CONSTRAINT annulus_not_null CHECK (%I IS NOT NULL) NOT VALID;', name, tenant)],
+        ARRAY['plain', '', format('ALTER TABLE %s VALIDATE CONSTRAINT annulus_not_null;', name)],
         ARRAY['brief', name::text, format('ALTER TABLE %1$s ALTER COLUMN %2$I SET NOT NULL; '
-            'ALTER TABLE %1$s DROP CONSTRAINT tenant_not_null;', name, tenant)]) AS statements
+            'ALTER TABLE %1$s DROP CONSTRAINT annulus_not_null;', name, tenant)]) AS statements
     FROM tables
 ),
 -- The trigger function for each foreign key that a derived column can follow.
@@ -43,7 +43,10 @@ unique_keys AS (
         SELECT string_agg(quote_ident(attname), ', ' ORDER BY place) AS columns, array_agg(attnum ORDER BY attnum) AS numbers,
                bool_and(attnotnull) AS is_required, bool_and(attnotnull OR attname = t.tenant) AS will_be_required,
                bool_and(i.indoption[place] = 0 AND i.indcollation[place] = attcollation
-                        AND (SELECT opcdefault FROM pg_opclass WHERE oid = i.indclass[place])) AS is_plain
+                        AND (SELECT opcdefault FROM pg_opclass WHERE oid = i.indclass[place])) AS is_plain,
+               -- Otherwise a primary key on the same columns could find two values equal that this index tells apart.
+               bool_and((i.indcollation[place] = attcollation OR (SELECT collisdeterministic FROM pg_collation WHERE oid = attcollation))
+                        AND (SELECT opcdefault OR opcname LIKE '%pattern_ops' FROM pg_opclass WHERE oid = i.indclass[place])) AS keeps_equality
         FROM generate_series(0, i.indnkeyatts - 1) place JOIN pg_attribute ON attrelid = t.oid AND attnum = i.indkey[place]) key
     WHERE i.indisunique AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL AND i.indexprs IS NULL
 ),
@@ -57,13 +60,45 @@ crossings AS (
     JOIN moving pm ON pm.oid = k.parent JOIN tables p ON p.oid = pm.root
     WHERE c.expression IS NOT NULL AND p.expression IS NOT NULL
 ),
--- The columns that a foreign key's SET NULL or SET DEFAULT overwrites, and whether they then have a value.
+-- The columns that a foreign key's SET NULL or SET DEFAULT overwrites, and the default that they then get.
 resets AS (
-    SELECT m.root, k.oid, k.conname, attname, action = 'd' AND atthasdef AS has_value
+    SELECT m.root, k.oid, k.conname, event, attname, attnotnull, CASE action WHEN 'd' THEN coalesce(
+               (SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)),
+               (SELECT typdefault FROM pg_type WHERE oid = atttypid)) END AS value
     FROM moving m JOIN pg_constraint k ON k.conrelid = m.oid AND contype = 'f' AND conparentid = 0,
-         LATERAL (VALUES (confdeltype, coalesce(confdelsetcols, conkey)), (confupdtype, conkey)) event(action, numbers),
+         LATERAL (VALUES ('delete', confdeltype, coalesce(confdelsetcols, conkey)), ('update', confupdtype, conkey)) events(event, action, numbers),
          pg_attribute
     WHERE action IN ('n', 'd') AND attrelid = k.conrelid AND attnum = ANY (numbers)
+),
+-- The foreign keys whose SET DEFAULT gives a row another parent.
+reparents AS (
+    SELECT oid, conname FROM resets GROUP BY oid, conname, event HAVING bool_and(value IS NOT NULL)
+),
+-- The columns that ON UPDATE CASCADE copies, each with the one that it copies to. A partition counts as its root.
+cascades AS MATERIALIZED (
+    SELECT coalesce(pg_partition_root(conrelid)::oid, conrelid) AS child, a.attname AS child_column, conname,
+           coalesce(pg_partition_root(confrelid)::oid, confrelid) AS parent, b.attname AS parent_column, b.attnotnull
+    FROM pg_constraint, unnest(conkey, confkey) u(child, parent), pg_attribute a, pg_attribute b
+    WHERE confupdtype = 'c' AND conparentid = 0
+      AND (a.attrelid, a.attnum) = (conrelid, u.child) AND (b.attrelid, b.attnum) = (confrelid, u.parent)
+),
+-- The columns whose updates change each table's tenant column, with the key that does it. The column itself has none.
+origins(root, relation, attname, attnotnull, conname) AS (
+    SELECT oid, oid, tenant, true, NULL::name FROM tables
+    UNION
+    SELECT o.root, c.parent, c.parent_column, c.attnotnull, coalesce(o.conname, c.conname)
+    FROM origins o JOIN cascades c ON (c.child, c.child_column) = (o.relation, o.attname)
+),
+-- The application's triggers and rules. Only a trigger that runs before a row's insert or update has `code`.
+hooks AS (
+    SELECT m.root, m.oid::regclass AS relation, 'trigger' AS kind, tgname AS name, tgenabled AS mode, tgtype & 16 <> 0 AS on_update,
+           CASE WHEN tgtype & 3 = 3 AND tgtype & 20 <> 0 THEN lower(prosrc || encode(tgargs, 'escape')) END AS code,
+           tgname = 'fill_tenant' AND strpos(proname, '_fill') > 0 AS is_filler
+    FROM moving m JOIN pg_trigger ON tgrelid = m.oid, LATERAL (SELECT * FROM pg_proc WHERE oid = tgfoid OFFSET 0) p
+    WHERE (NOT tgisinternal OR tgenabled IN ('A', 'R')) AND pronamespace IS DISTINCT FROM to_regnamespace('annulus')
+    UNION ALL
+    SELECT m.root, m.oid::regclass, 'rule', rulename, ev_enabled, ev_type = '2', NULL, false
+    FROM moving m JOIN pg_rewrite ON ev_class = m.oid
 ),
 repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice, provides, needs, side_effect) AS (
     SELECT depth,
@@ -77,12 +112,41 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
                CASE WHEN has_schema_privilege(relowner, schema, 'CREATE')
                     THEN format('ALTER FUNCTION %s() OWNER TO %s; ', function, relowner::regrole) END,
                format('CREATE OR REPLACE TRIGGER fill_tenant BEFORE INSERT OR UPDATE ON %s FOR EACH ROW EXECUTE FUNCTION %s();', name, function))])
-           || CASE WHEN attnotnull THEN '[]' ELSE jsonb_build_array(ARRAY['backfill', name::text, format(
+           || CASE WHEN attnotnull THEN '[]' ELSE jsonb_build_array(ARRAY[
+               CASE WHEN EXISTS (SELECT FROM hooks h WHERE root = t.oid AND on_update AND mode = 'O' AND NOT is_filler)
+                    THEN 'quietbackfill' ELSE 'backfill' END, name::text, format(
                'UPDATE %1$s c SET %2$I = %3$s WHERE c.%2$I IS NULL', name, tenant, replace(lookup, E'\x01', 'c'))]) || n.statements END,
            false, true,
            CASE WHEN attnotnull IS NOT TRUE THEN format('SELECT * FROM %s c WHERE %s IS NULL', name, replace(expression, E'\x01', 'c')) END,
            'some rows lead to no tenant. Give them a parent that has one',
-           name::text, CASE WHEN (SELECT attnum IS NULL FROM tables WHERE oid = parent) THEN ARRAY[parent::text] END, NULL
+           name::text, CASE WHEN (SELECT attnum IS NULL FROM tables WHERE oid = parent) THEN ARRAY[parent::text] END,
+           (SELECT string_agg(effect, '. Also, ' ORDER BY effect) FROM (
+               SELECT 'the fix would replace your trigger fill_tenant. Rename that' FROM hooks h
+               WHERE root = t.oid AND h.name = 'fill_tenant' AND kind = 'trigger' AND NOT is_filler
+               UNION
+               SELECT format('the backfill would fire %s %I. Enable that in the ordinary way', kind, h.name) FROM hooks h
+               WHERE root = t.oid AND on_update AND mode IN ('A', 'R') AND NOT is_filler
+               UNION
+               -- Triggers fire in the order of their names, and before a generated column is computed.
+               SELECT format('the trigger would read %I before %s, and so miss the parent. Have the application set the tenant',
+                             attname, coalesce('your trigger ' || quote_ident(h.name) || ' can set it', 'it is generated'))
+               FROM pg_constraint k JOIN pg_attribute ON attrelid = conrelid AND pg_attribute.attnum = ANY (conkey)
+               LEFT JOIN hooks h ON root = t.oid AND mode <> 'D' AND h.name > 'fill_tenant' AND strpos(code, lower(attname)) > 0
+               WHERE k.oid = t.key AND (attgenerated <> '' OR h.name IS NOT NULL)
+               UNION
+               SELECT format('the SET DEFAULT of foreign key %I would give rows to the tenant of the default parent. Give it another action', conname)
+               FROM reparents r WHERE r.oid = t.key
+               UNION
+               -- Unlike a foreign key, the trigger has only the privileges of the role that writes.
+               SELECT format('the trigger would fail for role %s, which cannot read %s. Grant it SELECT', r.oid::regrole, f.parent)
+               FROM pg_roles r, pg_class p
+               WHERE p.oid = f.parent AND NOT starts_with(rolname, 'pg_') AND has_any_column_privilege(r.oid, t.oid, 'INSERT, UPDATE')
+                 AND NOT (has_table_privilege(r.oid, p.oid, 'SELECT') AND has_schema_privilege(r.oid, p.relnamespace, 'USAGE'))
+               UNION
+               SELECT format('a write would fail if row security on %s hides the parent from the trigger. Have the application set the tenant', f.parent)
+               FROM pg_class p WHERE p.oid = f.parent AND p.relrowsecurity
+                 AND (SELECT bool_and(starts_with(polname, 'annulus_')) FROM pg_policy WHERE polrelid = p.oid) IS NOT TRUE
+           ) effects(effect) WHERE t.attnotnull IS NOT TRUE)
     FROM tables t JOIN fillers f USING (oid, key) JOIN not_null n USING (oid)
     WHERE attnotnull IS NOT TRUE OR NOT EXISTS (
         -- Versions differ in the names that they quote.
@@ -101,9 +165,13 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
     SELECT 0, format('tenant column %s.%I allows NULL, which belongs to no slot', name, tenant), n.statements, false, true,
            format('SELECT * FROM %s WHERE %I IS NULL', name, tenant),
            'some rows have no tenant. Give them one, or move them to a [[reference]] table', name::text, NULL,
-           (SELECT format('foreign key %I sets it to NULL, so deleting a parent row or changing its key would fail. '
+           (SELECT format('foreign key %I can set it to NULL, so deleting a parent row or changing its key would fail. '
                           'Give that key another action', min(conname::text))
-            FROM resets WHERE root = t.oid AND attname = t.tenant AND NOT has_value HAVING count(*) > 0)
+            FROM (SELECT conname FROM resets WHERE root = t.oid AND attname = t.tenant AND (value ~ '^[0-9'']') IS NOT TRUE
+                  UNION
+                  SELECT conname FROM origins o WHERE root = t.oid AND NOT o.attnotnull
+                     AND (o.relation, o.attname) NOT IN (SELECT oid, tenant FROM moving)) keys
+            HAVING count(*) > 0)
     FROM tables t JOIN not_null n USING (oid)
     WHERE attnum IS NOT NULL AND key IS NULL AND (NOT attnotnull OR EXISTS (
         SELECT FROM pg_constraint WHERE conrelid = t.oid AND contype = 'n' AND conkey = ARRAY[attnum] AND NOT convalidated))
@@ -123,10 +191,12 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
                ELSE '[]' END,
            k.oid IS NULL OR relkind <> 'r', k.oid IS NOT NULL, NULL,
            format('add one with ALTER TABLE %s ADD PRIMARY KEY. It must include the partition key', name),
-           NULL, CASE WHEN NOT k.is_required THEN ARRAY[name::text] END, NULL
+           NULL, CASE WHEN NOT k.is_required THEN ARRAY[name::text] END,
+           CASE WHEN NOT k.keeps_equality THEN format('a primary key on (%s) could refuse values that the unique index %s tells apart. '
+                                                      'Choose another key', k.columns, k.indexrelid::regclass) END
     FROM tables t LEFT JOIN LATERAL (
         SELECT * FROM unique_keys WHERE oid = t.oid AND will_be_required
-        ORDER BY is_required DESC, is_free DESC, cardinality(numbers), columns LIMIT 1) k ON true,
+        ORDER BY keeps_equality DESC, is_required DESC, is_free DESC, cardinality(numbers), columns LIMIT 1) k ON true,
         concat(substr(concat(repeat(' ', 15), left(relname, 45))::name, 16), '_primary_', left(md5(relname), 6)) index
     WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary)
 
@@ -145,8 +215,23 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
                ELSE jsonb_build_array(ARRAY['scan', '', addition || ';']) END,
            c.relkind <> 'r' OR p.relkind <> 'r' AND NOT has_index, true, x.rows,
            'some rows do. Two tenants can be on different members, so drop the foreign key, or correct the rows', NULL, x.needs,
-           (SELECT 'its SET DEFAULT would fail for the rows of every tenant but that of the default parent. Give it another action'
-            FROM resets WHERE oid = k.oid HAVING bool_and(has_value))
+           (SELECT string_agg(effect, '. Also, ' ORDER BY effect) FROM (
+               SELECT 'its SET DEFAULT would fail for the rows of every tenant but that of the default parent. Give it another action'
+               FROM reparents r WHERE r.oid = k.oid
+               UNION
+               SELECT 'it is not enforced, but the added key would be, and would keep a parent row from being deleted. Enforce it or drop it'
+               WHERE (SELECT bool_and(tgenabled IN ('O', 'A')) FROM pg_trigger WHERE tgconstraint = k.oid) IS NOT TRUE
+               UNION
+               SELECT format('the action of foreign key %I changes the tenant in only one of the two tables, and would then fail. '
+                             'Give that key another action', action.conname)
+               FROM (VALUES (k.child, k.parent), (k.parent, k.child)) pair(near, far)
+               JOIN moving own ON own.oid = near JOIN moving other ON other.oid = far, LATERAL (
+                   SELECT r.conname FROM resets r
+                   WHERE (r.root, r.attname) = (own.root, own.tenant) AND (value IS NOT NULL OR NOT r.attnotnull AND own.oid = k.parent)
+                   UNION
+                   SELECT o.conname FROM origins o WHERE o.root = own.root AND o.conname IS NOT NULL
+                      AND (o.relation, o.attname) NOT IN (SELECT relation, attname FROM origins WHERE root = other.root)) action
+           ) effects(effect))
     FROM foreign_keys k JOIN crossings x USING (oid) JOIN pg_class c ON c.oid = child JOIN pg_class p ON p.oid = parent,
          concat(substr(concat(repeat(' ', 14), left(p.relname, 45))::name, 15), '_tenant_',
                 left(md5(p.relname || parent_columns), 6)) index_name,
@@ -183,7 +268,21 @@ repairs(phase, message, statements, blocks_writes, is_additive, obstacle, advice
     UNION ALL
     SELECT 14, format('table %s is unlogged, so a crash could erase a verified copy', oid::regclass),
            jsonb_build_array(ARRAY['brief', oid::regclass::text, format('ALTER TABLE %s SET LOGGED;', oid::regclass)]),
-           true, false, NULL, NULL, NULL, NULL, NULL
+           true, false, NULL, NULL, NULL, NULL,
+           (SELECT format('publication %I would then include it, so its subscribers need the table', min(pubname::text))
+            FROM pg_publication p
+            WHERE puballtables OR p.oid IN (SELECT pnpubid FROM pg_publication_namespace WHERE pnnspid = relnamespace)
+               OR p.oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = root)
+            HAVING count(*) > 0)
     FROM moving JOIN pg_class USING (oid) WHERE relkind = 'r' AND relpersistence <> 'p'
+
+    UNION ALL
+    SELECT 15, format('%s %I on %s is enabled ALWAYS or REPLICA, so it would %s', kind, name, relation,
+                      CASE kind WHEN 'rule' THEN 'rewrite the mover''s statements' ELSE 'fire for moved rows' END),
+           jsonb_build_array(ARRAY['brief', relation::text, format('ALTER TABLE %s ENABLE %s %I;', relation, upper(kind), name)]),
+           false, false, NULL, NULL, NULL, NULL,
+           concat('as an ordinary ', kind, ', it would no longer fire with session_replication_role = replica',
+                  CASE mode WHEN 'R' THEN ', and would start to fire for the application''s statements' END)
+    FROM hooks WHERE mode IN ('A', 'R')
 )
 SELECT to_json(repairs)::text FROM repairs ORDER BY phase, message

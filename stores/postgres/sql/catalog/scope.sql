@@ -68,9 +68,13 @@ proofs AS (
         WHERE NOT k.pairs_tenants AND (k.child, k.parent, k.other_pairs) = (proof.child, proof.parent, proof.other_pairs))
 ),
 -- Each listed table's tenant column, which may be missing. It is derived if a repair has added it, or would have to.
--- Dropping its trigger makes it an ordinary column.
+-- Dropping its trigger makes it an ordinary column. `type` is for its derived copies, and so is no domain, whose
+-- default or NOT NULL would apply before the trigger.
 tenant_columns AS (
-    SELECT m.oid, m.tenant, a.attnum, a.attnotnull, format_type(a.atttypid, a.atttypmod) AS type, mark,
+    SELECT m.oid, m.tenant, a.attnum, a.attnotnull, mark,
+           CASE WHEN (SELECT typtype FROM pg_type WHERE oid = a.atttypid) <> 'd' THEN format_type(a.atttypid, a.atttypmod) ELSE (
+               SELECT format_type(t.oid, NULL) FROM column_types c JOIN pg_type t ON t.oid = c.type
+               WHERE (c.root, c.attname) = (m.oid, m.tenant) AND is_base AND typtype <> 'd') END AS type,
            a.attnum IS NULL OR col_description(m.oid, a.attnum) IS NOT DISTINCT FROM mark AND (
                NOT a.attnotnull OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = m.oid AND tgname = 'fill_tenant')) AS is_derived
     FROM moving m LEFT JOIN columns a ON a.attrelid = m.oid AND a.is_tenant,

@@ -11,6 +11,7 @@ use crate::{
     connect::password,
     error::At as _,
     install::{self, texts},
+    notices,
     quote::{ident, literal},
 };
 
@@ -112,6 +113,9 @@ impl NewShard {
         }
         let copying = format!("the schema and the shared rows from {from}");
         if dry_run {
+            for note in notes(source, config).await? {
+                say(&format!("note: {note}"));
+            }
             say(&format!("would grant {} its privileges", config.user));
             if !has_schema {
                 say(&format!("would copy {copying}"));
@@ -171,6 +175,14 @@ impl NewShard {
             .or(own.password_file.take());
         login
     }
+}
+
+/// What works differently with a second shard. A real run prints these when it has checked all shards.
+async fn notes(source: &Connection, config: &TablesFile) -> Result<Vec<String>, Error> {
+    let mut notes = notices::shared_keys(source, config).await?;
+    notes.extend(notices::local_uniques(source, config).await?);
+    notes.extend(notices::narrow_columns(source, config).await?);
+    Ok(notes)
 }
 
 /// Whether an earlier run or the user has created the tables. Refuses a database that is in use.

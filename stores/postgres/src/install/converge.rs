@@ -6,6 +6,7 @@ use super::{Progress, Setup, open, preflight, step::Step, unlock};
 use crate::{
     Connection, Error, SetupError, TablesFile,
     repair::{Kind, Repair, Statement},
+    requirements::renumbering,
 };
 
 /// A repair can reveal another, as a new range does for a sequence's position.
@@ -23,7 +24,7 @@ pub(crate) async fn converge(
     let mut rounds = 0..MAX_ROUNDS;
     let notes = loop {
         let preflight = preflight::check(config, &members, true).await?;
-        let review = preflight.review;
+        let mut review = preflight.review;
         if review.is_empty() {
             break preflight.notes;
         }
@@ -31,6 +32,7 @@ pub(crate) async fn converge(
         let allowed = Vec::from_iter(repairs.filter(|it| is_allowed(it)));
         // Other problems do not stop the repairs, because an interrupted run leaves the schemas different.
         if !preflight.has_privileges || allowed.is_empty() || rounds.next().is_none() {
+            renumbering::leave_open(&mut review);
             return Err(SetupError::Unfit(review));
         }
         for db in &members {

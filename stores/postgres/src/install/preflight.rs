@@ -9,6 +9,8 @@ use crate::{
 };
 
 const SHARED_CHANGES: &str = include_str!("../../sql/catalog/shared_changes.sql");
+const NARROWER_PUBLICATION: &str = "the fix limits the publication to your current schemas, so its subscribers \
+                                    would miss the tables of any later one until you add it";
 
 /// What is wrong with the databases, and what the operator should know.
 pub(super) struct Preflight {
@@ -60,15 +62,28 @@ pub(super) async fn check(
         let publications = consumers::of_the_guard(db, config).await?;
         if installed::has_records(db).await? {
             spared.extend(publications);
-        } else {
+        } else if config.is_for_tests {
             problems.extend(publications);
+        } else {
+            let decisions = publications.into_iter();
+            problems
+                .extend(decisions.map(|problem| problem.with_side_effect(NARROWER_PUBLICATION)));
         }
         let mut found = Vec::from_iter(spared.iter().map(Problem::sentence));
         found.extend(notices::about_tables(db, config).await?);
+        let mut general = Vec::new();
         if !follows_migration {
-            let general = side_effects(db, config).await?.into_iter();
-            found.extend(general.filter(|it| said.insert(it.clone())));
+            general.extend(side_effects(db, config).await?);
         }
+        if !config.is_for_tests {
+            general.extend(notices::local_uniques(db, config).await?);
+        }
+        if members.len() > 1 {
+            let narrow = notices::narrow_columns(db, config).await?;
+            review.notes.extend(narrow.iter().cloned());
+            general.extend(narrow);
+        }
+        found.extend(general.into_iter().filter(|note| said.insert(note.clone())));
         notes.extend(found.into_iter().map(|it| (db.address().to_owned(), it)));
     }
     review.add(problems);

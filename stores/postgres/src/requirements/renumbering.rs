@@ -14,7 +14,8 @@ const RENUMBERING: &str = include_str!("../../sql/catalog/renumbering.sql");
 /// Shards that numbered their rows alike share their lowest values.
 const LOWEST_VALUES: u32 = 1_000;
 
-/// Only a table that a migration has just created gets a repair. Other IDs may be known outside the database.
+/// Only a table that a migration has just created gets a repair, which `migrate` applies on request and no script has.
+/// Other IDs may be known outside the database.
 pub(crate) async fn review(
     config: &TablesFile,
     members: &[Connection],
@@ -39,14 +40,11 @@ pub(crate) async fn review(
             );
             let statement = |code| Statement(Kind::Scan, String::new(), code);
             if has_guard || !follows_migration {
-                let fix = format!(
-                    "give the rows other values. If nothing else stores them, you can run `{}`",
-                    statement(code.to_owned()).sql()
-                );
+                let fix = advice(&statement(code.to_owned()).sql());
                 review.decisions.push(Problem::new(db, message, fix));
                 continue;
             }
-            // A script that runs again later must not renumber rows that have moved here.
+            // SQL that runs again later must not renumber rows that have moved here.
             let code = format!(
                 "IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = {}::regclass AND tgname = 'annulus_insert') THEN {code} END IF;",
                 literal(table)
@@ -62,6 +60,22 @@ pub(crate) async fn review(
         }
     }
     Ok(())
+}
+
+/// Makes a decision of each renumbering that was not allowed.
+pub(crate) fn leave_open(review: &mut Review) {
+    for repair in review.repairs.extract_if(.., |repair| repair.renumbers) {
+        let problem = repair.problem();
+        let fix = format!(
+            "{}, or have `migrate --renumber` do that",
+            advice(&problem.fix)
+        );
+        review.decisions.push(Problem { fix, ..problem });
+    }
+}
+
+fn advice(sql: &str) -> String {
+    format!("give the rows other values. If nothing else stores them, you can run `{sql}`")
 }
 
 /// The address of a member on which another row has one of `db`'s values.

@@ -4,7 +4,9 @@ use serde::Deserialize;
 use tokio_postgres::error::SqlState;
 
 use crate::{
-    Connection, Error, Problem, Review, TablesFile, catalog, error::At as _, repair::Repair,
+    Connection, Error, Problem, Review, TablesFile, catalog,
+    error::At as _,
+    repair::{Kind, Repair},
 };
 
 const REPAIRS: &str = include_str!("../../sql/catalog/repairs.sql");
@@ -21,7 +23,16 @@ struct Candidate {
 }
 
 async fn candidates(db: &Connection, config: &TablesFile) -> Result<Vec<Candidate>, Error> {
-    catalog::objects(db, config, REPAIRS).await
+    let mut found: Vec<Candidate> = catalog::objects(db, config, REPAIRS).await?;
+    // The owner of a test database may not skip triggers, and its rows are disposable.
+    for candidate in found.iter_mut().filter(|_| config.is_for_tests) {
+        for statement in &mut candidate.repair.statements {
+            if statement.0 == Kind::QuietBackfill {
+                statement.0 = Kind::Backfill;
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// For a task's error or a notice, which have no room for the SQL.

@@ -13,7 +13,10 @@ use crate::{
     quote::{dollar_quoted, literal},
 };
 
-const SEQUENCES: &str = include_str!("../../sql/catalog/sequences.sql");
+const SEQUENCES: &str = concat!(
+    include_str!("../../sql/catalog/filled.sql"),
+    include_str!("../../sql/catalog/sequences.sql")
+);
 
 /// The values that a scan did not find in a column. A scan may read the whole table, and its result holds
 /// while the sequences stay disjoint, so a process does not repeat it for each task.
@@ -62,10 +65,10 @@ pub(super) async fn check(
             }
             if row.get("seqcycle") {
                 let message = format!("sequence {name} cycles, so it can issue a value twice");
-                found.push(Problem::new(
-                    member,
-                    message,
-                    format!("ALTER SEQUENCE {name} NO CYCLE;"),
+                let fix = format!("ALTER SEQUENCE {name} NO CYCLE;");
+                found.push(Problem::new(member, message, fix).with_side_effect(
+                    "list its column under `allow_overlap` if its values may repeat. \
+                     Without CYCLE, inserts fail once the sequence reaches its end",
                 ));
             }
             let current = currents.next().expect("one for each readable sequence");
